@@ -126,6 +126,8 @@ pub struct Core<E: Env> {
     pub(crate) touched: Vec<usize>,
     /// Those that get ticks.
     pub(crate) active: Vec<usize>,
+    /// Entries that have left memory since the last tick because their shards sleep.
+    pub(crate) resting_entries: u64,
     pub(crate) connections: Connections,
     pub(crate) liveness: Liveness,
     pub(crate) hooks: Hooks,

@@ -6,6 +6,13 @@ use std::time::Duration;
 /// belong outside the log.
 pub const PAYLOAD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
+/// Largest payload that [long entries](crate::layers::long) take: a value of 16 MiB with a large key and other arguments.
+/// Each is held a second time while it is put together.
+pub const LONG_ENTRY_BYTES_MAX: usize = 20 << 20;
+
+/// Bytes of it that one entry of the log carries.
+pub const LONG_PART_BYTES_MAX: usize = 1 << 20;
+
 /// Largest peer frame, header included: one maximal entry with room for its neighbours.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
@@ -13,6 +20,8 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 pub const REQUESTS_PER_CORE_MAX: usize = 64 << 10;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
+const _: () = assert!(LONG_PART_BYTES_MAX + 64 < PAYLOAD_BYTES_MAX);
+const _: () = assert!(LONG_ENTRY_BYTES_MAX < u32::MAX as usize);
 
 /// Payload bytes of the requests that may wait in one core, and in its mailbox.
 pub const REQUEST_BYTES_PER_CORE_MAX: usize = 256 << 20;
@@ -56,6 +65,9 @@ pub const ENTRIES_PER_LOOK: u64 = 16;
 /// Entries that one shard applies in one turn: about 1 ms of work. A replica that has much to catch up
 /// with goes on being heard from.
 pub const ENTRIES_PER_TURN_MAX: u64 = 4 << 10;
+
+/// Entries of shards that sleep which leave memory between two ticks: about 1 ms of work.
+pub const RESTING_ENTRIES_PER_TICK: u64 = 8 << 10;
 
 /// Groups that a log with no room may owe before its core takes no messages of peers any more. Votes and
 /// acknowledgements have to wait like entries; without a bound they would do so for as long as a disk

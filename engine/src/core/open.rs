@@ -377,6 +377,7 @@ impl<E: Env> Core<E> {
             cluster,
             manager,
             active: (0..live.len()).collect(),
+            resting_entries: 0,
             shards: live,
             lost,
             refused: refusing,

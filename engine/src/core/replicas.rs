@@ -9,11 +9,11 @@ use std::time::Duration;
 use crate::client::events::ClusterEvent;
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::QUEUE_KEPT;
+use crate::limits::{QUEUE_KEPT, RESTING_ENTRIES_PER_TICK};
 use crate::raft::{self, Role};
 use crate::transport::connection::PeerCore;
 use crate::transport::liveness::Sleepers;
-use crate::{NodeId, ShardId, Term};
+use crate::{LogIndex, NodeId, ShardId, Term};
 
 impl<E: Env> Core<E> {
     /// Hands Raft an event outside of the order of the inbox.
@@ -62,6 +62,7 @@ impl<E: Env> Core<E> {
 
     /// Gives the active shards their tick; those that have no use for more are left out from now on.
     pub(crate) fn tick_shards(&mut self, now: Duration) {
+        self.resting_entries = 0;
         let mut active = std::mem::take(&mut self.active);
         active.retain(|&at| {
             let shard = &mut self.shards[at];
@@ -82,8 +83,10 @@ impl<E: Env> Core<E> {
 
     /// Brings the digests in line with a shard that something has happened to.
     pub(crate) fn account(&mut self, at: usize) {
-        if !self.shards[at].ticking {
-            self.rest(at);
+        if !self.shards[at].ticking && !self.rest(at) {
+            // It goes on with the next tick.
+            self.shards[at].ticking = true;
+            self.active.push(at);
         }
         let shard = &self.shards[at];
         let (id, raft) = (shard.id, &shard.raft);
@@ -104,17 +107,29 @@ impl<E: Env> Core<E> {
     }
 
     /// A shard gets no more ticks: gives back memory that it does not need until it wakes. A follower that lacks
-    /// applied entries gets them from the log.
-    pub(crate) fn rest(&mut self, at: usize) {
+    /// applied entries gets them from the log. False if entries are left: after a burst there may be millions, and to free
+    /// them all would hold everybody up.
+    #[must_use]
+    pub(crate) fn rest(&mut self, at: usize) -> bool {
         let shard = &mut self.shards[at];
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
         if all && shard.raft.is_asleep() && shard.halted().is_none() {
-            sometimes!(entries_left_asleep, shard.raft.log().first_in_memory() <= last);
-            self.storage.leave_memory(shard.id, last);
-            shard.raft.evict_to(last);
+            let first = shard.raft.log().first_in_memory();
+            let room = RESTING_ENTRIES_PER_TICK - self.resting_entries;
+            let up_to = last.min(LogIndex((first.0 + room).saturating_sub(1)));
+            sometimes!(entries_left_asleep, first <= last);
+            if up_to >= first {
+                self.resting_entries += up_to.0 + 1 - first.0;
+                self.storage.leave_memory(shard.id, up_to);
+                shard.raft.evict_to(up_to);
+            }
+            if up_to < last {
+                return false;
+            }
         }
         shard.rest();
+        true
     }
 
     /// Gives back memory for shards that sleep.
