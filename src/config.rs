@@ -243,6 +243,9 @@ pub struct Config {
     /// Client connections that one core serves at the same time.
     #[serde(default = "default_clients_max")]
     pub clients_max: usize,
+    /// The largest value that clients may store, in MiB: 1 to 16. Give all nodes the same.
+    #[serde(default = "default_value_mib")]
+    pub value_mib: u64,
     /// Start although the log is damaged below a position known durable. What the damage took is
     /// lost on this node: only for when its peers, or you, know better.
     #[serde(default)]
@@ -290,6 +293,9 @@ fn default_keep_log_s() -> u64 {
 }
 fn default_clients_max() -> usize {
     10_000
+}
+fn default_value_mib() -> u64 {
+    1
 }
 
 /// A configuration that cannot work, and what to change.
@@ -432,6 +438,7 @@ impl Config {
             pin: Pin::default(),
             admin: AdminAddress::default(),
             clients_max: default_clients_max(),
+            value_mib: default_value_mib(),
             start_on_damage: false,
         }
     }
@@ -474,6 +481,7 @@ impl Config {
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
         range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
+        range("value_mib", self.value_mib, 1, 16)?;
         self.validate_tiers()?;
         if u32::from(self.cores) > self.shards {
             return Err(ConfigError::FewShards { shards: self.shards, cores: self.cores });

@@ -149,7 +149,12 @@ fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
         thread::sleep(QUIET);
         Ok(())
     })?];
-    pauses.push(server.watch("KEYS *", || server.list(args.keys))?);
+    match server.watch("KEYS *", || server.list(args.keys)) {
+        Ok(pause) => pauses.push(pause),
+        // Its reply would be too long.
+        Err(Failure::Other(error @ PausesError::Refused { .. })) => println!("{error}"),
+        Err(error) => return Err(error),
+    }
 
     // One slot, for a cluster deletes no others together.
     server.fill(args.deleted, "{one}", None)?;

@@ -106,6 +106,9 @@ pub struct Args {
     /// Largest number of client connections per core [default: 10000].
     #[arg(long, value_name = "N")]
     clients_max: Option<usize>,
+    /// Largest value that clients may store, 1 to 16; the same on all nodes [default: 1].
+    #[arg(long, value_name = "MIB")]
+    value_mib: Option<u64>,
     /// Start although the log is damaged, without what was damaged.
     #[arg(long)]
     start_on_damage: bool,
@@ -238,6 +241,7 @@ impl Args {
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
         set(&mut config.clients_max, self.clients_max);
+        set(&mut config.value_mib, self.value_mib);
         config.start_on_damage |= self.start_on_damage;
         Ok(config)
     }

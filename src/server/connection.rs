@@ -20,6 +20,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use coracle_engine::ProposeError;
 use coracle_engine::core::{Committed, CorePending};
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
+use coracle_engine::layers::long;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
@@ -27,8 +28,8 @@ use futures_util::stream::FuturesUnordered;
 use super::fan;
 use super::kv::{long_reply_bytes, op};
 use super::limits::{
-    LINGER_BYTES_MAX, LINGER_TIME_MAX, READ_BYTES_MAX, READ_BYTES_MIN, READ_BYTES_PER_CORE_MAX,
-    READS_AHEAD_MAX, REQUESTS_AHEAD_BYTES_MAX, STALL_MIN, STALLED_MAX,
+    LEADERS_PAUSE, LINGER_BYTES_MAX, LINGER_TIME_MAX, READ_BYTES_MAX, READ_BYTES_MIN,
+    READ_BYTES_PER_CORE_MAX, READS_AHEAD_MAX, REQUESTS_AHEAD_BYTES_MAX, STALL_MIN, STALLED_MAX,
 };
 use super::once;
 use super::output::Output;
@@ -302,6 +303,8 @@ async fn read_requests<E: Env>(
         }
         session.client.last_active.set(session.server.env.now());
         session.now_ms = session.server.env.unix_ms();
+        let settings = &session.server.settings;
+        decoder.set_limits(settings.value_bytes_max.get(), settings.request_bytes_max());
         match take_requests(session, &mut decoder, &mut input.buffer, source).await {
             None => decoder.trim(),
             Some(end) => return end,
@@ -337,7 +340,8 @@ async fn take_requests<E: Env>(
             }
             Err(error) => {
                 add(&session.server.stats.errors, 1);
-                session.client.push(Slot::Ready(refusal::error(&format!("ERR {error}"))));
+                let refused = refusal::of_stream(&error, &session.server.settings);
+                session.client.push(Slot::Ready(refused));
                 break Some(End::Refused);
             }
         }
@@ -364,6 +368,10 @@ async fn take_one<E: Env>(
             }
             Step::AfterWrites(shard) => {
                 source.until(|client| !client.writes_unfinished(shard)).await;
+            }
+            Step::AfterElection => {
+                let (client, env) = (session.client.clone(), &session.server.env);
+                client.room.unless(|| client.is_killed(), env.sleep(LEADERS_PAUSE)).await;
             }
             Step::Fan(request) => {
                 let client = session.client.clone();
@@ -540,7 +548,13 @@ async fn written<E: Env>(
         add(&server.stats.errors, 1);
         refusal::of_proposal(&server.core.view(), asked.slot, &why)
     };
-    Some(result?.map(|committed| committed.reply).map_err(refused))
+    Some(match result? {
+        Ok(committed) if committed.reply == long::INCOMPLETE => {
+            add(&server.stats.errors, 1);
+            Err(refusal::overloaded("not all parts of a long request found room in the log"))
+        }
+        result => result.map(|committed| committed.reply).map_err(refused),
+    })
 }
 
 fn finished<E: Env, P>(server: &Shared<E>, client: &Client, asked: &Asked<P>, way: Way) {

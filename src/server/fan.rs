@@ -12,11 +12,10 @@ use coracle_engine::{QueryError, ShardId};
 use super::cluster::{shard_of_slot, slots_of_shard};
 use super::commands::{self, CommandError, Fan, ScanRequest};
 use super::kv::op::{Fence, Read, Write};
-use super::kv::{ExpiryReport, FirstDeadline, ScanPage, TIME_MUST_ADVANCE, long_reply_bytes};
+use super::kv::{ExpiryReport, FirstDeadline, TIME_MUST_ADVANCE, long_reply_bytes};
 use super::limits::{
     COPIED_AT_ONCE_MAX, KEYS_AT_ONCE_MAX, LONG_ANSWER_PAUSE, REPLIES_PER_CORE_BYTES_MAX,
-    REPLY_BYTES_MAX, SCAN_SHARDS_MAX, SHARDS_ASKED_MAX, TIME_ADVANCES_MAX,
-    WATCHED_BYTES_PER_CORE_MAX,
+    REPLY_BYTES_MAX, SHARDS_ASKED_MAX, TIME_ADVANCES_MAX, WATCHED_BYTES_PER_CORE_MAX,
 };
 use super::machine::COUNTS;
 use super::refusal;
@@ -208,10 +207,11 @@ impl Drop for Held<'_> {
     }
 }
 
-struct Asking<'a, E: Env> {
-    server: &'a Shared<E>,
-    client: &'a Client,
-    stale: bool,
+/// Asks the shards of this core for a client.
+pub(super) struct Asking<'a, E: Env> {
+    pub(super) server: &'a Shared<E>,
+    pub(super) client: &'a Client,
+    pub(super) stale: bool,
 }
 
 impl<E: Env> Asking<'_, E> {
@@ -227,7 +227,7 @@ impl<E: Env> Asking<'_, E> {
         })
     }
 
-    fn consistency(&self) -> Consistency {
+    pub(super) fn consistency(&self) -> Consistency {
         self.server.consistency(self.stale)
     }
 
@@ -317,7 +317,7 @@ impl<E: Env> Asking<'_, E> {
         Ok(answers)
     }
 
-    fn reply(&self, write: impl FnOnce(&mut Writer<'_>)) -> Bytes {
+    pub(super) fn reply(&self, write: impl FnOnce(&mut Writer<'_>)) -> Bytes {
         let mut reply = BytesMut::new();
         write(&mut Writer::new(&mut reply, self.client.protocol.get()));
         reply.freeze()
@@ -345,89 +345,6 @@ impl<E: Env> Asking<'_, E> {
             }
         }
         Ok(reply.freeze())
-    }
-
-    async fn scan(&self, request: &ScanRequest) -> Result<Bytes, Bytes> {
-        let (first, mut below) = match request.cursor {
-            0 => (0, u64::MAX),
-            cursor => ((cursor >> 32) as u32, cursor & u64::from(u32::MAX)),
-        };
-        let mut shards = self.scanned(first);
-        let known = first < self.server.core.view().shards;
-        if below != u64::MAX && known && shards.first().is_none_or(|shard| shard.0 != first) {
-            return Err(refusal::error(
-                "ERR the keys of this cursor have moved to another node, and too long ago: begin the scan again",
-            ));
-        }
-        shards.retain(|_| request.strings);
-        let (mut found, mut keys, mut next) = (BytesMut::new(), 0, 0);
-        let mut rest = shards.iter().copied().peekable();
-        for _ in 0..SCAN_SHARDS_MAX {
-            let Some(shard) = rest.next() else { break };
-            let (count, pattern) = (request.count, &request.pattern);
-            let answer = self.scan_one(shard, &Read::Scan { below, count, pattern }).await?;
-            let Some(page) = ScanPage::decode(answer) else { break };
-            found.extend_from_slice(&page.encoded);
-            keys += page.keys;
-            below = u64::MAX;
-            next = match (page.below, rest.peek()) {
-                (0, None) => 0,
-                (0, Some(next)) => u64::from(next.0) << 32 | u64::from(u32::MAX),
-                (position, _) => u64::from(shard.0) << 32 | position.min(u32::MAX.into()),
-            };
-            if page.below != 0 || keys >= request.count {
-                break;
-            }
-        }
-        Ok(self.reply(|out| {
-            out.array(2);
-            out.text(&next.to_string());
-            out.array(usize::try_from(keys).unwrap_or(0));
-            out.raw(&found);
-        }))
-    }
-
-    /// The shards from `first` on that a scan covers: see [`leadership`](super::leadership).
-    fn scanned(&self, first: u32) -> Vec<ShardId> {
-        let (view, now) = (self.server.core.view(), self.server.env.now());
-        self.server.leaderships.note(&view, now);
-        let covered = |shard: &ShardId| match view.leader(*shard) {
-            _ if self.stale => true,
-            Some(leader) if leader == view.node => true,
-            // Without a leader it may have been this one; the client is told if the shard can't be read.
-            None => view.may_hold(view.node, *shard),
-            Some(_) => {
-                view.may_hold(view.node, *shard)
-                    && self.server.leaderships.changed_lately(*shard, now)
-            }
-        };
-        let shards = (first..view.shards).map(ShardId);
-        shards.filter(|shard| view.is_local(*shard)).filter(covered).collect()
-    }
-
-    /// A step of a scan, from this node's copy whoever leads: the cursor is of no use elsewhere.
-    async fn scan_one(&self, shard: ShardId, read: &Read<'_>) -> Result<Bytes, Bytes> {
-        // Keys that are due by this clock are left out; no time has to pass in the log for that.
-        let payload = self.server.encode(self.client.protocol.get(), true, |out| out.read(read));
-        let leads = {
-            let view = self.server.core.view();
-            view.leader(shard) == Some(view.node)
-        };
-        let as_of_now = Consistency::Bounded { staleness: Duration::ZERO };
-        let ways = match (self.stale, leads) {
-            (true, _) => [Some(self.consistency()), None],
-            (false, true) => [Some(Consistency::Linearizable), Some(as_of_now)],
-            (false, false) => [Some(as_of_now), None],
-        };
-        let mut refused = None;
-        for way in ways.into_iter().flatten() {
-            match self.server.core.query(shard, payload.clone(), way).await {
-                Ok(answer) => return Ok(answer),
-                Err(why) => refused = Some(why),
-            }
-        }
-        let why = refused.map_or_else(String::new, |why| why.to_string());
-        Err(refusal::error(&format!("TRYAGAIN shard {shard} can't be scanned now: {why}")))
     }
 
     async fn random_key(&self) -> Result<Bytes, Bytes> {

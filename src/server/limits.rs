@@ -2,14 +2,20 @@
 
 use std::time::Duration;
 
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
 /// Hash slots of a Redis Cluster; fixed by its specification.
 pub const SLOTS: u16 = crate::slots::SLOTS;
 
-/// Largest single argument (`proto-max-bulk-len`) and largest stored value. Larger values belong
-/// outside the log; the engine's payload limit is of the same size.
+/// Largest single argument (`proto-max-bulk-len`) and largest stored value, unless configured otherwise; and largest key
+/// in any case. The engine's payload limit is of the same size.
 pub const BULK_BYTES_MAX: usize = 1 << 20;
+
+/// Largest value that can be configured. It is copied several times while its core serves nobody else: some 50 ms.
+pub const LONG_VALUE_BYTES_MAX: usize = 16 << 20;
+
+/// What a request may take besides its largest value, if that is a long one.
+pub const BESIDE_LONG_VALUE_BYTES: usize = 1 << 20;
 
 /// Most arguments of one request, as Redis' protocol has it.
 pub const ARGS_MAX: usize = 1024 * 1024;
@@ -121,6 +127,13 @@ pub const SLOW_ENTRIES_MAX: i64 = 100_000;
 /// How long after its start a node does not show the slots unless it knows who leads all shards. Some may have no leader.
 pub const FIND_LEADERS_MAX: Duration = Duration::from_secs(5);
 
+/// Pause before it is looked again whether a leader is known.
+pub const LEADERS_PAUSE: Duration = Duration::from_millis(5);
+
+/// How long after a shard was first seen without a leader requests wait for one. A planned change takes some 10 ms; while
+/// one request waits, those behind it on the same connection do, whatever their shard.
+pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(250);
+
 /// Jumps of the wall clock that are worth a warning. Corrections by slewing are far smaller.
 pub const CLOCK_JUMP_MIN_MS: u64 = 1000;
 
@@ -212,6 +225,8 @@ pub const SNAPSHOT_ASIDE_BYTES_MIN: usize = 4 << 20;
 const _: () = assert!(SNAPSHOT_ASIDE_HARD_PARTS < SNAPSHOT_ASIDE_SOFT_PARTS);
 const _: () = assert!(2 * BULK_BYTES_MAX <= SNAPSHOT_ASIDE_BYTES_MIN);
 const _: () = assert!(BULK_BYTES_MAX <= PAYLOAD_BYTES_MAX);
+const _: () = assert!(LONG_VALUE_BYTES_MAX + 2 * BESIDE_LONG_VALUE_BYTES < LONG_ENTRY_BYTES_MAX);
+const _: () = assert!(LONG_VALUE_BYTES_MAX + BESIDE_LONG_VALUE_BYTES < REPLY_BYTES_MAX);
 const _: () = assert!(BULK_BYTES_MAX + LINE_BYTES_MAX < REQUEST_BYTES_MAX);
 const _: () = assert!(REQUEST_BYTES_MAX < u32::MAX as usize);
 const _: () = assert!(REQUEST_BYTES_MAX < REPLY_BYTES_MAX);

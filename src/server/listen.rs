@@ -16,8 +16,8 @@ use tracing::{debug, info, warn};
 use super::connection::{self, Registration};
 use super::expiry;
 use super::limits::{
-    ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX,
-    SLOW_READER_MAX, STALL_MIN,
+    ACCEPT_RETRY, BULK_BYTES_MAX, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX,
+    LONG_VALUE_BYTES_MAX, SLOW_READER_MAX, STALL_MIN,
 };
 use super::refusal;
 use super::state::{Client, Shared, add};
@@ -93,6 +93,14 @@ impl<E: Env> Server<E> {
     ) -> Self {
         let address = own_address(&core, &options).unwrap_or_default();
         Self { shared: Rc::new(Shared::new(env, core, &options, address)), listener }
+    }
+
+    /// Takes values of up to so many bytes instead of 1 MiB, at most 16 MiB.
+    #[must_use]
+    pub fn with_values_up_to(self, bytes: usize) -> Self {
+        let bytes = bytes.clamp(BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX);
+        self.shared.settings.value_bytes_max.set(bytes);
+        self
     }
 
     /// Serves until `stopping` resolves, then answers what it has taken in, for a bounded time, and

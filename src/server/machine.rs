@@ -2,10 +2,12 @@
 //!
 //! Sessions stand over the log as it was before there were any: entries, snapshots and queries of the key-value machine
 //! go to it as they are, and a shard without sessions writes nothing else. What is theirs begins with a byte from `0xE0`
-//! to `0xEF`; payloads of the key-value machine begin with its version and flags, `0x10` to `0x13`.
+//! to `0xEF`; payloads of the key-value machine begin with its version and flags, `0x10` to `0x13`. Around both, payloads
+//! that are too long for an entry come in parts, which begin with `0xC0`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
+use coracle_engine::layers::long::LongEntries;
 use coracle_engine::session::Sessions;
 use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -16,11 +18,11 @@ pub(super) const COUNTS: &[u8] = &[0xe0];
 
 /// The state of one shard of the server.
 #[derive(Debug)]
-pub struct KvSessions(Sessions<Kv>);
+pub struct KvSessions(LongEntries<Sessions<Kv>>);
 
 impl Default for KvSessions {
     fn default() -> Self {
-        Self(Sessions::over_old_log(Kv::new()))
+        Self(LongEntries::new(Sessions::over_old_log(Kv::new())))
     }
 }
 
@@ -33,8 +35,11 @@ impl StateMachine for KvSessions {
         if request != COUNTS {
             return self.0.query(request, reply);
         }
-        let (hits, misses) = self.0.machine().lookups();
-        [self.0.count() as u64, hits, misses].into_iter().for_each(|number| reply.put_u64(number));
+        let sessions = self.0.machine();
+        let (hits, misses) = sessions.machine().lookups();
+        [sessions.count() as u64, hits, misses]
+            .into_iter()
+            .for_each(|number| reply.put_u64(number));
     }
 
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {

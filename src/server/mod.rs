@@ -48,6 +48,7 @@ mod output;
 mod record;
 mod refusal;
 pub mod resp;
+mod scan;
 mod session;
 mod settings;
 mod signal;

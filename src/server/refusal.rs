@@ -5,7 +5,9 @@ use coracle_engine::core::ClusterView;
 use coracle_engine::{NodeId, ProposeError, QueryError, ShardId};
 
 use super::cluster::{Route, moved, route};
-use super::resp::{Protocol, Writer};
+use super::limits::LONG_VALUE_BYTES_MAX;
+use super::resp::{Protocol, ProtocolError, Writer};
+use super::settings::Settings;
 
 const SLOT_DOWN: &str = "CLUSTERDOWN Hash slot not served";
 /// Why is told to operators: the text of a panic may have what was stored.
@@ -20,6 +22,22 @@ pub(super) fn error(text: &str) -> Bytes {
     let mut reply = BytesMut::with_capacity(text.len() + 3);
     Writer::new(&mut reply, Protocol::Resp2).error(text);
     reply.freeze()
+}
+
+/// The reply to a stream that can't be understood, or goes beyond a limit.
+pub(super) fn of_stream(why: &ProtocolError, settings: &Settings) -> Bytes {
+    let (value, request) = (settings.value_bytes_max.get(), settings.request_bytes_max());
+    error(&match why {
+        ProtocolError::BulkTooLong(bytes) => format!(
+            "ERR Protocol error: invalid bulk length: an argument takes {bytes} bytes, at most {value} are allowed \
+             (proto-max-bulk-len; `coracle serve --value-mib` allows up to {})",
+            LONG_VALUE_BYTES_MAX >> 20
+        ),
+        ProtocolError::RequestTooLong => {
+            format!("ERR {why}: at most {request} bytes are allowed")
+        }
+        _ => format!("ERR {why}"),
+    })
 }
 
 /// The reply for a slot that this core does not serve; `None` if it does.

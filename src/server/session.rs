@@ -4,8 +4,10 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
+use coracle_engine::core::{Committed, CorePending};
 use coracle_engine::env::Env;
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::layers::long;
+use coracle_engine::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use tracing::warn;
 
 use super::cluster::{Route, route, slot_of};
@@ -14,7 +16,7 @@ use super::fan::FanRequest;
 use super::kv::op::{Encoder, Head, Inspect, Read};
 use super::kv::{TIME_MUST_ADVANCE, long_reply_bytes, note_value};
 use super::limits::{
-    PAYLOADS_PER_CORE_BYTES_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
+    BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
 };
 use super::once::Once;
 use super::record::Taken;
@@ -35,6 +37,8 @@ pub(super) enum Step {
     AfterQueries(ShardId),
     /// Waits until no write to the shard is unfinished, then takes the same request again.
     AfterWrites(ShardId),
+    /// Waits a moment for the shard to have a leader, then takes the same request again.
+    AfterElection,
     /// Waits for all replies, then asks the shards of the core.
     Fan(FanRequest),
 }
@@ -241,8 +245,10 @@ impl<E: Env> Session<E> {
         let may_order = !writes && !place.stale && self.mixture.wants_order();
         let in_order = behind_writes || may_order && self.server.log_takes_reads();
         let now_ms = self.set_head(place);
+        let value_bytes_max = self.value_bytes_max();
         self.encoder.set_short(!writes && !in_order);
         let mut parsing = Parse::new(&mut self.encoder, now_ms);
+        parsing.value_bytes_max = value_bytes_max;
         parsing.unix_ms = self.now_ms;
         let payload = parse(args, &mut parsing)?;
         let (sets_expiry, reply_bytes_max) = (parsing.sets_expiry, parsing.reply_bytes_max());
@@ -260,7 +266,7 @@ impl<E: Env> Session<E> {
             return Ok(Step::AfterWrites(place.shard));
         }
         if writes {
-            note_value(payload.len());
+            note_value(payload.len().min(value_bytes_max));
             self.server.watches.touch(place.shard, &payload);
         }
         let (payload, kind) = match once {
@@ -309,6 +315,7 @@ impl<E: Env> Session<E> {
     pub(super) fn find_place(&mut self, slot: u16, writes: bool) -> Result<Place, Step> {
         let place = match self.place(slot, writes) {
             Ok(place) => place,
+            Err(_) if self.awaits_leader(slot) => return Err(Step::AfterElection),
             Err(redirection) => {
                 self.push_refusal(redirection);
                 return Err(Step::Next);
@@ -336,7 +343,47 @@ impl<E: Env> Session<E> {
             let limit = "too many request bytes under way on this core";
             return self.client.push(Slot::Ready(refusal::overloaded(limit)));
         }
+        let writes = matches!(kind, Kind::Write { .. } | Kind::InSession { .. });
+        if writes && payload.len() > PAYLOAD_BYTES_MAX {
+            let allowed = new_entries_allowed(&self.server.core.view());
+            if let Err(refused) = allowed {
+                return self.refuse(&refused);
+            }
+        }
         self.submit(payload, place, kind, reply_bytes_max);
+    }
+
+    /// Bytes to which values may grow. Members of earlier versions make none longer than they always did.
+    pub(super) fn value_bytes_max(&self) -> usize {
+        let settings = &self.server.settings;
+        match settings.takes_long_values() {
+            true if new_entries_allowed(&self.server.core.view()).is_ok() => {
+                settings.value_bytes_max.get()
+            }
+            _ => BULK_BYTES_MAX,
+        }
+    }
+
+    /// Proposes a payload, in several entries if it is too long for one.
+    fn propose(
+        &self,
+        shard: ShardId,
+        payload: Bytes,
+    ) -> CorePending<Committed, coracle_engine::ProposeError> {
+        let core = &self.server.core;
+        if !(PAYLOAD_BYTES_MAX + 1..=LONG_ENTRY_BYTES_MAX).contains(&payload.len()) {
+            return core.propose_here(shard, payload);
+        }
+        let id = self.server.long_entries.replace(self.server.long_entries.get() + 1);
+        // What becomes of the last part tells what becomes of all.
+        let parts = long::parts(&payload, id).map(|part| core.propose_here(shard, part));
+        parts.last().expect("a long payload has parts")
+    }
+
+    /// Whether the shard of a slot has no leader, and may have one in a moment.
+    pub(super) fn awaits_leader(&self, slot: u16) -> bool {
+        let Route::Down(shard) = route(&self.server.core.view(), slot) else { return false };
+        self.server.leaderships.may_wait_for(shard, self.server.env.now())
     }
 
     /// Where a slot is served on this core, or the redirection.
@@ -381,11 +428,9 @@ impl<E: Env> Session<E> {
             };
         }
         self.client.push(match kind {
-            Kind::Write { .. } => {
-                Slot::Write(asked!(core.propose_here(shard, payload), Bytes::new()))
-            }
+            Kind::Write { .. } => Slot::Write(asked!(self.propose(shard, payload), Bytes::new())),
             Kind::InSession { .. } => {
-                Slot::InSession(asked!(core.propose_here(shard, payload), Bytes::new()))
+                Slot::InSession(asked!(self.propose(shard, payload), Bytes::new()))
             }
             Kind::LoggedRead => {
                 Slot::LoggedRead(asked!(core.read_in_order_here(shard, payload.clone()), payload))

@@ -3,7 +3,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use super::limits::{KEEP_ALIVE, SLOW_ENTRIES, SLOW_MIN};
+use super::limits::{
+    BESIDE_LONG_VALUE_BYTES, BULK_BYTES_MAX, KEEP_ALIVE, REQUEST_BYTES_MAX, SLOW_ENTRIES, SLOW_MIN,
+    TRANSACTION_BYTES_MAX,
+};
 
 /// The settings of one core.
 #[derive(Debug)]
@@ -18,6 +21,8 @@ pub(super) struct Settings {
     pub(super) slow_min_us: Cell<i64>,
     /// Commands that `SLOWLOG` remembers.
     pub(super) slow_entries_max: Cell<u64>,
+    /// Bytes of a value.
+    pub(super) value_bytes_max: Cell<usize>,
 }
 
 impl Settings {
@@ -28,7 +33,23 @@ impl Settings {
             keep_alive_s: Cell::new(KEEP_ALIVE.as_secs()),
             slow_min_us: Cell::new(SLOW_MIN.as_micros() as i64),
             slow_entries_max: Cell::new(SLOW_ENTRIES),
+            value_bytes_max: Cell::new(BULK_BYTES_MAX),
         }
+    }
+
+    /// Whether values may be longer than an entry of the log.
+    pub(super) fn takes_long_values(&self) -> bool {
+        self.value_bytes_max.get() > BULK_BYTES_MAX
+    }
+
+    /// Bytes of a request.
+    pub(super) fn request_bytes_max(&self) -> usize {
+        REQUEST_BYTES_MAX.max(self.value_bytes_max.get() + BESIDE_LONG_VALUE_BYTES)
+    }
+
+    /// Bytes of the commands of a transaction.
+    pub(super) fn transaction_bytes_max(&self) -> usize {
+        if self.takes_long_values() { self.request_bytes_max() } else { TRANSACTION_BYTES_MAX }
     }
 
     /// How long a client may ask for nothing.

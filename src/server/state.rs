@@ -76,6 +76,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) reply_bytes: Rc<Cell<usize>>,
     /// When the log last refused a read.
     pub(super) read_refused: Cell<Option<Duration>>,
+    /// How many payloads were proposed in parts.
+    pub(super) long_entries: Cell<u64>,
     pub(super) watches: Watches,
     pub(super) leaderships: Leaderships,
     pub(super) started: Duration,
@@ -108,6 +110,7 @@ impl<E: Env> Shared<E> {
             payload_bytes: Cell::new(0),
             reply_bytes: Rc::default(),
             read_refused: Cell::new(None),
+            long_entries: Cell::default(),
             watches: Watches::default(),
             leaderships: Leaderships::default(),
             started,

@@ -18,7 +18,7 @@ use coracle_engine::env::Env;
 use super::commands::{self, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub};
 use super::kv::note_value;
 use super::kv::op::{Fence, Steps};
-use super::limits::{REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use super::limits::{REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
 use super::resp::{Args, OwnedArgs, Writer};
 use super::session::{Kind, Session, Step};
 use super::upgrade::new_entries_allowed;
@@ -54,9 +54,10 @@ impl Transaction {
         self.refused = true;
     }
 
-    fn grow(&mut self, bytes: usize) -> Result<(), CommandError> {
+    fn grow(&mut self, bytes: usize, bytes_max: usize) -> Result<(), CommandError> {
         self.bytes += bytes;
-        (self.bytes <= TRANSACTION_BYTES_MAX).then_some(()).ok_or(CommandError::TransactionTooLarge)
+        let fits = self.bytes <= bytes_max;
+        fits.then_some(()).ok_or(CommandError::TransactionTooLarge(bytes_max))
     }
 
     fn take_slot(&mut self, slot: u16) {
@@ -107,6 +108,10 @@ impl<E: Env> Session<E> {
     pub(super) fn queue(&mut self, spec: &Spec, args: Args<'_>) -> Result<Step, CommandError> {
         match spec.handler {
             Handler::Read(parse) | Handler::Write(parse) => {
+                let slot = spec.slot_of(args)?;
+                if slot.is_some_and(|slot| self.awaits_leader(slot)) {
+                    return Ok(Step::AfterElection);
+                }
                 if !self.queue_keyed(spec, parse, args)? {
                     return Ok(Step::Next);
                 }
@@ -140,7 +145,8 @@ impl<E: Env> Session<E> {
     fn queue_local(&mut self, args: Args<'_>) -> Result<(), CommandError> {
         let Some(transaction) = &mut self.transaction else { return Ok(()) };
         let bytes: usize = args.iter().map(|arg| arg.len() + 8).sum();
-        transaction.grow(bytes + LOCAL_COST_BYTES)?;
+        let bytes_max = self.server.settings.transaction_bytes_max();
+        transaction.grow(bytes + LOCAL_COST_BYTES, bytes_max)?;
         transaction.locals.push((transaction.steps.len(), args.into()));
         Ok(())
     }
@@ -162,7 +168,10 @@ impl<E: Env> Session<E> {
             return Ok(false);
         }
         let protocol = self.client.protocol.get();
+        let (value_bytes_max, bytes_max) =
+            (self.value_bytes_max(), self.server.settings.transaction_bytes_max());
         let mut parsing = Parse::new(&mut self.encoder, self.now_ms);
+        parsing.value_bytes_max = value_bytes_max;
         let parsed = parse(args, &mut parsing);
         let (sets_expiry, values) = (parsing.sets_expiry, parsing.values);
         let writes = writes && parsing.refusal.is_none();
@@ -171,7 +180,7 @@ impl<E: Env> Session<E> {
         let before = transaction.steps.bytes();
         match parsed {
             Ok(payload) => {
-                note_value(payload.len());
+                note_value(payload.len().min(value_bytes_max));
                 transaction.steps.push(&payload);
                 transaction.writes |= writes;
                 transaction.sets_expiry |= sets_expiry;
@@ -183,7 +192,7 @@ impl<E: Env> Session<E> {
                 transaction.steps.push_reply(&reply);
             }
         }
-        transaction.grow(transaction.steps.bytes() - before).map(|()| true)
+        transaction.grow(transaction.steps.bytes() - before, bytes_max).map(|()| true)
     }
 
     /// `EXEC`.

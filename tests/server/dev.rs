@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use crate::support::cluster::{Dev, Place};
-use crate::support::wait::SOON;
+use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
 #[test]
@@ -46,6 +46,34 @@ fn it_says_what_to_type_and_leaves_nothing_behind() {
     assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
     assert!(!ended.output.contains("panicked"), "{}", ended.output);
     assert_eq!(place.temporary_files(), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let arguments = ["--data-dir", directory.path().to_str().unwrap()];
+    let value: String = (0..16 << 20).map(|at| char::from(b'a' + (at / 999 % 26) as u8)).collect();
+    let dev = Dev::start(&arguments);
+    for id in 1..=3 {
+        let mut connection = Connection::open(dev.address(id), SOON).unwrap();
+        let reply = connection.command("CONFIG SET proto-max-bulk-len 16777216").unwrap();
+        assert_eq!(reply, Reply::Simple("OK".into()));
+    }
+    dev.client(1).set("long", &value, SOON).unwrap();
+    for id in 1..=3 {
+        let mut follower = Connection::open(dev.address(id), SOON).unwrap();
+        follower.command("READONLY").unwrap();
+        wait::until("the value on a node", SOON, || match follower.command("GET long") {
+            Ok(Reply::Bulk(found)) if found == value.as_bytes() => Ok(()),
+            Ok(other) => Err(format!("{} bytes", other.to_string().len())),
+            Err(error) => Err(error.to_string()),
+        });
+    }
+    let (ended, place) = dev.end(libc::SIGTERM);
+    assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
+    let dev = Dev::start_at(place, &arguments);
+    let Reply::Bulk(found) = dev.client(1).get("long", SOON).unwrap() else { panic!("it is lost") };
+    assert!(found == value.as_bytes(), "{} bytes came back", found.len());
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod support;
 mod addresses;
 mod blocked_log;
 mod clients;
+mod clients_restart;
 mod crash;
 mod dev;
 mod disk_errors;

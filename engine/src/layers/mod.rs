@@ -10,6 +10,7 @@
 //! (`Records`, `Parse`).
 
 pub(crate) mod fields;
+pub mod long;
 pub mod session;
 #[cfg(test)]
 pub(crate) mod testing;

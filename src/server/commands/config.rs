@@ -2,7 +2,9 @@
 
 use super::{CommandError, quoted};
 use crate::server::kv::glob_matches;
-use crate::server::limits::{BULK_BYTES_MAX, CLIENTS_PER_CORE_LIMIT, SLOW_ENTRIES_MAX};
+use crate::server::limits::{
+    BULK_BYTES_MAX, CLIENTS_PER_CORE_LIMIT, LONG_VALUE_BYTES_MAX, SLOW_ENTRIES_MAX,
+};
 use crate::server::resp::{Args, Writer, parse_i64};
 use crate::server::settings::Settings;
 
@@ -37,7 +39,16 @@ fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
         ),
         fixed("maxmemory", "0"),
         fixed("maxmemory-policy", "noeviction"),
-        fixed("proto-max-bulk-len", &BULK_BYTES_MAX.to_string()),
+        (
+            "proto-max-bulk-len",
+            settings.value_bytes_max.get().to_string(),
+            Change::Number {
+                min: BULK_BYTES_MAX as i64,
+                max: LONG_VALUE_BYTES_MAX as i64,
+                // It fits: the bounds above are checked first.
+                set: |settings, bytes| settings.value_bytes_max.set(bytes as usize),
+            },
+        ),
         fixed("save", ""),
         (
             "slowlog-log-slower-than",

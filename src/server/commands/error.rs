@@ -3,7 +3,7 @@
 use coracle_engine::NodeId;
 use thiserror::Error;
 
-use crate::server::limits::TRANSACTION_BYTES_MAX;
+use crate::server::limits::BULK_BYTES_MAX;
 
 /// A refusal. Its text is the error reply, code included.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -178,10 +178,12 @@ pub enum CommandError {
     NotInTransaction(&'static str),
     /// The queued commands are more than a log entry holds.
     #[error(
-        "ERR the commands of the transaction take more than {TRANSACTION_BYTES_MAX} bytes in the log; make \
-         smaller transactions"
+        "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
-    TransactionTooLarge,
+    TransactionTooLarge(usize),
+    /// A key that is too long, while values may be longer.
+    #[error("ERR a key has {0} bytes; keys may have at most {BULK_BYTES_MAX}")]
+    KeyTooLong(usize),
     /// A member runs a version that could not apply a new kind of log entry.
     #[error(
         "UPGRADE nothing was done: node {0} runs a version without this command; upgrade all nodes first"

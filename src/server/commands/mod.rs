@@ -23,7 +23,7 @@ pub use spec::{Fan, Handler, Local, ParseFn, Spec, Sub, Subcommand, all, find, p
 
 use super::kv::longest_value;
 use super::kv::op::{Encoder, Expiry};
-use super::limits::{REPLY_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
+use super::limits::{BULK_BYTES_MAX, REPLY_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
 use super::resp::{Args, parse_i64};
 
 /// What parsing needs besides the arguments.
@@ -42,13 +42,23 @@ pub struct Parse<'a> {
     /// Set when a write can only be refused, with this, or has nothing to write to. The payload is a query then, which
     /// no log may have.
     pub refusal: Option<CommandError>,
+    /// Bytes to which a value may grow.
+    pub value_bytes_max: usize,
 }
 
 impl<'a> Parse<'a> {
     /// With an encoder whose head is set, and the clock in milliseconds since 1970.
     #[must_use]
     pub fn new(encoder: &'a mut Encoder, now_ms: u64) -> Self {
-        Self { encoder, now_ms, sets_expiry: false, values: 0, unix_ms: now_ms, refusal: None }
+        Self {
+            encoder,
+            now_ms,
+            sets_expiry: false,
+            values: 0,
+            unix_ms: now_ms,
+            refusal: None,
+            value_bytes_max: BULK_BYTES_MAX,
+        }
     }
 
     /// A moment of the wall clock, as the log has it.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::table::COMMANDS;
 use super::{CommandError, Parse};
 use crate::server::cluster::slot_of;
+use crate::server::limits::BULK_BYTES_MAX;
 use crate::server::resp::Args;
 
 /// Turns a request into the payload of a query or proposal.
@@ -226,11 +227,19 @@ impl Spec {
     /// The hash slot of all of its keys; `None` without keys.
     ///
     /// # Errors
-    /// [`CommandError::CrossSlot`] if the keys have different slots.
+    /// [`CommandError::CrossSlot`] if the keys have different slots, or [`CommandError::KeyTooLong`].
     pub fn slot_of(&self, args: Args<'_>) -> Result<Option<u16>, CommandError> {
-        let mut keys = self.keys_of(args).map(slot_of);
-        let Some(slot) = keys.next() else { return Ok(None) };
-        if keys.all(|other| other == slot) { Ok(Some(slot)) } else { Err(CommandError::CrossSlot) }
+        let mut slot = None;
+        for key in self.keys_of(args) {
+            if key.len() > BULK_BYTES_MAX {
+                return Err(CommandError::KeyTooLong(key.len()));
+            }
+            let own = slot_of(key);
+            if *slot.get_or_insert(own) != own {
+                return Err(CommandError::CrossSlot);
+            }
+        }
+        Ok(slot)
     }
 }
 

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{CommandError, Parse, integer, is};
 use crate::server::kv::op::{Expiry, Read, SetIf, SetReply, Write};
 use crate::server::kv::{Summand, note_growth, note_value};
+use crate::server::limits::BULK_BYTES_MAX;
 use crate::server::resp::Args;
 
 type Parsed = Result<Bytes, CommandError>;
@@ -170,15 +171,24 @@ pub(super) fn msetnx(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
 }
 
 pub(super) fn append(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
-    note_growth(args[2].len());
-    Ok(parse.encoder.write(&Write::Append { key: &args[1], value: &args[2] }))
+    let (key, value, bytes_max) = (&args[1], &args[2], parse.value_bytes_max);
+    note_growth(value.len(), bytes_max);
+    Ok(parse.encoder.write(&match bytes_max {
+        BULK_BYTES_MAX => Write::Append { key, value },
+        _ => Write::AppendUpTo { key, value, bytes_max: bytes_max as u64 },
+    }))
 }
 
 pub(super) fn setrange(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
     let offset = integer(&args[2])?;
     let offset = u64::try_from(offset).map_err(|_| CommandError::OffsetOutOfRange)?;
-    note_value(args[3].len().saturating_add(usize::try_from(offset).unwrap_or(usize::MAX)));
-    Ok(parse.encoder.write(&Write::SetRange { key: &args[1], offset, value: &args[3] }))
+    let (key, value, bytes_max) = (&args[1], &args[3], parse.value_bytes_max);
+    let end = value.len().saturating_add(usize::try_from(offset).unwrap_or(usize::MAX));
+    note_value(end.min(bytes_max));
+    Ok(parse.encoder.write(&match bytes_max {
+        BULK_BYTES_MAX => Write::SetRange { key, offset, value },
+        _ => Write::SetRangeUpTo { key, offset, value, bytes_max: bytes_max as u64 },
+    }))
 }
 
 fn add(key: &[u8], delta: i64, parse: &mut Parse<'_>) -> Parsed {

@@ -110,6 +110,19 @@ impl Encoder {
                 put_bytes(out, key);
                 put_bytes(out, value);
             }
+            Write::AppendUpTo { key, value, bytes_max } => {
+                let out = self.begin(APPENDUPTO, key.len() + value.len());
+                out.put_u64_le(bytes_max);
+                put_bytes(out, key);
+                put_bytes(out, value);
+            }
+            Write::SetRangeUpTo { key, offset, value, bytes_max } => {
+                let out = self.begin(SETRANGEUPTO, key.len() + value.len());
+                out.put_u64_le(bytes_max);
+                out.put_u64_le(offset);
+                put_bytes(out, key);
+                put_bytes(out, value);
+            }
             Write::IncrBy { key, delta } => {
                 let out = self.begin(INCRBY, key.len());
                 out.put_i64_le(delta);

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use crate::server::limits::BULK_BYTES_MAX;
+use crate::server::limits::LONG_VALUE_BYTES_MAX;
 
 /// Values up to this length are not worth a look.
 pub(super) const SHORT_BYTES_MAX: usize = 1024;
@@ -18,13 +18,13 @@ thread_local! {
 /// A value of so many bytes is there, or may be soon.
 pub(in crate::server) fn note_value(bytes: usize) {
     if bytes > SHORT_BYTES_MAX {
-        LONGEST.set(LONGEST.get().max(bytes).min(BULK_BYTES_MAX));
+        LONGEST.set(LONGEST.get().max(bytes).min(LONG_VALUE_BYTES_MAX));
     }
 }
 
-/// So many bytes may be added to a value.
-pub(in crate::server) fn note_growth(bytes: usize) {
-    note_value(LONGEST.get().saturating_add(bytes));
+/// So many bytes may be added to a value, up to `bytes_max` in all.
+pub(in crate::server) fn note_growth(bytes: usize, bytes_max: usize) {
+    note_value(LONGEST.get().saturating_add(bytes).min(bytes_max));
 }
 
 /// No value of this core is longer.

@@ -197,7 +197,8 @@ impl<'a> Step<'a> {
     }
 }
 
-/// A change. `Exec` is a transaction: all of its steps in order, or nothing; [`Step::decode`] reads each.
+/// A change. `Exec` is a transaction: all of its steps in order, or nothing; [`Step::decode`] reads each. `Append` and
+/// `SetRange` make no value longer than 1 MiB; those that say up to which length are for servers that allow more.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)] // the names are those of the commands' arguments
 pub enum Write<'a> {
@@ -207,6 +208,8 @@ pub enum Write<'a> {
     MSet { pairs: List<'a>, only_if_all_absent: bool },
     Append { key: &'a [u8], value: &'a [u8] },
     SetRange { key: &'a [u8], offset: u64, value: &'a [u8] },
+    AppendUpTo { key: &'a [u8], value: &'a [u8], bytes_max: u64 },
+    SetRangeUpTo { key: &'a [u8], offset: u64, value: &'a [u8], bytes_max: u64 },
     IncrBy { key: &'a [u8], delta: i64 },
     IncrByFloat { key: &'a [u8], delta: &'a [u8] },
     Del { keys: List<'a> },
@@ -250,6 +253,8 @@ impl Write<'_> {
             | Self::GetEx { key, .. }
             | Self::Append { key, .. }
             | Self::SetRange { key, .. }
+            | Self::AppendUpTo { key, .. }
+            | Self::SetRangeUpTo { key, .. }
             | Self::IncrBy { key, .. }
             | Self::IncrByFloat { key, .. }
             | Self::Expire { key, .. }
@@ -334,7 +339,7 @@ pub(super) mod code {
     opcodes! {
         TICK = 1, SET = 2, GETDEL = 3, GETEX = 4, MSET = 5, APPEND = 6, SETRANGE = 7, INCRBY = 8,
         INCRBYFLOAT = 9, DEL = 10, EXPIRE = 11, PERSIST = 12, RENAME = 13, COPY = 14, FLUSH = 15,
-        EXEC = 16, REPLY = 17,
+        EXEC = 16, REPLY = 17, APPENDUPTO = 18, SETRANGEUPTO = 19,
         GET = 64, MGET = 65, STRLEN = 66, GETRANGE = 67, EXISTS = 68, TTL = 69, TYPE = 70, KEYS = 71,
         SCAN = 72, RANDOMKEY = 73, SIZE = 74, COUNTINSLOT = 75, KEYSINSLOT = 76, EXPIRING = 77,
         EACH = 78, FIRSTDEADLINE = 79, INSPECT = 80, REFUSE = 81,
@@ -464,6 +469,15 @@ fn decode_write<'a>(code: u8, fields: &mut Fields<'a>) -> Option<Write<'a>> {
         APPEND => Write::Append { key: fields.bytes()?, value: fields.bytes()? },
         SETRANGE => {
             Write::SetRange { offset: fields.u64()?, key: fields.bytes()?, value: fields.bytes()? }
+        }
+        APPENDUPTO => {
+            let bytes_max = fields.u64()?;
+            Write::AppendUpTo { key: fields.bytes()?, value: fields.bytes()?, bytes_max }
+        }
+        SETRANGEUPTO => {
+            let (bytes_max, offset) = (fields.u64()?, fields.u64()?);
+            let (key, value) = (fields.bytes()?, fields.bytes()?);
+            Write::SetRangeUpTo { key, offset, value, bytes_max }
         }
         INCRBY => Write::IncrBy { delta: fields.i64()?, key: fields.bytes()? },
         INCRBYFLOAT => Write::IncrByFloat { key: fields.bytes()?, delta: fields.bytes()? },

@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::longest::longest_value;
 use super::record::Record;
 use super::table::{Records, Table};
 use crate::server::limits::{
@@ -44,13 +45,11 @@ pub(super) struct Bounds {
 impl Bounds {
     /// For a state that takes so many bytes of memory.
     pub(super) fn of(memory_bytes: u64) -> Self {
-        let part = |parts: u64| {
-            usize::try_from(memory_bytes / parts)
-                .unwrap_or(usize::MAX)
-                .max(SNAPSHOT_ASIDE_BYTES_MIN)
-        };
+        let least = SNAPSHOT_ASIDE_BYTES_MIN.max(4 * longest_value());
+        let part =
+            |parts: u64| usize::try_from(memory_bytes / parts).unwrap_or(usize::MAX).max(least);
         let (soft, hard) = (part(SNAPSHOT_ASIDE_SOFT_PARTS), part(SNAPSHOT_ASIDE_HARD_PARTS));
-        Self { soft, hard: hard.max(2 * SNAPSHOT_ASIDE_BYTES_MIN) }
+        Self { soft, hard: hard.max(2 * least) }
     }
 }
 

@@ -15,8 +15,8 @@
 //! are ahead of their turn. A value has tails only if its item does not fit a chunk as a whole.
 //!
 //! An image is valid if and only if its parts are there in this order and nothing else, no key and no position
-//! is there twice, each position below `keys` is there, no key or value is larger than the largest payload, and
-//! the checksum is right. Equal states (keys, values, deadlines, positions, log time) give equal images, byte
+//! is there twice, each position below `keys` is there, no value is larger than any version allows, and the checksum is
+//! right. Equal states (keys, values, deadlines, positions, log time) give equal images, byte
 //! for byte, as long as nothing is ahead of its turn; an image in which something is gives the same state when
 //! it is restored.
 
@@ -25,7 +25,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::{Buf, Bytes};
-use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::{Restore, SnapshotError, SnapshotStream};
 
@@ -33,6 +32,7 @@ use super::State;
 use super::keyspace::Keyspace;
 use super::record::Record;
 use super::shadow::{Bounds, Next, Shadow};
+use crate::server::limits::LONG_VALUE_BYTES_MAX;
 
 const MAGIC: &[u8; 4] = b"CKV2";
 const ITEM: u8 = 1;
@@ -302,7 +302,7 @@ impl Loading {
                     let length = rest.try_get_u32_le().map_err(cut)?;
                     let open = self.open.as_mut().ok_or_else(|| damaged("a tail of nothing"))?;
                     let bytes = take(&mut rest, length)?;
-                    if open.value.len() + bytes.len() > PAYLOAD_BYTES_MAX {
+                    if open.value.len() + bytes.len() > LONG_VALUE_BYTES_MAX {
                         return Err(damaged("a value is too large"));
                     }
                     open.value.extend_from_slice(bytes);
@@ -385,7 +385,7 @@ impl Loading {
 
 fn take<'a>(rest: &mut &'a [u8], length: u32) -> Result<&'a [u8], SnapshotError> {
     let length = length as usize;
-    if length > PAYLOAD_BYTES_MAX {
+    if length > LONG_VALUE_BYTES_MAX {
         return Err(damaged(format_args!("a key or value of {length} bytes")));
     }
     rest.split_off(..length).ok_or_else(|| damaged("a record is cut off"))

@@ -5,7 +5,7 @@
 //! a single change can make does not depend on how many records there are. What is given up as a whole is freed by a
 //! thread of its own.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::LazyLock;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 
@@ -20,7 +20,7 @@ const PAGE_RECORDS: usize = 1024;
 const PART_RECORDS: usize = 8192;
 
 /// Keys that are fetched at once: more than a processor's fetches under way, and their lines fit its first cache.
-const PREFETCHED_MAX: usize = 32;
+pub(super) const PREFETCHED_MAX: usize = 32;
 
 /// What a record takes in the index: its position and a tag, at a mean load of two thirds.
 pub(super) const INDEX_BYTES: usize = 8;
@@ -53,8 +53,11 @@ impl Table {
 
     /// The hash of a key in this table.
     pub(super) fn hash(&self, key: &[u8]) -> u32 {
+        // Without its length before it, which `hash_one` would add: a key is all that is hashed.
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(key);
         // The upper half is as good as any.
-        (self.hasher.hash_one(key) >> 32) as u32
+        (hasher.finish() >> 32) as u32
     }
 
     /// The position of a key, of which this is the hash.

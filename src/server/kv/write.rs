@@ -5,7 +5,8 @@ use super::float::Extended;
 use super::keyspace::Keyspace;
 use super::op::{Expiry, List, SetIf, SetReply, Write, expire_if};
 use super::record::Record;
-use crate::server::limits::BULK_BYTES_MAX;
+use super::table::PREFETCHED_MAX;
+use crate::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 use crate::server::resp::{Writer, parse_i64};
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -33,11 +34,28 @@ pub(super) fn execute(keys: &mut Keyspace, now_ms: u64, write: Write<'_>, out: &
             }
         }
         Write::MSet { pairs, only_if_all_absent } => change.mset(pairs, only_if_all_absent, out),
-        Write::Append { key, value } => change.append(key, value, out),
-        Write::SetRange { key, offset, value } => change.set_range(key, offset, value, out),
+        Write::Append { key, value } => change.append(key, value, BULK_BYTES_MAX, out),
+        Write::SetRange { key, offset, value } => {
+            change.set_range(key, (offset, value), BULK_BYTES_MAX, out);
+        }
+        Write::AppendUpTo { key, value, bytes_max } => {
+            change.append(key, value, up_to(bytes_max), out);
+        }
+        Write::SetRangeUpTo { key, offset, value, bytes_max } => {
+            change.set_range(key, (offset, value), up_to(bytes_max), out);
+        }
         Write::IncrBy { key, delta } => change.incr_by(key, delta, out),
         Write::IncrByFloat { key, delta } => change.incr_by_float(key, delta, out),
-        Write::Del { keys } => out.count(keys.iter().filter(|key| change.delete(key)).count()),
+        Write::Del { keys } => {
+            let (mut ahead, mut count) = (keys.iter(), 0);
+            for (at, key) in keys.iter().enumerate() {
+                if at.is_multiple_of(PREFETCHED_MAX) {
+                    change.keys.prefetch(ahead.by_ref().take(PREFETCHED_MAX));
+                }
+                count += usize::from(change.delete(key));
+            }
+            out.count(count);
+        }
         Write::Expire { key, expiry, conditions } => {
             out.integer(change.expire(key, expiry, conditions).into());
         }
@@ -63,13 +81,22 @@ pub(super) fn execute(keys: &mut Keyspace, now_ms: u64, write: Write<'_>, out: &
 pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> usize {
     let length = |key| keys.live(key, now_ms).map_or(0, |item| item.value().len());
     match write {
-        Write::Append { key, .. } => length(key),
+        Write::Append { key, .. } | Write::AppendUpTo { key, .. } => length(key),
         Write::SetRange { key, offset, .. } => {
             let offset = usize::try_from(*offset).unwrap_or(usize::MAX);
             length(key).max(if offset <= BULK_BYTES_MAX { offset } else { 0 })
         }
+        Write::SetRangeUpTo { key, offset, bytes_max, .. } => {
+            let offset = usize::try_from(*offset).unwrap_or(usize::MAX);
+            length(key).max(if offset <= up_to(*bytes_max) { offset } else { 0 })
+        }
         _ => 0,
     }
+}
+
+/// The length that an entry allows for a value. None allows more than all versions take.
+fn up_to(bytes_max: u64) -> usize {
+    usize::try_from(bytes_max).map_or(LONG_VALUE_BYTES_MAX, |max| max.min(LONG_VALUE_BYTES_MAX))
 }
 
 struct Change<'k> {
@@ -168,25 +195,31 @@ impl Change<'_> {
         self.live(key).map_or(0, |item| item.value().len())
     }
 
-    fn append(&mut self, key: &[u8], tail: &[u8], out: &mut Writer<'_>) {
+    fn append(&mut self, key: &[u8], tail: &[u8], bytes_max: usize, out: &mut Writer<'_>) {
         let bytes = self.length(key) + tail.len();
-        if bytes > BULK_BYTES_MAX {
+        if bytes > bytes_max {
             return out.error(TOO_LONG);
         }
         self.change_value(key, |value| value.extend_from_slice(tail));
         out.count(bytes);
     }
 
-    fn set_range(&mut self, key: &[u8], offset: u64, part: &[u8], out: &mut Writer<'_>) {
+    fn set_range(
+        &mut self,
+        key: &[u8],
+        (offset, part): (u64, &[u8]),
+        bytes_max: usize,
+        out: &mut Writer<'_>,
+    ) {
         let length = self.length(key);
         if part.is_empty() {
             return out.count(length);
         }
         let end = offset.saturating_add(part.len() as u64);
-        if end > BULK_BYTES_MAX as u64 {
+        if end > bytes_max as u64 {
             return out.error(TOO_LONG);
         }
-        // Both fit into usize: they are at most BULK_BYTES_MAX.
+        // Both fit into usize: they are at most `bytes_max`.
         let (offset, end) = (offset as usize, end as usize);
         self.change_value(key, |value| {
             if value.len() < end {

@@ -33,15 +33,14 @@ pub enum ProtocolError {
     BadLength,
     /// The length of an argument is above the limit.
     #[error(
-        "Protocol error: invalid bulk length: an argument takes {0} bytes, at most {BULK_BYTES_MAX} are allowed \
-         (proto-max-bulk-len)"
+        "Protocol error: invalid bulk length: an argument takes {0} bytes, more than is allowed (proto-max-bulk-len)"
     )]
     BulkTooLong(u64),
     /// A line or an argument does not end with CRLF.
     #[error("Protocol error: expected CRLF")]
     ExpectedCrlf,
     /// All arguments together are above the limit.
-    #[error("Protocol error: too big request: at most {REQUEST_BYTES_MAX} bytes are allowed")]
+    #[error("Protocol error: too big request")]
     RequestTooLong,
 }
 
@@ -110,7 +109,7 @@ impl From<Args<'_>> for OwnedArgs {
     fn from(args: Args<'_>) -> Self {
         let mut source = Vec::new();
         let span = |arg: &[u8]| {
-            // Both fit: a request is shorter than REQUEST_BYTES_MAX, which is checked against u32.
+            // Both fit: no limit of a request is near 4 GiB.
             let start = source.len() as u32;
             source.extend_from_slice(arg);
             Span { start, end: source.len() as u32 }
@@ -149,6 +148,8 @@ pub struct Decoder {
     missing: usize,
     spans: Vec<Span>,
     inline: Option<Vec<u8>>,
+    /// Bytes of an argument, and of a request.
+    limits: (usize, usize),
 }
 
 impl Default for Decoder {
@@ -168,7 +169,13 @@ impl Decoder {
             missing: 0,
             spans: Vec::new(),
             inline: None,
+            limits: (BULK_BYTES_MAX, REQUEST_BYTES_MAX),
         }
+    }
+
+    /// Sets the most bytes that an argument may have, and a whole request.
+    pub fn set_limits(&mut self, arg_bytes_max: usize, request_bytes_max: usize) {
+        self.limits = (arg_bytes_max, request_bytes_max);
     }
 
     /// Looks for a whole request at the start of `buffer`; gives its length in bytes.
@@ -257,9 +264,9 @@ impl Decoder {
         let bytes = bytes.ok_or(ProtocolError::BadLength)?;
         let bytes = usize::try_from(bytes)
             .ok()
-            .filter(|bytes| *bytes <= BULK_BYTES_MAX)
+            .filter(|bytes| *bytes <= self.limits.0)
             .ok_or(ProtocolError::BulkTooLong(bytes))?;
-        if self.position + bytes + 2 > REQUEST_BYTES_MAX {
+        if self.position + bytes + 2 > self.limits.1 {
             return Err(ProtocolError::RequestTooLong);
         }
         self.state = State::Body { bytes };
@@ -272,7 +279,7 @@ impl Decoder {
         if terminator != b"\r\n" {
             return Err(ProtocolError::ExpectedCrlf);
         }
-        // Both fit: a request is shorter than REQUEST_BYTES_MAX, which is checked against u32.
+        // Both fit: no limit of a request is near 4 GiB.
         self.spans.push(Span { start: self.position as u32, end: end as u32 });
         self.position = end + 2;
         self.searched = self.position;

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use coracle_engine::core::ClusterView;
+use coracle_engine::core::testing::change_view;
+use coracle_engine::{NodeId, Term};
+
 use super::world::{START_MS, World, command, view};
 
 #[test]
@@ -91,4 +95,36 @@ fn keys_expire_although_a_clock_was_ahead() {
     assert_eq!(world.ask(&client, &command("GET until")), "$1\r\n1\r\n");
     world.advance(Duration::from_millis(2000));
     assert_eq!(world.ask(&client, &command("GET until")), "$-1\r\n");
+}
+
+/// A planned change of leaders is a pause for clients, not an error.
+#[test]
+fn requests_wait_a_moment_for_a_leader() {
+    let mut world = World::new(view(2, 1));
+    let client = world.connect();
+    assert_eq!(world.ask(&client, &command("SET k v")), "+OK\r\n");
+    let leave = |view: &mut ClusterView| view.leaders = vec![(Term(2), None); 2];
+    let back = |view: &mut ClusterView| view.leaders = vec![(Term(3), Some(NodeId(1))); 2];
+    for request in ["GET k", "SET k v", "MULTI"] {
+        change_view(&world.core, leave);
+        let sent = [command(request), command("GET k")].concat();
+        let begun = world.ask(&client, &sent);
+        assert!(begun.is_empty() || begun == "+OK\r\n", "{begun}");
+        world.advance(Duration::from_millis(20));
+        change_view(&world.core, back);
+        world.advance(Duration::from_millis(10));
+        let reply = String::from_utf8(world.received_by(&client)).unwrap();
+        assert!(!reply.is_empty() && !reply.contains('-'), "{request}: {reply}");
+        world.advance(Duration::from_millis(200));
+    }
+    // It does not come back: the first request is told after a moment, and the next ones at once.
+    world.ask(&client, &command("DISCARD"));
+    change_view(&world.core, leave);
+    assert_eq!(world.ask(&client, &command("GET k")), "");
+    for _ in 0..60 {
+        world.advance(Duration::from_millis(5));
+    }
+    let down = "-CLUSTERDOWN Hash slot not served\r\n";
+    assert_eq!(String::from_utf8(world.received_by(&client)).unwrap(), down);
+    assert_eq!(world.ask(&client, &command("GET k")), down);
 }

@@ -23,7 +23,8 @@ fn protocol_errors_are_answered_and_end_the_connection() {
         ("*1\r\n$-1\r\n", "invalid bulk length"),
         (
             &oversized,
-            "invalid bulk length: an argument takes 1048577 bytes, at most 1048576 are allowed (proto-max-bulk-len)",
+            "invalid bulk length: an argument takes 1048577 bytes, at most 1048576 are allowed (proto-max-bulk-len; \
+             `coracle serve --value-mib` allows up to 16)",
         ),
         (&long_inline, "too big inline request"),
         ("GET \"a\r\n", "unbalanced quotes in request"),

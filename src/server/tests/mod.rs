@@ -6,6 +6,7 @@ mod clients;
 mod expiry;
 mod golden;
 mod hostile;
+mod long_values;
 mod ordering;
 mod scan;
 mod sessions;

@@ -10,6 +10,7 @@ use coracle_engine::{NodeId, ProposeError, QueryError, ShardId, Term};
 use super::world::{World, command, view};
 use crate::server::commands;
 use crate::server::kv::op::{Op, Payload};
+use crate::server::limits::LEADER_WAIT_MAX;
 use crate::server::slot_of;
 
 fn pipeline(lines: &[&str]) -> Vec<u8> {
@@ -190,6 +191,9 @@ fn a_key_of_another_leader_is_moved_and_of_none_is_down() {
     assert_eq!(world.ask(&client, &command("GET {06S}")), "-MOVED 0 10.0.0.2:7000\r\n");
     let key = (0..).map(|n| format!("key{n}")).find(|key| slot_of(key.as_bytes()) / 4096 == 1);
     let reply = world.ask(&client, &command(&format!("SET {} v", key.unwrap())));
+    assert_eq!(reply, "", "it may have one in a moment");
+    world.advance(LEADER_WAIT_MAX);
+    let reply = String::from_utf8(world.received_by(&client)).unwrap();
     assert_eq!(reply, "-CLUSTERDOWN Hash slot not served\r\n");
     let key = (0..).map(|n| format!("key{n}")).find(|key| slot_of(key.as_bytes()) / 4096 == 2);
     let key = key.unwrap();
@@ -321,4 +325,20 @@ fn readonly_sees_the_writes_of_its_connection() {
     world.holds = false;
     world.run();
     assert_eq!(client.received(), "+OK\r\n$3\r\nnew\r\n");
+}
+
+/// In several entries, a change of leaders could leave half of the keys behind an error that says "not done".
+#[test]
+fn very_many_keys_are_deleted_atomically() {
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    let keys: Vec<String> = (0..20_000).map(|at| format!("{{k}}{at}")).collect();
+    for pairs in keys.chunks(5000) {
+        let pairs: String = pairs.iter().map(|key| format!(" {key} v")).collect();
+        assert_eq!(world.ask(&client, &command(&format!("MSET{pairs}"))), "+OK\r\n");
+    }
+    let before = world.log.len();
+    let sent = [command(&format!("DEL {{k}} {}", keys.join(" "))), command("DBSIZE")].concat();
+    assert_eq!(world.ask(&client, &sent), ":20000\r\n:0\r\n");
+    assert_eq!(world.log.len() - before, 1);
 }

@@ -1,6 +1,7 @@
 //! `SCAN` while leaders move: no key that is there all the time is left out in silence.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use coracle_engine::core::testing::change_view;
 use coracle_engine::{NodeId, QueryError, ShardId, Term};
@@ -68,8 +69,84 @@ fn a_scan_that_takes_too_long_is_told_so() {
 #[test]
 fn a_shard_that_cannot_be_read_is_not_left_out_in_silence() {
     let (mut world, client) = filled(1);
+    step(&mut world, &client, "0");
     change_view(&world.core, |view| view.leaders[0] = (Term(2), None));
     world.refuses_queries = Some(QueryError::NotLeader { shard: ShardId(0), leader: None });
     let reply = world.ask(&client, &command("SCAN 0"));
     assert!(reply.starts_with("-TRYAGAIN shard 0 can't be scanned now"), "{reply}");
+}
+
+/// A client that scans the cluster asks a node that dies no more: the others must show what they have taken over, also
+/// behind the cursors that they have given out.
+#[test]
+fn what_is_taken_over_behind_the_cursor_comes_in_the_end() {
+    let (mut world, client) = filled(4);
+    change_view(&world.core, |view| view.leaders[0] = (Term(2), Some(NodeId(2))));
+    world.advance(Duration::from_secs(1)); // It is noticed.
+    world.advance(SCAN_MOVED_MAX);
+    let (mut cursor, mut found, mut moved_again) = ("0".to_owned(), BTreeSet::new(), false);
+    for steps in 0.. {
+        let (next, keys) = step(&mut world, &client, &cursor);
+        found.extend(keys);
+        cursor = next;
+        if steps == 2 {
+            assert_ne!(cursor, "0");
+            change_view(&world.core, |view| view.leaders[0] = (Term(3), Some(NodeId(1))));
+        }
+        // It is taken over once more while its keys are shown.
+        let is_second_part = cursor.parse::<u64>().unwrap() >> 52 == 1;
+        if is_second_part && !std::mem::replace(&mut moved_again, true) {
+            change_view(&world.core, |view| view.leaders[0] = (Term(4), Some(NodeId(3))));
+        }
+        if cursor == "0" {
+            break;
+        }
+        assert!(steps < 4 * KEYS, "it does not end");
+    }
+    assert!(moved_again);
+    assert_eq!(found.len(), KEYS);
+}
+
+#[test]
+fn a_scan_ends_although_leaders_change_with_each_step() {
+    let (mut world, client) = filled(2);
+    let (mut cursor, mut term) = ("0".to_owned(), 1);
+    for _ in 0..40 {
+        cursor = step(&mut world, &client, &cursor).0;
+        term += 1;
+        change_view(&world.core, |view| view.leaders[1] = (Term(term), Some(NodeId(1))));
+    }
+    for steps in 0.. {
+        cursor = step(&mut world, &client, &cursor).0;
+        if cursor == "0" {
+            break;
+        }
+        assert!(steps < 4 * KEYS, "it does not end");
+    }
+}
+
+/// While the second part of a scan is at a shard, that shard changes once more. Those that changed in between must still
+/// come.
+#[test]
+fn shards_between_two_changes_of_another_are_not_left_out() {
+    let (mut world, client) = filled(4);
+    change_view(&world.core, |view| view.leaders[..3].fill((Term(2), Some(NodeId(2)))));
+    world.advance(Duration::from_secs(1)); // It is noticed.
+    world.advance(SCAN_MOVED_MAX);
+    let (mut cursor, mut found) = step(&mut world, &client, "0");
+    for shard in [0, 1, 2] {
+        change_view(&world.core, |view| view.leaders[shard] = (Term(3), Some(NodeId(1))));
+        world.advance(Duration::from_millis(200));
+    }
+    let mut is_changed = false;
+    while cursor != "0" {
+        if cursor.parse::<u64>().unwrap() >> 52 == 1 && !std::mem::replace(&mut is_changed, true) {
+            change_view(&world.core, |view| view.leaders[0] = (Term(4), Some(NodeId(1))));
+        }
+        let (next, keys) = step(&mut world, &client, &cursor);
+        found.extend(keys);
+        cursor = next;
+    }
+    assert!(is_changed);
+    assert_eq!(BTreeSet::from_iter(found).len(), KEYS);
 }

@@ -6,6 +6,7 @@ use coracle::server::kv::op::{
     Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
 };
 use coracle::sessions::Entry as SessionEntry;
+use coracle_engine::layers::long;
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
@@ -73,6 +74,9 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
         Some(payload) => op(&payload.op),
         None => opaque(payload),
     };
+    if let Some((id, position, length)) = long::place_of(payload) {
+        return format!("a command of {length} bytes, number {id}: its part at {position}");
+    }
     match in_session(payload) {
         None => plain(payload),
         Some(SessionEntry::Plain(inner)) => plain(&inner),
@@ -163,8 +167,10 @@ fn written(write: &Write<'_>) -> String {
             let name = if *only_if_all_absent { "MSETNX" } else { "MSET" };
             format!("{name} {}", keys(pairs))
         }
-        Write::Append { key, value } => format!("APPEND {} {}", word(key), word(value)),
-        Write::SetRange { key, offset, value } => {
+        Write::Append { key, value } | Write::AppendUpTo { key, value, .. } => {
+            format!("APPEND {} {}", word(key), word(value))
+        }
+        Write::SetRange { key, offset, value } | Write::SetRangeUpTo { key, offset, value, .. } => {
             format!("SETRANGE {} {offset} {}", word(key), word(value))
         }
         Write::IncrBy { key, delta } => format!("INCRBY {} {delta}", word(key)),

@@ -1,0 +1,448 @@
+//! Long entries: a payload that is larger than the log takes at once, as several entries.
+//!
+//! Entries, the log's groups and the frames between nodes are bounded, so that nobody waits long behind one of them.
+//! [`LongEntries`] stands around a state machine and gives it payloads of up to
+//! [`LONG_ENTRY_BYTES_MAX`]. The proposer cuts them ([`parts`]) and proposes the parts in order, to the same leader; with
+//! the last one, the machine applies the whole.
+//!
+//! ```text
+//! part = 0xC0 | id u64 LE | length of the whole u32 LE | position of this part u32 LE | bytes, at least one
+//! ```
+//!
+//! # What is gathered
+//! The machine gathers one payload at a time: the first part of another one takes its place. All parts must be of the same
+//! term, because a new leader does not finish what the one before had begun. If a payload is given up half way, its parts
+//! stay in memory until the next long entry, or until the first entry of the next term. Snapshots contain them.
+//!
+//! # Replies
+//! The last part has the reply of the machine, all others have none. If one of them is missing, because the log refused it,
+//! nothing is done, and the reply to the last one is [`INCOMPLETE`]: the payload may be proposed again.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::hook::LeaderHook;
+use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
+use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
+use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
+
+/// What parts begin with.
+const MARK: u8 = 0xc0;
+
+/// The reply to the last part of a payload of which others are missing. The machine must not have such a reply.
+pub const INCOMPLETE: &[u8] = &[MARK];
+
+/// Cuts a payload into entries. Each payload that a leader proposes in one term needs an `id` of its own.
+///
+/// # Panics
+/// If the payload is empty or has more than [`LONG_ENTRY_BYTES_MAX`].
+pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
+    let length = payload.len();
+    assert!((1..=LONG_ENTRY_BYTES_MAX).contains(&length), "{length} bytes are no long entry");
+    payload.chunks(LONG_PART_BYTES_MAX).enumerate().map(move |(number, bytes)| {
+        let mut part = BytesMut::with_capacity(1 + 8 + 4 + 4 + bytes.len());
+        part.put_u8(MARK);
+        part.put_u64_le(id);
+        // Both fit: the longest payload is far below 4 GiB.
+        part.put_u32_le(length as u32);
+        part.put_u32_le((number * LONG_PART_BYTES_MAX) as u32);
+        part.put_slice(bytes);
+        part.freeze()
+    })
+}
+
+/// Where in its payload an entry belongs: the payload's id, the position in it, and its length. `None` for other entries.
+#[must_use]
+pub fn place_of(entry: &[u8]) -> Option<(u64, usize, usize)> {
+    if !Part::is_one(entry) {
+        return None;
+    }
+    let part = Part::decode(&Bytes::copy_from_slice(entry))?;
+    Some((part.id, part.position, part.length))
+}
+
+/// An entry that carries a part.
+#[derive(Debug)]
+struct Part {
+    id: u64,
+    length: usize,
+    position: usize,
+    bytes: Bytes,
+}
+
+impl Part {
+    fn is_one(payload: &[u8]) -> bool {
+        payload.first() == Some(&MARK)
+    }
+
+    /// `None` if it is malformed.
+    fn decode(payload: &Bytes) -> Option<Self> {
+        let mut rest = payload.clone();
+        rest.try_get_u8().ok()?;
+        let id = rest.try_get_u64_le().ok()?;
+        let length = usize::try_from(rest.try_get_u32_le().ok()?).ok()?;
+        let position = usize::try_from(rest.try_get_u32_le().ok()?).ok()?;
+        let part = Self { id, length, position, bytes: rest };
+        (!part.bytes.is_empty() && part.end() <= length && length <= LONG_ENTRY_BYTES_MAX)
+            .then_some(part)
+    }
+
+    fn end(&self) -> usize {
+        self.position + self.bytes.len()
+    }
+}
+
+/// The parts of the payload that is being gathered; none by default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Gathered {
+    term: Term,
+    id: u64,
+    length: usize,
+    parts: Vec<Bytes>,
+}
+
+impl Gathered {
+    fn bytes(&self) -> usize {
+        self.parts.iter().map(Bytes::len).sum()
+    }
+
+    /// Takes a part in if it is the next one. Gives the payload if it was the last.
+    fn add(&mut self, term: Term, part: Part) -> Result<Option<Bytes>, Missing> {
+        let Part { id, length, position, .. } = part;
+        if position == 0 {
+            *self = Self { term, id, length, parts: Vec::new() };
+        }
+        let is_next =
+            (self.term, self.id, self.length, self.bytes()) == (term, id, length, position);
+        if !is_next {
+            return Err(Missing);
+        }
+        let is_last = part.end() == length;
+        self.parts.push(part.bytes);
+        if !is_last {
+            return Ok(None);
+        }
+        let mut whole = BytesMut::with_capacity(length);
+        std::mem::take(self).parts.iter().for_each(|part| whole.put_slice(part));
+        Ok(Some(whole.freeze()))
+    }
+}
+
+/// An earlier part has not come.
+#[derive(Debug, PartialEq, Eq)]
+struct Missing;
+
+/// Gives a state machine long entries; see the [module](self).
+///
+/// The machine's own payloads must not begin with `0xC0`, and its snapshots not with `CLE1`. All nodes must have it before
+/// the first part is proposed.
+#[derive(Debug)]
+pub struct LongEntries<M> {
+    machine: M,
+    gathered: Gathered,
+    layers: Layers<GatheredParse>,
+}
+
+impl<M: StateMachine> LongEntries<M> {
+    /// Long entries for `machine`.
+    pub fn new(machine: M) -> Self {
+        Self { machine, gathered: Gathered::default(), layers: Layers::new(true) }
+    }
+
+    /// The machine inside.
+    pub fn machine(&self) -> &M {
+        &self.machine
+    }
+}
+
+impl<M: StateMachine> StateMachine for LongEntries<M> {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        if !self.gathered.parts.is_empty() && self.gathered.term < entry.term {
+            self.gathered = Gathered::default();
+        }
+        if !Part::is_one(entry.payload) {
+            return self.machine.apply(entry, reply);
+        }
+        let Some(part) = Part::decode(entry.payload) else { return reply.put_slice(INCOMPLETE) };
+        let is_last = part.end() == part.length;
+        match self.gathered.add(entry.term, part) {
+            Ok(Some(payload)) => {
+                self.machine.apply(Apply { payload: &payload, ..entry }, reply);
+            }
+            Err(Missing) if is_last => reply.put_slice(INCOMPLETE),
+            Ok(None) | Err(Missing) => {}
+        }
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+        self.machine.query(request, reply);
+    }
+
+    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
+        self.machine.read(payload, reply);
+    }
+
+    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
+        self.machine.prefetch(&mut payloads.filter(|payload| !Part::is_one(payload)));
+    }
+
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        !Part::is_one(payload) && self.machine.frees_space(payload)
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.layers.snapshot(&self.gathered, GatheredRecords::new, &mut self.machine)
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.layers.restore(part, &mut self.gathered, &mut self.machine)
+    }
+
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        self.machine.hook()
+    }
+}
+
+/// What was gathered, on its way into a snapshot, if anything was.
+///
+/// ```text
+/// image = "CLE1" | term | id | length of the whole | parts | part ... | crc32 u32 LE          numbers are LEB128
+/// part  = length | bytes
+/// ```
+struct GatheredRecords {
+    head: Option<Vec<u8>>,
+    parts: std::vec::IntoIter<Bytes>,
+}
+
+impl GatheredRecords {
+    fn new(gathered: &Gathered) -> Self {
+        let mut head = GatheredParse::MAGIC.to_vec();
+        let Gathered { term, id, length, parts } = gathered.clone();
+        for number in [term.0, id, length as u64, parts.len() as u64] {
+            varint::put(&mut head, number);
+        }
+        Self { head: Some(head), parts: parts.into_iter() }
+    }
+}
+
+impl Records for GatheredRecords {
+    fn next(&mut self, out: &mut Vec<u8>) -> bool {
+        if let Some(head) = self.head.take() {
+            *out = head;
+        } else if let Some(part) = self.parts.next() {
+            varint::put(out, part.len() as u64);
+            out.put_slice(&part);
+        } else {
+            return false;
+        }
+        true
+    }
+}
+
+/// What was gathered, on its way out of a snapshot.
+#[derive(Debug, Default)]
+struct GatheredParse {
+    gathered: Gathered,
+    /// Parts that are still to come; `None` before the head.
+    missing: Option<u64>,
+}
+
+impl Parse for GatheredParse {
+    const MAGIC: &'static [u8; 4] = b"CLE1";
+    const NAME: &'static str = "its long entry";
+    type State = Gathered;
+
+    fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
+        let Some(missing) = &mut self.missing else {
+            if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
+                return Err(Self::damaged("it does not start with CLE1"));
+            }
+            let (term, id, length, parts) = (take!(rest), take!(rest), take!(rest), take!(rest));
+            if length > LONG_ENTRY_BYTES_MAX as u64 || parts > length {
+                return Err(Self::damaged("it is too long"));
+            }
+            let length = length as usize;
+            self.gathered = Gathered { term: Term(term), id, length, parts: Vec::new() };
+            self.missing = Some(parts);
+            return Ok(Ok(()));
+        };
+        let bytes = take!(rest);
+        let room = self.gathered.length - self.gathered.bytes();
+        if bytes == 0 || bytes >= room as u64 {
+            return Err(Self::damaged("a part does not fit it"));
+        }
+        let Some(part) = rest.split_off(..bytes as usize) else { return Ok(Err(CutOff)) };
+        self.gathered.parts.push(Bytes::copy_from_slice(part));
+        *missing -= 1;
+        Ok(Ok(()))
+    }
+
+    fn is_whole(&self) -> bool {
+        self.missing == Some(0)
+    }
+
+    fn finish(&mut self) -> Gathered {
+        std::mem::take(&mut self.gathered)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::layers::testing::{assert_changes_are_noticed, chunks, come_back};
+    use crate::{BufferedSnapshot, LogIndex, ShardId, SnapshotBuffer};
+    use crate::{restore_chunks, snapshot_chunks};
+
+    /// Keeps the last payload and the number of all, and answers with that.
+    #[derive(Debug, Default)]
+    struct Last {
+        count: u8,
+        payload: Bytes,
+        buffer: SnapshotBuffer,
+    }
+
+    impl StateMachine for Last {
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+            self.count += 1;
+            self.payload = entry.payload.clone();
+            reply.put_u8(self.count);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+
+        fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+            let image = [&[self.count], &self.payload[..]].concat();
+            Ok(Box::new(BufferedSnapshot::new(image)))
+        }
+
+        fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+            if let Some(image) = self.buffer.take(part)? {
+                (self.count, self.payload) = (image[0], image[1..].to_vec().into());
+            }
+            Ok(())
+        }
+    }
+
+    fn apply(machine: &mut LongEntries<Last>, term: u64, payload: &Bytes) -> Bytes {
+        let mut reply = BytesMut::new();
+        let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(term), payload };
+        machine.apply(entry, &mut reply);
+        reply.freeze()
+    }
+
+    fn payload(bytes: usize) -> Bytes {
+        (0..bytes).map(|at| (at / 1000) as u8).collect()
+    }
+
+    fn parts_of(bytes: usize, id: u64) -> Vec<Bytes> {
+        parts(&payload(bytes), id).collect()
+    }
+
+    #[test]
+    fn the_machine_gets_the_whole_with_the_last_part() {
+        let mut machine = LongEntries::new(Last::default());
+        assert_eq!(apply(&mut machine, 1, &payload(100)), [1][..], "short ones go as they are");
+        let part = LONG_PART_BYTES_MAX;
+        for (bytes, count) in [(1, 1), (part, 1), (part + 1, 2), (3 * part + 5, 4)] {
+            let before = machine.machine.count;
+            let mut parts = parts_of(bytes, 7);
+            assert_eq!(parts.len(), count);
+            let last = parts.pop().unwrap();
+            for part in parts {
+                assert_eq!(apply(&mut machine, 1, &part), [][..]);
+                assert_eq!(machine.machine.count, before);
+            }
+            assert_eq!(apply(&mut machine, 1, &last), [before + 1][..]);
+            assert_eq!(machine.machine.payload, payload(bytes));
+            assert_eq!(machine.gathered, Gathered::default());
+        }
+    }
+
+    #[test]
+    fn nothing_is_done_unless_all_parts_are_there_in_one_term() {
+        let parts = parts_of(3 * LONG_PART_BYTES_MAX, 7);
+        let others = parts_of(3 * LONG_PART_BYTES_MAX, 8);
+        let (first, second, third) = (&parts[0], &parts[1], &parts[2]);
+        let cases = [
+            vec![(1, third)],
+            vec![(1, first), (1, third)],
+            vec![(1, second), (1, third)],
+            vec![(1, first), (1, second), (2, third)],
+            vec![(1, first), (2, second), (2, third)],
+            vec![(1, first), (1, second), (1, &others[2])],
+            vec![(1, first), (1, &others[0]), (1, second), (1, third)],
+        ];
+        for case in cases {
+            let mut machine = LongEntries::new(Last::default());
+            let replies: Vec<_> =
+                case.iter().map(|(term, part)| apply(&mut machine, *term, part)).collect();
+            let (last, before) = replies.split_last().unwrap();
+            assert!(before.iter().all(Bytes::is_empty), "{case:?}");
+            assert_eq!(last, INCOMPLETE, "{case:?}");
+            assert_eq!(machine.machine.count, 0);
+            for part in &parts {
+                apply(&mut machine, 3, part);
+            }
+            assert_eq!(machine.machine.count, 1, "it may be proposed again");
+        }
+    }
+
+    #[test]
+    fn entries_of_others_may_come_between() {
+        let mut machine = LongEntries::new(Last::default());
+        let parts = parts_of(2 * LONG_PART_BYTES_MAX, 7);
+        apply(&mut machine, 1, &parts[0]);
+        apply(&mut machine, 1, &payload(5));
+        assert_eq!(apply(&mut machine, 1, &parts[1]), [2][..]);
+        apply(&mut machine, 1, &parts[0]);
+        apply(&mut machine, 2, &payload(5));
+        assert_eq!(machine.gathered, Gathered::default(), "the next term frees what was given up");
+    }
+
+    #[test]
+    fn malformed_parts_do_nothing() {
+        let mut machine = LongEntries::new(Last::default());
+        let whole = &parts_of(50, 7)[0];
+        for length in 1..17 {
+            assert_eq!(apply(&mut machine, 1, &whole.slice(..length)), INCOMPLETE);
+        }
+        for at in [9, 12, 13, 16] {
+            let mut wrong = whole.to_vec();
+            wrong[at] = 0xff;
+            apply(&mut machine, 1, &wrong.into());
+        }
+        assert_eq!(machine.machine.count, 0);
+    }
+
+    #[test]
+    fn what_is_gathered_is_in_snapshots() {
+        let parts = parts_of(3 * LONG_PART_BYTES_MAX, 7);
+        for taken in 0..=3 {
+            let mut machine = LongEntries::new(Last::default());
+            apply(&mut machine, 1, &payload(5));
+            parts[..taken].iter().for_each(|part| drop(apply(&mut machine, 1, part)));
+            let chunks = snapshot_chunks(machine.snapshot().unwrap()).unwrap();
+            let is_bare = !chunks[0].starts_with(GatheredParse::MAGIC);
+            assert_eq!(is_bare, taken % 3 == 0, "others can read it if nothing is gathered");
+            let mut other = LongEntries::new(Last::default());
+            apply(&mut other, 1, &parts_of(2 * LONG_PART_BYTES_MAX, 9)[0]);
+            restore_chunks(&mut other, chunks).unwrap();
+            assert_eq!(other.gathered, machine.gathered);
+            parts[taken..].iter().for_each(|part| drop(apply(&mut other, 1, part)));
+            assert_eq!(
+                (other.machine.count, &other.machine.payload),
+                (2, &payload(3 * LONG_PART_BYTES_MAX))
+            );
+        }
+    }
+
+    #[test]
+    fn images_come_back_from_chunks_of_any_size_and_changes_are_noticed() {
+        let parts = vec![payload(3), payload(200)];
+        let gathered = Gathered { term: Term(3), id: 1 << 40, length: 204, parts };
+        come_back::<GatheredParse, _>(&gathered, GatheredRecords::new);
+        let image = chunks(GatheredRecords::new(&gathered), 4096).concat();
+        assert_changes_are_noticed::<GatheredParse>(&image);
+    }
+}
