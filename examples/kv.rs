@@ -3,17 +3,15 @@
 //! ```text
 //! cargo run --release --example kv
 //! ```
-//! Commands and their encoding, the state machine, a client that finds the leader, and a `main`.
+//! Commands and their encoding, the state machine, a client, and a `main`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
-    Apply, Consistency, LocalCluster, LocalClusterConfig, NodeHandle, NodeId, ProposeError,
-    QueryError, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    Apply, Client, ClientError, Consistency, LocalCluster, LocalClusterConfig, Restore,
+    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
-use futures_util::future::Future;
 
 /// What clients ask for. Strings are encoded as length (u32) and bytes.
 #[derive(Debug)]
@@ -125,32 +123,12 @@ impl StateMachine for Store {
     }
 }
 
-/// Why a call gave up.
-#[derive(Debug, thiserror::Error)]
-enum ClientError {
-    #[error("no leader answered in time")]
-    Timeout,
-    #[error("the write may or may not have happened: look before repeating it")]
-    OutcomeUnknown,
-    #[error("{0}")]
-    Failed(String),
-}
+/// The commands of the store. The client inside finds the leaders, and retries where that is safe.
+struct StoreClient(Client);
 
-/// Finds leaders and tries again where that is safe.
-struct Client {
-    nodes: Vec<NodeHandle>,
-    shards: u32,
-    timeout: Duration,
-}
-
-impl Client {
-    fn new(cluster: &LocalCluster, shards: u32) -> Self {
-        Self { nodes: cluster.handles(), shards, timeout: Duration::from_secs(10) }
-    }
-
-    fn shard_of(&self, key: &[u8]) -> ShardId {
-        let hash = key.iter().fold(5381u32, |h, b| h.wrapping_mul(33) ^ u32::from(*b));
-        ShardId(hash % self.shards)
+impl StoreClient {
+    fn connect(cluster: &LocalCluster) -> Result<Self, ClientError> {
+        cluster.client().connect().wait().map(Self)
     }
 
     fn put(&self, key: &str, value: &str) -> Result<bool, ClientError> {
@@ -167,68 +145,15 @@ impl Client {
     }
 
     fn write(&self, key: &str, command: &Command<'_>) -> Result<bool, ClientError> {
-        let (shard, payload) = (self.shard_of(key.as_bytes()), command.encode());
-        let committed = self.with_leader(|node| {
-            wait(node.propose(shard, payload.clone())).map_err(|error| match error {
-                ProposeError::NotLeader { leader, .. } => Next::Try(leader),
-                ProposeError::Stopped { in_log: false, .. } => Next::Try(None),
-                ProposeError::Overloaded(_) => Next::Try(Some(node.id())),
-                ProposeError::OutcomeUnknown { .. } | ProposeError::Stopped { .. } => {
-                    Next::GiveUp(ClientError::OutcomeUnknown)
-                }
-                other => Next::GiveUp(ClientError::Failed(other.to_string())),
-            })
-        })?;
+        let committed = self.0.propose(self.0.shard_of(key.as_bytes()), command.encode()).wait()?;
         Ok(committed.reply[..] == *b"+")
     }
 
     fn get(&self, key: &str) -> Result<Option<String>, ClientError> {
-        let (shard, key) = (self.shard_of(key.as_bytes()), Bytes::copy_from_slice(key.as_bytes()));
-        let reply = self.with_leader(|node| {
-            let answer = node.query(shard, key.clone(), Consistency::Linearizable);
-            wait(answer).map_err(|error| match error {
-                QueryError::NotLeader { leader, .. } => Next::Try(leader),
-                QueryError::Stopped { .. } => Next::Try(None),
-                QueryError::Overloaded(_) => Next::Try(Some(node.id())),
-                other => Next::GiveUp(ClientError::Failed(other.to_string())),
-            })
-        })?;
+        let shard = self.0.shard_of(key.as_bytes());
+        let reply = self.0.query(shard, key.to_owned(), Consistency::Linearizable).wait()?;
         Ok(reply.strip_prefix(b"+").map(|value| String::from_utf8_lossy(value).into_owned()))
     }
-
-    /// Calls one node after the other, hints first, until one gives a result or time is up.
-    fn with_leader<T>(
-        &self,
-        call: impl Fn(&NodeHandle) -> Result<T, Next>,
-    ) -> Result<T, ClientError> {
-        let deadline = Instant::now() + self.timeout;
-        let mut at = 0;
-        while Instant::now() < deadline {
-            match call(&self.nodes[at]) {
-                Ok(result) => return Ok(result),
-                Err(Next::GiveUp(error)) => return Err(error),
-                Err(Next::Try(Some(hint))) => {
-                    at = self.nodes.iter().position(|node| node.id() == hint).unwrap_or(0);
-                }
-                Err(Next::Try(None)) => {
-                    at = (at + 1) % self.nodes.len();
-                    std::thread::sleep(Duration::from_millis(20)); // an election is under way
-                }
-            }
-        }
-        Err(ClientError::Timeout)
-    }
-}
-
-/// What to do after a failed call.
-enum Next {
-    Try(Option<NodeId>),
-    GiveUp(ClientError),
-}
-
-/// The futures of Coracle need no particular runtime: this one parks the thread.
-fn wait<F: Future>(future: F) -> F::Output {
-    futures_executor::block_on(future)
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -237,17 +162,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.shards = 4;
 
     let cluster = LocalCluster::start(&config, |_shard| Box::new(Store::default()))?;
-    demo(&Client::new(&cluster, config.shards))?;
+    demo(&StoreClient::connect(&cluster)?)?;
     cluster.stop();
 
     let cluster = LocalCluster::start(&config, |_shard| Box::new(Store::default()))?;
-    let value = Client::new(&cluster, config.shards).get("boat")?;
+    let value = StoreClient::connect(&cluster)?.get("boat")?;
     println!("after a restart, boat = {value:?}");
     cluster.stop();
     Ok(())
 }
 
-fn demo(client: &Client) -> Result<(), ClientError> {
+fn demo(client: &StoreClient) -> Result<(), ClientError> {
     client.put("boat", "coracle")?;
     println!("boat = {:?}", client.get("boat")?);
     println!("swap raft -> ark: {}", client.swap("boat", "raft", "ark")?);
@@ -284,7 +209,7 @@ mod tests {
         config.shards = 4;
         for round in 0..2 {
             let cluster = LocalCluster::start(&config, |_| Box::new(Store::default())).unwrap();
-            let client = Client::new(&cluster, config.shards);
+            let client = StoreClient::connect(&cluster).unwrap();
             for key in 0..20 {
                 let (key, value) = (format!("key{key}"), format!("value{key}"));
                 if round == 0 {

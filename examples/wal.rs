@@ -6,8 +6,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use coracle::uring::UringOptions;
-use coracle::wal::{self, Options, Record, RecordView};
+use coracle::wal::{self, Options, Record, RecordView, UringOptions};
 
 /// Kinds are the program's own; the log only keeps them.
 const DEPOSIT: u8 = 1;

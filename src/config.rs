@@ -243,6 +243,12 @@ pub struct Config {
     /// Client connections that one core serves at the same time.
     #[serde(default = "default_clients_max")]
     pub clients_max: usize,
+    /// Seconds of silence after which TCP probes a client. 0 is never.
+    #[serde(default = "default_tcp_keepalive_s")]
+    pub tcp_keepalive_s: u64,
+    /// Seconds after which an idle client is disconnected. 0 is never.
+    #[serde(default)]
+    pub client_timeout_s: u64,
     /// The largest value that clients may store, in MiB: 1 to 16. Give all nodes the same.
     #[serde(default = "default_value_mib")]
     pub value_mib: u64,
@@ -293,6 +299,9 @@ fn default_keep_log_s() -> u64 {
 }
 fn default_clients_max() -> usize {
     10_000
+}
+fn default_tcp_keepalive_s() -> u64 {
+    300
 }
 fn default_value_mib() -> u64 {
     1
@@ -438,6 +447,8 @@ impl Config {
             pin: Pin::default(),
             admin: AdminAddress::default(),
             clients_max: default_clients_max(),
+            tcp_keepalive_s: default_tcp_keepalive_s(),
+            client_timeout_s: 0,
             value_mib: default_value_mib(),
             start_on_damage: false,
         }
@@ -481,6 +492,9 @@ impl Config {
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
         range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
+        // The limit of Linux.
+        range("tcp_keepalive_s", self.tcp_keepalive_s, 0, 32_767)?;
+        range("client_timeout_s", self.client_timeout_s, 0, i32::MAX as u64)?;
         range("value_mib", self.value_mib, 1, 16)?;
         self.validate_tiers()?;
         if u32::from(self.cores) > self.shards {

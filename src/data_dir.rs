@@ -124,6 +124,7 @@ pub enum DataDirError {
 
 /// An opened and locked data directory. The lock goes with this value.
 #[derive(Debug)]
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,

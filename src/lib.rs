@@ -1,10 +1,11 @@
 //! A replicated, sharded storage engine: many Raft groups, one pinned thread per core.
 //!
 //! An embedder brings a [`StateMachine`] and a [`Config`]; a [`Node`] keeps one replica of each shard and
-//! replicates what is proposed. Futures may be awaited on any thread, with any runtime.
+//! replicates what is proposed. Futures may be awaited on any thread, with any runtime. A [`Client`] reaches the cluster
+//! from any process. **The [guide] leads from an empty project to three machines.**
 //!
 //! ```no_run
-//! use bytes::{Bytes, BytesMut};
+//! use coracle::bytes::{Bytes, BytesMut};
 //! use coracle::{Apply, Config, Consistency, Node, NodeId, ShardId, StateMachine};
 //!
 //! /// Counts how many bytes were proposed to its shard.
@@ -26,24 +27,31 @@
 //! let member = "1=127.0.0.1:7001,127.0.0.1:8001".parse()?;
 //! let config = Config::new(NodeId(1), "data", vec![member]);
 //! let node = Node::builder(config, |_shard| Box::new(Counter::default())).start()?;
-//! let handle = node.handle();
-//! let committed = handle.propose(ShardId(0), "five!").await?;
+//! let client = node.handle().client().connect().await?;
+//! let committed = client.propose(ShardId(0), "five!").await?;
 //! println!("{:?} at index {}", committed.reply, committed.index);
-//! let count = handle.query(ShardId(0), "", Consistency::Linearizable).await?;
+//! let count = client.query(ShardId(0), "", Consistency::Linearizable).await?;
 //! println!("{count:?}");
 //! node.stop();
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Sessions`] around a state machine, and a [`SessionClient`] in front of it, apply a request once however often it
+//! [`Sessions`] around a state machine, and [`Client::propose_once`] in front of it, apply a request once however often it
 //! is sent. [`Timers`] give it payloads later, once in the cluster, and a [`LeaderHook`] lets it do something now and then
-//! where its shard is led. [`LocalCluster`] runs a whole cluster in one process. [`server`] is the ready-made key-value server,
+//! where its shard is led. [`LocalCluster`] runs a whole cluster in one process. The module `server` is the ready-made key-value server,
 //! itself built on this interface. [`wal`] is the write-ahead log alone.
+
+#![cfg_attr(
+    not(feature = "internals"),
+    allow(deprecated, reason = "internal items are deprecated for other crates only")
+)]
 
 pub mod admin;
 mod admin_address;
+mod client;
 pub mod config;
+#[doc(hidden)]
 pub mod data_dir;
 mod executor;
 pub mod limits;
@@ -51,20 +59,26 @@ mod local_cluster;
 mod members;
 pub mod node;
 mod panics;
+#[doc(hidden)]
 pub mod runtime;
 mod sealed;
 #[cfg(feature = "server")]
 pub mod server;
 mod session;
 mod slots;
+#[doc(hidden)]
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
+#[doc(hidden)]
 pub mod uring;
 pub mod wal;
 
+pub use bytes;
+pub use client::{Client, ClientBuilder, ClientError};
 pub use config::{Config, ConfigError, FailureDetector, Member, Pin};
 pub use coracle_engine::core::{
     ClusterEvent, Committed, Consistency, CoreCounters, CoreStatus, DrainReport, MemberStatus,
-    Pending, Position, Setting, SettingError, Settings, ShardStatus, TierConfig,
+    OpenError, Pending, Position, Setting, SettingError, Settings, ShardStatus, TierConfig,
 };
 pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
 pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
@@ -84,12 +98,31 @@ pub use coracle_engine::{
 };
 #[allow(deprecated)]
 pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
+pub use data_dir::DataDirError;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
 pub use panics::abort_on_panic;
+pub use runtime::preflight::PreflightError;
+pub use runtime::{ResolveError, RuntimeError};
 pub use session::{SessionClient, SessionError};
+pub use uring::{SyncMethod, UnknownSyncMethod};
 
-/// The listings of the manual: `cargo test --doc` compiles them.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
-struct EmbeddingPage;
+/// Failure detectors, for [`NodeBuilder::failure_detector`].
+pub mod detector {
+    pub use coracle_engine::core::{Detection, FailureDetector, Phi};
+}
+
+/// The interface of a core for a protocol of your own; see [`NodeBuilder::service`].
+pub mod service {
+    pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
+    pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
+
+    pub use crate::node::ServiceContext;
+    #[doc(inline)]
+    pub use crate::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
+}
+
+// `tests/embedding/guide.rs` runs the listings, which are no complete programs.
+#[cfg(all(doc, not(doctest)))]
+#[doc = include_str!(concat!(env!("OUT_DIR"), "/guide.md"))]
+pub mod guide {}

@@ -40,3 +40,30 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a starting node waits for the disk to finish the writes of a process that was killed, ten seconds each.
 pub const EARLIER_WRITES_WAITS: u32 = 30;
+
+/// Default time for a request of a [`Client`](crate::Client): enough for a silent leader and several elections.
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Longest timeout of a client.
+pub const CLIENT_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Time in which a dropped client closes its sessions.
+pub const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Memory for the unfinished requests of a client.
+pub const CLIENT_QUEUE_BYTES_MAX: usize = 256 << 20;
+
+/// The share of that memory that a request counts for besides its payload.
+pub const CLIENT_REQUEST_BYTES: usize = 1 << 10;
+
+/// Requests that a client has in flight to one shard; further ones wait in its queue.
+pub const CLIENT_REQUESTS_PER_SHARD_MAX: usize = 512;
+
+/// Bytes that may wait for one connection of a client before further requests back off.
+pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
+
+/// Shortest pause between two attempts of a client.
+pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// Longest pause between two attempts of a client: short beside an election.
+pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);

@@ -5,7 +5,9 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 use crate::node::{NodeBuilder, StartError};
-use crate::{Config, Member, Node, NodeHandle, NodeId, ShardId, StateMachine};
+use crate::{
+    Client, ClientBuilder, Config, Member, Node, NodeHandle, NodeId, ShardId, StateMachine,
+};
 
 /// Distance of the peer ports from the client ports.
 const PEER_PORT_OFFSET: u16 = 1000;
@@ -103,6 +105,11 @@ impl LocalCluster {
     #[must_use]
     pub fn handles(&self) -> Vec<NodeHandle> {
         self.nodes.iter().map(Node::handle).collect()
+    }
+
+    /// Describes a client of this cluster, which finds the leaders.
+    pub fn client(&self) -> ClientBuilder {
+        self.nodes.first().map_or_else(|| Client::builder([""; 0]), |node| node.handle().client())
     }
 
     /// Stops all nodes.

@@ -20,8 +20,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_engine::core::{
     ClusterEvent, ClusterEvents, Committed, Consistency, Core, CoreConfig, CoreHandle, CoreStatus,
-    DrainReport, Mailbox, MemberStatus, MembershipQueue, OpenError, Pending, Position, RemoteCore,
-    Setting, SettingError, ShardStatus,
+    DetectorFactory, DrainReport, FailureDetector, Mailbox, MemberStatus, MembershipQueue,
+    OpenError, Pending, Position, RemoteCore, Setting, SettingError, ShardStatus,
 };
 use coracle_engine::env::Env;
 use coracle_engine::identity::ClusterUuid;
@@ -35,6 +35,7 @@ use futures_util::future::select;
 use thiserror::Error;
 
 use crate::admin::{AdminOptions, AdminServer};
+use crate::client::{Client, ClientBuilder};
 use crate::data_dir::{DataDir, DataDirError, random_u128};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS, FOUND_AFTER};
 use crate::members::{self, MembershipHandle, MembershipThread};
@@ -166,6 +167,7 @@ pub struct NodeBuilder {
     service: Option<Service>,
     admin: Option<String>,
     admin_options: AdminOptions,
+    detectors: Option<DetectorFactory>,
 }
 
 impl NodeBuilder {
@@ -179,6 +181,16 @@ impl NodeBuilder {
     /// Lets the admin port do more than its node.
     pub fn admin_options(mut self, options: AdminOptions) -> Self {
         self.admin_options = options;
+        self
+    }
+
+    /// Replaces the failure detector of the configuration. `make` is called on the thread of a core for each new connection
+    /// to a peer, with the peer's id and the time of the core's clock. A wrong verdict costs time, never safety.
+    pub fn failure_detector(
+        mut self,
+        make: impl Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync + 'static,
+    ) -> Self {
+        self.detectors = Some(Arc::new(make));
         self
     }
 
@@ -199,7 +211,7 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`] with what to do about it. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
-        let Self { config, machines, service, admin, admin_options } = self;
+        let Self { config, machines, service, admin, admin_options, detectors } = self;
         config.validate()?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
@@ -217,6 +229,7 @@ impl NodeBuilder {
             data_dir,
             machines,
             service,
+            detectors,
         });
         let mut node = start_cores(&shared, news.clone())?;
         node._cpus = held_cpus;
@@ -250,6 +263,7 @@ struct CoreStart {
     data_dir: Arc<DataDir>,
     machines: MachineFactory,
     service: Option<Service>,
+    detectors: Option<DetectorFactory>,
 }
 
 /// A running node. Dropping it stops it, too, but [`Node::stop`] says how it went.
@@ -279,6 +293,7 @@ impl Node {
             service: None,
             admin: None,
             admin_options: AdminOptions::default(),
+            detectors: None,
         }
     }
 
@@ -328,6 +343,7 @@ struct HandleInner {
     election_timeout: Duration,
     cores: Vec<RemoteCore>,
     news: MembershipQueue,
+    client: ClientBuilder,
     /// How many subscriptions there are.
     subscribers: Arc<()>,
 }
@@ -366,6 +382,12 @@ impl NodeHandle {
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         self.0.election_timeout
+    }
+
+    /// Describes a [`Client`] of this node's cluster. It forwards proposals and queries to the leader, where this handle
+    /// would answer `NotLeader`. Connect once, and clone the client.
+    pub fn client(&self) -> ClientBuilder {
+        self.0.client.clone()
     }
 
     /// Proposes `payload` to `shard`. Resolves when it is committed durably and applied on this node,
@@ -714,7 +736,9 @@ fn choose_cpus(
 fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, StartError> {
     let mailboxes = shared.core_config.mailboxes.clone();
     let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
+    let own = shared.config.own_member().ok_or(ConfigError::NotAMember(shared.config.id))?;
     let inner = HandleInner {
+        client: Client::builder([format!("{}:{}", own.peer_host, own.peer_port)]),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),
         shards: shared.config.shards,
@@ -832,7 +856,10 @@ async fn open_core(
             })?,
         )),
     };
-    let opened = Core::open(env.clone(), disk, core_config, &*shared.machines).await?;
+    let mut opened = Core::open(env.clone(), disk, core_config, &*shared.machines).await?;
+    if let Some(detectors) = &shared.detectors {
+        opened.detect_failures_with(detectors.clone());
+    }
     let service = listener.map(|(service, listener)| {
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })
     });

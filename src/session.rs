@@ -187,7 +187,7 @@ where
         }
     }
 
-    async fn finish(&self, request: RequestId, payload: Bytes) -> Result<Answer, SessionError> {
+    async fn finish(&self, request: RequestId, mut payload: Bytes) -> Result<Answer, SessionError> {
         // From the first unknown outcome on, a copy may be in the log.
         let unknown = || drop(self.lock().again(request));
         let mut full = 0;
@@ -204,6 +204,9 @@ where
                 Err(RequestError::Full) if full < self.way.attempts_max => {
                     full += 1;
                     (self.way.pause)(full).await;
+                    if self.way.is_upgraded().await {
+                        payload = self.lock().in_turn(request).unwrap_or(payload);
+                    }
                 }
                 other => return Ok(other?),
             }
@@ -221,6 +224,12 @@ where
     P: Fn(u32) -> F,
     F: Future<Output = ()>,
 {
+    /// True if no member runs the first release any more.
+    async fn is_upgraded(&self) -> bool {
+        let cores = self.nodes[self.leader.load(Ordering::Relaxed)].status().await;
+        cores.iter().any(|core| core.identity.is_some_and(|identity| identity.settled))
+    }
+
     /// Proposes an entry to one node after another until it is applied, with its reply. Calls `unknown` each
     /// time that a copy may have got into the log without an answer.
     async fn propose(

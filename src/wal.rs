@@ -1,5 +1,5 @@
 //! The log on its own: segmented, group-committed, checked on recovery; without Raft, on any thread
-//! per core that [`run`] or [`crate::runtime::spawn_core`] starts.
+//! per core that [`run`] or [`spawn_core`] starts.
 //!
 //! One directory holds one log, and one core writes it. [`open`] reads back what is there, begins a
 //! new generation and starts the log's driver. Then [`Log::append`](coracle_wal::Wal::append) takes
@@ -19,8 +19,11 @@ pub use coracle_wal::{
 use thiserror::Error;
 
 use crate::executor;
-use crate::runtime::{CoreSpec, GlommioEnv, RuntimeError, spawn_core};
-use crate::uring::{UringDisk, UringOptions};
+#[doc(inline)]
+pub use crate::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
+use crate::runtime::{GlommioEnv, RuntimeError};
+#[doc(inline)]
+pub use crate::uring::{UringDisk, UringOptions};
 
 /// A log on a disk of this machine. Clones are handles of the same log.
 pub type Log = Wal<UringDisk>;

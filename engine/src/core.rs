@@ -54,7 +54,7 @@ pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStat
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};
 pub use crate::state_machine::machine::{contain_panic, is_panic_contained};
-pub use crate::transport::detector::{Detection, FailureDetector, Fixed, Phi};
+pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
 #[allow(deprecated)]
 pub use crate::transport::membership_queue::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
@@ -130,6 +130,8 @@ pub struct Core<E: Env> {
     pub(crate) resting_entries: u64,
     pub(crate) connections: Connections,
     pub(crate) liveness: Liveness,
+    /// Replaces the configured kind of failure detector.
+    pub(crate) detectors: Option<DetectorFactory>,
     pub(crate) hooks: Hooks,
     pub(crate) counters: CoreCounters,
     pub(crate) recovery: Recovery,
@@ -163,6 +165,11 @@ impl<E: Env> Core<E> {
     pub fn observe(&mut self, mut observer: Box<dyn Observer>) {
         observer.after_turn(&self.look(None));
         self.observer = Some(observer);
+    }
+
+    /// Watches each connection to a peer with a detector from `detectors`, instead of the configured kind.
+    pub fn detect_failures_with(&mut self, detectors: DetectorFactory) {
+        self.detectors = Some(detectors);
     }
 
     /// What recovery found in the log.

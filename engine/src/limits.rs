@@ -23,6 +23,24 @@ const _: () = assert!(PAYLOAD_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
 const _: () = assert!(LONG_PART_BYTES_MAX + 64 < PAYLOAD_BYTES_MAX);
 const _: () = assert!(LONG_ENTRY_BYTES_MAX < u32::MAX as usize);
 
+/// Connections of remote clients to one core. Each process needs one.
+pub const REMOTE_CLIENTS_MAX: usize = 1024;
+
+/// Proposals of one remote client in a core: enough to fill a group commit.
+pub const REMOTE_REQUESTS_MAX: usize = 1024;
+
+/// Queries of one remote client in a core. Fewer, because small queries often have large replies.
+pub const REMOTE_QUERIES_MAX: usize = 64;
+
+/// Largest reply that is sent to a remote client.
+pub const REMOTE_REPLY_BYTES_MAX: usize = 16 << 20;
+
+/// Time after which a remote client that takes no responses is disconnected.
+pub const REMOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Silence after which TCP probes a remote client. A live one sends heartbeats.
+pub const REMOTE_KEEP_ALIVE: Duration = Duration::from_secs(60);
+
 /// Payload bytes of the requests that may wait in one core, and in its mailbox.
 pub const REQUEST_BYTES_PER_CORE_MAX: usize = 256 << 20;
 

@@ -24,6 +24,13 @@ impl<T, E> Pending<T, E> {
         Self(State::Ready(Some(result)))
     }
 
+    /// An answer, and its sender. It is `gone` if the sender is dropped.
+    #[doc(hidden)]
+    pub fn channel(gone: E) -> (oneshot::Sender<Result<T, E>>, Self) {
+        let (sender, answer) = oneshot::channel();
+        (sender, Self::waiting(answer, gone))
+    }
+
     /// An answer that comes through `answer`, or `gone` when its sender is dropped.
     pub(crate) fn waiting(answer: oneshot::Receiver<Result<T, E>>, gone: E) -> Self {
         Self(State::Waiting { answer, gone: Some(gone) })

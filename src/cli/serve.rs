@@ -8,8 +8,7 @@ use std::time::Instant;
 use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::config::{Config, FailureDetector, Member, Pin, host_port};
 use coracle::server;
-use coracle::uring::SyncMethod;
-use coracle::{Node, NodeId};
+use coracle::{Node, NodeId, SyncMethod};
 
 use super::restart;
 use super::signals::{Request, StopSignals};
@@ -106,6 +105,12 @@ pub struct Args {
     /// Largest number of client connections per core [default: 10000].
     #[arg(long, value_name = "N")]
     clients_max: Option<usize>,
+    /// Silence after which TCP probes a client; 0 means never [default: 300].
+    #[arg(long, value_name = "S")]
+    tcp_keepalive_s: Option<u64>,
+    /// Time after which an idle client is disconnected; 0 means never [default: 0].
+    #[arg(long, value_name = "S")]
+    client_timeout_s: Option<u64>,
     /// Largest value that clients may store, 1 to 16; the same on all nodes [default: 1].
     #[arg(long, value_name = "MIB")]
     value_mib: Option<u64>,
@@ -241,6 +246,8 @@ impl Args {
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
         set(&mut config.clients_max, self.clients_max);
+        set(&mut config.tcp_keepalive_s, self.tcp_keepalive_s);
+        set(&mut config.client_timeout_s, self.client_timeout_s);
         set(&mut config.value_mib, self.value_mib);
         config.start_on_damage |= self.start_on_damage;
         Ok(config)

@@ -143,6 +143,24 @@ where
     }
 }
 
+/// Runs `task` on a thread that has sockets and timers, but no disk. It needs neither io_uring nor locked memory.
+pub(crate) fn spawn_network_thread<F, Fut>(name: &str, task: F) -> io::Result<()>
+where
+    F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
+    Fut: Future<Output = ()> + 'static,
+{
+    let (started, outcome) = mpsc::sync_channel(1);
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let result = executor::start(Duration::ZERO, executor::Sockets::Epoll);
+        let runs = result.is_ok();
+        let _ = started.send(result); // the other side waits for it
+        if runs {
+            Host::Thread.run(async { task(GlommioEnv::of_this_core()).await });
+        }
+    })?;
+    outcome.recv().map_err(io::Error::other)?
+}
+
 /// What runs the loop of a core on its thread.
 enum Host {
     Glommio(LocalExecutor),

@@ -10,6 +10,7 @@ mod env;
 mod net;
 mod resolve;
 
+pub(crate) use self::core::spawn_network_thread;
 pub use self::core::{CoreHandle, CoreSpec, IO_MEMORY_BYTES, RuntimeError, spawn_core};
 pub use crate::uring::preflight;
 pub use env::GlommioEnv;

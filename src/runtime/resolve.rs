@@ -29,6 +29,7 @@ pub enum ResolveError {
 ///
 /// # Errors
 /// See [`ResolveError`].
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     let found: Vec<_> = address
         .to_socket_addrs()

@@ -16,11 +16,12 @@ use tracing::{debug, info, warn};
 use super::connection::{self, Registration};
 use super::expiry;
 use super::limits::{
-    ACCEPT_RETRY, BULK_BYTES_MAX, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX,
-    LONG_VALUE_BYTES_MAX, SLOW_READER_MAX, STALL_MIN,
+    ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX,
+    SLOW_READER_MAX, STALL_MIN,
 };
 use super::refusal;
 use super::state::{Client, Shared, add};
+use crate::Config;
 
 /// How a core serves its clients.
 #[derive(Clone, Debug)]
@@ -95,11 +96,12 @@ impl<E: Env> Server<E> {
         Self { shared: Rc::new(Shared::new(env, core, &options, address)), listener }
     }
 
-    /// Takes values of up to so many bytes instead of 1 MiB, at most 16 MiB.
-    #[must_use]
-    pub fn with_values_up_to(self, bytes: usize) -> Self {
-        let bytes = bytes.clamp(BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX);
-        self.shared.settings.value_bytes_max.set(bytes);
+    /// Takes the settings for clients from a valid configuration.
+    pub(super) fn configured(self, config: &Config) -> Self {
+        let settings = &self.shared.settings;
+        settings.value_bytes_max.set((config.value_mib as usize) << 20);
+        settings.keep_alive_s.set(config.tcp_keepalive_s);
+        settings.idle_max_s.set(config.client_timeout_s);
         self
     }
 

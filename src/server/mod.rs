@@ -32,6 +32,8 @@
 mod clients;
 mod clock;
 pub mod cluster;
+#[doc(hidden)]
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod commands;
 mod connection;
 mod expiry;
@@ -47,6 +49,8 @@ mod once;
 mod output;
 mod record;
 mod refusal;
+#[doc(hidden)]
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod resp;
 mod scan;
 mod session;

@@ -8,11 +8,9 @@ use crate::{Config, Node, StartError};
 
 /// Describes a node that serves Redis clients and has the admin port of its configuration; more can be asked of it before it is started.
 pub fn builder(config: Config) -> NodeBuilder {
-    let (clients_max, cores, admin) =
-        (config.clients_max, config.cores.into(), config.admin_address());
-    let value_bytes_max = usize::try_from(config.value_mib << 20).unwrap_or(usize::MAX);
-    let node = Node::builder(config, |_shard| Box::new(KvSessions::default()))
-        .service(move |context| serve_core(context, (clients_max, value_bytes_max), cores));
+    let admin = config.admin_address();
+    let node = Node::builder(config.clone(), |_shard| Box::new(KvSessions::default()))
+        .service(move |context| serve_core(context, config.clone()));
     match admin {
         Some(address) => node.admin(address),
         None => node,
@@ -27,11 +25,8 @@ pub fn start(config: Config) -> Result<Node, StartError> {
     builder(config).start()
 }
 
-async fn serve_core(
-    context: ServiceContext,
-    (clients_max, value_bytes_max): (usize, usize),
-    cores: u64,
-) {
+async fn serve_core(context: ServiceContext, config: Config) {
+    let (clients_max, cores) = (config.clients_max, config.cores.into());
     let ServiceContext { env, core, listener } = context;
     let files = open_files_max();
     let most = clients_of_files(files, cores);
@@ -43,7 +38,7 @@ async fn serve_core(
     let clients_max = clients_max.min(most);
     let options = ServerOptions { clients_max, ..ServerOptions::default() };
     let server = Server::on_listener(env, core.clone(), listener, options);
-    server.with_values_up_to(value_bytes_max).run(core.stopping()).await;
+    server.configured(&config).run(core.stopping()).await;
 }
 
 /// Clients that each core can have if the process may open so many files: the log, snapshots and peers keep theirs.

@@ -308,6 +308,7 @@ fn choose_io(
 ///
 /// # Errors
 /// The first thing that must be mended, if `CORACLE_IO=uring` asks for io_uring.
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightError> {
     give_large_buffers_back();
     raise_open_files();

@@ -5,6 +5,19 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+#[path = "../../examples/counter.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod counter;
+#[path = "../../examples/job_queue.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod job_queue;
+#[path = "../../examples/large_state.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod large_state;
+
+mod client;
+mod examples;
+mod guide;
 mod handle;
 mod machines;
 mod member_races;

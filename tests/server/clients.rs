@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::support::cluster::Dev;
 use crate::support::random::Random;
+use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
@@ -316,5 +317,19 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
             "command {number} of seed {seed}, {shown}: got and expected differ, after {:#?}",
             &before[start..],
         );
+    }
+}
+
+#[test]
+fn flags_set_what_config_get_shows() {
+    let data = tempfile::tempdir().unwrap();
+    let mut node =
+        Single::new(data.path(), " --tcp-keepalive-s 77 --client-timeout-s 888 --value-mib 2");
+    let mut client = node.start(0);
+    for (name, value) in
+        [("tcp-keepalive", "77"), ("timeout", "888"), ("proto-max-bulk-len", "2097152")]
+    {
+        let reply = client.command(&format!("CONFIG GET {name}")).unwrap().to_string();
+        assert!(reply.contains(value), "{name}: {reply}");
     }
 }

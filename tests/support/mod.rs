@@ -27,6 +27,7 @@ pub mod client;
 pub mod cluster;
 pub mod confine;
 pub mod history;
+pub mod http;
 pub mod ledger;
 pub mod load;
 pub mod nemesis;

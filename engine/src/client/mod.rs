@@ -6,5 +6,6 @@ pub(crate) mod events;
 pub(crate) mod handle;
 pub(crate) mod local_reads;
 pub(crate) mod mailbox;
+pub(crate) mod remote;
 pub(crate) mod settings;
 pub(crate) mod status;

@@ -11,7 +11,9 @@ use thiserror::Error;
 
 use crate::cancel::Cancel;
 use crate::client::command_queue::CommandQueue;
+use crate::client::handle::CoreHandle;
 use crate::client::mailbox::{Mailbox, MailboxReceiver};
+use crate::client::remote::ClientService;
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::core::decommission::Decommission;
 use crate::core::event_queue::{Event, EventQueue};
@@ -332,7 +334,9 @@ impl<E: Env> Core<E> {
         let transfers = Rc::new(budget(config.tiers.transfer_bytes_per_s));
         let service =
             SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default());
-        manager.start(&env, listener, Some(service));
+        let handle = CoreHandle::new(commands.clone());
+        let clients = ClientService::new(handle, config.cores, config.election_timeout);
+        manager.start(&env, listener, Some(service), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
             manager.join(&env, address);
         }
@@ -399,6 +403,7 @@ impl<E: Env> Core<E> {
             stall: StallDetector::default(),
             balancer: Default::default(),
             subscribers: Default::default(),
+            detectors: None,
             observer: None,
         };
         for shard in &core.shards {

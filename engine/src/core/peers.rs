@@ -75,7 +75,10 @@ impl<E: Env> Core<E> {
         self.send_book(&connection);
         self.connections.insert(peer, connection);
         let (interval, timeout) = (self.config.heartbeat_interval, self.config.election_timeout);
-        let detector = self.config.detection.detector(interval, timeout, self.env.now());
+        let detector = match &self.detectors {
+            Some(make) => make(peer.node, self.env.now()),
+            None => self.config.detection.detector(interval, timeout, self.env.now()),
+        };
         self.liveness.begin_watch(peer, detector);
         self.note_member_up(peer.node);
         self.step_shards_of(peer, |node| raft::Event::PeerReachable { node });

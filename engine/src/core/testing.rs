@@ -16,6 +16,7 @@ use crate::cancel::Cancel;
 use crate::client::command::{Command, Committed, Consistency, Position};
 use crate::client::command_queue::Request;
 use crate::client::handle::CoreHandle;
+use crate::client::remote::ClientService;
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::core::event_queue::EventQueue;
 use crate::env::Env;
@@ -174,15 +175,16 @@ pub fn accept_peers<E: Env>(
         members,
         leaders: Vec::new(),
     };
+    let silence_max = Duration::from_secs(1);
+    let clients = ClientService::new(CoreHandle::detached(view.clone()), hello.cores, silence_max);
     let limits = Limits::default();
     let endpoint = Endpoint {
         cluster: Rc::new(Cluster::new(view, hello.identity)),
         inbound: Rc::new(EventQueue::new(limits, Rc::default())),
         limits: Rc::new(limits),
     };
-    let silence_max = Duration::from_secs(1);
     ConnectionManager::new(endpoint, Cancel::default(), hello, silence_max)
-        .start(env, listener, snapshots);
+        .start(env, listener, snapshots, clients);
 }
 
 /// What a restart without snapshots makes of the records of a core's log: every shard that can go on.

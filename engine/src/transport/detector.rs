@@ -8,8 +8,10 @@
 //! Who owns a detector tells it so ([`FailureDetector::forgive`]).
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::NodeId;
 use crate::limits::{DETECTOR_PULSES_MAX, DETECTOR_PULSES_MISSED_MIN};
 
 /// Decides whether a peer has fallen silent. Times are on one clock, and may come a little out of order.
@@ -26,6 +28,9 @@ pub trait FailureDetector: fmt::Debug {
     /// Whether the peer is to be given up.
     fn suspects(&self, now: Duration) -> bool;
 }
+
+/// Makes the detector for a new connection to a node, given the time of the core's clock.
+pub type DetectorFactory = Arc<dyn Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync>;
 
 /// Which detector is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,9 @@ use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT};
-use crate::transport::wire::{EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError};
+use crate::transport::wire::{
+    EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client,
+};
 
 /// Why a connection to a peer did not come about.
 #[derive(Debug, Error)]
@@ -28,6 +30,9 @@ pub(crate) enum DialError {
     Refused { peer: String, reason: RefuseReason, text: String },
     #[error("not welcome now: {0}")]
     Busy(String),
+    /// Carries the bytes that have arrived.
+    #[error("the other side is a client, not a node")]
+    Client(BytesMut),
 }
 
 /// Sends what greets or answers a peer in this version of the protocol, within the time of a handshake.
@@ -74,6 +79,9 @@ pub(crate) async fn read_frame_within<E: Env>(
                     return Err(DialError::BadFrame("too long".to_owned()));
                 }
                 Ok(None) => {}
+                Err(WireError::Magic { found: client::MAGIC, .. }) => {
+                    return Err(DialError::Client(buf));
+                }
                 Err(error) => return Err(error.into()),
             }
             buf.reserve(bytes_max - buf.len());

@@ -76,6 +76,17 @@ pub(crate) trait ServeSnapshots<E: Env>: 'static {
     ) -> impl Future<Output = ()>;
 }
 
+/// Serves remote clients, which share the port with peers.
+pub(crate) trait ServeClients<E: Env>: 'static {
+    /// Serves one connection until it ends. `received` has its first bytes.
+    fn serve(
+        &self,
+        env: E,
+        stream: (E::Reader, E::Writer),
+        received: BytesMut,
+    ) -> impl Future<Output = ()>;
+}
+
 /// What all connection tasks of a core share.
 pub(crate) struct ConnectionManager {
     endpoint: Endpoint,
@@ -142,8 +153,9 @@ impl ConnectionManager {
         env: &E,
         listener: E::Listener,
         snapshots: Option<Rc<impl ServeSnapshots<E>>>,
+        clients: Rc<impl ServeClients<E>>,
     ) {
-        env.spawn(accept_all(env.clone(), self.clone(), listener, snapshots));
+        env.spawn(accept_all(env.clone(), self.clone(), listener, snapshots, clients));
         for (member, peer) in self.peers.borrow().iter() {
             env.spawn(dialling::introduce(env.clone(), self.clone(), *member, peer.clone()));
         }
@@ -541,6 +553,7 @@ async fn accept_all<E: Env>(
     manager: Rc<ConnectionManager>,
     listener: E::Listener,
     snapshots: Option<Rc<impl ServeSnapshots<E>>>,
+    clients: Rc<impl ServeClients<E>>,
 ) {
     loop {
         match listener.accept().await {
@@ -548,8 +561,15 @@ async fn accept_all<E: Env>(
                 if manager.handshakes.get() < manager.endpoint.limits.handshakes_max =>
             {
                 manager.handshakes.set(manager.handshakes.get() + 1);
-                let snapshots = snapshots.clone();
-                env.spawn(greet(env.clone(), manager.clone(), snapshots, (reader, writer), from));
+                let (snapshots, clients) = (snapshots.clone(), clients.clone());
+                env.spawn(greet(
+                    env.clone(),
+                    manager.clone(),
+                    snapshots,
+                    clients,
+                    (reader, writer),
+                    from,
+                ));
             }
             Ok((_, _, from)) => {
                 sometimes!(handshakes_full);
@@ -607,6 +627,7 @@ async fn greet<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
     snapshots: Option<Rc<impl ServeSnapshots<E>>>,
+    clients: Rc<impl ServeClients<E>>,
     (mut reader, mut writer): (E::Reader, E::Writer),
     from: String,
 ) {
@@ -617,6 +638,9 @@ async fn greet<E: Env>(
         Ok((Frame::Introduction(hello), received)) => (hello, Purpose::Introduction, received),
         Ok((Frame::SnapshotHello(hello), received)) => (hello, Purpose::Snapshots, received),
         Ok((other, _)) => return tracing::warn!(from, "expected HELLO, got {other:?}; closed"),
+        Err(DialError::Client(received)) => {
+            return clients.serve(env, (reader, writer), received).await;
+        }
         Err(DialError::Wire(error @ WireError::Version { .. })) => {
             // Of our frame it can read the version, and may know this one.
             let why = (RefuseReason::Version, error.to_string());

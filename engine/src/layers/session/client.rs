@@ -170,6 +170,21 @@ impl ClientSession {
         Some(self.waiting.get(&request)?.payload.clone())
     }
 
+    /// The entry to propose after [`RequestError::Full`]. It acknowledges all answers so far, and the shard admits it if
+    /// the request is the oldest one. Only for clusters in which no node runs the first release.
+    #[must_use]
+    pub fn in_turn(&self, request: RequestId) -> Option<Bytes> {
+        let Ok(Entry::Request { payload, .. }) =
+            Entry::decode(&self.waiting.get(&request)?.payload)
+        else {
+            unreachable!("`begin` has encoded a request");
+        };
+        Some(
+            Entry::RequestInTurn { session: self.id, request, first: self.first(), payload }
+                .encode(),
+        )
+    }
+
     /// Requests without an answer, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = RequestId> {
         self.waiting.keys().copied()

@@ -22,6 +22,7 @@
 //! `docs/wire-format.md` has the layout of every body.
 
 mod body;
+pub mod client;
 mod decoder;
 mod error;
 mod header;

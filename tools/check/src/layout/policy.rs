@@ -24,6 +24,7 @@ pub const CRATES: &[Crate] = &[
         package: "coracle",
         may_use: &["coracle-wal", "coracle-engine", "coracle-testkit"],
     },
+    Crate { dir: "python", package: "coracle-python", may_use: &["coracle"] },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
     // The simulator's clients speak to the server's own state machine.
     Crate {

@@ -1,0 +1,391 @@
+//! The client protocol: proposals and queries of other processes, on the peer port of a core.
+//!
+//! ```text
+//!  0       2         3      4        8    16         20         24
+//!  | C0 AF | version | kind | length | id | body crc | head crc | body ...
+//! ```
+//! The client numbers its [`Request`]s, and each [`Response`] repeats the number; responses come in any order. A core
+//! recognises a client by the first two bytes of the connection. `docs/wire-format.md` has the layout of every body.
+
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use thiserror::Error;
+
+use crate::limits::{PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX};
+use crate::transport::members::MemberList;
+use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
+use crate::transport::wire::hello::{decode_text, encode_text};
+use crate::transport::wire::{HEADER_BYTES, members};
+use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
+
+pub(crate) const MAGIC: [u8; 2] = [0xC0, 0xAF];
+const VERSION: u8 = 1;
+/// Version of the peer protocol whose encoding of members a [`Description`] uses.
+const MEMBERS_VERSION: u8 = 6;
+/// Bytes of a body besides its payload or reply.
+const FIELDS_BYTES_MAX: usize = 16;
+
+mod kind {
+    pub(super) const DESCRIBE: u8 = 1;
+    pub(super) const PROPOSE: u8 = 2;
+    pub(super) const QUERY: u8 = 3;
+    pub(super) const QUERY_REPLICA: u8 = 4;
+    pub(super) const DESCRIPTION: u8 = 129;
+    pub(super) const COMMITTED: u8 = 130;
+    pub(super) const ANSWER: u8 = 131;
+    pub(super) const FAILED: u8 = 132;
+}
+
+/// A request of a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Asks for a [`Description`]. Clients repeat it as their heartbeat.
+    Describe,
+    /// Proposes a payload to a shard.
+    Propose(ShardId, Bytes),
+    /// A linearizable query to the leader of a shard.
+    Query(ShardId, Bytes),
+    /// A query to any replica whose state is at most this old; `None` accepts any age.
+    QueryReplica(ShardId, Bytes, Option<Duration>),
+}
+
+/// The response of a core.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// To [`Request::Describe`].
+    Description(Box<Description>),
+    /// The position of an applied proposal, and the reply of the state machine.
+    Committed(Term, LogIndex, Bytes),
+    /// The reply of the state machine to a query.
+    Answer(Bytes),
+    /// There is no reply.
+    Failed {
+        /// The cause, for programs.
+        cause: Cause,
+        /// The leader of the shard, if it is known to be another node.
+        leader: Option<NodeId>,
+        /// The cause, for people.
+        text: String,
+    },
+}
+
+/// A core and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Description {
+    /// The node that answers.
+    pub node: NodeId,
+    /// The core that answers.
+    pub core: CoreId,
+    /// Number of cores of the node.
+    pub cores: u16,
+    /// Number of shards of the cluster.
+    pub shards: u32,
+    /// Election timeout of the node, from which clients derive how long it may be silent.
+    pub election_timeout: Duration,
+    /// Identity and members of the cluster.
+    pub members: MemberList,
+}
+
+/// The cause of a [`Response::Failed`]. The numbers are part of the format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u16)]
+pub enum Cause {
+    /// Not done: try another node.
+    Elsewhere = 1,
+    /// Not done: try this node again later.
+    Overloaded = 2,
+    /// Not done: the disks are full.
+    NoSpace = 3,
+    /// The proposal may or may not be applied.
+    OutcomeUnknown = 4,
+    /// Done, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
+    ReplyTooLarge = 5,
+}
+
+impl Cause {
+    const ALL: [Self; 5] = [
+        Self::Elsewhere,
+        Self::Overloaded,
+        Self::NoSpace,
+        Self::OutcomeUnknown,
+        Self::ReplyTooLarge,
+    ];
+}
+
+/// The stream does not follow the protocol, and must be closed.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[error("invalid message: {0}")]
+pub struct InvalidMessage(&'static str);
+
+impl From<Problem> for InvalidMessage {
+    fn from(Problem(text): Problem) -> Self {
+        Self(text)
+    }
+}
+
+impl Request {
+    /// Appends this request to `out`. Its payload must not exceed [`PAYLOAD_BYTES_MAX`].
+    pub fn encode(&self, id: u64, out: &mut BytesMut) {
+        put_message(id, out, |out| {
+            let (kind, shard, payload) = match self {
+                Self::Describe => return kind::DESCRIBE,
+                Self::Propose(shard, payload) => (kind::PROPOSE, shard, payload),
+                Self::Query(shard, payload) => (kind::QUERY, shard, payload),
+                Self::QueryReplica(shard, payload, staleness) => {
+                    out.put_u64_le(staleness.map_or(u64::MAX, micros));
+                    (kind::QUERY_REPLICA, shard, payload)
+                }
+            };
+            out.put_u32_le(shard.0);
+            out.put_slice(payload);
+            kind
+        });
+    }
+
+    /// Takes the next request and its id off `received`; `None` until it has arrived in full.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`].
+    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
+        let Some((id, kind, mut body)) = take_message(received, PAYLOAD_BYTES_MAX)? else {
+            return Ok(None);
+        };
+        let request = match kind {
+            kind::DESCRIBE => finish(&body).map(|()| Self::Describe)?,
+            kind::PROPOSE => Self::Propose(ShardId(get_u32(&mut body)?), body),
+            kind::QUERY => Self::Query(ShardId(get_u32(&mut body)?), body),
+            kind::QUERY_REPLICA => {
+                let micros = get_u64(&mut body)?;
+                let staleness = (micros != u64::MAX).then(|| Duration::from_micros(micros));
+                Self::QueryReplica(ShardId(get_u32(&mut body)?), body, staleness)
+            }
+            _ => return Err(InvalidMessage("unknown kind of request")),
+        };
+        Ok(Some((id, request)))
+    }
+}
+
+impl Response {
+    /// Appends this response to `out`. Its reply must not exceed [`REMOTE_REPLY_BYTES_MAX`].
+    pub fn encode(&self, id: u64, out: &mut BytesMut) {
+        put_message(id, out, |out| match self {
+            Self::Description(description) => {
+                description.encode(out);
+                kind::DESCRIPTION
+            }
+            Self::Committed(term, index, reply) => {
+                out.put_u64_le(term.0);
+                out.put_u64_le(index.0);
+                out.put_slice(reply);
+                kind::COMMITTED
+            }
+            Self::Answer(reply) => {
+                out.put_slice(reply);
+                kind::ANSWER
+            }
+            Self::Failed { cause, leader, text } => {
+                out.put_u16_le(*cause as u16);
+                out.put_u64_le(leader.map_or(0, |leader| leader.0));
+                encode_text(text, REFUSAL_TEXT_BYTES_MAX, out);
+                kind::FAILED
+            }
+        });
+    }
+
+    /// Takes the next response and its id off `received`; `None` until it has arrived in full.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`].
+    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
+        let Some((id, kind, mut body)) = take_message(received, REMOTE_REPLY_BYTES_MAX)? else {
+            return Ok(None);
+        };
+        let response = match kind {
+            kind::DESCRIPTION => Self::Description(Box::new(Description::decode(body)?)),
+            kind::COMMITTED => {
+                Self::Committed(Term(get_u64(&mut body)?), LogIndex(get_u64(&mut body)?), body)
+            }
+            kind::ANSWER => Self::Answer(body),
+            kind::FAILED => {
+                let number = get_u16(&mut body)?;
+                let cause = Cause::ALL.into_iter().find(|cause| *cause as u16 == number);
+                let cause = cause.ok_or(InvalidMessage("unknown cause of a failure"))?;
+                let leader = Some(NodeId(get_u64(&mut body)?)).filter(|leader| leader.0 != 0);
+                let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
+                finish(&body)?;
+                Self::Failed { cause, leader, text }
+            }
+            _ => return Err(InvalidMessage("unknown kind of response")),
+        };
+        Ok(Some((id, response)))
+    }
+}
+
+impl Description {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.node.0);
+        out.put_u16_le(self.core.0);
+        out.put_u16_le(self.cores);
+        out.put_u32_le(self.shards);
+        out.put_u64_le(micros(self.election_timeout));
+        members::encode(MEMBERS_VERSION, self.members.identity, self.members.records.iter(), out);
+    }
+
+    fn decode(mut body: Bytes) -> Result<Self, Problem> {
+        let node = NodeId(get_u64(&mut body)?);
+        let (core, cores) = (CoreId(get_u16(&mut body)?), get_u16(&mut body)?);
+        let shards = get_u32(&mut body)?;
+        let election_timeout = Duration::from_micros(get_u64(&mut body)?);
+        if shards == 0 || core.0 >= cores || election_timeout.is_zero() {
+            return Err(Problem("no shards, no election timeout, or a core beyond the core count"));
+        }
+        let members = members::decode(MEMBERS_VERSION, body)?;
+        Ok(Self { node, core, cores, shards, election_timeout, members })
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Appends a message. `put_body` appends its body and returns its kind.
+fn put_message(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut) -> u8) {
+    let start = out.len();
+    out.put_bytes(0, HEADER_BYTES);
+    let kind = put_body(out);
+    let (head, body) = out[start..].split_at_mut(HEADER_BYTES);
+    let (checked, checksum) = head.split_at_mut(HEADER_BYTES - 4);
+    let mut fields = &mut checked[..];
+    fields.put_slice(&MAGIC);
+    fields.put_slice(&[VERSION, kind]);
+    fields.put_u32_le(u32::try_from(body.len()).expect("bodies are limited to megabytes"));
+    fields.put_u64_le(id);
+    fields.put_u32_le(crc32fast::hash(body));
+    checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
+}
+
+/// Takes id, kind and body of the next message off `received`.
+fn take_message(
+    received: &mut BytesMut,
+    content_bytes_max: usize,
+) -> Result<Option<(u64, u8, Bytes)>, InvalidMessage> {
+    if received.first_chunk().is_some_and(|magic| *magic != MAGIC) {
+        return Err(InvalidMessage("this is not the client protocol of Coracle"));
+    }
+    let Some((head, rest)) = received.split_at_checked(HEADER_BYTES) else { return Ok(None) };
+    let mut fields = &head[MAGIC.len()..];
+    let (version, kind, length) = (fields.get_u8(), fields.get_u8(), fields.get_u32_le() as usize);
+    let (id, body_checksum) = (fields.get_u64_le(), fields.get_u32_le());
+    if fields.get_u32_le() != crc32fast::hash(&head[..HEADER_BYTES - 4]) {
+        return Err(InvalidMessage("wrong checksum of the header"));
+    }
+    if version != VERSION {
+        return Err(InvalidMessage("another version of the client protocol"));
+    }
+    if length > content_bytes_max + FIELDS_BYTES_MAX {
+        return Err(InvalidMessage("the body is longer than allowed"));
+    }
+    let Some(body) = rest.get(..length) else { return Ok(None) };
+    if crc32fast::hash(body) != body_checksum {
+        return Err(InvalidMessage("wrong checksum of the body"));
+    }
+    // A slice would keep the whole receive buffer alive for as long as the log holds a small payload.
+    let body = Bytes::copy_from_slice(body);
+    received.advance(HEADER_BYTES + length);
+    Ok(Some((id, kind, body)))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::transport::members::MemberRecord;
+
+    const HI: Bytes = Bytes::from_static(b"hi");
+
+    fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
+        let mut out = BytesMut::new();
+        encode(&mut out);
+        out
+    }
+
+    #[test]
+    fn messages_match_the_golden_file_and_decode_again() {
+        let mut golden = include_str!("../../../testdata/wire/client-v1.txt").lines();
+        let mut compare = |bytes: &[u8]| {
+            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            assert_eq!(golden.next().unwrap().split_once(' ').unwrap().1, hex);
+        };
+        for request in [
+            Request::Describe,
+            Request::Propose(ShardId(3), HI),
+            Request::Query(ShardId(3), HI),
+            Request::QueryReplica(ShardId(3), HI, Some(Duration::from_millis(5))),
+            Request::QueryReplica(ShardId(3), HI, None),
+        ] {
+            let mut bytes = encoded(|out| request.encode(7, out));
+            compare(&bytes);
+            assert_eq!(Request::decode(&mut bytes), Ok(Some((7, request))));
+        }
+        let records = vec![MemberRecord::new(NodeId(2), ("a", 7001), ("b", 8001))];
+        let description = Description {
+            node: NodeId(2),
+            core: CoreId(1),
+            cores: 4,
+            shards: 16,
+            election_timeout: Duration::from_millis(500),
+            members: MemberList { identity: None, records },
+        };
+        for response in [
+            Response::Description(Box::new(description)),
+            Response::Committed(Term(5), LogIndex(9), HI),
+            Response::Answer(HI),
+            Response::Failed {
+                cause: Cause::Elsewhere,
+                leader: Some(NodeId(2)),
+                text: "hi".into(),
+            },
+        ] {
+            let mut bytes = encoded(|out| response.encode(7, out));
+            compare(&bytes);
+            assert_eq!(Response::decode(&mut bytes), Ok(Some((7, response))));
+        }
+    }
+
+    #[test]
+    fn prefixes_wait_and_flipped_bits_are_refused() {
+        let good = encoded(|out| Request::Propose(ShardId(3), HI).encode(7, out));
+        for length in 0..good.len() {
+            assert_eq!(Request::decode(&mut good[..length].into()), Ok(None));
+        }
+        for bit in 0..good.len() * 8 {
+            let mut bad = good.clone();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert!(Request::decode(&mut bad).is_err(), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_long_body_is_refused_by_its_header() {
+        let request = Request::Propose(ShardId(0), vec![0; 2 * PAYLOAD_BYTES_MAX].into());
+        let mut header = encoded(|out| request.encode(1, out)).split_to(HEADER_BYTES);
+        assert!(Request::decode(&mut header).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn any_body_is_refused_or_encodes_the_same(kind in 0_u8..6, body: Vec<u8>) {
+            let message = |kind| encoded(|out| put_message(1, out, |out| { out.put_slice(&body); kind }));
+            if let Ok(request) = Request::decode(&mut message(kind)) {
+                prop_assert_eq!(encoded(|out| request.unwrap().1.encode(1, out)), message(kind));
+            }
+            if let Ok(response) = Response::decode(&mut message(kind + 128)) {
+                prop_assert_eq!(encoded(|out| response.unwrap().1.encode(1, out)), message(kind + 128));
+            }
+        }
+    }
+}

@@ -1,0 +1,17 @@
+#!/usr/bin/env bash
+# Lints all Python code, builds the wheel, installs it in a virtual environment, and tests it there.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+work=$PWD/target/python
+[ -x "$work/bin/pip" ] || python3 -m venv "$work"
+export PATH="$work/bin:$PATH" PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONDONTWRITEBYTECODE=1
+pip install --quiet maturin mypy pytest ruff
+
+ruff check --no-cache .
+ruff format --no-cache --check python
+mypy --strict --cache-dir "$work/mypy" python/coracle python/examples
+
+rm -rf "$work/wheels"
+CARGO_PROFILE_DEV_OPT_LEVEL=0 maturin build --quiet --locked --manifest-path python/Cargo.toml --out "$work/wheels"
+pip install --quiet --force-reinstall "$work"/wheels/*.whl
+pytest --quiet -p no:cacheprovider python/tests

@@ -1,0 +1,13 @@
+"""The exceptions of this package. Wrong arguments raise `ValueError` or `TypeError` instead."""
+
+
+class CoracleError(Exception):
+    """An operation failed; the message says why."""
+
+
+class Unavailable(CoracleError):
+    """Nothing was done, and the same call may succeed later."""
+
+
+class OutcomeUnknown(CoracleError):
+    """The proposal may or may not be applied. Read before you repeat it."""

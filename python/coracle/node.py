@@ -1,0 +1,99 @@
+"""A node of a cluster, and the state machines that it replicates."""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+
+from . import _native
+from .client import Client
+
+
+class StateMachine(ABC):
+    """The state of one shard. One thread of the node calls its methods; they must not block.
+
+    An exception in `apply` or `query` stops the replica, so report bad input in the reply.
+    """
+
+    @abstractmethod
+    def apply(self, payload: bytes) -> bytes:
+        """Apply a committed payload and return the reply. Every replica must come to the same result."""
+
+    @abstractmethod
+    def query(self, request: bytes) -> bytes:
+        """Answer a read without changing anything."""
+
+    def snapshot(self) -> bytes:
+        """Return the whole state. Without this method the log grows for ever."""
+        raise NotImplementedError
+
+    def restore(self, snapshot: bytes) -> None:
+        """Replace the state with one that `snapshot` has returned."""
+        raise NotImplementedError
+
+
+class Node:
+    """A running node. It stops with `stop`, at the end of a `with` block, or when the interpreter exits."""
+
+    def __init__(
+        self,
+        machine: Callable[[int], StateMachine],
+        *,
+        id: int,
+        data_dir: str | os.PathLike[str],
+        members: Iterable[str],
+        sessions: bool = True,
+        **settings: int | str | list[int],
+    ) -> None:
+        """Start a node; `machine` makes the state machine for the number of a shard.
+
+        Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
+        `sessions` must be the same on all nodes and at every start.
+        """
+
+        def checked(shard: int) -> StateMachine:
+            made = machine(shard)
+            if not isinstance(made, StateMachine):
+                raise TypeError(f"{type(made).__name__} is not a subclass of coracle.StateMachine")
+            # Such a machine would give up its log for snapshots that it cannot read.
+            if type(made).snapshot is not StateMachine.snapshot and type(made).restore is StateMachine.restore:
+                raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
+            return made
+
+        config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
+        # JSON writes numbers, strings and lists as TOML does.
+        toml = "\n".join(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in config.items())
+        self._node = _native.Node(toml, checked, sessions)
+        self._sessions = sessions
+        atexit.register(self.stop)
+
+    @property
+    def address(self) -> str:
+        """The peer address, to which clients connect."""
+        return self._node.address
+
+    def client(self, *, timeout: float = 10) -> Client:
+        """Connect a client of this node's cluster."""
+        return Client.connect(self.address, timeout=timeout, sessions=self._sessions)
+
+    def leader(self, shard: int) -> int | None:
+        """The id of the node that leads a shard, as far as this node knows."""
+        return self._node.leader(shard).wait()
+
+    def snapshot(self, shard: int) -> int:
+        """Take a snapshot of a shard now, and return the log index that it reaches."""
+        return self._node.snapshot(shard).wait()
+
+    def stop(self) -> None:
+        """Hand over leadership, finish what is in flight, and stop."""
+        self._node.stop()
+        atexit.unregister(self.stop)
+
+    def __enter__(self) -> Node:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()

@@ -1,0 +1,47 @@
+"""A replicated counter.
+
+python counter.py node ID DIR MEMBER...     one node of a cluster
+python counter.py add COUNT PEER...         a client that increments COUNT times
+"""
+
+import asyncio
+import signal
+import sys
+
+import coracle
+
+
+class Counter(coracle.StateMachine):
+    def __init__(self, shard: int) -> None:
+        self.total = 0
+
+    def apply(self, payload: bytes) -> bytes:
+        self.total += 1
+        return b"%d" % self.total
+
+    def query(self, request: bytes) -> bytes:
+        return b"%d" % self.total
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.total
+
+    def restore(self, snapshot: bytes) -> None:
+        self.total = int(snapshot)
+
+
+async def add(count: int, peers: list[str]) -> None:
+    client = await coracle.AsyncClient.connect(peers, timeout=60)
+    for left in range(count, 0, -500):
+        await asyncio.gather(*(client.propose(0, b"+1") for _ in range(min(left, 500))))
+    print("the counter is", int(await client.query(0, b"")))
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["node", node_id, data_dir, *members]:
+            with coracle.Node(Counter, id=int(node_id), data_dir=data_dir, members=members):
+                signal.pause()
+        case ["add", count, *peers]:
+            asyncio.run(add(int(count), peers))
+        case _:
+            sys.exit(__doc__)

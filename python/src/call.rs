@@ -1,0 +1,118 @@
+//! Rust futures for Python: a thread waits for one, or an event loop polls it.
+//!
+//! The thread that completes a future never enters the interpreter. It unparks the waiting thread, or makes a socket
+//! readable that the event loop watches.
+
+use std::io::{Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::unix::net::UnixStream;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use pyo3::prelude::*;
+
+/// Interval at which a waiting thread looks for signals such as Ctrl-C.
+const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of a call.
+#[derive(IntoPyObject)]
+pub(crate) enum Value {
+    Bytes(Vec<u8>),
+    Number(Option<u64>),
+    Client(crate::Client),
+}
+
+/// A request in flight. It gives its result once.
+#[pyclass(frozen)]
+pub(crate) struct Call(Mutex<Pin<Box<dyn Future<Output = PyResult<Value>> + Send>>>);
+
+impl Call {
+    pub(crate) fn new(future: impl Future<Output = PyResult<Value>> + Send + 'static) -> Self {
+        Self(Mutex::new(Box::pin(future)))
+    }
+
+    fn poll_with(&self, waker: &Waker) -> PyResult<Option<Value>> {
+        match lock(&self.0).as_mut().poll(&mut Context::from_waker(waker)) {
+            Poll::Ready(result) => result.map(Some),
+            Poll::Pending => Ok(None),
+        }
+    }
+}
+
+#[pymethods]
+impl Call {
+    fn wait(&self, py: Python<'_>) -> PyResult<Value> {
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        loop {
+            if let Some(value) = self.poll_with(&waker)? {
+                return Ok(value);
+            }
+            py.detach(|| thread::park_timeout(SIGNALS_INTERVAL));
+            py.check_signals()?;
+        }
+    }
+
+    /// The result, or `None`; then `notifier` gives `token` when another poll is due.
+    fn poll(&self, notifier: &Notifier, token: u64) -> PyResult<Option<Value>> {
+        self.poll_with(&Arc::new(Notify(notifier.0.clone(), token)).into())
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// A file descriptor that is readable while calls are due.
+#[pyclass(frozen)]
+pub(crate) struct Notifier(Arc<Due>);
+
+struct Due {
+    /// The socket holds one byte while this is not empty.
+    tokens: Mutex<Vec<u64>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+#[pymethods]
+impl Notifier {
+    #[new]
+    fn new() -> PyResult<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        Ok(Self(Arc::new(Due { tokens: Mutex::default(), reader, writer })))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.reader.as_raw_fd()
+    }
+
+    fn take(&self) -> PyResult<Vec<u64>> {
+        let mut tokens = lock(&self.0.tokens);
+        if !tokens.is_empty() {
+            (&self.0.reader).read_exact(&mut [0])?;
+        }
+        Ok(std::mem::take(&mut tokens))
+    }
+}
+
+struct Notify(Arc<Due>, u64);
+
+impl Wake for Notify {
+    fn wake(self: Arc<Self>) {
+        let mut tokens = lock(&self.0.tokens);
+        if tokens.is_empty() {
+            (&self.0.writer).write_all(&[0]).expect("the socket is empty, and we hold both ends");
+        }
+        tokens.push(self.1);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

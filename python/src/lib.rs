@@ -1,0 +1,171 @@
+//! The native module `coracle._native`. The classes that users see are in `coracle/`, on top of it.
+
+mod call;
+mod machine;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use coracle::{ClientError, Config, Consistency, NodeHandle, Sessions, ShardId};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use tracing_subscriber::EnvFilter;
+
+use call::{Call, Notifier, Value};
+use machine::PythonMachine;
+
+pyo3::import_exception!(coracle.errors, CoracleError);
+pyo3::import_exception!(coracle.errors, OutcomeUnknown);
+pyo3::import_exception!(coracle.errors, Unavailable);
+
+fn raise(error: ClientError) -> PyErr {
+    let text = error.to_string();
+    match error {
+        ClientError::Address(_)
+        | ClientError::TooLarge { .. }
+        | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
+        _ if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
+        _ if error.is_retryable() => Unavailable::new_err(text),
+        _ => CoracleError::new_err(text),
+    }
+}
+
+fn duration(seconds: f64) -> PyResult<Duration> {
+    Duration::try_from_secs_f64(seconds)
+        .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
+}
+
+#[pyclass(frozen)]
+struct Client(coracle::Client);
+
+#[pymethods]
+impl Client {
+    #[staticmethod]
+    fn connect(addresses: Vec<String>, timeout: f64) -> PyResult<Call> {
+        let pending = coracle::Client::builder(addresses).timeout(duration(timeout)?).connect();
+        Ok(Call::new(async { Ok(Value::Client(Self(pending.await.map_err(raise)?))) }))
+    }
+
+    fn shards(&self) -> u32 {
+        self.0.shards()
+    }
+
+    fn shard_of(&self, key: &[u8]) -> u32 {
+        self.0.shard_of(key).0
+    }
+
+    fn propose(&self, shard: u32, payload: &[u8], once: bool) -> Call {
+        let (shard, payload) = (ShardId(shard), payload.to_vec());
+        if !once {
+            let pending = self.0.propose(shard, payload);
+            return Call::new(async {
+                Ok(Value::Bytes(pending.await.map_err(raise)?.reply.into()))
+            });
+        }
+        let pending = self.0.propose_once(shard, payload);
+        Call::new(async {
+            let reply = pending.await.map_err(raise)?.reply;
+            let lost = || {
+                CoracleError::new_err(
+                    "the proposal was applied, but its session had no room to keep the reply",
+                )
+            };
+            Ok(Value::Bytes(reply.ok_or_else(lost)?.into()))
+        })
+    }
+
+    fn query(&self, shard: u32, request: &[u8], staleness: Option<f64>) -> PyResult<Call> {
+        let consistency = match staleness {
+            None => Consistency::Linearizable,
+            Some(f64::INFINITY) => Consistency::Stale,
+            Some(seconds) => Consistency::Bounded { staleness: duration(seconds)? },
+        };
+        let pending = self.0.query(ShardId(shard), request.to_vec(), consistency);
+        Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.into())) }))
+    }
+}
+
+/// The cores need the interpreter, so nothing here waits for them while it is attached to it.
+#[pyclass(frozen)]
+struct Node {
+    node: Mutex<Option<coracle::Node>>,
+    handle: NodeHandle,
+    #[pyo3(get)]
+    address: Option<String>,
+}
+
+#[pymethods]
+impl Node {
+    #[new]
+    fn start(
+        py: Python<'_>,
+        config: &str,
+        factory: &Bound<'_, PyAny>,
+        sessions: bool,
+    ) -> PyResult<Self> {
+        let config =
+            Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
+        let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;
+        // Made here, so that an exception of the factory reaches the caller.
+        let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
+        let machines = machines.collect::<PyResult<Vec<_>>>()?;
+        let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
+        let admin = config.admin_address();
+        let mut builder = coracle::Node::builder(config, move |shard| {
+            let machine =
+                PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
+            if sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
+        });
+        if let Some(admin) = admin {
+            builder = builder.admin(admin);
+        }
+        let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
+        // It fails if an earlier node has set the log up.
+        let _ = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_ansi(false)
+            .with_writer(std::io::stderr)
+            .try_init();
+        let node = py
+            .detach(|| builder.start().map_err(|error| error.to_string()))
+            .map_err(CoracleError::new_err)?;
+        Ok(Self { handle: node.handle(), node: Mutex::new(Some(node)), address })
+    }
+
+    fn snapshot(&self, shard: u32) -> Call {
+        let pending = self.handle.snapshot(ShardId(shard));
+        Call::new(async {
+            let index = pending.await.map_err(|error| CoracleError::new_err(error.to_string()))?;
+            Ok(Value::Number(Some(index.0)))
+        })
+    }
+
+    fn leader(&self, shard: u32) -> Call {
+        let handle = self.handle.clone();
+        Call::new(
+            async move { Ok(Value::Number(handle.leader(ShardId(shard)).await.map(|id| id.0))) },
+        )
+    }
+
+    fn stop(&self, py: Python<'_>) {
+        py.detach(|| {
+            if let Some(node) = self.node.lock().unwrap_or_else(PoisonError::into_inner).take() {
+                node.stop();
+            }
+        });
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        Python::try_attach(|py| self.stop(py));
+    }
+}
+
+#[pymodule]
+fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<Call>()?;
+    module.add_class::<Client>()?;
+    module.add_class::<Node>()?;
+    module.add_class::<Notifier>()
+}

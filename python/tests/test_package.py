@@ -1,0 +1,127 @@
+"""The installed wheel, used as a program would use it."""
+
+import asyncio
+import math
+import os
+import runpy
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import coracle
+import pytest
+
+EXAMPLE = Path(__file__).parents[1] / "examples" / "counter.py"
+Counter = runpy.run_path(str(EXAMPLE))["Counter"]
+
+
+def free_members(count: int) -> list[str]:
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(2 * count)]
+    return [f"{n + 1}=127.0.0.1:{ports[2 * n]},127.0.0.1:{ports[2 * n + 1]}" for n in range(count)]
+
+
+@pytest.fixture
+def alone(tmp_path: Path) -> dict[str, Any]:
+    return {"id": 1, "data_dir": tmp_path / 'my "däta" 🛶', "members": free_members(1), "shards": 2}
+
+
+@pytest.mark.parametrize("sessions", [True, False])
+def test_state_comes_back_from_snapshot_and_log(alone: dict[str, Any], sessions: bool) -> None:
+    restored = []
+
+    class Watched(Counter):
+        def restore(self, snapshot: bytes) -> None:
+            restored.append(snapshot)
+            super().restore(snapshot)
+
+    with coracle.Node(Watched, sessions=sessions, **alone) as node:
+        client = node.client(timeout=60)
+        assert client.propose(0, b"") == b"1"
+        assert (node.leader(0), client.shards, client.shard_of("foo")) == (1, 2, 1)
+        node.snapshot(0)
+        assert client.propose(0, b"") == b"2"
+    with coracle.Node(Watched, sessions=sessions, **alone):
+        assert [client.query(0, b"", staleness=age) for age in (None, 0.5, math.inf)] == [b"2"] * 3
+    assert restored == [b"1"]
+
+
+def test_an_exception_stops_its_shard_only(alone: dict[str, Any]) -> None:
+    class Fragile(coracle.StateMachine):
+        def apply(self, payload: bytes) -> bytes:
+            return b"%d" % int(payload)
+
+        def query(self, request: bytes) -> bytes:
+            return b""
+
+    with coracle.Node(lambda shard: Fragile(), sessions=False, **alone) as node:
+        client = node.client(timeout=60)
+        with pytest.raises(coracle.OutcomeUnknown, match="ValueError"):
+            client.propose(0, b"no number")
+        assert client.propose(1, b"7") == b"7"
+        with pytest.raises(coracle.CoracleError, match="takes no snapshots"):
+            node.snapshot(1)
+
+
+def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ValueError, match="shrads"):
+        coracle.Node(Counter, shrads=4, **alone)
+    with pytest.raises(TypeError, match="not a subclass"):
+        coracle.Node(str, **alone)
+    with pytest.raises(TypeError, match="no restore"):
+        coracle.Node(type("Half", (Counter,), {"restore": coracle.StateMachine.restore}), **alone)
+    with pytest.raises(ValueError, match="HOST:PORT"):
+        coracle.Client.connect("db1")
+    with coracle.Node(Counter, **alone) as node:
+        client = node.client(timeout=60)
+        with pytest.raises(ValueError, match="no shard 2"):
+            client.propose(2, b"")
+    with pytest.raises(coracle.Unavailable):
+        node.client(timeout=0.1)
+    monkeypatch.setattr(os, "getpid", lambda: 0)
+    with pytest.raises(coracle.CoracleError, match="after forking"):
+        client.query(0, b"")
+
+
+def test_the_interpreter_exits_with_a_running_node(tmp_path: Path) -> None:
+    program = f"""
+import coracle, runpy
+node = coracle.Node(runpy.run_path({str(EXAMPLE)!r})["Counter"], id=1, data_dir="data", members={free_members(1)})
+node.client(timeout=60).propose(0, b"")
+"""
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120).returncode == 0
+
+
+def test_the_example_counts_exactly_while_each_process_is_killed(tmp_path: Path) -> None:
+    members = free_members(3)
+    peers = [member.split(",")[1] for member in members]
+
+    def start(at: int) -> subprocess.Popen[bytes]:
+        command = [sys.executable, EXAMPLE, "node", str(at + 1), str(at), *members]
+        process = processes.enter_context(subprocess.Popen(command, cwd=tmp_path))
+        processes.callback(process.kill)
+        return process
+
+    async def load() -> list[bytes]:
+        nodes = [start(at) for at in range(3)]
+        client = await coracle.AsyncClient.connect(peers, timeout=120)
+        replies = []
+        for at, node in enumerate(nodes):
+            batch = [asyncio.create_task(client.propose(0, b"")) for _ in range(3000)]
+            await batch[100]
+            node.kill()
+            replies += await asyncio.gather(*batch)
+            node.wait()
+            start(at)
+        return replies
+
+    with ExitStack() as processes:
+        assert sorted(map(int, asyncio.run(load()))) == list(range(1, 9001))
+        assert subprocess.check_output([sys.executable, EXAMPLE, "add", "1000", *peers]) == b"the counter is 10000\n"
+
+
+def test_the_manual_shows_the_example() -> None:
+    assert EXAMPLE.read_text() in (EXAMPLE.parents[2] / "docs" / "python.md").read_text()

@@ -1,0 +1,67 @@
+//! [`ClientError`]: the ways in which a call of a client fails.
+
+use std::borrow::Cow;
+
+use coracle_engine::ShardId;
+use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
+use thiserror::Error;
+
+/// A call of a [`Client`](crate::Client) gave no result. A proposal was not applied unless the variant says otherwise.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// An address is malformed, or there is none.
+    #[error("{0:?} is not an address: give the peer address of at least one node, as HOST:PORT")]
+    Address(String),
+    /// The system has no thread or file descriptor for the client.
+    #[error("cannot start the client: {0}")]
+    Start(String),
+    /// No node served the request within the timeout. The text is the last failure.
+    #[error("the cluster was unavailable until the timeout: {0}")]
+    Unavailable(String),
+    /// The proposal **may or may not** be applied.
+    #[error("outcome unknown, read before you repeat the proposal: {0}")]
+    OutcomeUnknown(Cow<'static, str>),
+    /// The queue of this client is full.
+    #[error("too many requests of this client are in flight: wait for some, then try again")]
+    Overloaded,
+    /// The disk of the leader is full, or those of a majority are.
+    #[error("no space: the shard refuses writes until its disks have room again")]
+    NoSpace,
+    /// The payload is too large.
+    #[error("the payload has {bytes} bytes, at most {max} are allowed")]
+    TooLarge {
+        /// Bytes of the payload.
+        bytes: usize,
+        /// Bytes allowed.
+        max: usize,
+    },
+    /// The request **was** carried out, but its reply is too large to be sent.
+    #[error("the request was carried out, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
+    ReplyTooLarge,
+    /// There is no such shard.
+    #[error("there is no shard {shard}: the cluster has {shards}, numbered from 0")]
+    UnknownShard {
+        /// The shard asked for.
+        shard: ShardId,
+        /// Number of shards of the cluster.
+        shards: u32,
+    },
+    /// The state machine has received the opening of a session as an ordinary payload.
+    #[error("shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose`")]
+    NoSessions(ShardId),
+}
+
+impl ClientError {
+    /// True if the same call may succeed later and cannot apply a proposal twice.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Unavailable(_) | Self::Overloaded | Self::NoSpace)
+    }
+
+    /// True if the proposal may have been applied, or may still be.
+    #[must_use]
+    pub fn outcome_is_unknown(&self) -> bool {
+        matches!(self, Self::OutcomeUnknown(_))
+    }
+}

@@ -1,0 +1,257 @@
+//! [`Client`]: proposals and queries from any process, carried to the core that leads the shard.
+//!
+//! A client has one thread. Callers reach it through a bounded queue, and get a [`Pending`] back. On the thread,
+//! `dispatch` runs the requests of each shard, `session` makes proposals safe to repeat, `router` chooses nodes and
+//! retries, and each `connection` talks to one core.
+
+mod connection;
+mod dispatch;
+mod error;
+mod router;
+mod session;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_engine::ShardId;
+use coracle_engine::core::{Committed, Consistency, Pending};
+use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::session::Answer;
+use futures_channel::{mpsc, oneshot};
+
+pub use self::error::ClientError;
+use self::router::Router;
+use crate::config::host_port;
+use crate::limits::{
+    CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX,
+};
+use crate::{runtime, slots};
+
+/// A client of a cluster, for any process, thread and async runtime. Clones share their connections.
+///
+/// It learns members and leaders from the nodes, follows their changes, and retries a request for as long as that is safe
+/// and the [timeout](ClientBuilder::timeout) allows. Each call starts at once and returns a [`Pending`]: await it, or
+/// [`wait`](Pending::wait) on a plain thread. Requests that are in flight together may take effect in any order.
+///
+/// ```no_run
+/// use coracle::{Client, Consistency};
+///
+/// # fn main() -> Result<(), coracle::ClientError> {
+/// let client = Client::connect(["db1:8001", "db2:8001", "db3:8001"]).wait()?;
+/// let shard = client.shard_of(b"visits");
+/// client.propose(shard, "visits").wait()?;
+/// let visits = client.query(shard, "visits", Consistency::Linearizable).wait()?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Bounded by `queued_bytes`.
+    jobs: mpsc::UnboundedSender<Job>,
+    queued_bytes: Arc<AtomicUsize>,
+    shards: u32,
+    timeout: Duration,
+}
+
+/// The settings of a [`Client`]. Made by [`Client::builder`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until it connects"]
+pub struct ClientBuilder {
+    addresses: Vec<String>,
+    timeout: Duration,
+}
+
+impl ClientBuilder {
+    /// Sets the time for connecting and for each request, retries included: 10 s by default, a day at most.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout.min(CLIENT_TIMEOUT_MAX);
+        self
+    }
+
+    /// Resolves when one node has answered.
+    ///
+    /// # Errors
+    /// [`ClientError::Address`], [`ClientError::Start`], or [`ClientError::Unavailable`] after the timeout.
+    pub fn connect(self) -> Pending<Client, ClientError> {
+        self.start().unwrap_or_else(|error| Pending::ready(Err(error)))
+    }
+
+    fn start(self) -> Result<Pending<Client, ClientError>, ClientError> {
+        let Self { addresses, timeout } = self;
+        if addresses.is_empty() {
+            return Err(ClientError::Address(String::new()));
+        }
+        let seeds =
+            addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
+        let seeds = seeds.collect::<Result<_, _>>()?;
+        let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
+        let started = runtime::spawn_network_thread("coracle-client", move |env| async move {
+            let router = Router::new(env, seeds);
+            let shards = match router.bootstrap(Instant::now() + timeout).await {
+                Ok(shards) => shards,
+                Err(error) => return drop(answer.send(Err(error))),
+            };
+            let (jobs, queue) = mpsc::unbounded();
+            drop(answer.send(Ok(Client { jobs, queued_bytes: Arc::default(), shards, timeout })));
+            dispatch::run(router, queue).await;
+        });
+        started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
+    }
+}
+
+const THREAD_ENDED: &str = "the thread of the client has ended";
+
+impl Client {
+    /// Connects with the default settings; see [`Client::builder`].
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::connect`].
+    pub fn connect(
+        addresses: impl IntoIterator<Item = impl ToString>,
+    ) -> Pending<Self, ClientError> {
+        Self::builder(addresses).connect()
+    }
+
+    /// Describes a client of the cluster that has nodes at these **peer** addresses, each `HOST:PORT`. One that answers
+    /// is enough.
+    pub fn builder(addresses: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
+        let addresses = addresses.into_iter().map(|address| address.to_string()).collect();
+        ClientBuilder { addresses, timeout: CLIENT_TIMEOUT }
+    }
+
+    /// Number of shards of the cluster.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
+    /// The shard of a key, as [`NodeHandle::shard_of`](crate::NodeHandle::shard_of).
+    #[must_use]
+    pub fn shard_of(&self, key: &[u8]) -> ShardId {
+        slots::shard_of_slot(slots::key_hash_slot(key), self.shards)
+    }
+
+    /// Proposes `payload` to `shard`, where it is applied **at most once**. Resolves when it is durable on a majority and
+    /// applied on the leader.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost with the proposal
+    /// in flight.
+    pub fn propose(
+        &self,
+        shard: ShardId,
+        payload: impl Into<Bytes>,
+    ) -> Pending<Committed, ClientError> {
+        self.submit(shard, payload.into(), Kind::Propose)
+    }
+
+    /// Calls [`Client::propose`] for each payload. They share messages and durable writes.
+    ///
+    /// # Errors
+    /// As [`Client::propose`], for each of them.
+    pub fn propose_many(
+        &self,
+        shard: ShardId,
+        payloads: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> Vec<Pending<Committed, ClientError>> {
+        payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
+    }
+
+    /// Proposes `payload` to a shard whose state machine is wrapped in [`Sessions`](crate::Sessions), and repeats it
+    /// across failures until it is applied, **exactly once**. The client opens and renews sessions by itself.
+    ///
+    /// # Errors
+    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] only after the timeout, or if the shard has evicted the session
+    /// between two attempts.
+    pub fn propose_once(
+        &self,
+        shard: ShardId,
+        payload: impl Into<Bytes>,
+    ) -> Pending<Answer, ClientError> {
+        self.submit(shard, payload.into(), Kind::ProposeOnce)
+    }
+
+    /// Queries the state machine of `shard`. Linearizable queries go to the leader, others to the node that answered
+    /// first when the client connected, for as long as it can serve them.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn query(
+        &self,
+        shard: ShardId,
+        request: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Pending<Bytes, ClientError> {
+        self.submit(shard, request.into(), |answer| Kind::Query(consistency, answer))
+    }
+
+    fn submit<T>(
+        &self,
+        shard: ShardId,
+        payload: Bytes,
+        kind: impl FnOnce(Reply<T>) -> Kind,
+    ) -> Pending<T, ClientError> {
+        let permit = match self.admit(shard, payload.len()) {
+            Ok(permit) => permit,
+            Err(error) => return Pending::ready(Err(error)),
+        };
+        let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
+        let deadline = Instant::now() + self.timeout;
+        // If the thread has ended, the job is dropped, and that completes `pending`.
+        drop(self.jobs.unbounded_send(Job {
+            shard,
+            payload,
+            deadline,
+            kind: kind(answer),
+            _permit: permit,
+        }));
+        pending
+    }
+
+    fn admit(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
+        if shard.0 >= self.shards {
+            return Err(ClientError::UnknownShard { shard, shards: self.shards });
+        }
+        if bytes > PAYLOAD_BYTES_MAX {
+            return Err(ClientError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX });
+        }
+        let bytes = bytes + CLIENT_REQUEST_BYTES;
+        let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let permit = Permit { queued_bytes: self.queued_bytes.clone(), bytes };
+        (before + bytes <= CLIENT_QUEUE_BYTES_MAX).then_some(permit).ok_or(ClientError::Overloaded)
+    }
+}
+
+type Reply<T> = oneshot::Sender<Result<T, ClientError>>;
+
+/// A request on its way to the thread of the client.
+#[derive(Debug)]
+struct Job {
+    shard: ShardId,
+    payload: Bytes,
+    deadline: Instant,
+    kind: Kind,
+    _permit: Permit,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Propose(Reply<Committed>),
+    ProposeOnce(Reply<Answer>),
+    Query(Consistency, Reply<Bytes>),
+}
+
+/// Room in the queue, held until the request is finished.
+#[derive(Debug)]
+struct Permit {
+    queued_bytes: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.queued_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,280 @@
+//! Finds the core that serves a shard, and retries what certainly was not done.
+//!
+//! | an attempt ends with | proposal | query |
+//! |---|---|---|
+//! | no connection, or a refusal | the leader that was named, else the next member | the same |
+//! | overload | the same node, later | the same |
+//! | a lost connection or leadership | outcome unknown | the next member |
+//! | the deadline, after it was sent | outcome unknown | unavailable |
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_engine::core::{Committed, Consistency};
+use coracle_engine::identity::{self, ClusterIdentity, Comparison};
+use coracle_engine::members::MemberTable;
+use coracle_engine::wire::client::{Cause, Description, Request, Response};
+use coracle_engine::{CoreId, NodeId, ShardId};
+use futures_util::FutureExt;
+use futures_util::future::{Either, LocalBoxFuture, Shared, select, select_ok};
+
+use super::ClientError;
+use super::connection::Connection;
+use crate::executor;
+use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
+use crate::runtime::GlommioEnv;
+
+/// Host and port.
+type Address = (String, u16);
+/// One attempt to connect, shared by all requests that need it.
+type Dial = Shared<LocalBoxFuture<'static, Result<Rc<Connection>, String>>>;
+
+/// The members of the cluster, and the connections to their cores.
+pub(super) struct Router {
+    env: GlommioEnv,
+    seeds: Vec<Address>,
+    identity: Cell<Option<ClusterIdentity>>,
+    members: RefCell<MemberTable>,
+    /// The node that answered first; each route begins there.
+    nearest: Cell<NodeId>,
+    dials: RefCell<HashMap<Address, Dial>>,
+}
+
+impl Router {
+    pub(super) fn new(env: GlommioEnv, seeds: Vec<Address>) -> Rc<Self> {
+        let (identity, members, dials) = Default::default();
+        Rc::new(Self { env, seeds, identity, members, nearest: Cell::new(NodeId(0)), dials })
+    }
+
+    /// Waits until one of the seeds answers, and returns the number of shards.
+    pub(super) async fn bootstrap(self: &Rc<Self>, deadline: Instant) -> Result<u32, ClientError> {
+        let failure = RefCell::new("no node has answered".to_owned());
+        let insist = async |seed: &Address| {
+            let mut backoff = Backoff::default();
+            loop {
+                match before(deadline, self.dial(seed.clone())).await.ok_or(())? {
+                    Ok(connection) => return Ok(connection),
+                    Err(text) => failure.replace(text),
+                };
+                backoff.pause(deadline).await;
+            }
+        };
+        let first = select_ok(self.seeds.iter().map(|seed| Box::pin(insist(seed)))).await;
+        let (connection, _) = first.map_err(|()| ClientError::Unavailable(failure.take()))?;
+        self.nearest.set(connection.peer.node);
+        Ok(connection.peer.shards)
+    }
+
+    fn dial(self: &Rc<Self>, address: Address) -> Dial {
+        let mut dials = self.dials.borrow_mut();
+        let dial = dials.entry(address).or_insert_with_key(|address| {
+            let dial = self.clone().connect(address.clone()).boxed_local().shared();
+            executor::spawn(self.clone().maintain(address.clone(), dial.clone()));
+            dial
+        });
+        dial.clone()
+    }
+
+    async fn connect(self: Rc<Self>, (host, port): Address) -> Result<Rc<Connection>, String> {
+        let failed = |text| format!("{host}:{port}: {text}");
+        let opened = Connection::open(&self.env, &host, port).await;
+        let connection = opened.map_err(|error| failed(error.to_string()))?;
+        self.learn(&connection.peer).map_err(failed)?;
+        Ok(Rc::new(connection))
+    }
+
+    /// Runs a connection, and forgets it when it has ended.
+    async fn maintain(self: Rc<Self>, address: Address, dial: Dial) {
+        if let Ok(connection) = dial.await {
+            connection.run(|description| self.learn(description)).await;
+        }
+        // Requests see the failure meanwhile, and do not each dial a node that is down.
+        executor::sleep(CLIENT_PAUSE_MAX).await;
+        self.dials.borrow_mut().remove(&address);
+    }
+
+    fn learn(&self, peer: &Description) -> Result<(), String> {
+        let theirs = peer.members.identity.ok_or("this node has found no cluster yet")?;
+        if identity::compare(self.identity.get(), Some(theirs)) == Comparison::Foreign {
+            return Err(format!("this node belongs to another cluster, {}", theirs.uuid));
+        }
+        if peer.shards > SHARDS_MAX {
+            return Err(format!("this node has more than {SHARDS_MAX} shards"));
+        }
+        self.identity.set(Some(ClusterIdentity::adopt(self.identity.get(), theirs)));
+        self.members.borrow_mut().merge(peer.members.records.iter().cloned());
+        Ok(())
+    }
+
+    /// The connection to the core of `node` that hosts `shard`. Core 0 knows the number of cores.
+    async fn reach(
+        self: &Rc<Self>,
+        node: NodeId,
+        shard: ShardId,
+    ) -> Result<Rc<Connection>, String> {
+        let member = self.members.borrow().get(node).cloned();
+        let member =
+            member.ok_or_else(|| format!("the address of node {node} is not known yet"))?;
+        let dial = |core: CoreId| {
+            self.dial((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
+        };
+        let first = dial(CoreId(0)).await.inspect_err(|_| {
+            // All members may have moved, and a name among the seeds may lead to them.
+            self.seeds.iter().for_each(|seed| drop(self.dial(seed.clone())));
+        })?;
+        if shard.0 >= first.peer.shards {
+            return Err(format!("node {node} has no shard {shard}"));
+        }
+        dial(CoreId::hosting(shard, first.peer.shards, first.peer.cores)).await
+    }
+
+    fn member_after(&self, node: NodeId) -> NodeId {
+        let members = self.members.borrow();
+        let ids = || members.members().map(|member| member.id);
+        ids().find(|id| *id > node).or_else(|| ids().next()).unwrap_or(node)
+    }
+}
+
+/// The node to which a kind of request goes next.
+struct Target {
+    node: Cell<NodeId>,
+    connection: RefCell<Option<Rc<Connection>>>,
+}
+
+/// The way to one shard.
+pub(super) struct Route {
+    router: Rc<Router>,
+    shard: ShardId,
+    leader: Target,
+    replica: Target,
+    /// The latest failure since the last success, for requests that time out.
+    failure: RefCell<Option<String>>,
+}
+
+impl Route {
+    pub(super) fn new(router: Rc<Router>, shard: ShardId) -> Self {
+        let target = || Target { node: router.nearest.clone(), connection: RefCell::default() };
+        Self { leader: target(), replica: target(), router, shard, failure: RefCell::default() }
+    }
+
+    pub(super) fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// True if no member runs the first release any more.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.router.identity.get().is_some_and(|identity| identity.settled)
+    }
+
+    pub(super) fn unavailable(&self) -> ClientError {
+        let failure = self.failure.borrow().clone();
+        ClientError::Unavailable(
+            failure.unwrap_or_else(|| format!("shard {} was busy", self.shard)),
+        )
+    }
+
+    pub(super) async fn propose(
+        &self,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Committed, ClientError> {
+        match self.call(&self.leader, &Request::Propose(self.shard, payload), deadline).await? {
+            Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
+            _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+        }
+    }
+
+    pub(super) async fn query(
+        &self,
+        payload: Bytes,
+        consistency: Consistency,
+        deadline: Instant,
+    ) -> Result<Bytes, ClientError> {
+        let (target, request) = match consistency {
+            Consistency::Linearizable => (&self.leader, Request::Query(self.shard, payload)),
+            Consistency::Bounded { staleness } => {
+                (&self.replica, Request::QueryReplica(self.shard, payload, Some(staleness)))
+            }
+            Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
+        };
+        match self.call(target, &request, deadline).await? {
+            Response::Answer(reply) => Ok(reply),
+            _ => Err(ClientError::Unavailable(MISMATCH.into())),
+        }
+    }
+
+    async fn call(
+        &self,
+        target: &Target,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Response, ClientError> {
+        let mut backoff = Backoff::default();
+        loop {
+            let node = target.node.get();
+            let response = match before(deadline, self.connection(target, node)).await {
+                None => return Err(self.unavailable()),
+                Some(Ok(connection)) => connection.call(request, deadline).await,
+                Some(Err(text)) => Response::Failed { cause: Cause::Elsewhere, leader: None, text },
+            };
+            let Response::Failed { cause, leader, text } = response else {
+                self.failure.take();
+                return Ok(response);
+            };
+            let text = format!("node {node}: {text}");
+            self.failure.replace(Some(text.clone()));
+            // Many requests fail together, and only the first one moves the target on.
+            if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown)
+                && target.node.get() == node
+            {
+                target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
+            }
+            match cause {
+                Cause::NoSpace => return Err(ClientError::NoSpace),
+                Cause::ReplyTooLarge => return Err(ClientError::ReplyTooLarge),
+                Cause::OutcomeUnknown if matches!(request, Request::Propose(..)) => {
+                    return Err(ClientError::OutcomeUnknown(text.into()));
+                }
+                Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => {
+                    backoff.pause(deadline).await
+                }
+            }
+        }
+    }
+
+    async fn connection(&self, target: &Target, node: NodeId) -> Result<Rc<Connection>, String> {
+        let cached = target.connection.borrow().clone();
+        if let Some(cached) = cached.filter(|cached| cached.peer.node == node && cached.is_open()) {
+            return Ok(cached);
+        }
+        let connection = self.router.reach(node, self.shard).await?;
+        target.connection.replace(Some(connection.clone()));
+        Ok(connection)
+    }
+}
+
+const MISMATCH: &str = "the response of the node does not fit the request";
+
+/// Growing pauses between the attempts of one request. The first retry, usually a redirection, has none.
+#[derive(Default)]
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub(super) async fn pause(&mut self, deadline: Instant) {
+        before(deadline, executor::sleep(self.0)).await;
+        self.0 = (self.0 * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX);
+    }
+}
+
+/// Runs `work` until the deadline. After the deadline it is not started.
+pub(super) async fn before<T>(deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+    let left = deadline.checked_duration_since(Instant::now())?;
+    match select(pin!(work), pin!(executor::sleep(left))).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(_) => None,
+    }
+}

@@ -1,0 +1,142 @@
+//! Exactly-once proposals: the sessions of a client with one shard.
+//!
+//! A session admits a window of requests, so the pool opens another one when all windows are full. A request stays in its
+//! session once a copy of it may be in the log, because only that session can recognise the duplicate.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::session::{Answer, ClientSession, RequestError, RequestId};
+use futures_util::future::join_all;
+use futures_util::lock::Mutex;
+
+use super::ClientError;
+use super::router::{Backoff, Route, before};
+
+/// Room for the header of a request: a tag and three numbers.
+const HEADER_BYTES_MAX: usize = 32;
+
+type Session = Rc<RefCell<ClientSession>>;
+
+#[derive(Default)]
+pub(super) struct SessionPool {
+    sessions: RefCell<Vec<Session>>,
+    /// Held while a session is opened, so that a burst does not open one for each request.
+    opening: Mutex<()>,
+}
+
+impl SessionPool {
+    pub(super) async fn propose(
+        &self,
+        route: &Route,
+        payload: &[u8],
+        deadline: Instant,
+    ) -> Result<Answer, ClientError> {
+        let (bytes, max) = (payload.len(), PAYLOAD_BYTES_MAX - HEADER_BYTES_MAX);
+        if bytes > max {
+            return Err(ClientError::TooLarge { bytes, max });
+        }
+        loop {
+            let request = self.begin(route, payload, deadline).await?;
+            if let Some(answer) = request.finish(route, deadline).await? {
+                return Ok(answer);
+            }
+        }
+    }
+
+    async fn begin(
+        &self,
+        route: &Route,
+        payload: &[u8],
+        deadline: Instant,
+    ) -> Result<Request, ClientError> {
+        if let Some(request) = self.try_begin(payload) {
+            return Ok(request);
+        }
+        let opening = before(deadline, self.opening.lock()).await;
+        let _opening = opening.ok_or_else(|| route.unavailable())?;
+        loop {
+            if let Some(request) = self.try_begin(payload) {
+                return Ok(request);
+            }
+            let reply = match route.propose(ClientSession::open(), deadline).await {
+                // If a session was opened all the same, it expires.
+                Err(error) if error.outcome_is_unknown() => continue,
+                opened => opened?.reply,
+            };
+            let session = ClientSession::opened(&reply)
+                .map_err(|_| ClientError::NoSessions(route.shard()))?;
+            self.sessions.borrow_mut().push(Rc::new(RefCell::new(session)));
+        }
+    }
+
+    fn try_begin(&self, payload: &[u8]) -> Option<Request> {
+        let mut sessions = self.sessions.borrow_mut();
+        sessions.retain(|session| !session.borrow().is_expired());
+        sessions.iter().find_map(|session| {
+            let (id, entry) = session.borrow_mut().begin(payload).ok()?;
+            Some(Request { session: session.clone(), id, entry })
+        })
+    }
+
+    /// Frees the sessions on the shard. Those that it misses expire.
+    pub(super) async fn close(&self, route: &Route, deadline: Instant) {
+        let entries = self.sessions.take().into_iter().map(|session| session.borrow().close());
+        join_all(entries.map(|entry| route.propose(entry, deadline))).await;
+    }
+}
+
+/// A request in a session. Dropping it frees its place in the window.
+struct Request {
+    session: Session,
+    id: RequestId,
+    entry: Bytes,
+}
+
+impl Request {
+    /// Sends it until it is answered. `None` if its session has expired and it was certainly not applied.
+    async fn finish(
+        mut self,
+        route: &Route,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, ClientError> {
+        let unknown = |error: &dyn ToString| ClientError::OutcomeUnknown(error.to_string().into());
+        let (mut may_be_applied, mut backoff) = (false, Backoff::default());
+        loop {
+            match route.propose(self.entry.clone(), deadline).await {
+                Ok(committed) => {
+                    let mut session = self.session.borrow_mut();
+                    match session.answered(self.id, &committed.reply) {
+                        Ok(answer) => return Ok(Some(answer)),
+                        Err(RequestError::NotApplied) => return Ok(None),
+                        Err(RequestError::Full) if route.is_upgraded() => {
+                            self.entry = session.in_turn(self.id).expect("it is still waited for");
+                        }
+                        Err(RequestError::Full) => {}
+                        Err(error) => return Err(unknown(&error)),
+                    }
+                }
+                Err(ClientError::OutcomeUnknown(_)) => {
+                    may_be_applied = true;
+                    self.session.borrow_mut().again(self.id);
+                }
+                Err(ClientError::NoSpace) if may_be_applied => {}
+                // This copy was refused, which says nothing about the earlier one.
+                Err(error) if may_be_applied && error.is_retryable() => {
+                    return Err(unknown(&error));
+                }
+                Err(error) => return Err(error),
+            }
+            backoff.pause(deadline).await;
+        }
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.session.borrow_mut().give_up(self.id);
+    }
+}

@@ -1,0 +1,253 @@
+//! The client for other processes: routing, retries, limits, and what its errors promise.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::sessions::{Entry, SessionLimits};
+use coracle::{
+    Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
+    LocalCluster, LocalClusterConfig, LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX,
+    Sessions, ShardId, StateMachine, Term,
+};
+use coracle_engine::wire::MemberList;
+use coracle_engine::wire::client::{Cause, Description, Request, Response};
+use tempfile::TempDir;
+
+use crate::counter::{self, Counter};
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+pub const SHARD: ShardId = ShardId(0);
+
+/// A cluster in this process, and a client of it.
+pub struct Fixture {
+    pub client: Client,
+    pub cluster: LocalCluster,
+    config: LocalClusterConfig,
+    _place: (Ports, TempDir),
+}
+
+impl Fixture {
+    /// Node *n* has *n* cores, so that a shard is at another port on each.
+    pub fn start(nodes: u16, machine: fn(ShardId) -> Box<dyn StateMachine>) -> Self {
+        let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+        let config = LocalClusterConfig {
+            nodes,
+            cores: 1,
+            shards: 6,
+            port: ports.base,
+            data_dir: dir.path().into(),
+        };
+        let cluster = LocalCluster::start_with(&config, |mut config| {
+            (config.cores, config.segment_mib) = (config.id.0 as u16, 16);
+            Node::builder(config, machine)
+        });
+        let cluster = cluster.unwrap();
+        let client = cluster.handles()[0].client().timeout(SOON).connect().wait().unwrap();
+        client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
+        Self { client, cluster, config, _place: (ports, dir) }
+    }
+}
+
+pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Counter::default())
+}
+
+/// Replies with as many bytes as the payload says.
+struct Sized;
+
+impl StateMachine for Sized {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.query(entry.payload, reply);
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+        reply.put_bytes(7, String::from_utf8_lossy(request).parse().unwrap_or(0));
+    }
+}
+
+#[test]
+fn requests_follow_each_shard_to_any_node_and_core() {
+    let Fixture { client, cluster, .. } = &Fixture::start(3, counter::machine);
+    let nodes = cluster.handles();
+    assert_eq!(client.shard_of(b"key"), nodes[0].shard_of(b"key"));
+    for shard in (0..client.shards()).map(ShardId) {
+        for total in 1..=3 {
+            let to = &nodes[total as usize - 1];
+            wait::until("the transfer", SOON, || {
+                nodes
+                    .iter()
+                    .for_each(|node| drop(node.transfer_leadership(shard, Some(to.id())).wait()));
+                to.shard_status(shard).wait().map_err(|error| error.to_string())
+            });
+            assert_eq!(
+                client.propose_once(shard, "").wait().unwrap().reply.unwrap().get_u64(),
+                total
+            );
+            for consistency in
+                [Consistency::Linearizable, Consistency::Bounded { staleness: Duration::ZERO }]
+            {
+                assert_eq!(client.query(shard, "", consistency).wait().unwrap().get_u64(), total);
+            }
+        }
+    }
+}
+
+#[test]
+fn mistakes_and_limits_have_errors_of_their_own() {
+    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Sized));
+    assert!(matches!(Client::connect(["db1"]).wait(), Err(ClientError::Address(_))));
+    assert!(matches!(Client::connect([""; 0]).wait(), Err(ClientError::Address(_))));
+    assert!(matches!(client.propose(ShardId(6), "").wait(), Err(ClientError::UnknownShard { .. })));
+    assert_eq!(client.propose_once(SHARD, "").wait(), Err(ClientError::NoSessions(SHARD)));
+    client.propose(SHARD, vec![0; PAYLOAD_BYTES_MAX]).wait().unwrap();
+    let refused = client.propose(SHARD, vec![0; PAYLOAD_BYTES_MAX + 1]).wait();
+    assert!(matches!(refused, Err(ClientError::TooLarge { .. })));
+    assert_eq!(client.propose(SHARD, "16777216").wait().unwrap().reply.len(), 16 << 20);
+    assert_eq!(
+        client.query(SHARD, "16777217", Consistency::Stale).wait(),
+        Err(ClientError::ReplyTooLarge)
+    );
+}
+
+#[test]
+fn more_requests_than_any_window_get_their_own_replies_after_the_client_is_dropped() {
+    let fixture = Fixture::start(1, |_| Box::new(Sized));
+    let client = fixture.client;
+    let both = |number: u32| {
+        let (shard, size) = (ShardId(number % 6), number.to_string());
+        (client.propose(shard, size.clone()), client.query(shard, size, Consistency::Linearizable))
+    };
+    let pending: Vec<_> = (0..5000).map(both).collect();
+    drop(client);
+    for (size, (proposal, query)) in pending.into_iter().enumerate() {
+        assert_eq!(
+            (proposal.wait().unwrap().reply.len(), query.wait().unwrap().len()),
+            (size, size)
+        );
+    }
+}
+
+#[test]
+fn large_replies_do_not_block_a_session() {
+    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Sessions::new(Sized)));
+    let pending: Vec<_> = (0..200).map(|_| client.propose_once(SHARD, "16000")).collect();
+    for pending in pending {
+        assert_eq!(pending.wait().unwrap().reply.unwrap().len(), 16_000);
+    }
+}
+
+#[test]
+fn an_evicted_session_is_replaced() {
+    let Fixture { client, .. } = &Fixture::start(1, counter::machine);
+    let limits = SessionLimits { sessions: 1, ..SessionLimits::default() };
+    client.propose(SHARD, Entry::Configure(limits).encode()).wait().unwrap();
+    for total in 1..=3 {
+        assert_eq!(client.propose_once(SHARD, "").wait().unwrap().reply.unwrap().get_u64(), total);
+        client.propose(SHARD, Entry::Open.encode()).wait().unwrap();
+    }
+}
+
+/// A client with a short timeout, for requests that have to run into it.
+fn impatient(address: &str) -> Client {
+    let builder = Client::builder([address]).timeout(Duration::from_secs(2));
+    wait::until("a client", SOON, || {
+        builder.clone().connect().wait().map_err(|error| error.to_string())
+    })
+}
+
+#[test]
+fn another_cluster_at_the_same_address_is_refused() {
+    let first = Fixture::start(1, plain);
+    let client = impatient(&format!("localhost:{}", first.config.members()[0].peer_port));
+    first.cluster.stop();
+    let dir = tempfile::tempdir().unwrap();
+    let config = LocalClusterConfig { data_dir: dir.path().into(), ..first.config };
+    let _second = LocalCluster::start(&config, plain).unwrap();
+    wait::until("the reason", SOON, || {
+        let error = client.propose(SHARD, "").wait().unwrap_err().to_string();
+        error.contains("another cluster").then_some(()).ok_or(error)
+    });
+}
+
+#[test]
+fn the_queue_of_a_client_is_bounded() {
+    let fixture = Fixture::start(1, plain);
+    fixture.cluster.stop();
+    let mut pending = fixture.client.propose_many(SHARD, vec![Bytes::from(vec![0; 1 << 20]); 400]);
+    assert_eq!(pending.pop().unwrap().wait(), Err(ClientError::Overloaded));
+}
+
+/// A node that answers proposals by a script, where `None` closes the connection, and is overloaded after that. The
+/// receiver gets the payloads.
+fn scripted(script: Vec<Option<Response>>) -> (Client, mpsc::Receiver<Bytes>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let identity = ClusterIdentity {
+        uuid: ClusterUuid::from_random(1),
+        phase: ClusterPhase::Formed,
+        settled: true,
+    };
+    let records =
+        vec![MemberRecord::new(NodeId(1), ("127.0.0.1", 1), ("127.0.0.1", address.port()))];
+    let description = Response::Description(Box::new(Description {
+        node: NodeId(1),
+        core: CoreId(0),
+        cores: 1,
+        shards: 1,
+        election_timeout: SOON,
+        members: MemberList { identity: Some(identity), records },
+    }));
+    let (seen, payloads) = mpsc::channel();
+    let mut script = script.into_iter();
+    std::thread::spawn(move || {
+        'accept: for mut stream in listener.incoming().flatten() {
+            let (mut received, mut buffer) = (BytesMut::new(), [0; 1024]);
+            while let Ok(count @ 1..) = stream.read(&mut buffer) {
+                received.put_slice(&buffer[..count]);
+                while let Some((id, request)) = Request::decode(&mut received).unwrap() {
+                    let mut response = Some(description.clone());
+                    if let Request::Propose(_, payload) = request {
+                        drop(seen.send(payload));
+                        response = script.next().unwrap_or(failed(Cause::Overloaded));
+                    }
+                    let Some(response) = response else { continue 'accept };
+                    let mut out = BytesMut::new();
+                    response.encode(id, &mut out);
+                    drop(stream.write_all(&out));
+                }
+            }
+        }
+    });
+    (impatient(&address.to_string()), payloads)
+}
+
+fn failed(cause: Cause) -> Option<Response> {
+    Some(Response::Failed { cause, leader: None, text: "scripted".into() })
+}
+
+#[test]
+fn a_plain_proposal_is_repeated_only_after_refusals() {
+    let (client, payloads) =
+        scripted(vec![failed(Cause::Elsewhere), failed(Cause::Overloaded), None]);
+    let error = client.propose(SHARD, "x").wait().unwrap_err();
+    assert!(error.outcome_is_unknown() && !error.is_retryable(), "{error}");
+    assert_eq!(payloads.try_iter().count(), 3);
+}
+
+#[test]
+fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
+    let mut opened = BytesMut::new();
+    let entry =
+        Apply { shard: SHARD, index: LogIndex(1), term: Term(1), payload: &Entry::Open.encode() };
+    counter::machine(SHARD).apply(entry, &mut opened);
+    let opened = Response::Committed(Term(1), LogIndex(1), opened.freeze());
+    let (client, payloads) = scripted(vec![Some(opened), None, failed(Cause::NoSpace)]);
+    let error = client.propose_once(SHARD, "x").wait().unwrap_err();
+    assert!(error.outcome_is_unknown(), "{error}");
+    let copies: Vec<_> = payloads.try_iter().skip(1).collect();
+    assert!(copies.len() > 1 && copies.iter().all(|copy| *copy == copies[0]), "{copies:?}");
+}

@@ -1,0 +1,225 @@
+//! Runs the listings of the guide, and checks that the guide shows no others.
+
+use std::error::Error;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use coracle::bytes::{Buf, Bytes, BytesMut};
+use coracle::detector::FailureDetector;
+use coracle::timers::{Entry, TimerId, TimerReply};
+use coracle::{
+    Apply, Client, ClientError, Config, Consistency, HookCall, HookTimes, LeaderHook, LocalCluster,
+    LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId, ProposeError, SessionClient,
+    SessionError, ShardId, StartError, StateMachine, Timers,
+};
+use futures_executor::block_on;
+
+use crate::client::{Fixture, SHARD, plain};
+use crate::counter::{Counter, machine};
+use crate::support::wait::{self, SOON};
+
+#[test]
+fn every_listing_is_code_that_tests_run() {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let sources = [
+        include_str!("guide.rs"),
+        include_str!("../../examples/counter.rs"),
+        include_str!("../../examples/large_state.rs"),
+    ]
+    .map(words);
+    let listings: Vec<_> =
+        include_str!("../../docs/embedding.md").split("```rust").skip(1).collect();
+    assert!(!listings.is_empty());
+    for listing in listings {
+        let listing = listing.split_once("```").unwrap().0;
+        assert!(sources.iter().any(|source| source.contains(&words(listing))), "{listing}");
+    }
+}
+
+fn reaches(client: &Client, wanted: u64) {
+    wait::until("the count", SOON, || {
+        let found = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64();
+        (found == wanted).then_some(()).ok_or(format!("{found}, not {wanted}"))
+    });
+}
+
+fn start(id: NodeId, dir: &Path, members: Vec<Member>) -> Result<Node, StartError> {
+    let mut config = Config::new(id, dir, members);
+    config.cores = 2;
+    config.shards = 64;
+    Node::builder(config, machine).admin("127.0.0.1:0").start()
+}
+
+async fn visit(peers: &[String], page: &str) -> Result<Bytes, ClientError> {
+    let client = Client::builder(peers).timeout(Duration::from_secs(30)).connect().await?;
+    let shard = client.shard_of(page.as_bytes());
+    client.propose_once(shard, page.to_owned()).await?;
+    client.query(shard, page.to_owned(), Consistency::Linearizable).await
+}
+
+#[test]
+fn a_node_and_a_client() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = LocalClusterConfig::on_free_ports(dir.path()).unwrap().members().remove(0);
+    let peer = format!("127.0.0.1:{}", member.peer_port);
+    let _node = start(NodeId(1), dir.path(), vec![member]).unwrap();
+    assert_eq!(block_on(visit(&[peer], "/")).unwrap().get_u64(), 1);
+}
+
+async fn write_and_read(node: &NodeHandle) -> Result<(), Box<dyn Error>> {
+    let shard = ShardId(0);
+    let done = node.propose(shard, "five!").await?;
+    println!("applied at index {}: {:?}", done.index, done.reply);
+
+    let now = node.query(shard, "", Consistency::Linearizable).await?;
+    let staleness = Duration::from_millis(500);
+    let recent = node.query(shard, "", Consistency::Bounded { staleness }).await?;
+    println!("{now:?} {recent:?}");
+    Ok(())
+}
+
+fn write_all(node: &NodeHandle, shard: ShardId, lines: Vec<String>) -> Result<(), ProposeError> {
+    for pending in node.propose_many(shard, lines) {
+        pending.wait()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn proposals_through_a_handle() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    let node = &cluster.handles()[0];
+    block_on(write_and_read(node)).unwrap();
+    write_all(node, SHARD, vec![String::new(); 3]).unwrap();
+    reaches(client, 4);
+}
+
+async fn increment<F: Future<Output = ()>>(
+    nodes: Vec<NodeHandle>,
+    sleep: fn(Duration) -> F, // of your async runtime
+) -> Result<(), SessionError> {
+    let pause = |attempt: u32| sleep(Duration::from_millis(10 * u64::from(attempt.min(50))));
+    let client = SessionClient::open(nodes, ShardId(0), 100, pause).await?;
+    let answer = client.request(b"increment").await?;
+    println!("{:?}, applied by an earlier attempt: {}", answer.reply, answer.is_duplicate);
+    client.close().await
+}
+
+#[test]
+fn a_session_through_handles() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, machine);
+    block_on(increment(cluster.handles(), |pause| async move { std::thread::sleep(pause) }))
+        .unwrap();
+    reaches(client, 1);
+}
+
+/// Forgets half of its count every minute.
+struct Fading(u64);
+
+impl StateMachine for Fading {
+    fn apply(&mut self, entry: Apply<'_>, _reply: &mut BytesMut) {
+        match &entry.payload[..] {
+            b"fade" => self.0 /= 2,
+            _ => self.0 += 1,
+        }
+    }
+
+    fn query(&self, _request: &Bytes, reply: &mut BytesMut) {
+        reply.extend_from_slice(&self.0.to_be_bytes());
+    }
+
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        Some(self)
+    }
+}
+
+impl LeaderHook for Fading {
+    fn times(&self) -> HookTimes {
+        if self.0 == 0 { HookTimes::NEVER } else { HookTimes::every(Duration::from_secs(60)) }
+    }
+
+    fn call(&self, _call: HookCall) -> Vec<Bytes> {
+        vec![Bytes::from_static(b"fade")]
+    }
+}
+
+#[test]
+fn a_hook() {
+    reaches(&Fixture::start(1, |_| Box::new(Fading(8))).client, 4);
+}
+
+/// For shards with `Timers::new(Store::default())`.
+async fn remind(
+    node: &NodeHandle,
+    at_ms: u64, // milliseconds since 1970
+    payload: Bytes,
+) -> Result<Option<TimerId>, Box<dyn Error>> {
+    let set = Entry::Set { at_ms, payload }.encode();
+    let done = node.propose(ShardId(0), set).await?;
+    match TimerReply::decode(&done.reply)? {
+        TimerReply::Set(timer) => Ok(Some(timer)),
+        _ => Ok(None), // too many timers, or too large a payload
+    }
+}
+
+#[test]
+fn a_timer() {
+    let Fixture { client, cluster, .. } =
+        &Fixture::start(1, |_| Box::new(Timers::new(Counter::default())));
+    assert!(block_on(remind(&cluster.handles()[0], 1, Bytes::new())).unwrap().is_some());
+    reaches(client, 1);
+}
+
+/// Suspects a peer after two seconds of silence.
+#[derive(Debug)]
+struct Patient(Duration);
+
+impl FailureDetector for Patient {
+    fn pulsed(&mut self, _at: Duration) {}
+
+    fn heard(&mut self, at: Duration) {
+        self.0 = self.0.max(at);
+    }
+
+    fn forgive(&mut self, now: Duration) {
+        self.0 = now;
+    }
+
+    fn suspects(&self, now: Duration) -> bool {
+        now > self.0 + Duration::from_secs(2)
+    }
+}
+
+fn patient(config: Config) -> NodeBuilder {
+    Node::builder(config, machine).failure_detector(|_peer, now| Box::new(Patient(now)))
+}
+
+#[test]
+fn failure_detectors_are_asked_and_a_wrong_one_does_no_harm() {
+    static ASKED: AtomicBool = AtomicBool::new(false);
+    #[derive(Debug)]
+    struct Wrong;
+    impl FailureDetector for Wrong {
+        fn pulsed(&mut self, _: Duration) {}
+        fn heard(&mut self, _: Duration) {}
+        fn forgive(&mut self, _: Duration) {}
+        fn suspects(&self, _: Duration) -> bool {
+            ASKED.store(true, Ordering::Relaxed);
+            true
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let config = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let cluster = LocalCluster::start_with(&config, |config| match config.id {
+        NodeId(1) => patient(config).failure_detector(|_, _| Box::new(Wrong)),
+        _ => patient(config),
+    })
+    .unwrap();
+    wait::until("a verdict", SOON, || {
+        ASKED.load(Ordering::Relaxed).then_some(()).ok_or(String::new())
+    });
+    let client = cluster.client().timeout(SOON).connect().wait().unwrap();
+    client.propose_once(SHARD, "").wait().unwrap();
+    reaches(&client, 1);
+}
