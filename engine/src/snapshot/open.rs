@@ -31,7 +31,7 @@ use crate::snapshot::error::OpenError;
 use crate::snapshot::fifo_lock::FifoLock;
 use crate::snapshot::manifest::HEAD_BYTES;
 use crate::snapshot::name::{FileName, Kind};
-use crate::snapshot::store::{Shared, SnapshotStore, State};
+use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
 
 /// What [`SnapshotStore::open`] found.
@@ -251,7 +251,7 @@ impl<D: Disk> SnapshotStore<D> {
         let (found, files) = look(&disk, &log_id, &names).await?;
         let verdict = classify(found);
 
-        let mut state = State { files, ..State::default() };
+        let mut state = State { files: FileSizes::new(files), ..State::default() };
         state.garbage.extend(names.iter().filter(|name| name.kind == Kind::Part));
         state.garbage.extend(verdict.left_over.iter().filter(|name| names.contains(name)));
         state.damaged.extend(verdict.problems.iter().map(|problem| problem.id));

@@ -10,7 +10,7 @@
 //!                                       -> failed: nothing has changed; retried after a pause
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -54,6 +54,8 @@ pub(crate) struct Taken {
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotScheduler {
     wanted: VecDeque<ShardId>,
+    /// The shards in `wanted`.
+    queued: BTreeSet<ShardId>,
     running: Option<SnapshotId>,
     /// Who waits for the next snapshot of a shard that begins after they asked.
     asking: BTreeMap<ShardId, Vec<SnapshotAnswer>>,
@@ -72,7 +74,7 @@ impl SnapshotScheduler {
             return;
         }
         self.paused.remove(&shard);
-        self.wanted.push_back(shard);
+        self.enqueue(shard);
     }
 
     /// Somebody asks for a snapshot and waits for it.
@@ -84,9 +86,7 @@ impl SnapshotScheduler {
             return drop(answer.send(Err(busy)));
         }
         asking.push(answer);
-        if !self.wanted.contains(&shard) {
-            self.wanted.push_back(shard);
-        }
+        self.enqueue(shard);
     }
 
     /// Whether the shard's state machine takes snapshots, and its last one did not fail a moment ago.
@@ -101,7 +101,7 @@ impl SnapshotScheduler {
 
     /// Whether a snapshot of the shard is being taken or will be.
     pub(crate) fn is_wanted(&self, shard: ShardId) -> bool {
-        self.running.is_some_and(|id| id.shard == shard) || self.wanted.contains(&shard)
+        self.running.is_some_and(|id| id.shard == shard) || self.queued.contains(&shard)
     }
 
     /// How many are being taken or wanted.
@@ -116,12 +116,22 @@ impl SnapshotScheduler {
 
     /// The next shard to take a snapshot of, if none is being taken.
     pub(crate) fn next(&mut self) -> Option<ShardId> {
-        if self.running.is_some() { None } else { self.wanted.pop_front() }
+        if self.running.is_some() {
+            return None;
+        }
+        let shard = self.wanted.pop_front()?;
+        self.queued.take(&shard)
+    }
+
+    fn enqueue(&mut self, shard: ShardId) {
+        if self.queued.insert(shard) {
+            self.wanted.push_back(shard);
+        }
     }
 
     /// It can't begin yet; the others go first.
     pub(crate) fn postpone(&mut self, shard: ShardId) {
-        self.wanted.push_back(shard);
+        self.enqueue(shard);
     }
 
     /// A snapshot begins.

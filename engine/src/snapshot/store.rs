@@ -77,11 +77,46 @@ pub(super) struct State {
     /// Files that are to be removed; nobody uses them.
     pub(super) garbage: BTreeSet<FileName>,
     /// Bytes of each file.
-    pub(super) files: BTreeMap<FileName, u64>,
+    pub(super) files: FileSizes,
     /// Files were removed, and no sync of the directory has come to its end since.
     pub(super) unsynced_removals: bool,
     /// The failure after which no name is changed any more.
     pub(super) latched: Option<WriteError>,
+}
+
+/// The sizes of files, and their sum. Every allocation needs the sum, and a core may have tens of thousands of files.
+#[derive(Debug, Default)]
+pub(super) struct FileSizes {
+    sizes: BTreeMap<FileName, u64>,
+    total: u64,
+}
+
+impl FileSizes {
+    pub(super) fn new(sizes: BTreeMap<FileName, u64>) -> Self {
+        Self { total: sizes.values().sum(), sizes }
+    }
+
+    fn insert(&mut self, name: FileName, bytes: u64) {
+        self.total = self.total + bytes - self.sizes.insert(name, bytes).unwrap_or(0);
+    }
+
+    fn remove(&mut self, name: &FileName) -> Option<u64> {
+        self.sizes.remove(name).inspect(|bytes| self.total -= bytes)
+    }
+}
+
+impl std::ops::Deref for FileSizes {
+    type Target = BTreeMap<FileName, u64>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.sizes
+    }
+}
+
+/// The ids that snapshots of a shard can have.
+fn ids_of(shard: ShardId) -> std::ops::RangeInclusive<SnapshotId> {
+    let id = |index, term| SnapshotId { shard, index: LogIndex(index), term: Term(term) };
+    id(0, 0)..=id(u64::MAX, u64::MAX)
 }
 
 impl State {
@@ -91,8 +126,7 @@ impl State {
     }
 
     pub(super) fn newest(&self, shard: ShardId) -> Option<&Rc<Manifest>> {
-        let id = |index, term| SnapshotId { shard, index: LogIndex(index), term: Term(term) };
-        let mut of_shard = self.held.range(id(0, 0)..=id(u64::MAX, u64::MAX)).rev();
+        let mut of_shard = self.held.range(ids_of(shard)).rev();
         of_shard.find(|(_, held)| !held.discarded).map(|(_, held)| &held.manifest)
     }
 
@@ -194,7 +228,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// included.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        self.0.state.borrow().files.values().sum()
+        self.0.state.borrow().files.total
     }
 
     /// Bytes of the files of a shard's newest snapshot: more than its state has, for each chunk begins a block.
@@ -248,8 +282,11 @@ impl<D: Disk> SnapshotStore<D> {
                     sometimes!(snapshot_pinned, *id != newest && old(id) && held.pins > 0);
                     (*id != newest && old(id) && held.pins == 0).then_some(*id)
                 };
-                let useless: Vec<SnapshotId> = state.held.iter().filter_map(useless).collect();
-                state.held.retain(|id, _| !useless.contains(id));
+                let useless: Vec<SnapshotId> =
+                    state.held.range(ids_of(shard)).filter_map(useless).collect();
+                for id in &useless {
+                    state.held.remove(id);
+                }
                 let damaged: Vec<SnapshotId> = state.damaged.iter().copied().filter(old).collect();
                 for id in useless.into_iter().chain(damaged) {
                     state.give_up(id);
@@ -402,7 +439,7 @@ impl<D: Disk> Shared<D> {
     ) -> Result<(), WriteError> {
         let (used, has) = {
             let files = &self.state.borrow().files;
-            (files.values().sum::<u64>(), files.get(&name).copied().unwrap_or(0))
+            (files.total, files.get(&name).copied().unwrap_or(0))
         };
         let refuses = |quota: &Quota| !quota(used, used - has + bytes);
         if bytes > has && self.quota.borrow().as_ref().is_some_and(refuses) {

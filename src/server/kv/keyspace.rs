@@ -10,7 +10,7 @@
 //! what lies at a position first offers it to the snapshot's [`Shadow`]; there is none most of the time.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, VecDeque};
 
 use super::record::Record;
 use super::shadow::Shadow;
@@ -23,13 +23,41 @@ pub(super) struct Keyspace {
     deadlines: BTreeSet<(u64, Box<[u8]>)>,
     /// What the records take in memory.
     memory_bytes: u64,
-    slots: HashMap<u16, u32>,
+    slots: SlotCounts,
     bytes: u64,
     expired: u64,
     /// Keys that reads have found, and not found, on this replica.
     lookups: Cell<(u64, u64)>,
     /// Of the snapshot under way.
     shadow: Option<Box<Shadow>>,
+}
+
+/// The number of keys in each slot. The slots of a shard are one range, so a vector covers them.
+#[derive(Debug, Default)]
+struct SlotCounts {
+    first: u16,
+    counts: VecDeque<u32>,
+}
+
+impl SlotCounts {
+    fn get(&self, slot: u16) -> u32 {
+        slot.checked_sub(self.first).and_then(|at| self.counts.get(at.into())).copied().unwrap_or(0)
+    }
+
+    fn get_mut(&mut self, slot: u16) -> &mut u32 {
+        if self.counts.is_empty() {
+            self.first = slot;
+        }
+        while slot < self.first {
+            self.counts.push_front(0);
+            self.first -= 1;
+        }
+        let at = usize::from(slot - self.first);
+        if at >= self.counts.len() {
+            self.counts.resize(at + 1, 0);
+        }
+        &mut self.counts[at]
+    }
 }
 
 impl Keyspace {
@@ -110,7 +138,7 @@ impl Keyspace {
 
     /// Keys in a hash slot.
     pub(super) fn in_slot(&self, slot: u16) -> usize {
-        self.slots.get(&slot).copied().unwrap_or(0) as usize
+        self.slots.get(slot) as usize
     }
 
     /// Sets a key's value and deadline, whether it is there or not.
@@ -120,7 +148,7 @@ impl Keyspace {
             return self.change(position, |record| record.set(value, deadline_ms));
         }
         let record = Record::new(hash, key, value, deadline_ms);
-        *self.slots.entry(slot_of(key)).or_default() += 1;
+        *self.slots.get_mut(slot_of(key)) += 1;
         self.bytes += record.bytes() as u64;
         self.memory_bytes += record.memory_bytes() as u64;
         self.records.push(record);
@@ -169,13 +197,7 @@ impl Keyspace {
         let record = self.records.swap_remove(position)?;
         self.bytes -= record.bytes() as u64;
         self.memory_bytes -= record.memory_bytes() as u64;
-        let slot = slot_of(key);
-        if let Some(count) = self.slots.get_mut(&slot) {
-            *count -= 1;
-            if *count == 0 {
-                self.slots.remove(&slot);
-            }
-        }
+        *self.slots.get_mut(slot_of(key)) -= 1;
         self.move_deadline(key, record.deadline_ms(), None);
         Some(record)
     }

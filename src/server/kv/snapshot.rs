@@ -361,10 +361,11 @@ impl Loading {
     }
 
     fn insert(&mut self, item: Open) -> Result<(), SnapshotError> {
-        if self.keys.get(&item.key).is_some() {
+        let before = self.keys.len();
+        self.keys.put(&item.key, &item.value, item.deadline_ms);
+        if self.keys.len() == before {
             return Err(damaged("a key is there twice"));
         }
-        self.keys.put(&item.key, &item.value, item.deadline_ms);
         Ok(())
     }
 

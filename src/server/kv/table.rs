@@ -75,11 +75,14 @@ impl Table {
     pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         let (mut positions, mut count) = ([0; PREFETCHED_MAX], 0);
         for (place, key) in positions.iter_mut().zip(keys) {
-            let hash = self.hash(key);
-            let part = self.index.get(part_of(hash, self.index.len()));
-            // The first with the same tag is nearly always the one.
-            *place = part.and_then(|part| part.find(spread(hash), |_| true)).copied().unwrap_or(0);
+            *place = self.hash(key);
             count += 1;
+        }
+        for place in &mut positions[..count] {
+            let part = self.index.get(part_of(*place, self.index.len()));
+            // The first with the same tag is nearly always the one.
+            *place =
+                part.and_then(|part| part.find(spread(*place), |_| true)).copied().unwrap_or(0);
         }
         let records = || positions[..count].iter().filter_map(|at| self.get(*at as usize));
         let hashes = records().fold(0, |all, record| all ^ record.hash);
@@ -156,12 +159,15 @@ impl Table {
         let pages = &self.pages;
         let hash = |position: &u32| pages[*position].hash;
         let from = new - (new + 1).next_power_of_two() / 2;
-        let moving: Vec<u32> =
-            self.index[from].extract_if(|at| part_of(hash(at), new + 1) == new).collect();
-        self.index[new].reserve(moving.len(), |at| spread(hash(at)));
-        for position in moving {
-            let rehash = |at: &u32| spread(hash(at));
-            self.index[new].insert_unique(spread(hash(&position)), position, rehash);
+        // Each hash is a cache miss. In a loop that does nothing else, the processor overlaps them.
+        let entries: Vec<(u32, u32)> = self.index[from].iter().map(|at| (*at, hash(at))).collect();
+        // With room to grow, because a rehash would miss the cache for each record once more.
+        for part in [from, new] {
+            self.index[part] = HashTable::with_capacity(PART_RECORDS);
+        }
+        for (position, own) in entries {
+            self.index[part_of(own, new + 1)]
+                .insert_unique(spread(own), position, |at| spread(hash(at)));
         }
     }
 
