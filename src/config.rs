@@ -240,6 +240,9 @@ pub struct Config {
     /// out, 127.0.0.1 and 2000 above the client port of this node's core 0.
     #[serde(default, skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
+    /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. There is none if left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<String>,
     /// Client connections that one core serves at the same time.
     #[serde(default = "default_clients_max")]
     pub clients_max: usize,
@@ -446,6 +449,7 @@ impl Config {
             archive: false,
             pin: Pin::default(),
             admin: AdminAddress::default(),
+            metrics: None,
             clients_max: default_clients_max(),
             tcp_keepalive_s: default_tcp_keepalive_s(),
             client_timeout_s: 0,

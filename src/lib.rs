@@ -47,6 +47,7 @@
     allow(deprecated, reason = "internal items are deprecated for other crates only")
 )]
 
+mod acceptor;
 pub mod admin;
 mod admin_address;
 mod client;
@@ -57,6 +58,7 @@ mod executor;
 pub mod limits;
 mod local_cluster;
 mod members;
+mod monitor;
 pub mod node;
 mod panics;
 #[doc(hidden)]
@@ -71,14 +73,16 @@ mod slots;
 pub mod stored_node;
 #[doc(hidden)]
 pub mod uring;
+mod wait;
 pub mod wal;
 
 pub use bytes;
 pub use client::{Client, ClientBuilder, ClientError};
 pub use config::{Config, ConfigError, FailureDetector, Member, Pin};
 pub use coracle_engine::core::{
-    ClusterEvent, Committed, Consistency, CoreCounters, CoreStatus, DrainReport, MemberStatus,
-    OpenError, Pending, Position, Setting, SettingError, Settings, ShardStatus, TierConfig,
+    ClusterEvent, Committed, Consistency, CoreCounters, CoreMetrics, CoreStatus, DrainReport,
+    Histogram, MemberStatus, OpenError, Pending, Position, Setting, SettingError, Settings,
+    ShardMetrics, ShardStatus, TierConfig,
 };
 pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
 pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};

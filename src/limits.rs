@@ -67,3 +67,21 @@ pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// Longest pause between two attempts of a client: short beside an election.
 pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Interval between the points of the live page.
+pub const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time that the live page looks back.
+pub const MONITOR_HISTORY: Duration = Duration::from_secs(300);
+
+/// Time after which a core that has not reported its metrics counts as hanging; below the usual timeout of a scrape.
+pub const MONITOR_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time in which an HTTP request has to arrive.
+pub const MONITOR_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest HTTP request. Browsers send the cookies of all ports of a host.
+pub const MONITOR_REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// Headers of an HTTP request.
+pub const MONITOR_HEADERS_MAX: usize = 100;

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::core::{
-    ClusterEvent, ClusterEvents, Committed, Consistency, Core, CoreConfig, CoreHandle, CoreStatus,
-    DetectorFactory, DrainReport, FailureDetector, Mailbox, MemberStatus, MembershipQueue,
-    OpenError, Pending, Position, RemoteCore, Setting, SettingError, ShardStatus,
+    ClusterEvent, ClusterEvents, Committed, Consistency, Core, CoreConfig, CoreHandle, CoreMetrics,
+    CoreStatus, DetectorFactory, DrainReport, FailureDetector, Mailbox, MemberStatus,
+    MembershipQueue, OpenError, Pending, Position, RemoteCore, Setting, SettingError, ShardStatus,
 };
 use coracle_engine::env::Env;
 use coracle_engine::identity::ClusterUuid;
@@ -34,11 +34,13 @@ use futures_util::Stream;
 use futures_util::future::select;
 use thiserror::Error;
 
-use crate::admin::{AdminOptions, AdminServer};
+use crate::acceptor::Acceptor;
+use crate::admin::{self, AdminOptions};
 use crate::client::{Client, ClientBuilder};
 use crate::data_dir::{DataDir, DataDirError, random_u128};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS, FOUND_AFTER};
 use crate::members::{self, MembershipHandle, MembershipThread};
+use crate::monitor::Monitor;
 use crate::runtime::{self, CoreHandle as CoreThread, CoreSpec, GlommioEnv, TcpListener};
 use crate::slots;
 use crate::uring::{SyncMethod, UringDisk};
@@ -114,6 +116,16 @@ pub enum StartError {
         /// What the system said.
         source: std::io::Error,
     },
+    /// The monitoring port could not be opened.
+    #[error(
+        "cannot listen for metrics on {address}: {source}; choose another address with --metrics HOST:PORT"
+    )]
+    Metrics {
+        /// The address.
+        address: String,
+        /// The reason of the system.
+        source: std::io::Error,
+    },
     /// The admin port could not be opened.
     #[error(
         "cannot listen for administration on {address}: {source}; choose another address with --admin \
@@ -137,16 +149,15 @@ fn way_out(error: &OpenError) -> &'static str {
     }
 }
 
-fn listen_for_admin(config: &Config, address: &str) -> Result<AdminListener, StartError> {
+fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
     // Said here because it would be found later, and blamed on those ports.
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
     let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));
-    let listener = match own {
+    match own {
         true => Err(std::io::Error::other("this node has it for its clients or its peers")),
         false => AdminListener::bind(address),
-    };
-    listener.map_err(|source| StartError::Admin { address: address.to_owned(), source })
+    }
 }
 
 /// Where others find an admin port: on the host for peers, if it listens on all interfaces.
@@ -215,8 +226,16 @@ impl NodeBuilder {
         config.validate()?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
-        let admin = admin.map(|address| listen_for_admin(&config, &address)).transpose()?;
+        let admin = admin.map(|address| {
+            listen_beside_cores(&config, &address)
+                .map_err(|source| StartError::Admin { address, source })
+        });
+        let admin = admin.transpose()?;
         let admin_address = admin.as_ref().and_then(|listener| published(&config, listener));
+        let metrics = config.metrics.clone().unwrap_or_default();
+        let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
+        let monitor = config.metrics.as_ref().map(|address| listen_beside_cores(&config, address));
+        let monitor = monitor.transpose().map_err(no_metrics)?;
         let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
         let (mut keeper, news) =
             MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
@@ -236,8 +255,12 @@ impl NodeBuilder {
         let founding = keeper.founds_alone();
         let started = keeper.start(news).map_err(StartError::Keeper)?;
         node.keeper = Some(started);
+        if let Some(listener) = monitor {
+            let started = Monitor::start(listener, node.handle(), admin_options.log.clone());
+            node.monitor = Some(started.map_err(no_metrics)?);
+        }
         if let Some(listener) = admin {
-            let server = AdminServer::start(listener, node.handle(), admin_options);
+            let server = admin::start(listener, node.handle(), admin_options);
             let server = server.map_err(|source| StartError::Admin {
                 address: admin_address.unwrap_or_default(),
                 source,
@@ -274,7 +297,8 @@ pub struct Node {
     /// Ends before the lock on the directory does: it writes there.
     keeper: Option<MembershipThread>,
     /// Dropped after the cores have ended: until then they can be asked how they are.
-    admin: Option<AdminServer>,
+    admin: Option<Acceptor>,
+    monitor: Option<Monitor>,
     /// Held until all cores have ended.
     _data_dir: Arc<DataDir>,
     /// Reservations of their CPUs.
@@ -632,6 +656,18 @@ impl NodeHandle {
         all
     }
 
+    /// The latencies, queue depths and sizes of each core and its shards, for an exporter of your own. Cores that have
+    /// ended are left out.
+    pub async fn metrics(&self) -> Vec<CoreMetrics> {
+        let all =
+            futures_util::future::join_all(self.cores().iter().map(|core| core.metrics(true)));
+        all.await.into_iter().flatten().collect()
+    }
+
+    pub(crate) fn cores(&self) -> &[RemoteCore] {
+        &self.0.cores
+    }
+
     fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
         let cores = u16::try_from(self.0.cores.len()).ok()?;
         if shard.0 >= self.0.shards {
@@ -752,6 +788,7 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
         mailboxes,
         threads: Vec::new(),
         keeper: None,
+        monitor: None,
         admin: None,
         _data_dir: shared.data_dir.clone(),
         _cpus: Vec::new(),

@@ -34,6 +34,7 @@ pub(crate) mod hooks;
 pub(crate) mod leader_balancer;
 pub(crate) mod log_maintenance;
 pub(crate) mod membership;
+pub(crate) mod metrics;
 pub(crate) mod observe;
 pub(crate) mod old_entries;
 pub(crate) mod open;
@@ -49,6 +50,7 @@ pub use crate::client::command::{Committed, Consistency, Position};
 pub use crate::client::events::{ClusterEvent, ClusterEvents};
 pub use crate::client::handle::CoreHandle;
 pub use crate::client::mailbox::{Mailbox, RemoteCore};
+pub use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStatus};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
@@ -81,6 +83,7 @@ use crate::core::decommission::Decommission;
 use crate::core::drain::Drain;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::leader_balancer::LeaderBalancer;
+use crate::core::metrics::Meter;
 use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
@@ -134,6 +137,7 @@ pub struct Core<E: Env> {
     pub(crate) detectors: Option<DetectorFactory>,
     pub(crate) hooks: Hooks,
     pub(crate) counters: CoreCounters,
+    pub(crate) meter: Meter,
     pub(crate) recovery: Recovery,
     /// Updates for which the mailboxes of other cores had no room.
     pub(crate) missed_updates: MissedUpdates,
@@ -371,7 +375,9 @@ impl<E: Env> Core<E> {
             } else if any_peer_full && self.shards[at].has_incoming() && self.is_majority_full(at) {
                 self.shards[at].refuse_incoming(&ProposeError::NoSpace, true, &mut self.counters);
             }
+            let before = self.counters.proposals;
             self.shards[at].submit(now, &mut self.counters);
+            self.meter.proposed(at, &self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
         }
         // The connections before the log: the followers' writes are on the critical path, ours is beside it.
@@ -380,16 +386,12 @@ impl<E: Env> Core<E> {
             self.store(self.touched[i]);
         }
         let done = self.touched.len();
-        // However long the state machines take, heartbeats go on, and no shard waits for another's.
-        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        self.meter.logged(self.storage.appended(), self.storage.wal().durable(), now);
+        let applied_at = self.apply_touched(done);
         for i in 0..done {
             let at = self.touched[i];
-            if self.shards[at].apply(&mut self.counters, || self.env.now(), share) {
-                self.touch(at); // for the next turn
-            }
-        }
-        for i in 0..done {
-            self.halt_stopped(self.touched[i]);
+            self.halt_stopped(at);
+            self.meter.applied(at, &self.shards[at], applied_at);
         }
         self.read_and_evict(done);
         self.show(done);
@@ -399,6 +401,25 @@ impl<E: Env> Core<E> {
             self.open_for_reads(self.touched[i]);
         }
         self.touched.drain(..done);
+    }
+
+    /// Applies the committed entries of the first `done` touched shards, and returns the time after that.
+    fn apply_touched(&mut self, done: usize) -> Duration {
+        let (began, before) = (self.env.now(), self.counters.applied);
+        // However long the state machines take, heartbeats go on, and no shard waits for another's.
+        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        for i in 0..done {
+            let at = self.touched[i];
+            if self.shards[at].apply(&mut self.counters, || self.env.now(), share) {
+                self.touch(at); // for the next turn
+            }
+        }
+        if self.counters.applied == before {
+            return began;
+        }
+        let ended = self.env.now();
+        self.meter.apply.record(ended.saturating_sub(began), 1);
+        ended
     }
 
     /// End of a turn: reads what is wanted and not in memory, lets memory shrink to its budget, and
@@ -447,6 +468,8 @@ impl<E: Env> Core<E> {
         self.storage.take(shard.id, &mut shard.ready);
         let offered = shard.ready.offered.take();
         let leadership_changed = shard.ready.soft_state.take().is_some();
+        self.meter.elections_won +=
+            u64::from(leadership_changed && shard.raft.role() == raft::Role::Leader);
         shard.end_transfers();
         // Until it is known who leads instead, clients are to come here and wait.
         let wait = shard.raft.leader().is_none() && shard.raft.holds_clients();

@@ -23,6 +23,9 @@ const _: () = assert!(PAYLOAD_BYTES_MAX + 4096 < FRAME_BYTES_MAX);
 const _: () = assert!(LONG_PART_BYTES_MAX + 64 < PAYLOAD_BYTES_MAX);
 const _: () = assert!(LONG_ENTRY_BYTES_MAX < u32::MAX as usize);
 
+/// Batches whose latency is being measured; further ones go unmeasured.
+pub const TIMED_BATCHES_MAX: usize = 64 << 10;
+
 /// Connections of remote clients to one core. Each process needs one.
 pub const REMOTE_CLIENTS_MAX: usize = 1024;
 

@@ -14,7 +14,7 @@ use super::protocol::{
     NodeStatus, PROTOCOL, ReplicaInfo, Reply, Request, Role,
 };
 use super::settings::{self, LOG};
-use super::wait::wait_until;
+use crate::wait::wait_until;
 use crate::{
     Member, NodeHandle, NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError,
 };

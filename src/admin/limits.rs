@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
+pub use crate::acceptor::{ACCEPT_RETRY, CONNECTIONS_MAX, WRITE_MAX};
 pub use crate::admin_address::ADMIN_PORT_OFFSET;
-
-/// Connections at the same time: a few people and their scripts. Each has a thread.
-pub const CONNECTIONS_MAX: usize = 16;
 
 /// Longest line of a request: a change of a shard with all nodes that it can have is some hundred bytes.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -19,14 +17,8 @@ pub const CHANGES_MAX: usize = 64;
 /// A connection that says nothing for so long is closed; so is one that takes so long over one line.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// A connection that takes nothing of a reply for so long is closed.
-pub const WRITE_MAX: Duration = Duration::from_secs(10);
-
 /// How long a request waits for its outcome unless it says so itself: several election timeouts.
 pub const WAIT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Longest that it may say: a large snapshot takes minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
-
-/// Pause after a connection could not be accepted, such as for want of descriptors.
-pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);

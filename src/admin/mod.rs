@@ -14,12 +14,11 @@ mod members;
 pub mod protocol;
 mod server;
 mod settings;
-mod wait;
 
 use std::fmt;
 use std::sync::Arc;
 
-pub(crate) use server::AdminServer;
+pub(crate) use server::start;
 pub use settings::SETTINGS;
 
 pub use crate::admin_address::AdminAddress;
@@ -34,6 +33,11 @@ pub trait LogFilter: Send + Sync {
     /// # Errors
     /// Why it makes no sense; the one before stays.
     fn set(&self, filter: &str) -> Result<(), String>;
+
+    /// The number of lines that the log has dropped, for the metrics.
+    fn dropped_lines(&self) -> u64 {
+        0
+    }
 }
 
 /// What an admin port may do beside its node.

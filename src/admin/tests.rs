@@ -11,8 +11,8 @@ use tempfile::TempDir;
 
 use super::limits::{CONNECTIONS_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Answer, Envelope, FailureKind, MemberChange, Reply, Request, Role};
-use super::wait::wait_until;
 use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
+use crate::wait::wait_until;
 use crate::{Apply, LocalClusterConfig, Node, ShardId, StateMachine};
 
 /// Longest wait for anything here: generous, because the machine may be slow and busy.

@@ -28,6 +28,9 @@ pub struct Args {
     /// Open no admin ports; else they are 2000 above the client ports.
     #[arg(long)]
     no_admin: bool,
+    /// HTTP address for the metrics and the live page of node 1 [default: none].
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics: Option<String>,
     /// Data directory [default: a temporary one, deleted at exit].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -55,6 +58,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
         if args.no_admin {
             node.admin = AdminAddress::Off;
         }
+        node.metrics = args.metrics.clone().filter(|_| node.id.0 == 1);
         server::builder(node).admin_options(admin.clone())
     })?;
     // The cluster goes on when the reader is gone (`| head`).

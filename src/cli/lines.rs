@@ -50,6 +50,11 @@ impl Lines {
         (Self { queue, dropped: Arc::default() }, items)
     }
 
+    /// The number of lines that were dropped so far.
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
     /// Waits until all lines are written, for a bounded time: before the process ends.
     pub fn flush(&self) {
         let deadline = Instant::now() + FLUSH_MAX;
@@ -92,13 +97,15 @@ impl Write for &Lines {
 
 /// Writes what is queued until nobody can queue any more. A log that can't be written is nothing to end for.
 fn write_out(items: &Receiver<Item>, dropped: &AtomicU64, out: &mut impl Write) {
+    let mut reported = 0;
     loop {
         let item = match items.try_recv() {
             Err(TryRecvError::Empty) => {
-                let lost = dropped.swap(0, Ordering::Relaxed);
+                let lost = dropped.load(Ordering::Relaxed) - reported;
+                reported += lost;
                 if lost > 0 {
-                    let _ =
-                        writeln!(out, "{lost} lines of the log were dropped: stderr took nothing");
+                    // Through the queue, which is empty now, so that the line has the format of all others.
+                    tracing::error!("{lost} lines of the log were dropped: stderr took nothing");
                 }
                 items.recv().ok()
             }

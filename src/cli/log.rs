@@ -11,11 +11,17 @@ use tracing_subscriber::fmt::time::UtcTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::reload::Handle;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Registry, reload};
+use tracing_subscriber::{EnvFilter, Layer as _, Registry, reload};
 
 use super::lines::Lines;
 
 static LINES: OnceLock<Lines> = OnceLock::new();
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum Format {
+    Text,
+    Json,
+}
 
 /// The filter of the log, to be changed.
 pub struct Filter(Handle<EnvFilter, Registry>);
@@ -31,20 +37,25 @@ pub fn flush() {
 ///
 /// # Errors
 /// The system gives no thread.
-pub fn start(filter: EnvFilter) -> io::Result<Filter> {
+pub fn start(filter: EnvFilter, format: Format) -> io::Result<Filter> {
     let out = Lines::start()?;
     let _ = LINES.set(out.clone());
     let (filter, handle) = reload::Layer::new(filter);
     // To stderr with microseconds: stdout is for what the user asked for.
-    let lines = tracing_subscriber::fmt::layer()
-        .with_timer(UtcTime::rfc_3339())
-        .with_writer(out)
-        .with_ansi(io::IsTerminal::is_terminal(&io::stderr()));
+    let lines = tracing_subscriber::fmt::layer().with_timer(UtcTime::rfc_3339()).with_writer(out);
+    let lines = match format {
+        Format::Text => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).boxed(),
+        Format::Json => lines.json().flatten_event(true).boxed(),
+    };
     tracing_subscriber::registry().with(filter).with(lines).init();
     Ok(Filter(handle))
 }
 
 impl LogFilter for Filter {
+    fn dropped_lines(&self) -> u64 {
+        LINES.get().map_or(0, Lines::dropped)
+    }
+
     fn get(&self) -> String {
         self.0.with_current(ToString::to_string).unwrap_or_default()
     }

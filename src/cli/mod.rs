@@ -24,6 +24,15 @@ struct Cli {
     /// What to log, e.g. `info`, `debug`, `coracle_engine=trace`.
     #[arg(long, global = true, default_value = "info", env = "CORACLE_LOG", value_name = "FILTER")]
     log: String,
+    /// Format of the log on stderr.
+    #[arg(
+        long,
+        global = true,
+        default_value = "text",
+        env = "CORACLE_LOG_FORMAT",
+        value_name = "FORMAT"
+    )]
+    log_format: log::Format,
 }
 
 #[derive(Subcommand)]
@@ -45,7 +54,7 @@ pub fn run() -> ExitCode {
     if let Err(error) = signals::block() {
         return fail(&format!("SIGTERM and SIGINT can't be waited for: {error}"));
     }
-    let log = match log::start(filter) {
+    let log = match log::start(filter, cli.log_format) {
         Ok(log) => log,
         Err(error) => return fail(&format!("the thread for the log can't be started: {error}")),
     };

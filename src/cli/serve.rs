@@ -102,6 +102,9 @@ pub struct Args {
     /// Open no admin port.
     #[arg(long)]
     no_admin: bool,
+    /// HTTP address for Prometheus metrics, health checks and the live page [default: none].
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics: Option<String>,
     /// Largest number of client connections per core [default: 10000].
     #[arg(long, value_name = "N")]
     clients_max: Option<usize>,
@@ -245,6 +248,7 @@ impl Args {
         self.tiers.apply(&mut config);
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
+        config.metrics = self.metrics.or(config.metrics);
         set(&mut config.clients_max, self.clients_max);
         set(&mut config.tcp_keepalive_s, self.tcp_keepalive_s);
         set(&mut config.client_timeout_s, self.client_timeout_s);

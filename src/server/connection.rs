@@ -439,6 +439,7 @@ async fn write_replies<E: Env>(server: &Shared<E>, client: &Client, mut writer: 
         let is_error = reply.first() == Some(&b'-');
         let sender = Sender { address: &client.address, name: &client.name };
         let clocks = (output.now(|| server.env.now()), || server.env.unix_ms());
+        server.core.record_request(clocks.0.saturating_sub(taken.since));
         server.record.note(taken, clocks, (is_error, asks_shard), &sender, &server.settings);
         if taken.is_silent {
             reply = Bytes::new();

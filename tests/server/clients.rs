@@ -329,7 +329,8 @@ fn flags_set_what_config_get_shows() {
     for (name, value) in
         [("tcp-keepalive", "77"), ("timeout", "888"), ("proto-max-bulk-len", "2097152")]
     {
-        let reply = client.command(&format!("CONFIG GET {name}")).unwrap().to_string();
-        assert!(reply.contains(value), "{name}: {reply}");
+        let wanted =
+            Reply::Array([name, value].map(|text| Reply::Bulk(text.as_bytes().into())).into());
+        assert_eq!(client.command(&format!("CONFIG GET {name}")).unwrap(), wanted);
     }
 }

@@ -21,6 +21,7 @@ mod faulty_disk;
 mod harness;
 mod hostile;
 mod many_starts;
+mod monitoring;
 mod proxy;
 mod redis_tools;
 mod refusals;

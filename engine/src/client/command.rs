@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 
 use crate::client::events::Source;
+use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
@@ -94,6 +95,8 @@ pub(crate) enum Command {
     // Of the whole core.
     /// How the core is.
     CoreStatus(oneshot::Sender<CoreStatus>),
+    /// The measurements of the core.
+    Metrics { with_sizes: bool, answer: oneshot::Sender<CoreMetrics> },
     /// The member table, and who is up.
     Members(oneshot::Sender<Vec<MemberStatus>>),
     /// Send what changes from now on.
@@ -149,6 +152,7 @@ impl Command {
             }
             // A question that is dropped is answered with "gone".
             Self::CoreStatus(_)
+            | Self::Metrics { .. }
             | Self::Members(_)
             | Self::Subscribe(_)
             | Self::Set { .. }

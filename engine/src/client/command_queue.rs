@@ -11,6 +11,7 @@ use crate::answer::{Answer, Desk, Sender};
 use crate::cancel::Cancel;
 use crate::client::command::{Command, Committed, Consistency};
 use crate::client::local_reads::LocalReads;
+use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
 use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
@@ -116,6 +117,7 @@ pub(crate) struct CommandQueue {
     /// Set when there is a request.
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
+    pub(crate) request_latency: RefCell<Histogram>,
     /// As of the last turn.
     pub(crate) counters: Cell<CoreCounters>,
     /// What the operator allows; see [`Settings::replica_read_staleness`](super::settings::Settings).
@@ -135,6 +137,7 @@ impl CommandQueue {
             local_reads: LocalReads::default(),
             arrived,
             cluster,
+            request_latency: RefCell::default(),
             counters: Cell::default(),
             replica_read_staleness: Cell::new(None),
             stop: Cancel::default(),

@@ -214,6 +214,12 @@ impl CoreHandle {
         bound.map_or(Consistency::Stale, |staleness| Consistency::Bounded { staleness })
     }
 
+    /// Adds the latency of one request of a service to the metrics of this core.
+    #[inline]
+    pub fn record_request(&self, latency: Duration) {
+        self.0.request_latency.borrow_mut().record(latency, 1);
+    }
+
     /// Counters of this core, as of its last turn.
     pub fn counters(&self) -> CoreCounters {
         self.0.counters.get()

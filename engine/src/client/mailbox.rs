@@ -15,6 +15,7 @@ use futures_util::task::AtomicWaker;
 
 use crate::client::command::{self, Command, Committed, Consistency, Position};
 use crate::client::events::ClusterEvents;
+use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
@@ -284,6 +285,14 @@ impl RemoteCore {
         let (answer, status) = oneshot::channel();
         self.0.post(Command::CoreStatus(answer)).ok()?;
         status.await.ok()
+    }
+
+    /// The measurements of the core, with the sizes of its shards or without. `None` when it has ended or its mailbox is
+    /// full.
+    pub async fn metrics(&self, with_sizes: bool) -> Option<CoreMetrics> {
+        let (answer, metrics) = oneshot::channel();
+        self.0.post(Command::Metrics { with_sizes, answer }).ok()?;
+        metrics.await.ok()
     }
 
     /// The address book and who is up, as the core sees it. `None` when it has ended or its mailbox is full.

@@ -6,6 +6,7 @@ pub(crate) mod events;
 pub(crate) mod handle;
 pub(crate) mod local_reads;
 pub(crate) mod mailbox;
+pub(crate) mod metrics;
 pub(crate) mod remote;
 pub(crate) mod settings;
 pub(crate) mod status;

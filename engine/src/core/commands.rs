@@ -53,6 +53,7 @@ impl<E: Env> Core<E> {
                 self.on_query(shard, payload, consistency, answer.into());
             }
             Command::CoreStatus(answer) => drop(answer.send(self.status())),
+            Command::Metrics { with_sizes, answer } => drop(answer.send(self.metrics(with_sizes))),
             Command::Members(answer) => drop(answer.send(self.member_statuses())),
             Command::Subscribe(source) => self.subscribers.add(source),
             Command::Set { setting, answer } => drop(answer.send(self.set(setting))),

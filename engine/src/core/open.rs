@@ -404,6 +404,7 @@ impl<E: Env> Core<E> {
             balancer: Default::default(),
             subscribers: Default::default(),
             detectors: None,
+            meter: Default::default(),
             observer: None,
         };
         for shard in &core.shards {

@@ -15,7 +15,7 @@ impl Wake for Unpark {
 }
 
 /// The outcome of `future`, or `None` when it is not there by `deadline`.
-pub(super) fn wait_until<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
+pub(crate) fn wait_until<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);

@@ -1,0 +1,156 @@
+//! The measurements of a core: latencies, queue depths and sizes.
+
+use std::time::Duration;
+
+use crate::client::status::CoreCounters;
+use crate::{CoreId, NodeId, ShardId, Term};
+
+/// Counts durations in buckets whose bounds double, from 8 us to 8.4 s. The last bucket has no bound.
+///
+/// It is small and `Copy`, so that a core hands it to other threads by value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Histogram {
+    /// The number of durations in each bucket.
+    pub buckets: [u64; Self::BUCKETS],
+    /// The sum of all durations in microseconds.
+    pub sum_us: u64,
+}
+
+impl Histogram {
+    /// The number of buckets.
+    pub const BUCKETS: usize = 22;
+
+    /// The longest duration of a bucket other than the last.
+    #[must_use]
+    pub fn bound(bucket: usize) -> Duration {
+        Duration::from_micros(8 << bucket)
+    }
+
+    /// Records a duration `count` times.
+    pub fn record(&mut self, duration: Duration, count: u64) {
+        let us = duration.as_micros() as u64;
+        let bucket = u64::BITS - (us.saturating_sub(1) / 8).leading_zeros();
+        self.buckets[(bucket as usize).min(Self::BUCKETS - 1)] += count;
+        self.sum_us = self.sum_us.wrapping_add(us.wrapping_mul(count));
+    }
+
+    /// The number of durations.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// The durations that were recorded after `earlier` was copied.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let buckets =
+            std::array::from_fn(|at| self.buckets[at].saturating_sub(earlier.buckets[at]));
+        Self { buckets, sum_us: self.sum_us.saturating_sub(earlier.sum_us) }
+    }
+
+    /// A quantile from 0 to 1, interpolated within its bucket. `None` if nothing was recorded.
+    #[must_use]
+    pub fn quantile(&self, quantile: f64) -> Option<Duration> {
+        let mut rank = quantile.clamp(0.0, 1.0) * self.count() as f64;
+        for (bucket, count) in self.buckets.iter().map(|count| *count as f64).enumerate() {
+            if count > 0.0 && rank <= count {
+                let low = bucket.checked_sub(1).map_or(Duration::ZERO, Self::bound);
+                return Some(low + (Self::bound(bucket) - low).mul_f64(rank / count));
+            }
+            rank -= count;
+        }
+        None
+    }
+}
+
+impl std::iter::Sum for Histogram {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, one| Self {
+            buckets: std::array::from_fn(|at| sum.buckets[at] + one.buckets[at]),
+            sum_us: sum.sum_us.wrapping_add(one.sum_us),
+        })
+    }
+}
+
+/// The measurements of a core at one moment. Histograms and counters run since its start.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CoreMetrics {
+    /// The core.
+    pub core: CoreId,
+    /// Its counters.
+    pub counters: CoreCounters,
+    /// For each proposal: from its entry into the leader's log until it is applied there.
+    pub commit: Histogram,
+    /// For each turn that appended to the log: until that was durable.
+    pub flush: Histogram,
+    /// For each turn that applied entries: the time that took.
+    pub apply: Histogram,
+    /// For each request of the core's service, if that records them.
+    pub request: Histogram,
+    /// Elections that its replicas have won.
+    pub elections_won: u64,
+    /// Proposals that wait for their commit.
+    pub proposals_in_flight: u64,
+    /// Requests that the core has not taken yet.
+    pub requests_queued: u64,
+    /// Bytes appended to the log and not durable yet.
+    pub log_backlog_bytes: u64,
+    /// Bytes that wait to be sent to peers.
+    pub peer_backlog_bytes: u64,
+    /// Bytes that its log and snapshots may take, by the configuration and the free space.
+    pub disk_limit_bytes: u64,
+    /// Writes are refused for lack of space.
+    pub disk_is_full: bool,
+    /// The disk does not respond.
+    pub disk_is_stalled: bool,
+    /// The log has failed.
+    pub log_has_failed: bool,
+    /// The shards that have a running replica here.
+    pub shards: Vec<ShardMetrics>,
+}
+
+/// The measurements of one replica.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ShardMetrics {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its term.
+    pub term: Term,
+    /// Its leader, if one is known.
+    pub leader: Option<NodeId>,
+    /// Entries in its log that are not applied yet.
+    pub unapplied: u64,
+    /// Bytes of its entries on disk, if sizes were asked for.
+    pub log_bytes: Option<u64>,
+    /// Bytes of its newest snapshot, if sizes were asked for.
+    pub snapshot_bytes: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_belong_to_their_buckets() {
+        for (us, bucket) in
+            [(0, 0), (8, 0), (9, 1), (16, 1), (17, 2), (8 << 20, 20), (u64::MAX, 21)]
+        {
+            let mut histogram = Histogram::default();
+            histogram.record(Duration::from_micros(us), 3);
+            assert_eq!(histogram.buckets[bucket], 3, "{us} us");
+        }
+    }
+
+    #[test]
+    fn quantiles_of_an_interval_ignore_what_came_before() {
+        let mut histogram = Histogram::default();
+        assert_eq!(histogram.quantile(0.5), None);
+        histogram.record(Duration::from_secs(1), 1000);
+        let earlier = histogram;
+        histogram.record(Duration::from_micros(100), 10);
+        assert_eq!(histogram.since(&earlier).quantile(0.5), Some(Duration::from_micros(96)));
+        assert!(histogram.quantile(0.5) > Some(Duration::from_millis(500)));
+    }
+}

@@ -1,0 +1,103 @@
+//! Times the commits and flushes of a core, once per batch, and collects its [`CoreMetrics`].
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use coracle_wal::Lsn;
+
+use crate::LogIndex;
+use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
+use crate::core::Core;
+use crate::env::Env;
+use crate::limits::TIMED_BATCHES_MAX;
+use crate::raft::Role;
+use crate::replica::Replica;
+
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    /// Start and number of the proposals of a turn, by the position of their replica and their last index.
+    proposed: BTreeMap<(usize, LogIndex), (Duration, u64)>,
+    /// The end of the log after each turn that appended, and the time of that turn.
+    appended: VecDeque<(Lsn, Duration)>,
+    commit: Histogram,
+    flush: Histogram,
+    pub(crate) apply: Histogram,
+    pub(crate) elections_won: u64,
+}
+
+impl Meter {
+    /// `count` proposals have entered the log of a replica.
+    pub(crate) fn proposed(&mut self, at: usize, replica: &Replica, count: u64, now: Duration) {
+        if count > 0 && self.proposed.len() < TIMED_BATCHES_MAX {
+            self.proposed.insert((at, replica.raft.last_index()), (now, count));
+        }
+    }
+
+    /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.
+    pub(crate) fn applied(&mut self, at: usize, replica: &Replica, now: Duration) {
+        let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
+        let last = if leads { replica.applied() } else { LogIndex(u64::MAX) };
+        while let Some((&key, &(since, count))) =
+            self.proposed.range((at, LogIndex(0))..=(at, last)).next()
+        {
+            self.proposed.remove(&key);
+            if leads {
+                self.commit.record(now.saturating_sub(since), count);
+            }
+        }
+    }
+
+    /// The ends of the log after a turn.
+    pub(crate) fn logged(&mut self, appended: Lsn, durable: Lsn, now: Duration) {
+        while let Some(&(_, since)) = self.appended.front().filter(|(end, _)| *end <= durable) {
+            self.flush.record(now.saturating_sub(since), 1);
+            self.appended.pop_front();
+        }
+        let timed = self.appended.back().map_or(durable, |(end, _)| *end);
+        if appended > timed && self.appended.len() < TIMED_BATCHES_MAX {
+            self.appended.push_back((appended, now));
+        }
+    }
+}
+
+impl<E: Env> Core<E> {
+    pub(crate) fn metrics(&self, with_sizes: bool) -> CoreMetrics {
+        let (meter, queues) = (&self.meter, self.look(None).queues);
+        let runs_here = |replica: &&Replica| {
+            replica.halted().is_none() && replica.raft.configuration().is_member(self.config.node)
+        };
+        let of_shard = |replica: &Replica| {
+            let (shard, (term, leader)) = (replica.id, replica.leadership());
+            let runs = || {
+                self.storage.index().shard(shard).into_iter().flat_map(|index| index.runs.iter())
+            };
+            let snapshot = || self.snapshots.store.newest(shard).map_or(0, |newest| newest.bytes);
+            ShardMetrics {
+                shard,
+                term,
+                leader,
+                unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
+                log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
+                snapshot_bytes: with_sizes.then(snapshot),
+            }
+        };
+        CoreMetrics {
+            core: self.config.core,
+            counters: self.counters,
+            commit: meter.commit,
+            flush: meter.flush,
+            apply: meter.apply,
+            request: *self.commands.request_latency.borrow(),
+            elections_won: meter.elections_won,
+            proposals_in_flight: meter.proposed.values().map(|(_, count)| count).sum(),
+            requests_queued: (queues.requests + queues.letters) as u64,
+            log_backlog_bytes: queues.backlog_bytes as u64,
+            peer_backlog_bytes: self.connections.values().map(|peer| peer.buffered() as u64).sum(),
+            disk_limit_bytes: self.disk_share.disk_bytes_max(),
+            disk_is_full: self.is_log_full() || self.maintenance.refuses(),
+            disk_is_stalled: self.stall.is_stalled(),
+            log_has_failed: self.failed,
+            shards: self.shards.iter().filter(runs_here).map(of_shard).collect(),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+// The live page: polls overview.json and draws it. Text of the node only ever becomes text nodes.
+"use strict";
+
+const SVG = "http://www.w3.org/2000/svg";
+const LABELLED_SHARDS_MAX = 256;
+// No red: that marks a shard without a leader.
+const NODE_COLOURS = ["#1769c4", "#0d7d6c", "#7a4fc9", "#8a6d00", "#4d6479", "#a8408f", "#4c7a15", "#0b7595"];
+
+function scaled(value, step, units) {
+  let unit = 0;
+  for (; value >= 1000 && unit < units.length - 1; unit++) value /= step;
+  return Number(value.toPrecision(3)) + units[unit];
+}
+const bytes = (value) => scaled(value, 1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
+const time = (seconds) => scaled(seconds * 1e6, 1000, [" µs", " ms", " s"]);
+const rate = (value) => scaled(value, 1000, ["/s", "k/s", "M/s"]);
+
+const CHARTS = [
+  ["operations", "Operations", ["writes", "reads"], rate],
+  ["request", "Request latency", ["p50", "p99"], time],
+  ["commit", "Commit latency", ["p50", "p99"], time],
+  ["written", "Written to the log", [""], (value) => `${bytes(value)}/s`],
+  ["flush", "Flush latency", ["p50", "p99"], time],
+  ["apply", "Apply time per turn", ["p50", "p99"], time],
+];
+
+function element(tag, className, ...children) {
+  const made = Object.assign(document.createElement(tag), { className });
+  made.append(...children);
+  return made;
+}
+
+function graphic(tag, attributes) {
+  const made = document.createElementNS(SVG, tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  return made;
+}
+
+const row = (...cells) => element("tr", "", ...cells.map((cell) => element("td", "", cell)));
+const axis = (...labels) => element("div", "axis", ...labels.map((label) => element("span", "", label)));
+
+// Redraws a part only when its data has changed, so that selections and tooltips survive.
+const drawn = new Map();
+function fill(id, items, draw) {
+  const state = JSON.stringify(items);
+  if (drawn.get(id) !== state) document.getElementById(id).replaceChildren(...items.map(draw));
+  drawn.set(id, state);
+}
+
+function chart(history, [key, title, names, format]) {
+  const minutes = Math.max(1, Math.round((history[0]?.[0] ?? 0) / 60));
+  const points = history.filter(([age]) => age <= minutes * 60);
+  const top = 1.1 * Math.max(0, ...points.flatMap(([, point]) => point[key]));
+  const plot = graphic("svg", { viewBox: "0 0 100 101", preserveAspectRatio: "none", "aria-hidden": true });
+  const latest = names.map((name, series) => {
+    const steps = points.map(([age, point], at) => {
+      const value = point[key][series];
+      const pen = points[at - 1]?.[1][key][series] == null ? "M" : "L";
+      return value === null ? "" : `${pen}${100 - age / minutes / 0.6} ${100 - (100 * value) / (top || 1)}h0`;
+    });
+    plot.append(graphic("path", { class: `series-${series}`, d: steps.join("") }));
+    const value = points.at(-1)?.[1][key][series];
+    return element("b", `series-${series}`, `${name} ${value == null ? "–" : format(value)}`);
+  });
+  const [above, below] = [axis(top ? format(top) : "idle"), axis(`${minutes} min ago`, "now")];
+  return element("section", "", element("h3", "", title), ...latest, above, plot, below);
+}
+
+function showProblems(problems) {
+  fill("problems", problems, ({ severity, text, advice }) =>
+    element("p", severity, element("b", "", text), " ", element("span", "", advice)));
+}
+
+function show({ cluster, node, version, problems, members, cores, shards, history }) {
+  document.title = `${problems.length ? "⚠ " : ""}${cluster}, node ${node}`;
+  fill("cluster", [cluster], String);
+  fill("identity", [`seen from node ${node}, Coracle ${version}`], String);
+  const healthy = { severity: "good", text: "Healthy.", advice: "All nodes are up, and every shard here has a leader." };
+  showProblems(problems.length ? problems : [healthy]);
+
+  const chip = (id, title) => {
+    const made = Object.assign(element("span", "chip", id ?? "!"), { title });
+    if (id) made.style.background = NODE_COLOURS[(id - 1) % NODE_COLOURS.length];
+    return made;
+  };
+  for (const member of members) member.leads = shards.filter(([, leader]) => leader === member.id).length;
+  fill("members", members, ({ id, up, address, cores, leads }) =>
+    row(chip(id, `node ${id}`), element("b", up ? "good" : "failed", up ? "up" : "down"), address, cores ?? "–", leads));
+  document.getElementById("shards").classList.toggle("many", shards.length > LABELLED_SHARDS_MAX);
+  fill("shards", shards, ([shard, leader]) => chip(leader, `shard ${shard}: ${leader ? `node ${leader}` : "no leader"}`));
+  fill("cores", cores, (core) => {
+    const disk = bytes(core.disk_bytes) + (core.disk_limit_bytes ? ` of ${bytes(core.disk_limit_bytes)}` : "");
+    return row(core.core, core.leads, core.in_flight, bytes(core.log_memory_bytes), disk);
+  });
+  document.getElementById("charts").replaceChildren(...CHARTS.map((kind) => chart(history, kind)));
+}
+
+async function refresh() {
+  const response = fetch("overview.json", { signal: AbortSignal.timeout(8000) });
+  const overview = await response.then((answer) => answer.json()).catch(() => null);
+  setTimeout(refresh, 1000 * (overview?.interval_s ?? 2));
+  document.querySelector("main").classList.toggle("outdated", !overview);
+  if (overview) return show(overview);
+  showProblems([{ severity: "failed", text: "This node does not answer.", advice: "Open the page of another node." }]);
+}
+
+refresh();

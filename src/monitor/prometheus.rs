@@ -1,0 +1,153 @@
+//! A sample in the text format of Prometheus.
+
+use std::fmt::{Arguments, Display, Write as _};
+
+use rustix::time::{ClockId, clock_gettime};
+
+use super::sample::{LATENCIES, Reading, Sample, led_by};
+use crate::{Histogram, NodeHandle, ShardMetrics};
+
+pub(super) const TYPE: &str = "text/plain; version=0.0.4";
+
+/// Names that end in `_total` are counters, all others gauges.
+#[rustfmt::skip]
+const BY_CORE: &[Reading<u64>] = &[
+    ("proposals_total", "Proposals appended as leader.", |core| core.counters.proposals),
+    ("queries_total", "Queries answered.", |core| core.counters.queries),
+    ("refused_total", "Proposals and queries refused.", |core| core.counters.refused),
+    ("applied_entries_total", "Log entries applied.", |core| core.counters.applied),
+    ("elections_won_total", "Elections won, transfers included.", |core| core.elections_won),
+    ("peer_messages_sent_total", "Raft messages sent.", |core| core.counters.messages_out),
+    ("peer_messages_dropped_total", "Raft messages dropped.", |core| core.counters.messages_dropped),
+    ("log_writes_total", "Durable writes of the log.", |core| core.counters.wal_durable_writes),
+    ("log_written_bytes_total", "Bytes written to the log.", |core| core.counters.wal_bytes),
+    ("snapshots_taken_total", "Snapshots taken.", |core| core.counters.snapshots),
+    ("snapshots_failed_total", "Snapshots given up.", |core| core.counters.snapshots_failed),
+    ("snapshots_received_total", "Snapshots installed.", |core| core.counters.snapshots_received),
+    ("proposals_in_flight", "Proposals that wait for their commit.", |core| core.proposals_in_flight),
+    ("requests_queued", "Requests that the core has not taken yet.", |core| core.requests_queued),
+    ("log_backlog_bytes", "Bytes appended and not durable yet.", |core| core.log_backlog_bytes),
+    ("peer_backlog_bytes", "Bytes that wait to be sent to peers.", |core| core.peer_backlog_bytes),
+    ("log_memory_bytes", "Bytes of log entries in memory.", |core| core.counters.log_memory_bytes),
+    ("disk_used_bytes", "Bytes of log and snapshots.", |core| core.counters.disk_bytes),
+    ("disk_limit_bytes", "Bytes that they may take; 0 if unknown.", |core| core.disk_limit_bytes),
+    ("disk_full", "1 while writes are refused for lack of space.", |core| core.disk_is_full.into()),
+    ("disk_stalled", "1 while the disk does not respond.", |core| core.disk_is_stalled.into()),
+    ("log_failed", "1 after a write of the log has failed.", |core| core.log_has_failed.into()),
+    ("replicas", "Running replicas.", |core| core.shards.len() as u64),
+    ("replicas_active", "Replicas that are not quiescent.", |core| core.counters.shards_awake),
+    ("replicas_leaderless", "Replicas that know no leader.", |core| led_by(core, None)),
+    ("replicas_recovering", "Replicas that do not vote yet.", |core| core.counters.shards_returning),
+    ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
+];
+
+/// The series of the node and its cores. Their number does not depend on the number of shards.
+pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64>) -> String {
+    let mut out = Exposition::default();
+    // A valid name has no character that needs escaping.
+    let (cluster, id, version) = (node.cluster_id(), sample.node, env!("CARGO_PKG_VERSION"));
+    out.head("coracle_node_info", "The identity of this node.");
+    out.line(format_args!(
+        r#"coracle_node_info{{cluster_name="{cluster}",node_id="{id}",version="{version}"}} 1"#
+    ));
+    let members = sample.members.iter().map(|member| (member.record.id, member.up.into()));
+    out.family("member_up", "1 if this node is connected to the member.", "member", members);
+    let answered = sample.answers.iter().map(|core| core.is_some().into()).enumerate();
+    out.family("core_up", "1 if the core has answered in time.", "core", answered);
+    let led = sample.cores().map(|core| (core.core, led_by(core, Some(id))));
+    out.family("leaders", "Shards led.", "core", led);
+    for (name, help, read) in BY_CORE {
+        out.family(name, help, "core", sample.cores().map(|core| (core.core, read(core))));
+    }
+    for (name, help, read) in LATENCIES {
+        let name = format!("coracle_{name}_duration_seconds");
+        out.line(format_args!("# HELP {name} {help}\n# TYPE {name} histogram"));
+        sample.cores().for_each(|core| out.histogram(&name, core.core, &read(core)));
+    }
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
+    out.single(
+        "process_cpu_seconds_total",
+        "Processor time used.",
+        Some(cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9),
+    );
+    out.single("process_resident_memory_bytes", "Resident memory.", resident_bytes());
+    out.single(
+        "coracle_dropped_log_lines_total",
+        "Messages dropped because stderr was slow.",
+        dropped_lines,
+    );
+    out.0
+}
+
+/// The series of each replica.
+pub(super) fn shards(sample: &Sample) -> String {
+    let mut out = Exposition::default();
+    let mut family = |name, help, read: fn(&ShardMetrics) -> Option<u64>| {
+        out.family(
+            name,
+            help,
+            "shard",
+            sample.shards().map(|shard| (shard.shard, read(shard).unwrap_or(0))),
+        );
+    };
+    family("shard_leader", "Id of the leader; 0 if none is known.", |shard| Some(shard.leader?.0));
+    family("shard_term", "Raft term.", |shard| Some(shard.term.0));
+    family("shard_unapplied_entries", "Entries in the log and not applied.", |shard| {
+        Some(shard.unapplied)
+    });
+    family("shard_log_bytes", "Bytes of entries on disk.", |shard| shard.log_bytes);
+    family("shard_snapshot_bytes", "Bytes of the newest snapshot.", |shard| shard.snapshot_bytes);
+    out.0
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib: u64 = status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
+#[derive(Default)]
+struct Exposition(String);
+
+impl Exposition {
+    fn line(&mut self, line: Arguments<'_>) {
+        writeln!(self.0, "{line}").expect("a string takes everything");
+    }
+
+    fn head(&mut self, name: &str, help: &str) {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
+    }
+
+    fn single(&mut self, name: &str, help: &str, value: Option<impl Display>) {
+        if let Some(value) = value {
+            self.head(name, help);
+            self.line(format_args!("{name} {value}"));
+        }
+    }
+
+    fn family(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        series: impl Iterator<Item = (impl Display, u64)>,
+    ) {
+        let name = format!("coracle_{name}");
+        self.head(&name, help);
+        series
+            .for_each(|(id, value)| self.line(format_args!(r#"{name}{{{label}="{id}"}} {value}"#)));
+    }
+
+    fn histogram(&mut self, name: &str, core: impl Display, histogram: &Histogram) {
+        let bounds = (0..Histogram::BUCKETS - 1)
+            .map(|bucket| (Histogram::bound(bucket).as_micros() as f64 / 1e6).to_string());
+        let mut count = 0;
+        for (bound, in_bucket) in bounds.chain(["+Inf".to_owned()]).zip(histogram.buckets) {
+            count += in_bucket;
+            self.line(format_args!(r#"{name}_bucket{{core="{core}",le="{bound}"}} {count}"#));
+        }
+        self.line(format_args!(r#"{name}_sum{{core="{core}"}} {}"#, histogram.sum_us as f64 / 1e6));
+        self.line(format_args!(r#"{name}_count{{core="{core}"}} {count}"#));
+    }
+}

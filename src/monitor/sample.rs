@@ -1,0 +1,73 @@
+//! The state of a node at one moment, as far as its cores answer in time.
+
+use std::time::Instant;
+
+use futures_util::FutureExt as _;
+
+use crate::limits::MONITOR_ANSWER_TIMEOUT;
+use crate::wait::wait_until;
+use crate::{CoreMetrics, Histogram, MemberStatus, NodeHandle, NodeId, ShardMetrics, Waiting};
+
+pub(super) struct Sample {
+    pub(super) taken: Instant,
+    pub(super) node: NodeId,
+    /// By the number of the core; `None` for one that has not answered.
+    pub(super) answers: Vec<Option<CoreMetrics>>,
+    pub(super) members: Vec<MemberStatus>,
+    pub(super) waiting: Option<Waiting>,
+}
+
+impl Sample {
+    pub(super) fn take(node: &NodeHandle, with_sizes: bool) -> Self {
+        let taken = Instant::now();
+        let deadline = taken + MONITOR_ANSWER_TIMEOUT;
+        let cores: Vec<_> =
+            node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
+        let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));
+        Self {
+            taken,
+            node: node.id(),
+            answers: cores.into_iter().map(|answer| answer().flatten()).collect(),
+            members: members()
+                .into_iter()
+                .flatten()
+                .filter(|member| !member.record.removed)
+                .collect(),
+            waiting: waiting().flatten(),
+        }
+    }
+
+    pub(super) fn cores(&self) -> impl Iterator<Item = &CoreMetrics> + Clone {
+        self.answers.iter().flatten()
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = &ShardMetrics> + Clone {
+        self.cores().flat_map(|core| &core.shards)
+    }
+}
+
+/// Starts a question and returns the wait for its answer, so that one silent core does not use up the time of the others.
+fn ask<T>(question: impl Future<Output = T>, deadline: Instant) -> impl FnOnce() -> Option<T> {
+    let mut question = Box::pin(question);
+    let ready = question.as_mut().now_or_never();
+    move || ready.or_else(|| wait_until(deadline, question))
+}
+
+/// The number of replicas of a core that have this leader.
+pub(super) fn led_by(core: &CoreMetrics, leader: Option<NodeId>) -> u64 {
+    core.shards.iter().filter(|shard| shard.leader == leader).count() as u64
+}
+
+/// Name, description, and the way to read a value.
+pub(super) type Reading<T> = (&'static str, &'static str, fn(&CoreMetrics) -> T);
+
+pub(super) const LATENCIES: [Reading<Histogram>; 4] = [
+    ("request", "Time from reading a client's request until its reply is ready.", |core| {
+        core.request
+    }),
+    ("commit", "Time from appending a proposal until the leader has applied it.", |core| {
+        core.commit
+    }),
+    ("flush", "Time from appending to the log until that is durable.", |core| core.flush),
+    ("apply", "Time for applying the committed entries of one turn.", |core| core.apply),
+];
