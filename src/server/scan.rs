@@ -159,6 +159,8 @@ impl<E: Env> Asking<'_, E> {
             Some(leader) if leader == view.node => true,
             // Without a leader it may have been this one; the client is told if the shard can't be read.
             None => is_here(shard),
+            // Clients drop a dead master from their list before its shards have another leader.
+            Some(leader) if view.member(leader).is_some_and(|member| !member.up) => is_here(shard),
             Some(_) => is_here(shard) && leaderships.changed_lately(*shard, now),
         };
         let (mut ahead, changes) = match cursor.place {
@@ -191,13 +193,14 @@ impl<E: Env> Asking<'_, E> {
             view.leader(shard) == Some(view.node)
         };
         let as_of_now = Consistency::Bounded { staleness: Duration::ZERO };
-        let ways = match (self.stale, leads) {
-            (true, _) => [Some(self.consistency()), None],
-            (false, true) => [Some(Consistency::Linearizable), Some(as_of_now)],
-            (false, false) => [Some(as_of_now), None],
+        // A bounded read gives up after two election timeouts, and an election may take longer.
+        let ways: &[Consistency] = match (self.stale, leads) {
+            (true, _) => &[self.consistency()],
+            (false, true) => &[Consistency::Linearizable, as_of_now],
+            (false, false) => &[as_of_now, as_of_now],
         };
         let mut refused = None;
-        for way in ways.into_iter().flatten() {
+        for &way in ways {
             match self.server.core.query(shard, payload.clone(), way).await {
                 Ok(answer) => return Ok(answer),
                 Err(why) => refused = Some(why),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_engine::core::MemberView;
 use coracle_engine::core::testing::change_view;
 use coracle_engine::{NodeId, QueryError, ShardId, Term};
 
@@ -149,4 +150,17 @@ fn shards_between_two_changes_of_another_are_not_left_out() {
     }
     assert!(is_changed);
     assert_eq!(BTreeSet::from_iter(found).len(), KEYS);
+}
+
+/// Until the election, all nodes left the shards of a dead leader out, and ioredis had dropped that leader already.
+#[test]
+fn shards_of_an_unreachable_leader_are_covered() {
+    let (mut world, client) = filled(1);
+    change_view(&world.core, |view| view.leaders[0] = (Term(1), Some(NodeId(2))));
+    assert!(step(&mut world, &client, "0").1.is_empty());
+    change_view(&world.core, |view| {
+        let dead = MemberView { id: NodeId(2), up: false, ..view.members[0].clone() };
+        view.members.splice(1.., [dead]);
+    });
+    assert!(!step(&mut world, &client, "0").1.is_empty());
 }
