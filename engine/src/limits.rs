@@ -87,6 +87,10 @@ pub const ENTRIES_PER_LOOK: u64 = 16;
 /// with goes on being heard from.
 pub const ENTRIES_PER_TURN_MAX: u64 = 4 << 10;
 
+/// Shortest share of a turn in which a replica prefetches. With thousands of busy replicas, prefetching would use up the
+/// share, and be repeated for each entry.
+pub const PREFETCH_SHARE_MIN: Duration = Duration::from_micros(20);
+
 /// Entries of shards that sleep which leave memory between two ticks: about 1 ms of work.
 pub const RESTING_ENTRIES_PER_TICK: u64 = 8 << 10;
 

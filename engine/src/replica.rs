@@ -28,7 +28,8 @@ use crate::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
 use crate::limits::{
-    COMMIT_HINT_BYTES, ENTRIES_PER_LOOK, ENTRY_COST_BYTES, Limits, PREFETCHED, RIDER_BYTES_MAX,
+    COMMIT_HINT_BYTES, ENTRIES_PER_LOOK, ENTRY_COST_BYTES, Limits, PREFETCH_SHARE_MIN, PREFETCHED,
+    RIDER_BYTES_MAX,
 };
 use crate::on_demand::OnDemand;
 use crate::raft::membership::Reconfiguration;
@@ -448,7 +449,7 @@ impl Replica {
         let began = (self.applied.next() < last).then(&now);
         let mut count = 0_u64;
         while self.applied < last {
-            if count.is_multiple_of(PREFETCHED as u64) {
+            if count.is_multiple_of(PREFETCHED as u64) && share >= PREFETCH_SHARE_MIN {
                 self.prefetch_entries(last);
             }
             if !self.apply_next() {
