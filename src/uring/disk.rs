@@ -32,6 +32,9 @@ pub(crate) const LOCKS_NEEDED: &str = "the file system must have locks, which ke
 /// How long an opening waits before it tries again what may pass: descriptors, memory, a hiccup of the disk.
 const OPENING_PAUSE: Duration = Duration::from_millis(250);
 
+/// Pause between two writes that fill a segment ahead of need: some 50 MiB/s.
+const THROTTLE_PAUSE: Duration = Duration::from_millis(10);
+
 /// How a [`UringDisk`] works.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UringOptions {
@@ -318,6 +321,10 @@ impl Disk for UringDisk {
 
     async fn lull(&self) {
         executor::lull().await;
+    }
+
+    async fn throttle(&self) {
+        executor::sleep(THROTTLE_PAUSE).await;
     }
 
     async fn pause(&self) {

@@ -52,6 +52,9 @@ pub trait Disk: Clone + 'static {
     /// It is called [`OPENING_TRIES_MAX`](crate::limits::OPENING_TRIES_MAX) times in a row at most. Without it there is
     /// no waiting.
     async fn pause(&self) {}
+    /// Waits some milliseconds between two writes that are not urgent, so that commits have the disk meanwhile. Without it
+    /// there is no waiting.
+    async fn throttle(&self) {}
     /// Waits until the core has nothing else to do, but not for long. A durable write costs the core and the disk the same
     /// whatever it carries: one that begins then takes along what is appended until then. Without it, writes begin at
     /// once.

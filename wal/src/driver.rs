@@ -298,8 +298,15 @@ async fn run_task<D: Disk>(disk: D, wal: Wal<D>, task: Task) -> Finished<D::File
             }
         }
         Task::Create { id, tail } => {
-            let stopped = || wal.state.borrow().is_stopping();
-            match segment::prepare_new(&disk, &log_id, &id, Some(tail), stopped).await {
+            let began = wal.durable();
+            let goes_on = async |filled| {
+                let ready = wal.state.borrow().ready();
+                if segment::fill_may_wait(filled, wal.durable().0 - began.0, ready) {
+                    disk.throttle().await;
+                }
+                !wal.state.borrow().is_stopping()
+            };
+            match segment::prepare_new(&disk, &log_id, &id, Some(tail), goes_on).await {
                 Ok(file) => Finished::Prepared { id, file, filled: true },
                 Err(trouble) => not_prepared(trouble, None),
             }

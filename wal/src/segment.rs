@@ -90,11 +90,12 @@ impl FileName {
     }
 }
 
-/// Makes a new file filled with zeros for `id`, and returns it with its name. `stopped` is asked between the steps.
+/// Makes a new file filled with zeros for `id`, and returns it with its name. Before each write, `goes_on` gets
+/// the bytes filled so far; it may delay the write, or stop the work.
 pub(crate) async fn create<D: Disk>(
     disk: &D,
     id: &SegmentId,
-    stopped: impl Fn() -> bool,
+    goes_on: impl AsyncFn(u64) -> bool,
 ) -> Result<(D::File, String), Trouble> {
     let name = FileName::Fill(id.sequence).text();
     let mut created = disk.open(&name, OpenMode::CreateNew).await;
@@ -104,7 +105,7 @@ pub(crate) async fn create<D: Disk>(
         created = disk.open(&name, OpenMode::CreateNew).await;
     }
     let file = created.map_err(Trouble::passing("creating", &name))?;
-    match fill(&file, &name, id.bytes, stopped).await {
+    match fill(&file, &name, id.bytes, goes_on).await {
         Ok(()) => {
             // The name must surely mean this file before it is renamed, not a leftover of that name.
             sync_dir(disk).await?;
@@ -132,9 +133,9 @@ pub(crate) async fn prepare_new<D: Disk>(
     log_id: &[u8; 16],
     id: &SegmentId,
     tail: Option<Tail>,
-    stopped: impl Fn() -> bool,
+    goes_on: impl AsyncFn(u64) -> bool,
 ) -> Result<D::File, Trouble> {
-    let (file, name) = create(disk, id, stopped).await?;
+    let (file, name) = create(disk, id, goes_on).await?;
     put_in_place(disk, file, &name, log_id, id, tail).await
 }
 
@@ -252,17 +253,23 @@ pub(crate) async fn set_tail<D: Disk>(
     sync_dir(disk).await
 }
 
+/// True if filling should leave the disk to commits for a moment: at full speed, each of them waits behind zeros. `logged`
+/// is the growth of the log since filling began. Filling stays twice as fast, and hurries when no segment is `ready`.
+pub(crate) fn fill_may_wait(filled: u64, logged: u64, ready: usize) -> bool {
+    ready > 0 && logged > 0 && filled / 2 > logged
+}
+
 async fn fill<F: DiskFile>(
     file: &F,
     name: &str,
     bytes: u64,
-    stopped: impl Fn() -> bool,
+    goes_on: impl AsyncFn(u64) -> bool,
 ) -> Result<(), Trouble> {
     file.allocate(bytes).await.map_err(Trouble::passing("allocating", name))?;
     let mut zeros = AlignedBuf::zeroed(FILL_BYTES);
     let mut position = 0;
     while position < bytes {
-        if stopped() {
+        if !goes_on(position).await {
             return Err(Trouble::Stopped);
         }
         let len = (bytes - position).min(FILL_BYTES as u64) as usize;
@@ -323,6 +330,14 @@ pub(crate) async fn give_name<D: Disk>(disk: &D, name: &str, sequence: u64) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn filling_waits_only_while_it_is_ahead_of_a_log_that_writes() {
+        assert!(fill_may_wait(1000, 100, 1));
+        assert!(!fill_may_wait(1000, 0, 1), "an idle log is not disturbed");
+        assert!(!fill_may_wait(1000, 600, 1), "the log would catch up");
+        assert!(!fill_may_wait(1000, 100, 0), "the log may need it any moment");
+    }
 
     #[test]
     fn names_are_read_back_and_others_ignored() {

@@ -288,7 +288,7 @@ async fn make_of<D: Disk>(
             let failed = |error| Trouble::Passing(Fault::new("opening", &name, error));
             (opened.map_err(failed)?, name)
         }
-        None => segment::create(disk, &first.id, || false).await?,
+        None => segment::create(disk, &first.id, async |_| true).await?,
     };
     match write(&file, options, first).await {
         Ok(()) => {}

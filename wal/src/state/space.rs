@@ -141,7 +141,7 @@ impl<F: Clone> State<F> {
     }
 
     /// Segments prepared ahead.
-    pub(super) fn ready(&self) -> usize {
+    pub(crate) fn ready(&self) -> usize {
         self.files.iter().filter(|(id, _)| id.sequence > self.id.sequence).count()
     }
 
