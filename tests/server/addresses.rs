@@ -1,8 +1,11 @@
 //! Where a node listens, where others are told to reach it, and names that have no address.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
+use crate::support::cluster::Cluster;
 use crate::support::confine::Confinement;
+use crate::support::network::rule::Rule;
 use crate::support::ports::Ports;
 use crate::support::process::Process;
 use crate::support::wait::{self, SOON};
@@ -103,4 +106,72 @@ fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
         client.command("PING").map_err(|error| error.to_string())
     });
     assert!(process.is_running(), "{}", process.output());
+}
+
+#[test]
+fn clients_get_ipv6_addresses_without_brackets() {
+    if std::net::TcpListener::bind("[::1]:0").is_err() {
+        return wait::skip("clients_get_ipv6_addresses_without_brackets", "there is no IPv6");
+    }
+    let ports = Ports::reserve();
+    let client = format!("[::1]:{}", ports.client(1));
+    let (_directory, node) =
+        serve("the node", &format!("--client {client} --peer [::1]:{}", ports.peer(1)));
+    assert_eq!(shown_host(client.parse().unwrap(), &node), "::1");
+}
+
+#[test]
+fn the_kernel_probes_silent_clients() {
+    let ports = Ports::reserve();
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.client(1)));
+    let (_directory, node) =
+        serve("the node", &format!("--client {address} --peer 127.0.0.1:{}", ports.peer(1)));
+    shown_host(address, &node);
+    let _silent = Connection::open(address, SOON).unwrap();
+    wait::until("a keep-alive timer on the server's socket", SOON, || {
+        // The second column is the local address, the sixth the pending timer; 2 is keep-alive.
+        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let port = format!(":{:04X}", address.port());
+        rows.any(|row| row[1].ends_with(&port) && row[5].starts_with("02:"))
+            .then_some(())
+            .ok_or(String::new())
+    });
+}
+
+#[test]
+fn a_peer_that_is_too_far_away_is_named_with_the_setting_to_change() {
+    let mut cluster = Cluster::prepare_proxied(1);
+    let delay = Duration::from_millis(600);
+    cluster.network().impair(
+        1,
+        2,
+        1,
+        Rule { delay_min: delay, delay_max: delay, ..Rule::default() },
+    );
+    (1..=2).for_each(|id| cluster.start_node(id));
+    wait::until("the advice", SOON, || {
+        let output = cluster.node(1).output();
+        output.contains("Set election_timeout_ms to").then_some(()).ok_or(output)
+    });
+}
+
+#[test]
+fn a_shared_file_from_windows_is_checked_with_the_flags_of_one_node() {
+    let check = |cores: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = format!(
+            "\u{feff}members = [\"1=127.0.0.1:7001,127.0.0.1:8001\"]\r\ncores = {cores}\r\n"
+        );
+        std::fs::write(&file, text).unwrap();
+        let (directory, node) =
+            serve("the check", &format!("--check --config {}", file.path().display()));
+        let ended = node.wait_end(SOON);
+        assert!(!directory.path().join("data").exists());
+        (ended.status.success(), ended.output)
+    };
+    let (passed, output) = check("2");
+    assert!(passed && output.contains("id = 1\n") && output.contains("cores = 2\n"), "{output}");
+    let (passed, output) = check("\"2\"");
+    assert!(!passed && output.contains("line 2") && output.contains("invalid type"), "{output}");
 }
