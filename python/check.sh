@@ -9,7 +9,7 @@ pip install --quiet maturin mypy pytest ruff
 
 ruff check --no-cache .
 ruff format --no-cache --check python
-mypy --strict --cache-dir "$work/mypy" python/coracle python/examples
+mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata
 
 rm -rf "$work/wheels"
 CARGO_PROFILE_DEV_OPT_LEVEL=0 maturin build --quiet --locked --manifest-path python/Cargo.toml --out "$work/wheels"

@@ -14,7 +14,7 @@ import socket
 import sys
 
 
-def words(line):
+def words(line: str) -> list[bytes]:
     out = []
     for word in re.findall(r'"(?:\\.|[^"\\])*"|\S+', line):
         if word.startswith('"'):
@@ -24,15 +24,15 @@ def words(line):
 
 
 class Redis:
-    def __init__(self, port):
+    def __init__(self, port: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
         self.file = self.socket.makefile("rb")
 
-    def ask(self, args):
+    def ask(self, args: list[bytes]) -> bytes:
         self.socket.sendall(b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(a), a) for a in args))
         return self.reply()
 
-    def reply(self):
+    def reply(self) -> bytes:
         line = self.file.readline()
         kind, rest = line[:1], line[1:-2]
         if kind in b"$=" and int(rest) >= 0:
@@ -43,14 +43,14 @@ class Redis:
         return line
 
 
-def escaped(reply):
+def escaped(reply: bytes) -> str:
     return "".join(
-        {10: "\\n", 13: "\\r", 92: "\\\\"}.get(b, chr(b) if 32 <= b < 127 else "\\x%02x" % b) for b in reply
+        {10: "\\n", 13: "\\r", 92: "\\\\"}.get(b, chr(b) if 32 <= b < 127 else f"\\x{b:02x}") for b in reply
     )
 
 
-def record(port, path):
-    redis = None
+def record(port: int, path: str) -> None:
+    redis = Redis(port)
     out = []
     for line in open(path).read().splitlines():
         if line.startswith("< "):
