@@ -81,18 +81,20 @@ pub use client::{Client, ClientBuilder, ClientError};
 pub use config::{Config, ConfigError, FailureDetector, Member, Pin};
 pub use coracle_engine::core::{
     ClusterEvent, Committed, Consistency, CoreCounters, CoreMetrics, CoreStatus, DrainReport,
-    Histogram, MemberStatus, OpenError, Pending, Position, Setting, SettingError, Settings,
-    ShardMetrics, ShardStatus, TierConfig,
+    Histogram, MemberStatus, OpenError, Pending, Position, ReplayError, Setting, SettingError,
+    Settings, ShardMetrics, ShardStatus, TierConfig,
 };
 pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
 pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
 pub use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 pub use coracle_engine::members::{MemberRecord, Waiting};
+pub use coracle_engine::raft::quorum::VoteResult;
 pub use coracle_engine::raft::{
-    FollowerStatus, Readiness, ReconfigureRefusal, Role, TransferRefusal, membership,
+    FollowerStatus, Membership, Readiness, ReconfigureRefusal, Role,
+    StartError as ReplicaStartError, TransferRefusal, membership,
 };
 pub use coracle_engine::session::{self as sessions, ClientSession, Sessions};
-pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
+pub use coracle_engine::snapshot::{ChunkFull, ChunkSink, OpenError as SnapshotOpenError};
 pub use coracle_engine::timers::{self, Timers};
 pub use coracle_engine::{
     AddMemberError, Apply, BufferedSnapshot, CoreId, LogIndex, NodeId, ProposeError, QueryError,
@@ -106,7 +108,7 @@ pub use data_dir::DataDirError;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
 pub use panics::abort_on_panic;
-pub use runtime::preflight::PreflightError;
+pub use runtime::preflight::{KernelVersion, PreflightError};
 pub use runtime::{ResolveError, RuntimeError};
 pub use session::{SessionClient, SessionError};
 pub use uring::{SyncMethod, UnknownSyncMethod};

@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 
 pub use coracle_wal::recovery::{Extent, Label};
 pub use coracle_wal::{
-    AppendError, Appended, Lsn, OpenError, Options, Record, RecordView, Recovery, Replay,
-    SegmentInfo, Stats, Wal, WalFailure,
+    AlignedBuf, AppendError, Appended, ColdBatch, ColdRecord, Disk, DiskFile, Driver,
+    DurableBeyond, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
+    Recovery, Replay, SegmentInfo, Stats, Wal, WalFailure,
 };
 use thiserror::Error;
 
@@ -23,7 +24,7 @@ use crate::executor;
 pub use crate::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
 use crate::runtime::{GlommioEnv, RuntimeError};
 #[doc(inline)]
-pub use crate::uring::{UringDisk, UringOptions};
+pub use crate::uring::{SyncChoice, UringDisk, UringFile, UringOptions};
 
 /// A log on a disk of this machine. Clones are handles of the same log.
 pub type Log = Wal<UringDisk>;

@@ -31,6 +31,7 @@
 
 mod clients;
 mod clock;
+#[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
@@ -38,6 +39,7 @@ pub mod commands;
 mod connection;
 mod expiry;
 mod fan;
+#[doc(hidden)]
 pub mod kv;
 mod leadership;
 pub mod limits;
@@ -64,7 +66,9 @@ mod watch;
 #[cfg(test)]
 mod tests;
 
+#[doc(inline)]
 pub use cluster::{node_id, shard_of_slot, slot_of, slots_of_shard};
+#[doc(inline)]
 pub use kv::Kv;
 pub use listen::{ServeError, Server, ServerOptions};
 pub use machine::KvSessions;
