@@ -1,18 +1,9 @@
-//! Explains what the build of glommio needs, and prepares the guide for `cargo doc`.
+//! Prepares the guide for `cargo doc`.
 
 use std::path::Path;
-use std::process::Command;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    // Without git, the build script of glommio panics with a bare "No such file or directory".
-    if env::var_os("GLOMMIO_LIBURING_DIR").is_none()
-        && Command::new("git").arg("--version").output().is_err()
-    {
-        println!(
-            "cargo::warning=git is missing. Building glommio needs git and a C compiler: apt install git gcc"
-        );
-    }
     println!("cargo::rerun-if-changed=docs/embedding.md");
     let guide = without_relative_links(&fs::read_to_string("docs/embedding.md")?);
     fs::write(Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).join("guide.md"), guide)

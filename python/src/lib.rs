@@ -90,6 +90,7 @@ impl Client {
 struct Node {
     node: Mutex<Option<coracle::Node>>,
     handle: NodeHandle,
+    process: u32,
     #[pyo3(get)]
     address: Option<String>,
 }
@@ -129,7 +130,12 @@ impl Node {
         let node = py
             .detach(|| builder.start().map_err(|error| error.to_string()))
             .map_err(CoracleError::new_err)?;
-        Ok(Self { handle: node.handle(), node: Mutex::new(Some(node)), address })
+        Ok(Self {
+            handle: node.handle(),
+            process: std::process::id(),
+            node: Mutex::new(Some(node)),
+            address,
+        })
     }
 
     fn snapshot(&self, shard: u32) -> Call {
@@ -150,7 +156,12 @@ impl Node {
     fn stop(&self, py: Python<'_>) {
         py.detach(|| {
             if let Some(node) = self.node.lock().unwrap_or_else(PoisonError::into_inner).take() {
-                node.stop();
+                // A forked process has none of the threads, and would wait for them for ever when it exits.
+                if self.process == std::process::id() {
+                    node.stop()
+                } else {
+                    std::mem::forget(node)
+                }
             }
         });
     }

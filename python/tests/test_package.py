@@ -86,11 +86,13 @@ def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPat
         client.query(0, b"")
 
 
-def test_the_interpreter_exits_with_a_running_node(tmp_path: Path) -> None:
+def test_the_interpreter_and_a_fork_exit_with_a_running_node(tmp_path: Path) -> None:
     program = f"""
-import coracle, runpy
+import coracle, os, runpy
 node = coracle.Node(runpy.run_path({str(EXAMPLE)!r})["Counter"], id=1, data_dir="data", members={free_members(1)})
 node.client(timeout=60).propose(0, b"")
+if os.fork():
+    assert os.wait()[1] == 0
 """
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120).returncode == 0
 

@@ -72,19 +72,30 @@ impl Router {
     fn dial(self: &Rc<Self>, address: Address) -> Dial {
         let mut dials = self.dials.borrow_mut();
         let dial = dials.entry(address).or_insert_with_key(|address| {
-            let dial = self.clone().connect(address.clone()).boxed_local().shared();
+            let dial = self.connect(address.clone()).boxed_local().shared();
             executor::spawn(self.clone().maintain(address.clone(), dial.clone()));
             dial
         });
         dial.clone()
     }
 
-    async fn connect(self: Rc<Self>, (host, port): Address) -> Result<Rc<Connection>, String> {
-        let failed = |text| format!("{host}:{port}: {text}");
-        let opened = Connection::open(&self.env, &host, port).await;
-        let connection = opened.map_err(|error| failed(error.to_string()))?;
-        self.learn(&connection.peer).map_err(failed)?;
-        Ok(Rc::new(connection))
+    fn connect(
+        self: &Rc<Self>,
+        (host, port): Address,
+    ) -> impl Future<Output = Result<Rc<Connection>, String>> + use<> {
+        // The router owns this future, so a strong reference would keep both, and their sockets, for ever.
+        let (env, router) = (self.env.clone(), Rc::downgrade(self));
+        async move {
+            let failed = |text| format!("{host}:{port}: {text}");
+            let opened = Connection::open(&env, &host, port).await;
+            let connection = opened.map_err(|error| failed(error.to_string()))?;
+            router
+                .upgrade()
+                .ok_or("the client has ended")?
+                .learn(&connection.peer)
+                .map_err(failed)?;
+            Ok(Rc::new(connection))
+        }
     }
 
     /// Runs a connection, and forgets it when it has ended.

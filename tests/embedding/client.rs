@@ -251,3 +251,18 @@ fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
     let copies: Vec<_> = payloads.try_iter().skip(1).collect();
     assert!(copies.len() > 1 && copies.iter().all(|copy| *copy == copies[0]), "{copies:?}");
 }
+
+/// An attempt to connect that was under way outlived its client.
+#[test]
+fn a_client_that_gives_up_closes_its_sockets() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let builder =
+        Client::builder([silent.local_addr().unwrap()]).timeout(Duration::from_millis(200));
+    let (mut stream, _) = wait::until("a connection", SOON, || {
+        assert!(builder.clone().connect().wait().unwrap_err().is_retryable());
+        silent.accept().map_err(|error| error.to_string())
+    });
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.read_to_end(&mut Vec::new()).unwrap();
+}
