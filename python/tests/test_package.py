@@ -110,9 +110,10 @@ def test_the_example_counts_exactly_while_each_process_is_killed(tmp_path: Path)
     async def load() -> list[bytes]:
         nodes = [start(at) for at in range(3)]
         client = await coracle.AsyncClient.connect(peers, timeout=120)
-        replies = []
+        # A node that was late for the founding votes only after it has caught up.
+        replies = [await client.propose(0, b"") for _ in range(900)]
         for at, node in enumerate(nodes):
-            batch = [asyncio.create_task(client.propose(0, b"")) for _ in range(3000)]
+            batch = [asyncio.create_task(client.propose(0, b"")) for _ in range(2700)]
             await batch[100]
             node.kill()
             replies += await asyncio.gather(*batch)

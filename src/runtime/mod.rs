@@ -1,7 +1,7 @@
 //! The outside world of a core: a pinned executor, sockets, clock and randomness, over glommio.
 //!
 //! [`preflight::prepare`] runs once at start and says in words why a host cannot run cores.
-//! [`resolve`] turns host names into addresses before any core runs. [`spawn_core`] starts one
+//! `resolve` turns host names into addresses before any core runs. [`spawn_core`] starts one
 //! executor on a thread of its own and hands its task a [`GlommioEnv`].
 
 mod core;
