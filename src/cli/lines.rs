@@ -40,7 +40,10 @@ impl Lines {
     pub fn start() -> io::Result<Self> {
         let (lines, items) = Self::queue(LINES_MAX);
         let dropped = lines.dropped.clone();
-        let write = move || write_out(&items, &dropped, &mut io::stderr());
+        // Through the queue, which is empty by then, so that the line has the format of all others.
+        let report =
+            |lost| tracing::error!("{lost} lines of the log were dropped: stderr took nothing");
+        let write = move || write_out(&items, &dropped, &mut io::stderr(), report);
         thread::Builder::new().name("log".to_owned()).spawn(write)?;
         Ok(lines)
     }
@@ -96,7 +99,12 @@ impl Write for &Lines {
 }
 
 /// Writes what is queued until nobody can queue any more. A log that can't be written is nothing to end for.
-fn write_out(items: &Receiver<Item>, dropped: &AtomicU64, out: &mut impl Write) {
+fn write_out(
+    items: &Receiver<Item>,
+    dropped: &AtomicU64,
+    out: &mut impl Write,
+    report: impl Fn(u64),
+) {
     let mut reported = 0;
     loop {
         let item = match items.try_recv() {
@@ -104,8 +112,7 @@ fn write_out(items: &Receiver<Item>, dropped: &AtomicU64, out: &mut impl Write) 
                 let lost = dropped.load(Ordering::Relaxed) - reported;
                 reported += lost;
                 if lost > 0 {
-                    // Through the queue, which is empty now, so that the line has the format of all others.
-                    tracing::error!("{lost} lines of the log were dropped: stderr took nothing");
+                    report(lost);
                 }
                 items.recv().ok()
             }
@@ -133,7 +140,7 @@ mod tests {
         }
         let (dropped, mut out) = (lines.dropped.clone(), Vec::new());
         drop(lines);
-        write_out(&items, &dropped, &mut out);
+        write_out(&items, &dropped, &mut out, drop);
         assert_eq!(String::from_utf8(out).unwrap(), "a\nb\n");
         assert_eq!(dropped.load(Ordering::Relaxed), 2, "nobody is left to be told");
     }
@@ -142,21 +149,20 @@ mod tests {
     fn a_flush_waits_for_the_lines_before_it_and_long_ones_are_cut() {
         let (lines, items) = Lines::queue(8);
         let dropped = lines.dropped.clone();
+        let (report, reports) = std::sync::mpsc::channel();
         let writer = thread::spawn(move || {
             let mut out = Vec::new();
-            write_out(&items, &dropped, &mut out);
+            write_out(&items, &dropped, &mut out, |lost| report.send(lost).unwrap());
             out
         });
         (&lines).write_all(&vec![b'x'; LINE_BYTES_MAX + 1]).unwrap();
         lines.dropped.store(3, Ordering::Relaxed);
         lines.flush();
+        assert_eq!(reports.recv_timeout(Duration::from_secs(30)), Ok(3));
         lines.flush();
         drop(lines);
         let out = String::from_utf8(writer.join().unwrap()).unwrap();
-        assert!(
-            out.contains("x...\n")
-                && out.ends_with("3 lines of the log were dropped: stderr took nothing\n"),
-            "{out:.80}"
-        );
+        assert!(out.ends_with("x...\n"), "{out:.80}");
+        assert_eq!(reports.iter().count(), 0, "each loss is reported once");
     }
 }
