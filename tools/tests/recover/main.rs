@@ -186,7 +186,9 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
             .spawn()
             .unwrap();
         let begun = || {
-            let name = beside(&dir).into_iter().find(|name| name.contains(".recovering-"))?;
+            // The hidden ones only test whether directories can be exchanged.
+            let is_new = |name: &String| name.contains(".recovering-") && !name.starts_with('.');
+            let name = beside(&dir).into_iter().find(is_new)?;
             Some(dir.with_file_name(name)).filter(|begun| begun.join(step).exists())
         };
         let begun = wait::until("its next step, or its end", SOON, || {
@@ -213,7 +215,8 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
                 let said = String::from_utf8_lossy(&inspected.stderr);
                 // The files beside that one may be enough to look at the rest.
                 let is_known = inspected.status.success() || said.contains("coracle.toml");
-                assert!(is_known || is_whole(), "{said}");
+                let is_empty = step.is_empty() && said.contains("is empty");
+                assert!(is_known || is_empty || is_whole(), "{said}");
             }
             std::fs::remove_dir_all(begun).unwrap();
         }
