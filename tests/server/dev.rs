@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use crate::support::client::Outcome;
 use crate::support::cluster::{Dev, Place};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
@@ -59,7 +60,13 @@ fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
         let reply = connection.command("CONFIG SET proto-max-bulk-len 16777216").unwrap();
         assert_eq!(reply, Reply::Simple("OK".into()));
     }
-    dev.client(1).set("long", &value, SOON).unwrap();
+    // On a busy machine the leader may change meanwhile. Setting the same value again does no harm.
+    wait::until("an acknowledged write", 4 * SOON, || {
+        match dev.client(1).set("long", &value, SOON) {
+            Outcome::Done(_) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
     for id in 1..=3 {
         let mut follower = Connection::open(dev.address(id), SOON).unwrap();
         follower.command("READONLY").unwrap();
