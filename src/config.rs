@@ -14,7 +14,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 use crate::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
+use crate::credentials::Secret;
 use crate::limits::{CORES_MAX, MEMBERS_MAX, SHARDS_MAX};
+use crate::tls::TlsConfig;
 use crate::uring::SyncMethod;
 use crate::{NodeId, ShardId};
 
@@ -236,8 +238,8 @@ pub struct Config {
     /// Which CPUs the cores run on.
     #[serde(default)]
     pub pin: Pin,
-    /// Where the server is administered: `HOST:PORT` or `off`. Whoever reaches it administers the cluster. If left
-    /// out, 127.0.0.1 and 2000 above the client port of this node's core 0.
+    /// Where the server is administered: `HOST:PORT` or `off`. If left out,
+    /// 127.0.0.1 and 2000 above the client port of this node's core 0.
     #[serde(default, skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
     /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. There is none if left out.
@@ -259,8 +261,42 @@ pub struct Config {
     /// lost on this node: only for when its peers, or you, know better.
     #[serde(default)]
     pub start_on_damage: bool,
+    /// The password of the server's default user. It is serialized as a placeholder.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "hidden",
+        deserialize_with = "password"
+    )]
+    pub requirepass: Option<Secret>,
+    /// A file with that password instead.
+    #[serde(default)]
+    pub requirepass_file: Option<PathBuf>,
+    /// A file with users of the server, in the ACL syntax of Redis.
+    #[serde(default)]
+    pub acl_file: Option<PathBuf>,
+    /// A file with a token that opens the admin port.
+    #[serde(default)]
+    pub admin_token_file: Option<PathBuf>,
+    /// Certificates, and the ports that use them. All ports take plain text if left out.
+    #[serde(default)]
+    pub tls: Option<TlsConfig>,
 }
 
+/// Stands for the password in a configuration that is printed.
+const HIDDEN: &str = "<hidden>";
+
+fn hidden<S: Serializer>(_: &Option<Secret>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(HIDDEN)
+}
+fn password<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
+    // The error of serde would quote the value.
+    let password =
+        Secret::deserialize(deserializer).ok().filter(|password| password.expose() != HIDDEN);
+    password
+        .map(Some)
+        .ok_or_else(|| serde::de::Error::custom("requirepass: expected the password, in quotes"))
+}
 fn node_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeId, D::Error> {
     u64::deserialize(deserializer).map(NodeId)
 }
@@ -411,6 +447,9 @@ pub enum ConfigError {
     /// The cluster id is unusable.
     #[error("the cluster id must have 1 to 64 characters out of a-z A-Z 0-9 - _ .")]
     ClusterId,
+    /// The settings for TLS or passwords do not go together.
+    #[error("{0}")]
+    Security(&'static str),
     /// The file is not TOML, or has a wrong or unknown key.
     #[error("{0}")]
     Toml(String),
@@ -455,6 +494,11 @@ impl Config {
             client_timeout_s: 0,
             value_mib: default_value_mib(),
             start_on_damage: false,
+            requirepass: None,
+            requirepass_file: None,
+            acl_file: None,
+            admin_token_file: None,
+            tls: None,
         }
     }
 
@@ -465,7 +509,21 @@ impl Config {
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         // Some editors begin a file with a byte-order mark.
         let text = text.trim_start_matches('\u{feff}');
-        toml::from_str(text).map_err(|error| ConfigError::Toml(error.to_string()))
+        toml::from_str(text).map_err(|error| {
+            // The full message quotes the line, which may have a password, even under a misspelt key.
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            let line = before.filter(|byte| *byte == b'\n').count();
+            ConfigError::Toml(
+                match text
+                    .lines()
+                    .nth(line)
+                    .is_some_and(|line| line.to_lowercase().contains("pass"))
+                {
+                    true => format!("line {}: {}", line + 1, error.message()),
+                    false => error.to_string(),
+                },
+            )
+        })
     }
 
     /// Checks that the values make sense together.
@@ -501,6 +559,7 @@ impl Config {
         range("client_timeout_s", self.client_timeout_s, 0, i32::MAX as u64)?;
         range("value_mib", self.value_mib, 1, 16)?;
         self.validate_tiers()?;
+        self.validate_security()?;
         if u32::from(self.cores) > self.shards {
             return Err(ConfigError::FewShards { shards: self.shards, cores: self.cores });
         }
@@ -509,6 +568,19 @@ impl Config {
             return Err(ConfigError::ClusterId);
         }
         self.validate_members()
+    }
+
+    fn validate_security(&self) -> Result<(), ConfigError> {
+        let flaw = match &self.requirepass {
+            Some(_) if self.requirepass_file.is_some() => {
+                Some("give requirepass or requirepass_file, not both")
+            }
+            Some(password) if !password.is_valid() => {
+                Some("requirepass must be one line of 1 to 1024 bytes of UTF-8")
+            }
+            _ => self.tls.as_ref().and_then(|tls| tls.flaw(self.admin_token_file.is_some())),
+        };
+        flaw.map_or(Ok(()), |flaw| Err(ConfigError::Security(flaw)))
     }
 
     fn validate_tiers(&self) -> Result<(), ConfigError> {

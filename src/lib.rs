@@ -52,11 +52,15 @@ pub mod admin;
 mod admin_address;
 mod client;
 pub mod config;
+mod credentials;
 #[doc(hidden)]
 pub mod data_dir;
 mod executor;
 pub mod limits;
 mod local_cluster;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod manual;
 mod members;
 mod monitor;
 pub mod node;
@@ -64,6 +68,7 @@ mod panics;
 #[doc(hidden)]
 pub mod runtime;
 mod sealed;
+mod security;
 #[cfg(feature = "server")]
 pub mod server;
 mod session;
@@ -71,6 +76,7 @@ mod slots;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
+pub mod tls;
 #[doc(hidden)]
 pub mod uring;
 mod wait;
@@ -104,6 +110,7 @@ pub use coracle_engine::{
 };
 #[allow(deprecated)]
 pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
+pub use credentials::{CredentialsError, Secret};
 pub use data_dir::DataDirError;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};

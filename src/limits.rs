@@ -85,3 +85,30 @@ pub const MONITOR_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Headers of an HTTP request.
 pub const MONITOR_HEADERS_MAX: usize = 100;
+
+/// Largest file with certificates or users; the bundle of all public authorities has a quarter of this.
+pub const CREDENTIALS_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Interval between looks at such files. A change takes effect after two.
+pub const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Longest password or token.
+pub const SECRET_BYTES_MAX: usize = 1024;
+
+/// TLS handshakes under way at one port. They use the descriptors that are kept from clients.
+pub const TLS_HANDSHAKES_MAX: usize = 128;
+
+/// Time for a TLS handshake.
+pub const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for a TLS handshake while others wait for its place.
+pub const TLS_HANDSHAKE_TIMEOUT_CROWDED: Duration = Duration::from_secs(2);
+
+/// Shortest time between two warnings of one port about refused connections.
+pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Most bytes that a connection encrypts for one send, or takes in one receive.
+pub const TLS_BATCH_BYTES: usize = 64 << 10;
+
+/// Smallest receive buffer for TLS records.
+pub const TLS_RECEIVE_BYTES_MIN: usize = 4 << 10;

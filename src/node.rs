@@ -37,11 +37,13 @@ use thiserror::Error;
 use crate::acceptor::Acceptor;
 use crate::admin::{self, AdminOptions};
 use crate::client::{Client, ClientBuilder};
+use crate::credentials::CredentialsError;
 use crate::data_dir::{DataDir, DataDirError, random_u128};
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS, FOUND_AFTER};
 use crate::members::{self, MembershipHandle, MembershipThread};
 use crate::monitor::Monitor;
 use crate::runtime::{self, CoreHandle as CoreThread, CoreSpec, GlommioEnv, TcpListener};
+use crate::security::Security;
 use crate::slots;
 use crate::uring::{SyncMethod, UringDisk};
 use crate::{
@@ -65,6 +67,11 @@ pub struct ServiceContext {
 
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 type Service = Arc<dyn Fn(ServiceContext) -> LocalFuture + Send + Sync>;
+/// Makes a service before the cores start, given a way to the cluster.
+type ServiceFactory = Box<dyn FnOnce(ClientBuilder) -> Result<Service, StartError> + Send + Sync>;
+
+/// The answer of a client port to plain text where TLS is required.
+const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or redis-cli --tls\r\n";
 
 /// Why a node did not start. Whatever had been started is stopped again.
 #[derive(Debug, Error)]
@@ -72,6 +79,9 @@ pub enum StartError {
     /// The configuration cannot work.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
+    /// A file with certificates, a password or users is not usable.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// The data directory is not usable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -161,13 +171,15 @@ fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListen
 }
 
 /// Where others find an admin port: on the host for peers, if it listens on all interfaces.
-fn published(config: &Config, listener: &AdminListener) -> Option<String> {
+fn published(config: &Config, given: &str, listener: &AdminListener) -> Option<String> {
     let address = listener.local_addr().ok()?;
-    let host = &config.own_member()?.peer_host;
-    match address.ip().is_unspecified() {
-        true => Some(format!("{host}:{}", address.port())),
-        false => Some(address.to_string()),
-    }
+    // A name stays a name, since certificates are checked against it.
+    let host = if address.ip().is_unspecified() {
+        &config.own_member()?.peer_host
+    } else {
+        given.rsplit_once(':')?.0
+    };
+    Some(format!("{host}:{}", address.port()))
 }
 
 /// A node being described. Made by [`Node::builder`].
@@ -175,15 +187,15 @@ fn published(config: &Config, listener: &AdminListener) -> Option<String> {
 pub struct NodeBuilder {
     config: Config,
     machines: MachineFactory,
-    service: Option<Service>,
+    service: Option<ServiceFactory>,
     admin: Option<String>,
     admin_options: AdminOptions,
     detectors: Option<DetectorFactory>,
 }
 
 impl NodeBuilder {
-    /// Opens an [admin port](crate::admin) at `host:port`; port 0 is any that is free, which the log tells. Whoever
-    /// reaches it administers the cluster. Without this, there is none.
+    /// Opens an [admin port](crate::admin) at `host:port`; port 0 is any that is free, which the log tells.
+    /// [`Config::tls`] and [`Config::admin_token_file`] protect it. Without this call, there is none.
     pub fn admin(mut self, address: impl Into<String>) -> Self {
         self.admin = Some(address.into());
         self
@@ -208,13 +220,36 @@ impl NodeBuilder {
     /// Runs `service` on every core, with a listener on the core's client port. It ends when
     /// [`CoreHandle::stopping`] resolves and it has answered what is in flight; it is given a bounded
     /// time for that. Without a service, the client ports stay closed.
-    pub fn service<F, S>(mut self, service: S) -> Self
+    pub fn service<F, S>(self, service: S) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + 'static,
     {
-        self.service = Some(Arc::new(move |context| Box::pin(service(context)) as LocalFuture));
+        self.service_from(|_| Ok(service))
+    }
+
+    /// As [`NodeBuilder::service`], for a service whose preparation may fail.
+    pub(crate) fn service_from<F, S>(
+        mut self,
+        make: impl FnOnce(ClientBuilder) -> Result<S, StartError> + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Fn(ServiceContext) -> F + Send + Sync + 'static,
+        F: Future<Output = ()> + 'static,
+    {
+        self.service = Some(Box::new(|client| {
+            let service = make(client)?;
+            Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
+        }));
         self
+    }
+
+    /// Checks the configuration and the files that it names, without touching the data directory or a port.
+    ///
+    /// # Errors
+    /// [`StartError::Config`] or [`StartError::Credentials`], as a start would give them.
+    pub fn check(self) -> Result<(), StartError> {
+        prepare(&self.config, self.service).map(drop)
     }
 
     /// Starts the node: returns when all its cores have read their logs, listen, and run.
@@ -223,15 +258,17 @@ impl NodeBuilder {
     /// [`StartError`] with what to do about it. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
         let Self { config, machines, service, admin, admin_options, detectors } = self;
-        config.validate()?;
+        let (security, client, service) = prepare(&config, service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
+        let given = admin.clone().unwrap_or_default();
         let admin = admin.map(|address| {
             listen_beside_cores(&config, &address)
                 .map_err(|source| StartError::Admin { address, source })
         });
         let admin = admin.transpose()?;
-        let admin_address = admin.as_ref().and_then(|listener| published(&config, listener));
+        let admin_address =
+            admin.as_ref().and_then(|listener| published(&config, &given, listener));
         let metrics = config.metrics.clone().unwrap_or_default();
         let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
         let monitor = config.metrics.as_ref().map(|address| listen_beside_cores(&config, address));
@@ -249,18 +286,25 @@ impl NodeBuilder {
             machines,
             service,
             detectors,
+            security,
+            client,
         });
+        shared.security.warn_of_peer_port(&shared.listen[1]);
         let mut node = start_cores(&shared, news.clone())?;
         node._cpus = held_cpus;
         let founding = keeper.founds_alone();
         let started = keeper.start(news).map_err(StartError::Keeper)?;
         node.keeper = Some(started);
         if let Some(listener) = monitor {
-            let started = Monitor::start(listener, node.handle(), admin_options.log.clone());
+            let log = admin_options.log.clone();
+            let started = Monitor::start(listener, node.handle(), move || {
+                Some(log.as_ref()?.dropped_lines())
+            });
             node.monitor = Some(started.map_err(no_metrics)?);
         }
         if let Some(listener) = admin {
-            let server = admin::start(listener, node.handle(), admin_options);
+            let server =
+                admin::start(listener, node.handle(), admin_options, shared.security.clone());
             let server = server.map_err(|source| StartError::Admin {
                 address: admin_address.unwrap_or_default(),
                 source,
@@ -275,6 +319,20 @@ impl NodeBuilder {
     }
 }
 
+/// The part of a start that changes nothing.
+fn prepare(
+    config: &Config,
+    service: Option<ServiceFactory>,
+) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
+    config.validate()?;
+    let security = Security::load(config)?;
+    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
+    let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
+        .tls(security.tls.connector.clone());
+    let service = service.map(|make| make(client.clone())).transpose()?;
+    Ok((security, client, service))
+}
+
 /// What the start of each core needs. Shared until all have started.
 struct CoreStart {
     config: Config,
@@ -287,6 +345,8 @@ struct CoreStart {
     machines: MachineFactory,
     service: Option<Service>,
     detectors: Option<DetectorFactory>,
+    security: Security,
+    client: ClientBuilder,
 }
 
 /// A running node. Dropping it stops it, too, but [`Node::stop`] says how it went.
@@ -368,6 +428,7 @@ struct HandleInner {
     cores: Vec<RemoteCore>,
     news: MembershipQueue,
     client: ClientBuilder,
+    core_dirs: Vec<PathBuf>,
     /// How many subscriptions there are.
     subscribers: Arc<()>,
 }
@@ -668,6 +729,12 @@ impl NodeHandle {
         &self.0.cores
     }
 
+    /// The directory with the log and the snapshots of a shard that exists.
+    pub(crate) fn dir_of(&self, shard: ShardId) -> &Path {
+        let dirs = &self.0.core_dirs;
+        &dirs[usize::from(CoreId::hosting(shard, self.0.shards, dirs.len() as u16).0)]
+    }
+
     fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
         let cores = u16::try_from(self.0.cores.len()).ok()?;
         if shard.0 >= self.0.shards {
@@ -772,9 +839,11 @@ fn choose_cpus(
 fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, StartError> {
     let mailboxes = shared.core_config.mailboxes.clone();
     let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
-    let own = shared.config.own_member().ok_or(ConfigError::NotAMember(shared.config.id))?;
     let inner = HandleInner {
-        client: Client::builder([format!("{}:{}", own.peer_host, own.peer_port)]),
+        client: shared.client.clone(),
+        core_dirs: (0..shared.config.cores)
+            .map(|core| shared.data_dir.core_dir(CoreId(core)))
+            .collect(),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),
         shards: shared.config.shards,
@@ -881,19 +950,19 @@ async fn open_core(
     core_config.peer_listen = format!("{peer_host}:{}", own.peer_port + core.0);
     let client = format!("{client_host}:{}", own.client_port + core.0);
 
+    let tls = shared.security.tls.clone();
     // The client port first: a port in use should be found before anything is written.
     let listener = match &shared.service {
         None => None,
         Some(service) => Some((
             service,
-            env.listen(&client).await.map_err(|source| StartError::Listen {
-                core,
-                address: client.clone(),
-                source,
-            })?,
+            env.listen_as(&client, tls.clients, CLIENT_REFUSAL)
+                .await
+                .map_err(|source| StartError::Listen { core, address: client.clone(), source })?,
         )),
     };
-    let mut opened = Core::open(env.clone(), disk, core_config, &*shared.machines).await?;
+    let peers = env.with_tls(tls.peers, tls.connector);
+    let mut opened = Core::open(peers, disk, core_config, &*shared.machines).await?;
     if let Some(detectors) = &shared.detectors {
         opened.detect_failures_with(detectors.clone());
     }

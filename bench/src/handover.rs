@@ -23,6 +23,7 @@ use crate::embedded::baseline::{Baseline, BaselineError, BaselineSummary};
 use crate::embedded::cluster::Cluster;
 use crate::embedded::drive::{Demand, DriveError, Driven, Target, block_on, drive};
 use crate::load::{LatencySummary, latency_histogram};
+use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
 use crate::scratch::{ScratchError, scratch};
 
@@ -210,6 +211,8 @@ pub fn run(args: &HandoverArgs) -> Result<(), HandoverError> {
         return Err(HandoverError::Failed { count, kind: kind.clone() });
     }
     let outcome = Outcome::new(args, &driven, &moves, &raw);
+    page::distribution(page::DISTRIBUTION, "gap with a transfer", &moves.with);
+    page::distribution(page::DISTRIBUTION, "gap without", &moves.without);
     outcome.print();
     args.json.as_deref().map_or(Ok(()), |path| write_json(path, &outcome))?;
     Ok(())
@@ -233,7 +236,9 @@ fn load(
     let over = AtomicBool::new(false);
     thread::scope(|scope| {
         let moving = scope.spawn(|| move_leadership(args, cluster.handles(), watch, &over));
-        let driven = drive(&Watched { cluster, watch }, demand, |_, _| {});
+        let driven = drive(&Watched { cluster, watch }, demand, |second, commits| {
+            page::rate("commits", second, commits)
+        });
         over.store(true, Ordering::Relaxed);
         (driven, moving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
 use crate::report;
 use crate::tiers::TiersError;
@@ -160,7 +161,7 @@ fn wait_for_leaders(
         })
     };
     cluster.until("a leader of every shard", LEADERS_BOUND, |_| {
-        let ranges = ask_cluster(address).map_err(|error| error.to_string())?;
+        let ranges = ask_cluster(address, &Access::default()).map_err(|error| error.to_string())?;
         let served = ranges.iter().filter(|range| !is_dead(range.owner));
         let slots: usize = served.map(|range| usize::from(range.last - range.first) + 1).sum();
         if slots == SLOTS {

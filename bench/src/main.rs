@@ -5,6 +5,7 @@ mod flame;
 mod handover;
 mod idle;
 mod load;
+mod page;
 mod pauses;
 mod pulse;
 mod reads;
@@ -15,9 +16,14 @@ mod tiers;
 mod transfer;
 mod wal;
 
+use std::error::Error;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use coracle::manual::Generate;
+
+use crate::page::Page;
 
 /// Measures Coracle, and what it is to be compared with.
 #[derive(Parser)]
@@ -25,12 +31,18 @@ use clap::{Parser, Subcommand};
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Also write the results, with charts, to this page
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Report")]
+    html: Option<PathBuf>,
+    /// Draw the run of an earlier page beside this one
+    #[arg(long, global = true, value_name = "FILE", requires = "html", help_heading = "Report")]
+    beside: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Command {
     /// Load a cluster, or with --single any RESP server, and measure throughput and latency
-    Load(load::LoadArgs),
+    Load(Box<load::LoadArgs>),
     /// Load an in-process cluster through the embedding API
     Embedded(embedded::EmbeddedArgs),
     /// Read from an in-process cluster by rounds of ReadIndex and by leases, side by side
@@ -52,11 +64,14 @@ enum Command {
     Pauses(pauses::PausesArgs),
     /// Put the tiered log, snapshots and their transfer to the test on a cluster of real processes
     Tiers(Box<tiers::TiersArgs>),
+    /// Generate manual pages or shell completions
+    #[command(subcommand)]
+    Generate(Generate),
 }
 
-fn main() -> ExitCode {
-    coracle::abort_on_panic();
-    let result: Result<(), Box<dyn std::error::Error>> = match Cli::parse().command {
+fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
+    let page = cli.html.map(|path| Page::begin(&path, cli.beside.as_deref())).transpose()?;
+    let result: Result<(), Box<dyn Error>> = match cli.command {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
@@ -68,8 +83,17 @@ fn main() -> ExitCode {
         Command::Heartbeat(args) => pulse::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
         Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
+        Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     };
-    match result {
+    if let Err(error) = &result {
+        page::text(&format!("FAILED: {error}\n"));
+    }
+    result.and(page.map_or(Ok(()), Page::finish).map_err(Into::into))
+}
+
+fn main() -> ExitCode {
+    coracle::abort_on_panic();
+    match run(Cli::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("coracle-bench: {error}");

@@ -19,6 +19,7 @@ use thiserror::Error;
 use crate::embedded::cluster::{Cluster, Reads};
 use crate::embedded::drive::{Demand, DriveError, drive};
 use crate::load::{LatencySummary, latency_histogram};
+use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, write_json};
 use crate::scratch::{ScratchError, scratch};
 
@@ -160,6 +161,13 @@ pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
     with.stop();
     without.stop();
     let figures: Vec<Figure> = sums.iter().map(Sum::figure).collect();
+    for sum in &sums {
+        page::distribution(
+            &format!("Latency with {} in flight", sum.in_flight),
+            sum.way.name,
+            &sum.latency,
+        );
+    }
     print(args, &figures);
     args.json.as_deref().map_or(Ok(()), |path| write_json(path, &figures))?;
     Ok(())

@@ -119,6 +119,7 @@ impl Table {
 /// Prints to standard output. The program goes on when the reader is gone (`| head`): it may still write
 /// results to a file, and has to stop what it started.
 pub fn print(text: &str) {
+    crate::page::text(text);
     let mut stdout = io::stdout().lock();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }

@@ -27,6 +27,7 @@ use thiserror::Error;
 use self::log::Log;
 use self::raw::RawDevice;
 use self::verdict::{MethodFigures, verdict};
+use crate::page;
 use crate::report::{self, Progress, Table};
 use crate::scratch::{ScratchError, scratch};
 
@@ -266,6 +267,9 @@ async fn measure(env: GlommioEnv, dir: &Path, args: &WalArgs) -> Result<Report, 
             samples[2]
                 .add(&log.run(case.record_bytes, case.records, case.counted as u64, time).await?);
             drop(busy);
+        }
+        for (layer, sample) in ["raw", "disk", "wal"].into_iter().zip(&samples) {
+            page::distribution(case.name, layer, &sample.latency_ns);
         }
         let row = row_of(case, &samples);
         rows.push(row);

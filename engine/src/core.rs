@@ -53,6 +53,7 @@ pub use crate::client::mailbox::{Mailbox, RemoteCore};
 pub use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
 pub use crate::client::settings::{Setting, SettingError, Settings};
 pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStatus};
+pub use crate::client::trace::{Span, Trace};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};
 pub use crate::state_machine::machine::{contain_panic, is_panic_contained};
@@ -386,12 +387,17 @@ impl<E: Env> Core<E> {
             self.store(self.touched[i]);
         }
         let done = self.touched.len();
-        self.meter.logged(self.storage.appended(), self.storage.wal().durable(), now);
+        self.meter.logged(
+            self.storage.appended(),
+            self.storage.wal().durable(),
+            now,
+            &self.commands.tracer,
+        );
         let applied_at = self.apply_touched(done);
         for i in 0..done {
             let at = self.touched[i];
             self.halt_stopped(at);
-            self.meter.applied(at, &self.shards[at], applied_at);
+            self.meter.applied(at, &self.shards[at], applied_at, &self.commands.tracer);
         }
         self.read_and_evict(done);
         self.show(done);
@@ -418,6 +424,7 @@ impl<E: Env> Core<E> {
             return began;
         }
         let ended = self.env.now();
+        self.commands.tracer.record("apply", None, began, ended);
         self.meter.apply.record(ended.saturating_sub(began), 1);
         ended
     }

@@ -41,7 +41,8 @@ pub trait Env: Clone + 'static {
     async fn sleep(&self, duration: Duration);
     /// Lets other tasks of this core run once.
     async fn yield_now(&self);
-    /// Opens a byte stream to `address` (`host:port`, resolved beforehand where names are used).
+    /// Opens a byte stream to `address` (`ip:port`). Names are resolved beforehand and given as `name/ip:port`, for checking
+    /// certificates.
     async fn connect(
         &self,
         address: &str,
@@ -102,6 +103,11 @@ pub trait StreamReader: 'static {
             rest = later;
         }
         (Ok(()), buf)
+    }
+
+    /// False if the stream is authenticated, and the certificate of the other side is not for `host`.
+    fn peer_may_be(&self, _host: &str) -> bool {
+        true
     }
 }
 

@@ -777,3 +777,6 @@ pub const UPKEEP_SEGMENT_PARTS: u64 = 4;
 /// Cost of a shard's entries after which the commit index is stored along with more of them: what a restart
 /// can't apply before it hears of a leader.
 pub const COMMIT_HINT_BYTES: usize = 256 << 10;
+
+/// Spans that a core keeps of one trace: 3 MiB.
+pub const TRACE_SPANS_MAX: usize = 50_000;

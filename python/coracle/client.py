@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from . import _native
 from ._asyncio import result
 from .errors import CoracleError
 
+Tls = Mapping[str, "str | os.PathLike[str]"]
 
-def _connect(peers: str | Iterable[str], timeout: float) -> _native.Call[_native.Client]:
-    return _native.Client.connect(peers.split(",") if isinstance(peers, str) else list(peers), timeout)
+
+def _connect(peers: str | Iterable[str], timeout: float, tls: Tls | None) -> _native.Call[_native.Client]:
+    if tls is not None and not {"cert", "key", "ca"} <= tls.keys():
+        raise ValueError("tls needs the files cert, key and ca")
+    files = [os.fspath(tls[name]) for name in ("cert", "key", "ca")] if tls else None
+    return _native.Client.connect(peers.split(",") if isinstance(peers, str) else list(peers), timeout, files)
 
 
 class _BaseClient:
@@ -41,12 +46,15 @@ class Client(_BaseClient):
     """A blocking client that finds leaders and retries. Threads may share it."""
 
     @classmethod
-    def connect(cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True) -> Client:
+    def connect(
+        cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True, tls: Tls | None = None
+    ) -> Client:
         """Connect through any of these peer addresses.
 
         `timeout` is in seconds, for this call and each request. `sessions` must be as on the nodes.
+        `tls` names the PEM files `cert`, `key` and `ca`.
         """
-        return cls(_connect(peers, timeout).wait(), sessions)
+        return cls(_connect(peers, timeout, tls).wait(), sessions)
 
     def propose(self, shard: int, payload: bytes) -> bytes:
         """Replicate a payload and return the reply of `apply`. With sessions it is applied exactly once."""
@@ -61,9 +69,11 @@ class AsyncClient(_BaseClient):
     """`Client` for asyncio. Cancelling a proposal does not take it back."""
 
     @classmethod
-    async def connect(cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True) -> AsyncClient:
+    async def connect(
+        cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True, tls: Tls | None = None
+    ) -> AsyncClient:
         """As `Client.connect`."""
-        return cls(await result(_connect(peers, timeout)), sessions)
+        return cls(await result(_connect(peers, timeout, tls)), sessions)
 
     async def propose(self, shard: int, payload: bytes) -> bytes:
         """As `Client.propose`."""

@@ -35,6 +35,13 @@ class StateMachine(ABC):
         raise NotImplementedError
 
 
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
+    # JSON writes numbers, strings and lists as TOML does.
+    return json.dumps(value, ensure_ascii=False, default=os.fspath)
+
+
 class Node:
     """A running node. It stops with `stop`, at the end of a `with` block, or when the interpreter exits."""
 
@@ -46,7 +53,7 @@ class Node:
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
         sessions: bool = True,
-        **settings: int | str | list[int],
+        **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
 
@@ -64,8 +71,7 @@ class Node:
             return made
 
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
-        # JSON writes numbers, strings and lists as TOML does.
-        toml = "\n".join(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in config.items())
+        toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
         self._node = _native.Node(toml, checked, sessions)
         self._sessions = sessions
         atexit.register(self.stop)
@@ -77,7 +83,7 @@ class Node:
 
     def client(self, *, timeout: float = 10) -> Client:
         """Connect a client of this node's cluster."""
-        return Client.connect(self.address, timeout=timeout, sessions=self._sessions)
+        return Client(self._node.client(timeout).wait(), self._sessions)
 
     def leader(self, shard: int) -> int | None:
         """The id of the node that leads a shard, as far as this node knows."""

@@ -3,10 +3,12 @@
 mod call;
 mod machine;
 
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle::{ClientError, Config, Consistency, NodeHandle, Sessions, ShardId};
+use coracle::tls::Connector;
+use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, Sessions, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use tracing_subscriber::EnvFilter;
@@ -35,15 +37,21 @@ fn duration(seconds: f64) -> PyResult<Duration> {
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
 }
 
+fn connect(builder: ClientBuilder, timeout: f64) -> PyResult<Call> {
+    let pending = builder.timeout(duration(timeout)?).connect();
+    Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
+}
+
 #[pyclass(frozen)]
 struct Client(coracle::Client);
 
 #[pymethods]
 impl Client {
     #[staticmethod]
-    fn connect(addresses: Vec<String>, timeout: f64) -> PyResult<Call> {
-        let pending = coracle::Client::builder(addresses).timeout(duration(timeout)?).connect();
-        Ok(Call::new(async { Ok(Value::Client(Self(pending.await.map_err(raise)?))) }))
+    fn connect(addresses: Vec<String>, timeout: f64, tls: Option<[PathBuf; 3]>) -> PyResult<Call> {
+        let tls = tls.map(|[cert, key, ca]| Connector::new(&ca, Some((&cert, &key))));
+        let tls = tls.transpose().map_err(|error| PyValueError::new_err(error.to_string()))?;
+        connect(coracle::Client::builder(addresses).tls(tls), timeout)
     }
 
     fn shards(&self) -> u32 {
@@ -136,6 +144,10 @@ impl Node {
             node: Mutex::new(Some(node)),
             address,
         })
+    }
+
+    fn client(&self, timeout: f64) -> PyResult<Call> {
+        connect(self.handle.client(), timeout)
     }
 
     fn snapshot(&self, shard: u32) -> Call {

@@ -1,6 +1,7 @@
 //! What a node answers to the requests of its admin port.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::{CoreStatus, ShardStatus};
@@ -8,12 +9,14 @@ use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transit
 use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
 
 use super::AdminOptions;
+use super::copy::SnapshotCopy;
 use super::limits::{CHANGES_MAX, WAIT_DEFAULT, WAIT_MAX};
 use super::protocol::{
     Answer, CoreInfo, Envelope, Failure, FailureKind, FollowerInfo, FollowerState, MemberChange,
     NodeStatus, PROTOCOL, ReplicaInfo, Reply, Request, Role,
 };
 use super::settings::{self, LOG};
+use crate::monitor;
 use crate::wait::wait_until;
 use crate::{
     Member, NodeHandle, NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError,
@@ -23,15 +26,17 @@ use crate::{
 pub(super) struct Administered {
     pub(super) handle: NodeHandle,
     pub(super) options: AdminOptions,
+    /// Held while a trace is recorded.
+    pub(super) tracing: Mutex<()>,
 }
 
 impl Administered {
-    /// Does what is asked, waiting for the outcome for a bounded time.
-    pub(super) fn answer(&self, envelope: Envelope) -> Reply {
+    /// Does what is asked, waiting for the outcome for a bounded time. `follows` gets the bytes that belong behind the reply.
+    pub(super) fn answer(&self, envelope: Envelope, follows: &mut Option<SnapshotCopy>) -> Reply {
         let wait = envelope.wait_ms.map_or(WAIT_DEFAULT, Duration::from_millis).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
         let result = self.check_recipient(&envelope, deadline);
-        match result.and_then(|()| self.carry_out(envelope.request, deadline)) {
+        match result.and_then(|()| self.carry_out(envelope.request, deadline, follows)) {
             Ok(answer) => Reply::Ok(answer),
             Err(failure) => Reply::Error(failure),
         }
@@ -66,7 +71,14 @@ impl Administered {
         Ok(())
     }
 
-    fn carry_out(&self, request: Request, deadline: Instant) -> Result<Answer, Failure> {
+    fn carry_out(
+        &self,
+        request: Request,
+        deadline: Instant,
+        follows: &mut Option<SnapshotCopy>,
+    ) -> Result<Answer, Failure> {
+        let at_most =
+            |ms| Duration::from_millis(ms).min(deadline.saturating_duration_since(Instant::now()));
         match request {
             Request::Status => Ok(Answer::Status(Box::new(self.status(deadline)?))),
             Request::Members => Ok(Answer::Members(self.members(deadline)?)),
@@ -101,6 +113,13 @@ impl Administered {
                 self.add_member(&member, deadline)
             }
             Request::RemoveMember { id } => self.remove_member(NodeId(id), deadline),
+            Request::Copy { shard } => {
+                Ok(follows.insert(self.copy(ShardId(shard), deadline)?).answer())
+            }
+            Request::Overview { ms } => {
+                Ok(Answer::Overview(monitor::measure(&self.handle, at_most(ms))))
+            }
+            Request::Trace { ms, min_us } => self.trace(at_most(ms), Duration::from_micros(min_us)),
         }
     }
 
@@ -173,7 +192,12 @@ impl Administered {
     }
 
     /// Nothing was done because another node leads.
-    fn not_leader(&self, leader: Option<NodeId>, message: String, deadline: Instant) -> Failure {
+    pub(super) fn not_leader(
+        &self,
+        leader: Option<NodeId>,
+        message: String,
+        deadline: Instant,
+    ) -> Failure {
         let leader = leader.map(|leader| leader.0);
         let members = self.members(deadline).unwrap_or_default();
         let of_leader = members.into_iter().find(|m| Some(m.id) == leader && !m.removed);
@@ -244,7 +268,7 @@ pub(super) fn within<F: Future>(deadline: Instant, future: F) -> Result<F::Outpu
     wait_until(deadline, future).ok_or_else(|| Failure::new(FailureKind::Unknown, late))
 }
 
-fn snapshot_failure(error: &SnapshotRequestError) -> Failure {
+pub(super) fn snapshot_failure(error: &SnapshotRequestError) -> Failure {
     let kind = match error {
         SnapshotRequestError::Abandoned { .. }
         | SnapshotRequestError::Overloaded(_)

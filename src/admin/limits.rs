@@ -22,3 +22,9 @@ pub const WAIT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Longest that it may say: a large snapshot takes minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// Time in which a connection to a protected port has to show its certificate or token.
+pub const LOGIN_MAX: Duration = Duration::from_secs(5);
+
+/// Spans of all cores in one trace, so that it fits a reply.
+pub const TRACE_SPANS_MAX: usize = 400_000;

@@ -4,16 +4,18 @@
 //! lives, whatever the cores do, and a core is only asked through its mailbox. What is said is in [`protocol`];
 //! `coraclectl` (in `tools/`) says it.
 //!
-//! **Whoever reaches the port administers the cluster:** there is no authentication. It listens on the loopback
-//! interface unless told otherwise, and a connection whose first line is no request is closed, so that a web page
-//! cannot make a browser on the same machine talk to it.
+//! A certificate of the cluster's authority opens the port, and so does the token; without either configured, it is open.
+//! It listens on the loopback interface unless told otherwise, and a connection whose first line is no request is closed,
+//! so that a web page cannot make a browser on the same machine talk to it.
 
 mod answer;
+mod copy;
 pub mod limits;
 mod members;
 pub mod protocol;
 mod server;
 mod settings;
+mod trace;
 
 use std::fmt;
 use std::sync::Arc;

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Secret;
+
 /// The version of what is said; others are refused.
 pub const PROTOCOL: u32 = 1;
 
@@ -37,6 +39,9 @@ pub struct Envelope {
     /// How long to wait for the outcome, in milliseconds; see [`limits`](super::limits).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
+    /// The admin token, for a node that has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<Secret>,
     /// What is wanted.
     pub request: Request,
 }
@@ -51,6 +56,7 @@ impl Envelope {
             cluster_uuid: None,
             node: None,
             wait_ms: None,
+            token: None,
             request,
         }
     }
@@ -106,6 +112,23 @@ pub enum Request {
     RemoveMember {
         /// Its id.
         id: u64,
+    },
+    /// Takes a snapshot of a shard that it leads, and sends it: [`Answer::Copy`].
+    Copy {
+        /// The shard.
+        shard: u32,
+    },
+    /// Measures for a while: [`Answer::Overview`].
+    Overview {
+        /// For so long, but no longer than the envelope waits.
+        ms: u64,
+    },
+    /// Records the work of its cores for a while: [`Answer::Trace`].
+    Trace {
+        /// For so long, but no longer than the envelope waits.
+        ms: u64,
+        /// Shorter spans are left out.
+        min_us: u64,
     },
 }
 
@@ -169,6 +192,38 @@ pub enum Answer {
     Settings(BTreeMap<String, String>),
     /// It was done, and there is nothing more to say.
     Done,
+    /// To [`Request::Copy`]. The bytes of the chunks follow the line of this reply.
+    Copy {
+        /// The last entry in the snapshot.
+        index: u64,
+        /// The length and the CRC-32 of each chunk.
+        chunks: Vec<(u32, u32)>,
+    },
+    /// The data of the live page, with one point of history.
+    Overview(serde_json::Value),
+    /// To [`Request::Trace`].
+    Trace {
+        /// The spans of all cores.
+        spans: Vec<SpanInfo>,
+        /// The number of spans that found no room.
+        dropped: u64,
+    },
+}
+
+/// One piece of work of a core.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpanInfo {
+    /// `commit`, `flush`, `apply`, or the name of a command.
+    pub name: String,
+    /// The core.
+    pub core: u16,
+    /// The shard of a commit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
+    /// Its start in microseconds since 1970.
+    pub unix_us: u64,
+    /// Its duration in microseconds.
+    pub us: u64,
 }
 
 /// Why a request was not done.

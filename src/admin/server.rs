@@ -5,58 +5,100 @@
 //! | a line that is a request | it is answered, in order |
 //! | a line that is none, or is too long | the connection is told, and closed |
 //! | nothing, or less than a line, for [`IDLE_MAX`] | the connection is closed |
+//! | plain text where TLS is required, or a request without certificate or token | it is told, and closed |
+//! | no certificate or token within [`LOGIN_MAX`] | the connection is closed |
 //! | one connection too many | it is told, and closed |
 
 use std::io::{self, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use super::AdminOptions;
 use super::answer::Administered;
-use super::limits::{CONNECTIONS_MAX, IDLE_MAX, REQUEST_BYTES_MAX};
+use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply};
 use crate::NodeHandle;
-use crate::acceptor::{Acceptor, receive};
+use crate::acceptor::{Acceptor, Timed, receive};
+use crate::security::Security;
+use crate::tls::{HANDSHAKE, Stream};
 
 /// Serves on `listener`, about the node of `handle`, until the result is dropped.
 pub(crate) fn start(
     listener: TcpListener,
     handle: NodeHandle,
     options: AdminOptions,
+    security: Security,
 ) -> io::Result<Acceptor> {
     let (id, address) = (handle.id(), listener.local_addr()?);
     tracing::info!("node {id}: administered at {address}");
-    if !address.ip().is_loopback() {
-        tracing::warn!("the admin port {address} has no authentication: restrict access to it");
-    }
+    security.warn_of_admin_port(address);
     let full = format!("{CONNECTIONS_MAX} admin connections are open already; close one");
     let busy = encode(&Reply::Error(Failure::new(FailureKind::NotYet, full)))?;
-    let node = Administered { handle, options };
-    Acceptor::start(format!("admin-{id}"), listener, busy, move |stream| {
-        serve(&mut Connection { stream, buffer: Vec::new() }, |request| node.answer(request))
+    let node = Administered { handle, options, tracing: Mutex::default() };
+    Acceptor::start(format!("admin-{id}"), listener, busy, move |socket| {
+        match Connection::open(&socket, &security)
+            .and_then(|connection| serve(connection, &security, &node))
+        {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::warn!(
+                    from = socket.peer_addr().ok().map(display),
+                    "refused an admin connection: {error}"
+                );
+                // Closing with bytes unread would reset the connection, and the refusal might be lost.
+                socket.shutdown(Shutdown::Write)?;
+                io::copy(
+                    &mut Timed { stream: &socket, deadline: Instant::now() + LOGIN_MAX },
+                    &mut io::sink(),
+                )
+                .map(drop)
+            }
+            ended => ended,
+        }
     })
 }
 
 /// Answers requests until the other side has no more, or says something that is none.
-fn serve(connection: &mut Connection, mut answer: impl FnMut(Envelope) -> Reply) -> io::Result<()> {
+fn serve(
+    mut connection: Connection<'_>,
+    security: &Security,
+    node: &Administered,
+) -> io::Result<()> {
+    let invalid = |message| Reply::Error(Failure::new(FailureKind::Invalid, message));
+    let token = security.admin_token.as_ref().filter(|_| !connection.stream.is_certified());
+    let mut is_admitted = token.is_none();
     loop {
+        if is_admitted {
+            connection.stream.socket().deadline = Instant::now() + IDLE_MAX;
+        }
         let line = match connection.line()? {
             Line::Whole(line) => line,
             Line::End => return Ok(()),
             Line::TooLong => {
-                let long = format!("a request has at most {REQUEST_BYTES_MAX} bytes");
-                let failure = Failure::new(FailureKind::Invalid, long);
-                return connection.reply(&Reply::Error(failure));
+                return connection
+                    .reply(&invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
             }
         };
-        let reply = match serde_json::from_slice(&line) {
-            Ok(envelope) => answer(envelope),
+        let envelope: Envelope = match serde_json::from_slice(&line) {
+            Ok(envelope) => envelope,
             Err(error) => {
-                let what = format!("this is no request of the admin protocol: {error}");
-                Reply::Error(Failure::new(FailureKind::Invalid, what))
+                return connection
+                    .reply(&invalid(format!("this is no request of the admin protocol: {error}")));
             }
         };
+        match (token, &envelope.token) {
+            (Some(_), None) => {
+                return connection.refuse("this port needs the admin token: give --token-file");
+            }
+            (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
+                return connection.refuse("the admin token is wrong");
+            }
+            _ => is_admitted = true,
+        }
+        let mut follows = None;
+        let reply = node.answer(envelope, &mut follows);
         connection.reply(&reply)?;
+        follows.map_or(Ok(()), |copy| copy.send(&mut connection.stream))?;
         if matches!(&reply, Reply::Error(failure) if failure.kind == FailureKind::Invalid) {
             return Ok(());
         }
@@ -69,15 +111,40 @@ enum Line {
     End,
 }
 
-struct Connection {
-    stream: TcpStream,
+struct Connection<'a> {
+    stream: Stream<Timed<'a>>,
     /// What was received behind the last line.
     buffer: Vec<u8>,
 }
 
-impl Connection {
+impl<'a> Connection<'a> {
+    fn open(socket: &'a TcpStream, security: &Security) -> io::Result<Self> {
+        let port = security.tls.admin.as_ref();
+        let patience =
+            if port.is_some() || security.admin_token.is_some() { LOGIN_MAX } else { IDLE_MAX };
+        let timed = Timed { stream: socket, deadline: Instant::now() + patience };
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(patience))?;
+        let mut first = [0];
+        if socket.peek(&mut first)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let over = |stream| Self { stream, buffer: Vec::new() };
+        match (port, first) {
+            (Some(port), [HANDSHAKE]) => Stream::accept(timed, port).map(over),
+            (None, [HANDSHAKE]) => over(Stream::plain(timed)).refuse("this port has no TLS"),
+            (Some(port), _) if !port.takes_plain_text => over(Stream::plain(timed))
+                .refuse("this port requires TLS: give --tls-ca, and a certificate or the token"),
+            _ => Ok(over(Stream::plain(timed))),
+        }
+    }
+
+    fn refuse<T>(mut self, message: &str) -> io::Result<T> {
+        self.reply(&Reply::Error(Failure::new(FailureKind::Invalid, message)))?;
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
+    }
+
     fn line(&mut self) -> io::Result<Line> {
-        let deadline = Instant::now() + IDLE_MAX;
         let mut looked_at = 0;
         loop {
             let end = self.buffer[looked_at..].iter().position(|byte| *byte == b'\n');
@@ -91,14 +158,15 @@ impl Connection {
             if looked_at >= REQUEST_BYTES_MAX {
                 return Ok(Line::TooLong);
             }
-            if !receive(&mut self.stream, &mut self.buffer, deadline)? {
+            if !receive(&mut self.stream, &mut self.buffer)? {
                 return Ok(Line::End);
             }
         }
     }
 
     fn reply(&mut self, reply: &Reply) -> io::Result<()> {
-        self.stream.write_all(&encode(reply)?)
+        self.stream.write_all(&encode(reply)?)?;
+        self.stream.flush()
     }
 }
 

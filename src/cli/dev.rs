@@ -9,6 +9,7 @@ use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::{LocalCluster, LocalClusterConfig, server};
 use tempfile::TempDir;
 
+use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
 
 #[derive(clap::Args)]
@@ -34,6 +35,8 @@ pub struct Args {
     /// Data directory [default: a temporary one, deleted at exit].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    security: SecurityArgs,
 }
 
 /// Runs the cluster until the process is told to stop.
@@ -59,6 +62,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
             node.admin = AdminAddress::Off;
         }
         node.metrics = args.metrics.clone().filter(|_| node.id.0 == 1);
+        args.security.clone().apply(&mut node);
         server::builder(node).admin_options(admin.clone())
     })?;
     // The cluster goes on when the reader is gone (`| head`).

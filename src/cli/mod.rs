@@ -3,7 +3,9 @@
 mod dev;
 mod lines;
 mod log;
+mod notify;
 mod restart;
+mod security;
 mod serve;
 mod signals;
 
@@ -13,6 +15,7 @@ use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
 use coracle::admin::AdminOptions;
+use coracle::manual::Generate;
 use coracle_engine::core::is_panic_contained;
 use tracing_subscriber::EnvFilter;
 
@@ -38,9 +41,12 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a whole cluster in this process, to try things out.
-    Dev(dev::Args),
+    Dev(Box<dev::Args>),
     /// Run one node of a cluster.
     Serve(Box<serve::Args>),
+    /// Generate manual pages or shell completions.
+    #[command(subcommand)]
+    Generate(Generate),
 }
 
 /// Runs the command that the process was started with.
@@ -64,6 +70,7 @@ pub fn run() -> ExitCode {
     let result = match cli.command {
         Command::Dev(args) => dev::run(&args, &admin),
         Command::Serve(args) => serve::run(*args, admin),
+        Command::Generate(what) => what.run::<Cli>().map_err(Into::into),
     };
     log::flush();
     match result {
@@ -86,4 +93,11 @@ fn flush_on_panic() {
 fn fail(message: &str) -> ExitCode {
     eprintln!("coracle: {message}");
     ExitCode::FAILURE
+}
+
+/// A flag goes before what the file says.
+fn set<T>(field: &mut T, flag: Option<T>) {
+    if let Some(value) = flag {
+        *field = value;
+    }
 }

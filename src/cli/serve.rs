@@ -10,8 +10,10 @@ use coracle::config::{Config, FailureDetector, Member, Pin, host_port};
 use coracle::server;
 use coracle::{Node, NodeId, SyncMethod};
 
-use super::restart;
+use super::notify::notify;
+use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
+use super::{restart, set};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -95,8 +97,7 @@ pub struct Args {
     /// Pin each core to a CPU: auto (if there are enough), always, never [default: auto].
     #[arg(long, value_name = "WHEN", value_parser = parse_pin)]
     pin: Option<Pin>,
-    /// Admin address for `coraclectl`. It has no authentication, so restrict access to it [default: 127.0.0.1, 2000
-    /// above the client port].
+    /// Admin address for `coraclectl` [default: 127.0.0.1, 2000 above the client port].
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "no_admin")]
     admin: Option<AdminAddress>,
     /// Open no admin port.
@@ -120,7 +121,9 @@ pub struct Args {
     /// Start although the log is damaged, without what was damaged.
     #[arg(long)]
     start_on_damage: bool,
-    // Last, because its heading holds for all that follow.
+    // Last, because a heading holds for all that follow.
+    #[command(flatten)]
+    security: SecurityArgs,
     #[command(flatten)]
     tiers: TierArgs,
 }
@@ -165,13 +168,6 @@ impl TierArgs {
         set(&mut config.keep_log_s, self.keep_log_s);
         set(&mut config.transfer_mib_per_s, self.transfer_mib_per_s);
         config.archive |= self.archive;
-    }
-}
-
-/// A flag goes before what the file says.
-fn set<T>(field: &mut T, flag: Option<T>) {
-    if let Some(value) = flag {
-        *field = value;
     }
 }
 
@@ -245,6 +241,7 @@ impl Args {
         set(&mut config.failure_detector, self.failure_detector);
         set(&mut config.sync_method, self.sync_method);
         set(&mut config.segment_mib, self.segment_mib);
+        self.security.apply(&mut config);
         self.tiers.apply(&mut config);
         set(&mut config.pin, self.pin);
         set(&mut config.admin, self.no_admin.then_some(AdminAddress::Off).or(self.admin));
@@ -263,7 +260,7 @@ pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
     let only_check = args.check;
     let config = args.into_config()?;
     if only_check {
-        config.validate()?;
+        server::builder(config.clone()).check()?;
         print!("{}", toml::to_string(&config)?);
         return Ok(());
     }
@@ -273,8 +270,11 @@ pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
     let node: Node = server::builder(config).admin_options(admin).start()?;
     tracing::info!("node {id} serves on {cores} core(s)");
     restart::watch(node.handle(), signals.requester())?;
+    signals.drain_from_now_on();
+    notify("READY=1");
     let request = signals.wait()?;
     if let Request::End(signal) = request {
+        notify("STOPPING=1");
         tracing::info!("{signal}: draining and stopping");
     } else {
         tracing::warn!("a log failed: the node stops and starts again");

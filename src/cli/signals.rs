@@ -62,12 +62,17 @@ impl StopSignals {
         Ok(Self { requests, own, awaited })
     }
 
+    /// The start is over: the next signal is kept for [`StopSignals::wait`].
+    pub fn drain_from_now_on(&self) {
+        self.awaited.store(true, Ordering::SeqCst);
+    }
+
     /// Waits for one of the signals, or for a request of the process itself.
     ///
     /// # Errors
     /// Signals cannot be watched for.
     pub fn wait(&self) -> io::Result<Request> {
-        self.awaited.store(true, Ordering::SeqCst);
+        self.drain_from_now_on();
         self.requests.recv().map_err(io::Error::other)
     }
 

@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES, SILENCE_TIMEOUTS};
 use coracle_engine::wire::client::{Cause, Description, Request, Response};
+use coracle_engine::wire::is_tls;
 use futures_channel::oneshot;
 use futures_util::future::try_join3;
 use futures_util::task::AtomicWaker;
@@ -45,8 +46,13 @@ impl Connection {
         let addresses = blocking::unblock(move || runtime::resolve(&name)).await;
         let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in addresses.map_err(io::Error::other)? {
-            stream = env.connect(&address.to_string(), CONNECT_TIMEOUT).await;
-            if stream.is_ok() {
+            stream = env.connect(&format!("{host}/{address}"), CONNECT_TIMEOUT).await;
+            // A refusal of TLS says more than the silence at another address would.
+            if stream
+                .as_ref()
+                .err()
+                .is_none_or(|error| error.kind() == io::ErrorKind::PermissionDenied)
+            {
                 break;
             }
         }
@@ -57,6 +63,7 @@ impl Connection {
             Ok(Response::Description(peer)) => peer,
             Ok(Response::Failed { text, .. }) => return Err(io::Error::other(text)),
             Ok(_) => return Err(io::Error::other("unexpected response to the greeting")),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => {
                 let text =
                     format!("no greeting ({error}); is this the peer port of an up-to-date node?");
@@ -174,6 +181,12 @@ async fn next_response(
     on_bytes: impl Fn(),
 ) -> io::Result<(u64, Response)> {
     loop {
+        if is_tls(received) {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "this port requires TLS: give the client a certificate",
+            ));
+        }
         if let Some(response) = Response::decode(received).map_err(io::Error::other)? {
             return Ok(response);
         }

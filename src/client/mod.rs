@@ -27,6 +27,7 @@ use crate::config::host_port;
 use crate::limits::{
     CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX,
 };
+use crate::tls::Connector;
 use crate::{runtime, slots};
 
 /// A client of a cluster, for any process, thread and async runtime. Clones share their connections.
@@ -60,6 +61,7 @@ pub struct Client {
 #[must_use = "a builder does nothing until it connects"]
 pub struct ClientBuilder {
     addresses: Vec<String>,
+    tls: Option<Connector>,
     timeout: Duration,
 }
 
@@ -67,6 +69,12 @@ impl ClientBuilder {
     /// Sets the time for connecting and for each request, retries included: 10 s by default, a day at most.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(CLIENT_TIMEOUT_MAX);
+        self
+    }
+
+    /// Connects with TLS. The nodes demand a certificate from the authority of their cluster.
+    pub fn tls(mut self, connector: impl Into<Option<Connector>>) -> Self {
+        self.tls = connector.into();
         self
     }
 
@@ -79,7 +87,7 @@ impl ClientBuilder {
     }
 
     fn start(self) -> Result<Pending<Client, ClientError>, ClientError> {
-        let Self { addresses, timeout } = self;
+        let Self { addresses, tls, timeout } = self;
         if addresses.is_empty() {
             return Err(ClientError::Address(String::new()));
         }
@@ -88,7 +96,7 @@ impl ClientBuilder {
         let seeds = seeds.collect::<Result<_, _>>()?;
         let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
         let started = runtime::spawn_network_thread("coracle-client", move |env| async move {
-            let router = Router::new(env, seeds);
+            let router = Router::new(env.with_tls(None, tls), seeds);
             let shards = match router.bootstrap(Instant::now() + timeout).await {
                 Ok(shards) => shards,
                 Err(error) => return drop(answer.send(Err(error))),
@@ -118,7 +126,7 @@ impl Client {
     /// is enough.
     pub fn builder(addresses: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
         let addresses = addresses.into_iter().map(|address| address.to_string()).collect();
-        ClientBuilder { addresses, timeout: CLIENT_TIMEOUT }
+        ClientBuilder { addresses, tls: None, timeout: CLIENT_TIMEOUT }
     }
 
     /// Number of shards of the cluster.

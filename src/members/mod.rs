@@ -184,7 +184,8 @@ impl MembershipHandle {
     pub(crate) fn join(&self) -> Option<String> {
         let (host, port) = self.stored.join.as_deref().and_then(host_port)?;
         match resolve(&host) {
-            Ok(address) => Some(format!("{address}:{port}")),
+            Ok(address) if address == host => Some(format!("{address}:{port}")),
+            Ok(address) => Some(format!("{host}/{address}:{port}")),
             Err(error) => {
                 tracing::warn!("--join: {error}; the members that are known are asked");
                 None

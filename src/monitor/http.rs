@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::time::Instant;
 
-use crate::acceptor::receive;
+use crate::acceptor::{Timed, receive};
 use crate::limits::{MONITOR_HEADERS_MAX, MONITOR_REQUEST_BYTES_MAX, MONITOR_REQUEST_TIMEOUT};
 
 pub(super) const UNAVAILABLE: &str = "503 Service Unavailable";
@@ -40,7 +40,7 @@ impl Response {
 /// Answers a request with what `get` returns for its path.
 pub(super) fn serve(mut stream: TcpStream, get: impl Fn(&str) -> Response) -> io::Result<()> {
     let (mut received, deadline) = (Vec::new(), Instant::now() + MONITOR_REQUEST_TIMEOUT);
-    while receive(&mut stream, &mut received, deadline)? {
+    while receive(&mut Timed { stream: &stream, deadline }, &mut received)? {
         let mut headers = [httparse::EMPTY_HEADER; MONITOR_HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         let response = match request.parse(&received) {

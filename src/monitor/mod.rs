@@ -19,10 +19,10 @@ use std::thread;
 use self::health::Severity;
 use self::http::Response;
 use self::overview::History;
+pub(crate) use self::overview::measure;
 use self::sample::Sample;
 use crate::NodeHandle;
 use crate::acceptor::Acceptor;
-use crate::admin::LogFilter;
 use crate::limits::MONITOR_INTERVAL;
 
 /// A running monitoring port. Dropping it ends its threads.
@@ -33,7 +33,7 @@ pub(crate) struct Monitor {
 
 struct Pages {
     node: NodeHandle,
-    log: Option<Arc<dyn LogFilter>>,
+    dropped_lines: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     history: Mutex<History>,
 }
 
@@ -41,7 +41,7 @@ impl Monitor {
     pub(crate) fn start(
         listener: TcpListener,
         node: NodeHandle,
-        log: Option<Arc<dyn LogFilter>>,
+        dropped_lines: impl Fn() -> Option<u64> + Send + Sync + 'static,
     ) -> io::Result<Self> {
         tracing::info!(
             "node {}: metrics and live page at http://{}/",
@@ -49,7 +49,11 @@ impl Monitor {
             listener.local_addr()?
         );
         let name = format!("monitor-{}", node.id());
-        let pages = Arc::new(Pages { node, log, history: Mutex::default() });
+        let pages = Arc::new(Pages {
+            node,
+            dropped_lines: Box::new(dropped_lines),
+            history: Mutex::default(),
+        });
         let (sampled, (sampling, stop)) = (pages.clone(), mpsc::channel());
         thread::Builder::new().name(name.clone()).spawn(move || {
             while stop.recv_timeout(MONITOR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -76,10 +80,10 @@ impl Pages {
             "/page.js" => Response::ok("text/javascript", include_str!("page.js")),
             "/overview.json" => Response::ok(
                 "application/json",
-                overview::render(&self.node, &sample(), &self.history()),
+                overview::render(&self.node, &sample(), &self.history()).to_string(),
             ),
             "/metrics" => {
-                let dropped = self.log.as_ref().map(|log| log.dropped_lines());
+                let dropped = (self.dropped_lines)();
                 Response::ok(prometheus::TYPE, prometheus::node(&self.node, &sample(), dropped))
             }
             "/metrics/shards" => {

@@ -1,7 +1,7 @@
 //! The data of the live page: the present state, and rates and latencies of the last minutes.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -46,7 +46,17 @@ fn between(before: &Sample, after: &Sample) -> Value {
     point
 }
 
-pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> String {
+/// Watches the node for a while, and returns an overview with that one point of history.
+pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
+    let mut history = History::default();
+    history.push(Sample::take(node, false));
+    std::thread::sleep(time);
+    let sample = Sample::take(node, false);
+    history.push(sample.clone());
+    render(node, &sample, &history)
+}
+
+pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> Value {
     // Ids go as text: JavaScript would round large ones.
     let members = sample.members.iter().map(|member| {
         let record = &member.record;
@@ -82,5 +92,4 @@ pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> S
         "interval_s": MONITOR_INTERVAL.as_secs(),
         "history": Value::from_iter(points),
     })
-    .to_string()
 }

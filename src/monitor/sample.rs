@@ -8,6 +8,7 @@ use crate::limits::MONITOR_ANSWER_TIMEOUT;
 use crate::wait::wait_until;
 use crate::{CoreMetrics, Histogram, MemberStatus, NodeHandle, NodeId, ShardMetrics, Waiting};
 
+#[derive(Clone)]
 pub(super) struct Sample {
     pub(super) taken: Instant,
     pub(super) node: NodeId,

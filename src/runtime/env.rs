@@ -3,13 +3,20 @@
 use std::cell::RefCell;
 use std::future::Future;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::BytesMut;
 use coracle_engine::env::Env;
+use futures_util::future::{Either, select};
 
-use super::net::{self, TcpListener, TcpReader, TcpWriter};
+use super::net::{self, SocketListener};
+use super::stream::halves;
+use super::tls::Session;
+use super::{TcpListener, TcpReader, TcpWriter};
 use crate::executor::{self, Poller};
+use crate::tls::{Connector, Port};
 use crate::uring::UringDisk;
 
 /// How long a port in use is waited for. The kernel takes down the rings of a killed process in the
@@ -18,6 +25,8 @@ use crate::uring::UringDisk;
 const PORT_RELEASE_MAX: Duration = Duration::from_secs(2);
 /// Pause before a port in use is tried again.
 const PORT_RETRY: Duration = Duration::from_millis(10);
+/// The answer of a peer port to plain text: the fatal TLS alert "unexpected message", which nodes and clients recognise.
+const PEER_REFUSAL: &[u8] = &[0x15, 3, 3, 0, 2, 2, 10];
 
 /// The clock, tasks, randomness and network of one core. Clones belong to the same core.
 #[derive(Clone)]
@@ -27,13 +36,50 @@ struct Inner {
     start: Instant,
     random: RefCell<fastrand::Rng>,
     poller: Poller,
+    /// TLS of the connections that it accepts and opens.
+    port: Option<Port>,
+    connector: Option<Connector>,
 }
 
 impl GlommioEnv {
     /// The environment of the core whose task calls this.
     pub(super) fn of_this_core() -> Self {
         let (start, random) = (Instant::now(), RefCell::new(fastrand::Rng::new()));
-        Self(Rc::new(Inner { start, random, poller: executor::poller() }))
+        Self(Rc::new(Inner {
+            start,
+            random,
+            poller: executor::poller(),
+            port: None,
+            connector: None,
+        }))
+    }
+
+    /// The same core, for connections between peers. Services keep the original, whose connections are their own affair.
+    pub(crate) fn with_tls(&self, port: Option<Port>, connector: Option<Connector>) -> Self {
+        let (start, poller) = (self.0.start, self.0.poller.clone());
+        let random = self.0.random.borrow_mut().fork().into();
+        Self(Rc::new(Inner { start, random, poller, port, connector }))
+    }
+
+    /// Listens with the TLS of `port`; `refusal` is the answer to plain text that it does not take.
+    pub(crate) async fn listen_as(
+        &self,
+        address: &str,
+        port: Option<Port>,
+        refusal: &'static [u8],
+    ) -> io::Result<TcpListener> {
+        let start = Instant::now();
+        loop {
+            match SocketListener::bind(&self.0.poller, address) {
+                Err(error)
+                    if error.kind() == io::ErrorKind::AddrInUse
+                        && start.elapsed() < PORT_RELEASE_MAX =>
+                {
+                    executor::sleep(PORT_RETRY).await;
+                }
+                bound => return Ok(TcpListener::new(bound?, port, refusal)),
+            }
+        }
     }
 }
 
@@ -78,21 +124,27 @@ impl Env for GlommioEnv {
         address: &str,
         timeout: Duration,
     ) -> io::Result<(TcpReader, TcpWriter)> {
-        net::connect(&self.0.poller, address, timeout).await
+        let ip = address.rsplit_once(':').map_or(address, |(ip, _)| ip);
+        let (host, address) = address.split_once('/').unwrap_or((ip, address));
+        let (mut reader, writer) = net::connect(&self.0.poller, address, timeout).await?;
+        let (mut incoming, mut tls) = (BytesMut::new(), None);
+        if let Some(connector) = &self.0.connector {
+            let handshake =
+                Session::establish(connector.begin(host)?, (&mut reader, &writer), &mut incoming);
+            match select(pin!(handshake), pin!(executor::sleep(timeout))).await {
+                Either::Left((session, _)) => tls = Some(session?),
+                Either::Right(_) => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "TLS: no answer to the handshake",
+                    ));
+                }
+            }
+        }
+        Ok(halves(reader, writer, incoming, tls))
     }
 
     async fn listen(&self, address: &str) -> io::Result<TcpListener> {
-        let start = Instant::now();
-        loop {
-            match TcpListener::bind(&self.0.poller, address) {
-                Err(error)
-                    if error.kind() == io::ErrorKind::AddrInUse
-                        && start.elapsed() < PORT_RELEASE_MAX =>
-                {
-                    executor::sleep(PORT_RETRY).await;
-                }
-                result => return result,
-            }
-        }
+        self.listen_as(address, self.0.port.clone(), PEER_REFUSAL).await
     }
 }

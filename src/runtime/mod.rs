@@ -7,16 +7,20 @@
 mod core;
 pub(crate) mod cpus;
 mod env;
+mod listener;
 mod net;
 mod resolve;
+mod stream;
+mod tls;
 
 pub(crate) use self::core::spawn_network_thread;
 pub use self::core::{CoreHandle, CoreSpec, IO_MEMORY_BYTES, RuntimeError, spawn_core};
 pub use crate::uring::preflight;
 pub use env::GlommioEnv;
-pub use net::{TcpListener, TcpReader, TcpWriter};
+pub use listener::TcpListener;
 pub use preflight::allowed_cpus;
 pub use resolve::{ResolveError, resolve};
+pub use stream::{TcpReader, TcpWriter};
 
 #[cfg(test)]
 mod tests;

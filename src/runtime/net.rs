@@ -1,4 +1,4 @@
-//! TCP streams and listeners of a core.
+//! The TCP sockets of a core.
 //!
 //! Every transfer is a direct system call, tried when the [poller](Poller) says that it may succeed: the standard
 //! library has neither a gather write without a signal nor a read into uninitialised memory.
@@ -49,7 +49,7 @@ enum Transfers {
 }
 
 impl Socket {
-    fn halves(poller: &Poller, stream: TcpStream) -> io::Result<(TcpReader, TcpWriter)> {
+    fn halves(poller: &Poller, stream: TcpStream) -> io::Result<(SocketReader, SocketWriter)> {
         stream.set_nodelay(true)?;
         let stream = Rc::new(stream);
         let transfers = match poller.ring() {
@@ -57,7 +57,7 @@ impl Socket {
             None => Transfers::Direct(poller.watch(stream.as_raw_fd())?),
         };
         let socket = Rc::new(Self { transfers, stream });
-        Ok((TcpReader(socket.clone()), TcpWriter(socket)))
+        Ok((SocketReader(socket.clone()), SocketWriter(socket)))
     }
 
     fn shutdown(&self) {
@@ -67,9 +67,9 @@ impl Socket {
 }
 
 /// The receiving half of a TCP connection.
-pub struct TcpReader(Rc<Socket>);
+pub(super) struct SocketReader(Rc<Socket>);
 
-impl TcpReader {
+impl SocketReader {
     /// Receives to the start of `room`, which is not empty. 0 is the end of the stream.
     fn poll_receive(
         &mut self,
@@ -124,7 +124,7 @@ impl TcpReader {
     }
 }
 
-impl StreamReader for TcpReader {
+impl StreamReader for SocketReader {
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
         if buf.capacity() == buf.len() {
             let message = "a read into a buffer without spare capacity";
@@ -152,9 +152,22 @@ impl StreamReader for TcpReader {
 }
 
 /// The sending half of a TCP connection.
-pub struct TcpWriter(Rc<Socket>);
+#[derive(Clone)]
+pub(super) struct SocketWriter(Rc<Socket>);
 
-impl StreamWriter for TcpWriter {
+impl SocketWriter {
+    /// Sends a few last bytes if the socket has room for them. No other write may be under way.
+    pub(super) fn try_send(&self, bytes: Bytes) {
+        let _ = send(self.0.stream.as_raw_fd(), &[bytes]);
+    }
+
+    /// Ends the stream in this direction only.
+    pub(super) fn finish(&self) {
+        let _ = self.0.stream.shutdown(Shutdown::Write); // the peer may have been first
+    }
+}
+
+impl StreamWriter for SocketWriter {
     async fn write_all(&mut self, bufs: &mut Vec<Bytes>) -> io::Result<()> {
         let watched = match &self.0.transfers {
             Transfers::Direct(watched) => watched,
@@ -215,7 +228,7 @@ fn advance(bufs: &mut [Bytes], mut sent: usize) -> usize {
 }
 
 /// Receives TCP connections at one address.
-pub struct TcpListener {
+pub(super) struct SocketListener {
     /// Dropped before the listener is closed.
     watched: Watched,
     poller: Poller,
@@ -223,8 +236,8 @@ pub struct TcpListener {
     address: SocketAddr,
 }
 
-impl TcpListener {
-    /// Listens at `ip:port`; port 0 takes a free one, see [`TcpListener::address`].
+impl SocketListener {
+    /// Listens at `ip:port`; port 0 takes a free one, see [`SocketListener::address`].
     pub(super) fn bind(poller: &Poller, address: &str) -> io::Result<Self> {
         let wanted = parse(address)?;
         let explain = |error: io::Error| {
@@ -252,17 +265,17 @@ impl TcpListener {
     }
 
     /// The address listened at, with the port that was taken.
-    pub fn address(&self) -> SocketAddr {
+    pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Listener for TcpListener {
-    type Reader = TcpReader;
-    type Writer = TcpWriter;
+impl Listener for SocketListener {
+    type Reader = SocketReader;
+    type Writer = SocketWriter;
 
     /// Never fails for a want of descriptors or memory: it waits until there are some.
-    async fn accept(&self) -> io::Result<(TcpReader, TcpWriter, String)> {
+    async fn accept(&self) -> io::Result<(SocketReader, SocketWriter, String)> {
         let mut pause = ACCEPT_PAUSE_MIN;
         loop {
             let error = match self.watched.until(Way::In, || self.listener.accept()).await {
@@ -290,7 +303,7 @@ pub(super) async fn connect(
     poller: &Poller,
     address: &str,
     timeout: Duration,
-) -> io::Result<(TcpReader, TcpWriter)> {
+) -> io::Result<(SocketReader, SocketWriter)> {
     let to = parse(address)?;
     let explain =
         |error: io::Error| io::Error::new(error.kind(), format!("cannot connect to {to}: {error}"));

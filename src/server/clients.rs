@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_engine::env::Env;
 
+use super::acl::Job;
 use super::commands::{CommandError, quoted};
 use super::local::{Answered, printable};
 use super::resp::{Args, parse_i64};
@@ -20,6 +21,7 @@ struct Filter {
     address: Option<String>,
     own_address: Option<String>,
     kind: Option<Vec<u8>>,
+    user: Option<String>,
     spares_sender: bool,
 }
 
@@ -38,10 +40,7 @@ impl Filter {
                 b"addr" => filter.address = Some(text()),
                 b"laddr" => filter.own_address = Some(text()),
                 b"type" => filter.kind = Some(client_kind(value)?),
-                b"user" if value != b"default" => {
-                    return Err(CommandError::NoSuchUser(quoted(value)));
-                }
-                b"user" => {}
+                b"user" => filter.user = Some(text()),
                 b"skipme" => {
                     filter.spares_sender = match &value.to_ascii_lowercase()[..] {
                         b"yes" => true,
@@ -59,6 +58,7 @@ impl Filter {
         self.id.is_none_or(|id| id == client.id)
             && self.address.as_ref().is_none_or(|address| *address == client.address)
             && self.own_address.as_ref().is_none_or(|address| address == own_address)
+            && self.user.as_ref().is_none_or(|user| *user == client.login.name())
             && self.kind.as_ref().is_none_or(|kind| kind == b"normal")
     }
 }
@@ -79,6 +79,12 @@ impl<E: Env> Session<E> {
             }
             _ => (Filter::read(args.from(2))?, false),
         };
+        if let Some(name) = filter.user.as_ref().map(String::as_bytes) {
+            let Some(users) = self.read_users()? else { return Ok(Step::Users(Job::Read)) };
+            if !users.has(name) {
+                return Err(CommandError::NoSuchUser(quoted(name)));
+            }
+        }
         let clients: Vec<Rc<Client>> = self.server.clients.borrow().values().cloned().collect();
         let sender = self.client.clone();
         let is_sender = |client: &Rc<Client>| Rc::ptr_eq(client, &sender);
@@ -175,10 +181,11 @@ impl<E: Env> Session<E> {
             (name, Some(subcommand)) => format!("{name}|{subcommand}"),
         };
         let (requests, replies) = (client.payload_bytes_waiting(), client.reply_bytes());
+        let user = client.login.name();
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} db=0 sub=0 psub=0 ssub=0 \
              multi={queued} qbuf={requests} qbuf-free=0 argv-mem={requests} multi-mem=0 rbs=0 rbp=0 obl=0 oll={} \
-             omem={replies} tot-mem={} events=r cmd={command} user=default redir=-1 resp={} lib-name={} lib-ver={}\n",
+             omem={replies} tot-mem={} events=r cmd={command} user={user} redir=-1 resp={} lib-name={} lib-ver={}\n",
             client.id,
             client.address,
             self.server.address,

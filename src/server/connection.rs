@@ -25,6 +25,8 @@ use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 
+use super::acl::{self, AclError};
+use super::commands;
 use super::fan;
 use super::kv::{long_reply_bytes, op};
 use super::limits::{
@@ -219,7 +221,7 @@ impl<E: Env> Source<E> {
             Some(bytes) => bytes < LINGER_BYTES_MAX,
             None => !self.is_full() || stalled >= STALLED_MAX,
         };
-        goes_on && !self.ended && self.begun < READS_AHEAD_MAX
+        goes_on && !self.client.login.is_missing() && !self.ended && self.begun < READS_AHEAD_MAX
     }
 
     /// Whether nothing more is kept.
@@ -303,8 +305,6 @@ async fn read_requests<E: Env>(
         }
         session.client.last_active.set(session.server.env.now());
         session.now_ms = session.server.env.unix_ms();
-        let settings = &session.server.settings;
-        decoder.set_limits(settings.value_bytes_max.get(), settings.request_bytes_max());
         match take_requests(session, &mut decoder, &mut input.buffer, source).await {
             None => decoder.trim(),
             Some(end) => return end,
@@ -321,6 +321,8 @@ async fn take_requests<E: Env>(
 ) -> Option<End> {
     let mut taken = 0;
     let end = loop {
+        let (arg_bytes_max, request_bytes_max) = session.limits();
+        decoder.set_limits(arg_bytes_max, request_bytes_max);
         match decoder.decode(&buffer[taken..]) {
             Ok(None) => {
                 session.mixture.end();
@@ -340,7 +342,10 @@ async fn take_requests<E: Env>(
             }
             Err(error) => {
                 add(&session.server.stats.errors, 1);
-                let refused = refusal::of_stream(&error, &session.server.settings);
+                let refused = match session.client.login.is_missing() {
+                    true => refusal::error(&AclError::NotLoggedIn.to_string()),
+                    false => refusal::of_stream(&error, &session.server.settings),
+                };
                 session.client.push(Slot::Ready(refused));
                 break Some(End::Refused);
             }
@@ -372,6 +377,13 @@ async fn take_one<E: Env>(
             Step::AfterElection => {
                 let (client, env) = (session.client.clone(), &session.server.env);
                 client.room.unless(|| client.is_killed(), env.sleep(LEADERS_PAUSE)).await;
+            }
+            Step::Users(job) => {
+                let Some(next) = Box::pin(acl::consult(session, job, args)).await else {
+                    return true;
+                };
+                step = next;
+                continue;
             }
             Step::Fan(request) => {
                 let client = session.client.clone();
@@ -440,6 +452,13 @@ async fn write_replies<E: Env>(server: &Shared<E>, client: &Client, mut writer: 
         let sender = Sender { address: &client.address, name: &client.name };
         let clocks = (output.now(|| server.env.now()), || server.env.unix_ms());
         server.core.record_request(clocks.0.saturating_sub(taken.since));
+        if let Some(place) = taken.command {
+            server.core.trace_request(
+                commands::all()[usize::from(place)].name,
+                taken.since,
+                clocks.0,
+            );
+        }
         server.record.note(taken, clocks, (is_error, asks_shard), &sender, &server.settings);
         if taken.is_silent {
             reply = Bytes::new();

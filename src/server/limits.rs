@@ -239,3 +239,27 @@ const _: () = assert!(STALLED_MAX.as_millis() < SLOW_READER_MAX.as_millis());
 const _: () = assert!(REQUEST_BYTES_MAX < REQUESTS_AHEAD_BYTES_MAX);
 const _: () = assert!(REQUESTS_AHEAD_BYTES_MAX <= READ_BYTES_PER_CORE_MAX);
 const _: () = assert!(EXPIRED_PER_ENTRY_MAX <= EXPIRED_PER_TICK_MAX);
+
+/// Longest request of a connection that has not logged in.
+pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 16 << 10;
+
+/// Silence after which such a connection is closed: enough to look a password up.
+pub const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(120);
+
+/// Bytes of the rules of one user. It bounds the patterns that each key is matched against.
+pub const USER_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes of all stored users, some thousand usual ones: each change writes them as one entry.
+pub const USERS_BYTES_MAX: usize = 512 << 10;
+
+/// Logins and changes of stored users that may wait on one node.
+pub const USER_JOBS_MAX: usize = 4096;
+
+/// Interval at which a node looks for changes of stored users, while there are any.
+pub const USERS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time after which a login goes by the users that were read last: about one election.
+pub const USERS_READ_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Time for a change of stored users.
+pub const USERS_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,11 +13,12 @@ use futures_util::future::{Either, select};
 use thiserror::Error;
 use tracing::{debug, info, warn};
 
+use super::acl::{self, Directory};
 use super::connection::{self, Registration};
 use super::expiry;
 use super::limits::{
-    ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD, LINGER_MAX,
-    SLOW_READER_MAX, STALL_MIN,
+    ACCEPT_RETRY, ANONYMOUS_IDLE_MAX, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD,
+    LINGER_MAX, SLOW_READER_MAX, STALL_MIN,
 };
 use super::refusal;
 use super::state::{Client, Shared, add};
@@ -92,8 +93,18 @@ impl<E: Env> Server<E> {
         listener: E::Listener,
         options: ServerOptions,
     ) -> Self {
-        let address = own_address(&core, &options).unwrap_or_default();
-        Self { shared: Rc::new(Shared::new(env, core, &options, address)), listener }
+        Self::with_users(env, core, listener, &options, Directory::default())
+    }
+
+    pub(super) fn with_users(
+        env: E,
+        core: CoreHandle,
+        listener: E::Listener,
+        options: &ServerOptions,
+        directory: Directory,
+    ) -> Self {
+        let address = own_address(&core, options).unwrap_or_default();
+        Self { shared: Rc::new(Shared::new(env, core, options, address, directory)), listener }
     }
 
     /// Takes the settings for clients from a valid configuration.
@@ -166,6 +177,7 @@ fn accept<E: Env>(
     let id = shared.next_client.replace(shared.next_client.get() + 1);
     let reply_bytes = shared.reply_bytes.clone();
     let client = Rc::new(Client::new(id, address, shared.env.now(), reply_bytes));
+    client.login.reset(&shared.users.borrow());
     shared.clients.borrow_mut().insert(id, client.clone());
     debug!(id, address = %client.address, "client connected");
     let registration = Registration { server: shared.clone(), client };
@@ -191,6 +203,7 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
 async fn keep_house<E: Env>(shared: Rc<Shared<E>>) {
     while !shared.stopping.get() {
         shared.env.sleep(HOUSEKEEPING_PERIOD).await;
+        acl::apply_changes(&shared);
         check_clients(&shared);
         check_clock(&shared);
         shared.leaderships.note(&shared.core.view(), shared.env.now());
@@ -224,7 +237,10 @@ fn check_clients<E: Env>(shared: &Shared<E>) {
             let since = |start: Option<_>| start.map(|start| now.saturating_sub(start));
             let idle = now.saturating_sub(client.last_active.get());
             let asks_nothing = client.is_idle() && client.reply_bytes() == 0;
-            asks_nothing && shared.settings.idle_max().is_some_and(|idle_max| idle >= idle_max)
+            let is_anonymous = client.login.is_missing() && idle >= ANONYMOUS_IDLE_MAX;
+            is_anonymous
+                || asks_nothing
+                    && shared.settings.idle_max().is_some_and(|idle_max| idle >= idle_max)
                 || since(client.writing_since.get()).is_some_and(|time| time >= SLOW_READER_MAX)
                 || client.reply_bytes() == 0
                     && since(client.lingering_since.get()).is_some_and(|time| time >= LINGER_MAX)

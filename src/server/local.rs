@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle_engine::env::Env;
 use futures_util::FutureExt;
 
+use super::acl::AclError;
 use super::cluster::{ClusterCommand, Topology, cluster_reply, slot_of};
 use super::commands::{self, CommandError, Local, Sub, config, introspect, quoted};
 use super::fan::FanRequest;
@@ -43,11 +44,7 @@ impl<E: Env> Session<E> {
                 Some(_) => Err(CommandError::Select),
                 None => Err(CommandError::NotAnInteger),
             },
-            Local::Auth => match args.len() {
-                2 => Err(CommandError::NoPassword),
-                3 => login(&args[1]).and_then(|()| self.answer(|out| out.ok())),
-                _ => Err(CommandError::Syntax),
-            },
+            Local::Auth => self.auth(args),
             Local::Time => {
                 let now = Duration::from_millis(self.now_ms);
                 self.answer(|out| {
@@ -65,6 +62,7 @@ impl<E: Env> Session<E> {
                 self.client.protocol.set(Protocol::Resp2);
                 self.client.readonly.set(false);
                 self.client.name.take();
+                self.client.login.reset(&self.server.users.borrow());
                 self.answer(|out| out.simple("RESET"))
             }
             Local::Multi => self.multi(),
@@ -100,18 +98,25 @@ impl<E: Env> Session<E> {
                 _ => return Err(CommandError::NoProtocol),
             };
         }
-        let mut name = None;
+        let (mut name, mut credentials) = (None, None);
         let mut rest = args.from(2).iter();
         while let Some(option) = rest.next() {
             let refused = || CommandError::HelloOption(quoted(option));
             if option.eq_ignore_ascii_case(b"setname") {
                 name = Some(client_name(rest.next().ok_or_else(refused)?)?);
             } else if option.eq_ignore_ascii_case(b"auth") {
-                let (user, _) = (rest.next(), rest.next().ok_or_else(refused)?);
-                login(user.ok_or_else(refused)?)?;
+                credentials = Some(rest.next().zip(rest.next()).ok_or_else(refused)?);
             } else {
                 return Err(refused());
             }
+        }
+        if let Some((user, password)) = credentials
+            && let Some(first) = self.log_in(user, password)?
+        {
+            return Ok(first);
+        }
+        if self.client.login.is_missing() {
+            return Err(AclError::NotLoggedIn.into());
         }
         self.client.protocol.set(protocol);
         if let Some(name) = name {
@@ -284,7 +289,17 @@ impl<E: Env> Session<E> {
             }
             Sub::LatencyLatest | Sub::LatencyHistory => self.answer(|out| out.array(0)),
             Sub::LatencyReset => self.answer(|out| out.integer(0)),
-            Sub::ObjectHelp
+            Sub::AclWhoami => {
+                let name = self.client.login.name();
+                self.answer(|out| out.text(&name))
+            }
+            Sub::AclCat => self.acl_categories(args),
+            Sub::AclUsers | Sub::AclList | Sub::AclGetuser | Sub::AclDryrun => {
+                self.acl_read(sub, args)
+            }
+            Sub::AclSetuser | Sub::AclDeluser => self.acl_change(sub, args),
+            Sub::AclHelp
+            | Sub::ObjectHelp
             | Sub::MemoryHelp
             | Sub::SlowlogHelp
             | Sub::LatencyHelp
@@ -326,11 +341,6 @@ impl<E: Env> Session<E> {
             lines.iter().for_each(|line| out.text(line));
         })
     }
-}
-
-fn login(user: &[u8]) -> Result<(), CommandError> {
-    // As in a Redis without passwords: the default user may log in with any.
-    if user == b"default" { Ok(()) } else { Err(CommandError::WrongPassword) }
 }
 
 /// Who leads, or is led, and where the others are. Logs of shards have no offset in common: it is 0.

@@ -3,11 +3,13 @@
 //! Sessions stand over the log as it was before there were any: entries, snapshots and queries of the key-value machine
 //! go to it as they are, and a shard without sessions writes nothing else. What is theirs begins with a byte from `0xE0`
 //! to `0xEF`; payloads of the key-value machine begin with its version and flags, `0x10` to `0x13`. Around both, payloads
-//! that are too long for an entry come in parts, which begin with `0xC0`.
+//! that are too long for an entry come in parts, which begin with `0xC0`. Outermost is the register, `0xC1`, in which
+//! shard 0 has the users.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::layers::long::LongEntries;
+use coracle_engine::layers::register::Register;
 use coracle_engine::session::Sessions;
 use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -16,13 +18,19 @@ use super::kv::Kv;
 /// A query of its own: how many sessions there are, and how many keys reads have found and not found, as three `u64`.
 pub(super) const COUNTS: &[u8] = &[0xe0];
 
+pub(super) type Layered<M> = Register<LongEntries<Sessions<M>>>;
+
+pub(super) fn layered<M: StateMachine>(keys: M) -> Layered<M> {
+    Register::new(LongEntries::new(Sessions::over_old_log(keys)))
+}
+
 /// The state of one shard of the server.
 #[derive(Debug)]
-pub struct KvSessions(LongEntries<Sessions<Kv>>);
+pub struct KvSessions(Layered<Kv>);
 
 impl Default for KvSessions {
     fn default() -> Self {
-        Self(LongEntries::new(Sessions::over_old_log(Kv::new())))
+        Self(layered(Kv::new()))
     }
 }
 
@@ -35,7 +43,7 @@ impl StateMachine for KvSessions {
         if request != COUNTS {
             return self.0.query(request, reply);
         }
-        let sessions = self.0.machine();
+        let sessions = self.0.machine().machine();
         let (hits, misses) = sessions.machine().lookups();
         [sessions.count() as u64, hits, misses]
             .into_iter()

@@ -29,6 +29,7 @@
 //! leader. A write behind unfinished queries waits for them. A read that the log refuses is asked again only if no write
 //! behind it is under way.
 
+mod acl;
 mod clients;
 mod clock;
 #[doc(hidden)]
@@ -37,6 +38,8 @@ pub mod cluster;
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod commands;
 mod connection;
+#[doc(hidden)]
+pub mod dump;
 mod expiry;
 mod fan;
 #[doc(hidden)]

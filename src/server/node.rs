@@ -1,16 +1,23 @@
 //! The server as a node: the key-value state machine on every shard, clients on every core.
 
+use std::net::SocketAddr;
+
+use super::acl::Directory;
 use super::limits::FILES_KEPT_PER_CORE;
 use super::{KvSessions, Server, ServerOptions};
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::runtime::preflight::open_files_max;
-use crate::{Config, Node, StartError};
+use crate::tls::TlsMode;
+use crate::{Config, CoreId, Node, StartError};
 
 /// Describes a node that serves Redis clients and has the admin port of its configuration; more can be asked of it before it is started.
 pub fn builder(config: Config) -> NodeBuilder {
     let admin = config.admin_address();
     let node = Node::builder(config.clone(), |_shard| Box::new(KvSessions::default()))
-        .service(move |context| serve_core(context, config.clone()));
+        .service_from(move |cluster| {
+            let directory = Directory::start(&config, cluster)?;
+            Ok(move |context| serve_core(context, config.clone(), directory.clone()))
+        });
     match admin {
         Some(address) => node.admin(address),
         None => node,
@@ -25,9 +32,12 @@ pub fn start(config: Config) -> Result<Node, StartError> {
     builder(config).start()
 }
 
-async fn serve_core(context: ServiceContext, config: Config) {
+async fn serve_core(context: ServiceContext, config: Config, directory: Directory) {
     let (clients_max, cores) = (config.clients_max, config.cores.into());
     let ServiceContext { env, core, listener } = context;
+    if core.view().core == CoreId(0) {
+        warn_if_exposed(listener.address(), &config, directory.users().need_login());
+    }
     let files = open_files_max();
     let most = clients_of_files(files, cores);
     if most < clients_max {
@@ -37,8 +47,24 @@ async fn serve_core(context: ServiceContext, config: Config) {
     }
     let clients_max = clients_max.min(most);
     let options = ServerOptions { clients_max, ..ServerOptions::default() };
-    let server = Server::on_listener(env, core.clone(), listener, options);
+    let server = Server::with_users(env, core.clone(), listener, &options, directory);
     server.configured(&config).run(core.stopping()).await;
+}
+
+fn warn_if_exposed(address: SocketAddr, config: &Config, needs_login: bool) {
+    let tls = config.tls.as_ref().filter(|tls| tls.clients == TlsMode::Require);
+    if address.ip().is_loopback() {
+        return;
+    }
+    if !needs_login && tls.is_none_or(|tls| tls.client_ca.is_none()) {
+        tracing::warn!(
+            "the client port {address} has no authentication: give --requirepass-file or --acl-file"
+        );
+    } else if tls.is_none() {
+        tracing::warn!(
+            "the client port {address} takes passwords and data in plain text: require TLS"
+        );
+    }
 }
 
 /// Clients that each core can have if the process may open so many files: the log, snapshots and peers keep theirs.

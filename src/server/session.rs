@@ -10,13 +10,15 @@ use coracle_engine::layers::long;
 use coracle_engine::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use tracing::warn;
 
+use super::acl::Job;
 use super::cluster::{Route, route, slot_of};
 use super::commands::{self, CommandError, Fan, Handler, Parse, ParseFn, Spec};
 use super::fan::FanRequest;
 use super::kv::op::{Encoder, Head, Inspect, Read};
 use super::kv::{TIME_MUST_ADVANCE, long_reply_bytes, note_value};
 use super::limits::{
-    BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
+    ANONYMOUS_REQUEST_BYTES_MAX, BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX,
+    REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
 };
 use super::once::Once;
 use super::record::Taken;
@@ -27,7 +29,6 @@ use super::transaction::{self, Transaction};
 use super::upgrade::new_entries_allowed;
 
 /// What the reading half does after a request.
-#[derive(Debug)]
 pub(super) enum Step {
     /// Takes the next request.
     Next,
@@ -41,6 +42,8 @@ pub(super) enum Step {
     AfterElection,
     /// Waits for all replies, then asks the shards of the core.
     Fan(FanRequest),
+    /// Waits for a job on the stored users, then [resumes](Session::resume) the request.
+    Users(Job),
 }
 
 /// Where a command with keys is served.
@@ -157,6 +160,12 @@ impl<E: Env> Session<E> {
         if !spec.takes(args.len()) {
             return self.unless_http(args, CommandError::WrongArity(spec.name.to_owned()));
         }
+        if let Err(refused) = self.client.login.check(spec, args) {
+            if spec.name == "exec" {
+                self.end_transaction();
+            }
+            return Err(refused);
+        }
         if self.transaction.is_some() && !transaction::is_control(spec) {
             return self.queue(spec, args);
         }
@@ -197,14 +206,30 @@ impl<E: Env> Session<E> {
     /// The reply to a command that the connection answers by itself.
     pub(super) fn capture(&mut self, args: Args<'_>) -> Bytes {
         self.captured = Some(BytesMut::new());
+        self.resume(args);
+        self.captured.take().unwrap_or_default().freeze()
+    }
+
+    pub(super) fn is_in_exec(&self) -> bool {
+        self.captured.is_some()
+    }
+
+    /// Runs a request whose arity and rights were checked before.
+    pub(super) fn resume(&mut self, args: Args<'_>) -> Step {
         let done = match commands::find(&args[0]) {
             Some(spec) => self.execute(spec, args),
             None => Err(commands::unknown(args)),
         };
-        if let Err(refused) = done {
-            self.refuse(&refused);
+        done.inspect_err(|refused| self.refuse(refused)).unwrap_or(Step::Next)
+    }
+
+    /// The most bytes of an argument and of a request.
+    pub(super) fn limits(&self) -> (usize, usize) {
+        let settings = &self.server.settings;
+        match self.client.login.is_missing() {
+            true => (ANONYMOUS_REQUEST_BYTES_MAX, ANONYMOUS_REQUEST_BYTES_MAX),
+            false => (settings.value_bytes_max.get(), settings.request_bytes_max()),
         }
-        self.captured.take().unwrap_or_default().freeze()
     }
 
     /// The refusal of what is no command, unless a browser sends it: a page may have it post to any address, and the

@@ -11,6 +11,7 @@ use coracle_engine::core::{Committed, Consistency, CoreHandle, CorePending};
 use coracle_engine::env::Env;
 use coracle_engine::{ProposeError, QueryError};
 
+use super::acl::{Directory, Login, Users};
 use super::clock::Clocks;
 use super::cluster::Topology;
 use super::expiry::ExpiryPlan;
@@ -60,6 +61,9 @@ pub(super) struct Shared<E: Env> {
     pub(super) stats: Stats,
     pub(super) record: Record,
     pub(super) settings: Settings,
+    pub(super) directory: Directory,
+    /// The users by which the connections of this core go.
+    pub(super) users: RefCell<Users>,
     /// Differs from start to start.
     pub(super) run_id: String,
     pub(super) clocks: Clocks,
@@ -89,7 +93,13 @@ pub(super) struct Shared<E: Env> {
 }
 
 impl<E: Env> Shared<E> {
-    pub(super) fn new(env: E, core: CoreHandle, options: &ServerOptions, address: String) -> Self {
+    pub(super) fn new(
+        env: E,
+        core: CoreHandle,
+        options: &ServerOptions,
+        address: String,
+        directory: Directory,
+    ) -> Self {
         let started = env.now();
         let settings = Settings::new(options.clients_max);
         let run_id = [0; 3].map(|_| format!("{:016x}", env.random())).concat()[..40].to_owned();
@@ -100,6 +110,8 @@ impl<E: Env> Shared<E> {
             stats: Stats::default(),
             record: Record::default(),
             settings,
+            users: directory.users().into(),
+            directory,
             run_id,
             clocks: Clocks::default(),
             clients: RefCell::default(),
@@ -274,6 +286,7 @@ pub(super) struct Client {
     pub(super) address: String,
     pub(super) created: Duration,
     pub(super) last_active: Cell<Duration>,
+    pub(super) login: Login,
     pub(super) name: RefCell<String>,
     pub(super) library: RefCell<(String, String)>,
     pub(super) protocol: Cell<Protocol>,

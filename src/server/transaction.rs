@@ -15,6 +15,7 @@
 use bytes::{Bytes, BytesMut};
 use coracle_engine::env::Env;
 
+use super::acl::AclError;
 use super::commands::{self, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub};
 use super::kv::note_value;
 use super::kv::op::{Fence, Steps};
@@ -83,6 +84,7 @@ impl<E: Env> Session<E> {
         }
         self.transaction = Some(Box::default());
         self.client.queued.set(Some(0));
+        self.client.login.has_changed.set(false);
         self.reply(|out| out.ok());
         Ok(Step::Next)
     }
@@ -118,7 +120,13 @@ impl<E: Env> Session<E> {
             }
             Handler::Local(_) => self.queue_local(args)?,
             Handler::Container(subcommands) => match commands::find_sub(spec, subcommands, args)? {
-                Sub::SessionOpen
+                Sub::AclUsers
+                | Sub::AclList
+                | Sub::AclGetuser
+                | Sub::AclDryrun
+                | Sub::AclSetuser
+                | Sub::AclDeluser
+                | Sub::SessionOpen
                 | Sub::SessionKeepalive
                 | Sub::SessionClose
                 | Sub::ClusterCountkeysinslot
@@ -203,6 +211,7 @@ impl<E: Env> Session<E> {
         let refused = match (transaction.refused, transaction.has_several_slots) {
             (true, _) => Some(CommandError::ExecAbort),
             (_, true) => Some(CommandError::CrossSlot),
+            _ if self.client.login.has_changed.get() => Some(AclError::ChangedInTransaction.into()),
             _ => None,
         };
         if let Some(refused) = refused {

@@ -1,18 +1,24 @@
 //! One blocking connection to a RESP server.
 
-use std::io::{self, Read as _, Write as _};
+use std::fmt::Debug;
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::resp::{Reply, encode, parse};
+use super::resp::{Reply, encode, encode_auth, parse};
 
 /// Bytes read at once.
 const CHUNK_BYTES: usize = 64 << 10;
+
+trait Layer: Read + Write + Send + Sync + Debug {}
+
+impl<T: Read + Write + Send + Sync + Debug> Layer for T {}
 
 /// A connection. After an error it is of no more use: a late reply could be taken for the next one.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
+    layer: Option<Box<dyn Layer>>,
     /// What has arrived, and how many bytes of it were given out.
     received: Vec<u8>,
     taken: usize,
@@ -35,7 +41,26 @@ impl Connection {
     pub fn over(stream: TcpStream, timeout: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(timeout))?;
-        Ok(Self { stream, received: Vec::new(), taken: 0, timeout })
+        Ok(Self { stream, layer: None, received: Vec::new(), taken: 0, timeout })
+    }
+
+    /// Sends and receives through a layer over a clone of its socket, such as TLS.
+    #[must_use]
+    pub fn through(self, layer: impl Read + Write + Send + Sync + Debug + 'static) -> Self {
+        Self { layer: Some(Box::new(layer)), ..self }
+    }
+
+    fn top(&mut self) -> &mut dyn Layer {
+        self.layer.as_deref_mut().unwrap_or(&mut self.stream)
+    }
+
+    /// Sends `AUTH`.
+    ///
+    /// # Errors
+    /// As [`Connection::reply`] and [`Reply::into_result`].
+    pub fn log_in(&mut self, user: Option<&str>, password: &str) -> io::Result<()> {
+        self.send_raw(&encode_auth(user, password))?;
+        self.reply()?.into_result().map(drop)
     }
 
     /// Sends a command and waits for its reply.
@@ -69,7 +94,8 @@ impl Connection {
     /// # Errors
     /// What the operating system says.
     pub fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.stream.write_all(bytes)
+        self.top().write_all(bytes)?;
+        self.top().flush()
     }
 
     /// The same connection once more, for a thread that sends while another waits for replies.
@@ -136,7 +162,7 @@ impl Connection {
                 return Err(late());
             }
             self.stream.set_read_timeout(Some(left))?;
-            return match self.stream.read(&mut chunk) {
+            return match self.top().read(&mut chunk) {
                 Ok(0) => Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
                     "the server closed the connection",
@@ -150,6 +176,16 @@ impl Connection {
                 Err(error) => Err(error),
             };
         }
+    }
+}
+
+/// The bytes behind the last reply. The end of the stream is an error.
+impl Read for Connection {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if self.taken == self.received.len() {
+            self.receive(Instant::now() + self.timeout)?;
+        }
+        (&self.received[self.taken..]).read(buf).inspect(|count| self.taken += count)
     }
 }
 

@@ -13,6 +13,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::io;
 
 use thiserror::Error;
 
@@ -43,6 +44,21 @@ pub enum Reply<'a> {
 }
 
 impl Reply<'_> {
+    /// Turns an error reply into an error.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::PermissionDenied`], unless the command may succeed later or on another node.
+    pub fn into_result(self) -> io::Result<Self> {
+        let Self::Error(text) = self else { return Ok(self) };
+        let passes = ["MOVED", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN", "IOERR"]
+            .iter()
+            .any(|code| text.starts_with(code));
+        Err(io::Error::new(
+            if passes { io::ErrorKind::Other } else { io::ErrorKind::PermissionDenied },
+            text,
+        ))
+    }
+
     /// The same, which borrows nothing.
     #[must_use]
     pub fn into_owned(self) -> Reply<'static> {
@@ -116,6 +132,12 @@ pub fn encode(parts: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_command(&mut out, parts);
     out
+}
+
+/// The command `AUTH`.
+#[must_use]
+pub fn encode_auth(user: Option<&str>, password: &str) -> Vec<u8> {
+    encode(&Vec::from_iter(["AUTH"].into_iter().chain(user).chain([password]).map(str::as_bytes)))
 }
 
 /// Appends the command `parts` to `out`.

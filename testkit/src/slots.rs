@@ -6,6 +6,7 @@
 //! ```
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::ops::RangeInclusive;
 
 use thiserror::Error;
 
@@ -51,46 +52,78 @@ pub fn parse_cluster_slots(
     reply: &Reply<'_>,
     asked: SocketAddr,
 ) -> Result<Vec<SlotRange>, SlotsError> {
+    let resolved = |range: NamedRange| {
+        let ((first, last), (host, port)) = (range.slots.into_inner(), &range.nodes[0]);
+        Ok(SlotRange { first, last, owner: resolve(host, *port, asked)? })
+    };
+    named_ranges(reply)?.into_iter().map(resolved).collect()
+}
+
+/// A range of slots with its nodes as the server names them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedRange {
+    /// The slots.
+    pub slots: RangeInclusive<u16>,
+    /// Host and port of the owner, then of its replicas.
+    pub nodes: Vec<(String, u16)>,
+}
+
+/// Reads a `CLUSTER SLOTS` reply without resolving hosts.
+///
+/// # Errors
+/// [`SlotsError`].
+pub fn named_ranges(reply: &Reply<'_>) -> Result<Vec<NamedRange>, SlotsError> {
     let ranges = match reply {
         Reply::Array(ranges) => ranges,
         Reply::Error(text) => return Err(SlotsError::Refused(text.clone().into_owned())),
         _ => return Err(SlotsError::Malformed("the reply is not an array")),
     };
-    let parsed: Vec<SlotRange> =
-        ranges.iter().map(|range| parse_range(range, asked)).collect::<Result<_, _>>()?;
+    let parsed: Vec<_> = ranges.iter().map(parse_range).collect::<Result<_, _>>()?;
     if parsed.is_empty() { Err(SlotsError::NoOwner) } else { Ok(parsed) }
 }
 
-fn parse_range(range: &Reply<'_>, asked: SocketAddr) -> Result<SlotRange, SlotsError> {
+fn parse_range(range: &Reply<'_>) -> Result<NamedRange, SlotsError> {
     let Reply::Array(fields) = range else {
         return Err(SlotsError::Malformed("a range is not an array"));
     };
-    let [Reply::Integer(first), Reply::Integer(last), Reply::Array(owner), ..] = &fields[..] else {
+    let [Reply::Integer(first), Reply::Integer(last), Reply::Array(owner), replicas @ ..] =
+        &fields[..]
+    else {
         return Err(SlotsError::Malformed("a range does not start with two slots and an owner"));
     };
     let (first, last) = match (u16::try_from(*first), u16::try_from(*last)) {
         (Ok(first), Ok(last)) if first <= last && usize::from(last) < SLOTS => (first, last),
         _ => return Err(SlotsError::Malformed("a range is not within 0..16384")),
     };
-    let (host, port) = match &owner[..] {
+    let replicas = replicas.iter().filter_map(|replica| match replica {
+        Reply::Array(node) => parse_node(node).ok(),
+        _ => None,
+    });
+    Ok(NamedRange {
+        slots: first..=last,
+        nodes: [parse_node(owner)?].into_iter().chain(replicas).collect(),
+    })
+}
+
+fn parse_node(node: &[Reply<'_>]) -> Result<(String, u16), SlotsError> {
+    let (host, port) = match node {
         [Reply::Bulk(host), Reply::Integer(port), ..] => (&host[..], *port),
         [Reply::Nil, Reply::Integer(port), ..] => (&b""[..], *port),
         _ => return Err(SlotsError::Malformed("an owner does not start with host and port")),
     };
     let port =
         u16::try_from(port).map_err(|_| SlotsError::Malformed("an owner's port is no port"))?;
-    Ok(SlotRange { first, last, owner: resolve(host, port, asked)? })
+    Ok((String::from_utf8_lossy(host).into_owned(), port))
 }
 
-fn resolve(host: &[u8], port: u16, asked: SocketAddr) -> Result<SocketAddr, SlotsError> {
-    if host.is_empty() || host == b"?" {
+fn resolve(host: &str, port: u16, asked: SocketAddr) -> Result<SocketAddr, SlotsError> {
+    if host.is_empty() || host == "?" {
         return Ok(SocketAddr::new(asked.ip(), port));
     }
-    let host = String::from_utf8_lossy(host);
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, port));
     }
-    (&*host, port)
+    (host, port)
         .to_socket_addrs()
         .ok()
         .and_then(|mut found| found.next())

@@ -18,6 +18,7 @@ use thiserror::Error;
 
 use crate::flame::{FlameError, Profile};
 use crate::load::LatencySummary;
+use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
 use crate::scratch::{ScratchError, scratch};
 use baseline::{Baseline, BaselineError, BaselineSummary};
@@ -139,6 +140,7 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
     raw.add(&Baseline::measure(dir.path())?);
     drop(progress);
     let outcome = Outcome::new(args, &driven, &raw, applied);
+    page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
     outcome.print();
     if let Some(path) = &args.json {
         write_json(path, &outcome)?;
@@ -169,6 +171,7 @@ fn run_cluster(
         .map_err(EmbeddedError::Start)?;
     let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
     let driven = drive(&cluster, demand, |second, commits| {
+        page::rate("commits", second, commits);
         progress.step(second, &format!("{:>9} commits/s", grouped(commits)));
     });
     let written = profile.map_or(Ok(()), Profile::write);

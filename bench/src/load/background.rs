@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
+use super::access::Access;
 use super::plan::Plan;
 use super::stats::{Stats, latency_histogram};
 use super::topology::{Topology, ask_cluster};
@@ -204,8 +205,10 @@ impl Drop for Background {
 fn find_cluster(addresses: &[SocketAddr]) -> Result<Arc<Topology>, LoadError> {
     let mut errors = Vec::new();
     for &address in addresses {
-        match ask_cluster(address) {
-            Ok(ranges) => return Ok(Topology::refreshed(ranges, addresses.to_vec())),
+        match ask_cluster(address, &Access::default()) {
+            Ok(ranges) => {
+                return Ok(Topology::refreshed(ranges, addresses.to_vec(), Access::default()));
+            }
             Err(error) => errors.push(error),
         }
     }

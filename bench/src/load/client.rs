@@ -9,10 +9,13 @@ use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 
+use coracle::tls::Stream;
 use coracle_testkit::resp::{self, Reply, RespError};
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use thiserror::Error;
+
+use super::access::Access;
 
 /// Why a connection is of no use any more. What it had in flight has an unknown outcome.
 #[derive(Debug, Error)]
@@ -34,7 +37,10 @@ pub enum ConnectionError {
 /// A nonblocking connection with `T` as the tag of each command in flight.
 #[derive(Debug)]
 pub struct Connection<T> {
-    stream: TcpStream,
+    stream: Stream<TcpStream>,
+    has_tls: bool,
+    /// The next reply is that to `AUTH`.
+    logs_in: bool,
     /// Whether the connect is complete.
     open: bool,
     /// What the kernel did not take yet.
@@ -50,14 +56,22 @@ impl<T> Connection<T> {
     ///
     /// # Errors
     /// What the operating system refuses at once.
-    pub fn connect(address: SocketAddr, registry: &Registry, token: Token) -> io::Result<Self> {
+    pub fn connect(
+        address: SocketAddr,
+        access: &Access,
+        registry: &Registry,
+        token: Token,
+    ) -> io::Result<Self> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
+        let auth = access.auth();
         Ok(Self {
-            stream,
+            stream: Stream::begin(stream, access.tls.as_ref(), &access.host(address))?,
+            has_tls: access.tls.is_some(),
+            logs_in: auth.is_some(),
             open: false,
-            unsent: Vec::new(),
+            unsent: auth.unwrap_or_default(),
             partial: Vec::new(),
             in_flight: VecDeque::new(),
         })
@@ -85,10 +99,10 @@ impl<T> Connection<T> {
     /// The connect failed, or the connection did.
     pub fn on_writable(&mut self) -> Result<bool, ConnectionError> {
         if !self.open {
-            if let Some(error) = self.stream.take_error()? {
+            if let Some(error) = self.stream.socket().take_error()? {
                 return Err(error.into());
             }
-            match self.stream.peer_addr() {
+            match self.stream.socket().peer_addr() {
                 Ok(_) => self.open = true,
                 Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(false),
                 Err(error) => return Err(error.into()),
@@ -139,7 +153,8 @@ impl<T> Connection<T> {
             };
             self.take_replies(&scratch[..count], &mut on_reply)?;
             // epoll(7), edge-triggered: a short read of a stream socket says that it is drained.
-            if count < scratch.len() && !until_end {
+            // TLS gives a record at a time.
+            if count < scratch.len() && !until_end && !self.has_tls {
                 return Ok(());
             }
         }
@@ -150,11 +165,18 @@ impl<T> Connection<T> {
         arrived: &[u8],
         on_reply: &mut impl FnMut(T, Reply<'_>),
     ) -> Result<(), ConnectionError> {
-        if self.partial.is_empty() {
+        if self.partial.is_empty() && !self.logs_in {
             let used = give_out(arrived, &mut self.in_flight, on_reply)?;
             self.partial.extend_from_slice(&arrived[used..]);
         } else {
             self.partial.extend_from_slice(arrived);
+            if self.logs_in
+                && let Some((reply, len)) = resp::parse(&self.partial)?
+            {
+                reply.into_result()?;
+                self.partial.drain(..len);
+                self.logs_in = false;
+            }
             let used = give_out(&self.partial, &mut self.in_flight, on_reply)?;
             self.partial.drain(..used);
         }
@@ -178,7 +200,7 @@ fn give_out<T>(
 }
 
 /// Writes as much as the kernel takes now.
-fn write_some(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<usize> {
+fn write_some(stream: &mut impl Write, bytes: &[u8]) -> io::Result<usize> {
     let mut taken = 0;
     while taken < bytes.len() {
         match stream.write(&bytes[taken..]) {
@@ -189,5 +211,8 @@ fn write_some(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<usize> {
             Err(error) => return Err(error),
         }
     }
-    Ok(taken)
+    match stream.flush() {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(taken),
+    }
 }

@@ -16,6 +16,7 @@
 //! The tool is built to take little CPU from the servers that share its machine: one thread by
 //! default, no runtime, one `read` and one `write` per client and batch, no allocation per request.
 
+pub mod access;
 pub mod background;
 pub mod client;
 mod outcome;
@@ -41,8 +42,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime};
 
+use access::{Access, AccessArgs};
 use clap::Args;
-use coracle::{LocalCluster, LocalClusterConfig};
+use coracle::config::host_port;
+use coracle::{CredentialsError, LocalCluster, LocalClusterConfig};
 use plan::Plan;
 use tempfile::TempDir;
 use thiserror::Error;
@@ -130,6 +133,8 @@ pub struct LoadArgs {
     /// Also write the results to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    #[command(flatten)]
+    access: AccessArgs,
 }
 
 fn parse_seconds(text: &str) -> Result<f64, String> {
@@ -164,6 +169,9 @@ pub enum LoadError {
         /// What the resolver says.
         source: io::Error,
     },
+    /// A certificate or the password cannot be read.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     /// None of the servers can be measured.
     #[error("no server can be reached:{}", list(.0))]
     Unreachable(Vec<ReachError>),
@@ -260,7 +268,9 @@ impl OwnServer {
         let cluster = LocalCluster::start_with(&config, coracle::server::builder);
         let cluster = cluster.map_err(|error| LoadError::OwnServer(error.into()))?;
         let began = Instant::now();
-        while let Err(error) = find_servers(std::slice::from_ref(&address), false) {
+        while let Err(error) =
+            find_servers(std::slice::from_ref(&address), false, Access::default())
+        {
             if began.elapsed() > OWN_SERVER_MAX {
                 return Err(error);
             }
@@ -275,7 +285,7 @@ fn prepare(args: &LoadArgs) -> Result<Plan, LoadError> {
     if args.check && args.value_bytes < STAMP_BYTES {
         return Err(LoadError::ValueTooSmall);
     }
-    let topology = find_servers(&args.addr, args.single)?;
+    let topology = find_servers(&args.addr, args.single, Access::new(&args.access)?)?;
     let servers: BTreeMap<SocketAddr, ()> =
         topology.ranges().iter().map(|range| (range.owner, ())).collect();
     raise_open_files(args.clients, servers.len() as u64)?;
@@ -309,20 +319,27 @@ fn new_run_id() -> u32 {
     since.map_or(0, |since| (since.as_nanos() / 1000) as u32 ^ std::process::id())
 }
 
-fn find_servers(addresses: &[String], single: bool) -> Result<Arc<Topology>, LoadError> {
+fn find_servers(
+    addresses: &[String],
+    single: bool,
+    access: Access,
+) -> Result<Arc<Topology>, LoadError> {
     let mut seeds = Vec::new();
     for address in addresses {
         let found = address.to_socket_addrs();
         let found =
             found.map_err(|source| LoadError::Resolve { address: address.clone(), source })?;
         seeds.extend(found);
+        if let Some((host, port)) = host_port(address) {
+            access.learn(&host, port);
+        }
     }
     let mut errors = Vec::new();
     for &seed in &seeds {
-        let asked = if single { ask_single(seed) } else { ask_cluster(seed) };
+        let asked = if single { ask_single(seed, &access) } else { ask_cluster(seed, &access) };
         match asked {
-            Ok(ranges) if single => return Ok(Topology::fixed(ranges)),
-            Ok(ranges) => return Ok(Topology::refreshed(ranges, seeds)),
+            Ok(ranges) if single => return Ok(Topology::fixed(ranges, access)),
+            Ok(ranges) => return Ok(Topology::refreshed(ranges, seeds, access)),
             Err(error) => errors.push(error),
         }
     }

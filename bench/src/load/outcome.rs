@@ -9,6 +9,7 @@ use super::LoadError;
 use super::plan::Plan;
 use super::stats::{LatencySummary, Stats};
 use super::worker::WorkerReport;
+use crate::page;
 use crate::report::{self, Table, grouped, micros};
 
 /// One second of a run.
@@ -98,6 +99,7 @@ impl Outcome {
     ) -> Self {
         let mut stats = Stats::new();
         reports.iter().for_each(|report| stats.add(&report.stats));
+        plot(&stats, &progress);
         let measured_ns = reports.iter().map(|report| report.measured_ns).max().unwrap_or(0);
         let pause_ns = reports.iter().map(|report| report.longest_pause_ns).min().unwrap_or(0);
         let seconds = measured_ns as f64 / 1e9;
@@ -216,6 +218,22 @@ impl Outcome {
             reasons.join(", ")
         };
         Err(LoadError::NothingSucceeded(reasons))
+    }
+}
+
+fn plot(stats: &Stats, seconds: &[Second]) {
+    page::distribution(page::DISTRIBUTION, "service", &stats.service);
+    if !stats.intended.is_empty() {
+        page::distribution(page::DISTRIBUTION, "intended", &stats.intended);
+    }
+    for &Second { second, ok, errors, p50_us, p99_us, max_us } in seconds {
+        page::rate("answered", second, ok);
+        page::rate("failed", second, errors);
+        for (name, us) in
+            [("p50", p50_us), ("p99", p99_us), ("worst", max_us)].into_iter().filter(|_| ok > 0)
+        {
+            page::latency(name, second, us);
+        }
     }
 }
 

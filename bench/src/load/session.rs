@@ -341,7 +341,12 @@ impl Session {
             return Ok(connection.is_open());
         }
         let address = shared.map.address(server);
-        let connection = Connection::connect(address, &shared.registry, self.token(server))?;
+        let connection = Connection::connect(
+            address,
+            &shared.plan.topology.access,
+            &shared.registry,
+            self.token(server),
+        )?;
         self.connections[index] = Some(connection);
         Ok(false)
     }
@@ -512,6 +517,7 @@ fn describe(error: &ConnectionError) -> &'static str {
         ConnectionError::Protocol(_) | ConnectionError::Unasked => "not RESP",
         ConnectionError::Io(error) => match error.kind() {
             std::io::ErrorKind::TimedOut => "no reply in time",
+            std::io::ErrorKind::PermissionDenied => "TLS or the login failed",
             std::io::ErrorKind::ConnectionRefused => "connection refused",
             std::io::ErrorKind::ConnectionReset | std::io::ErrorKind::BrokenPipe => "reset",
             _ => "I/O error",

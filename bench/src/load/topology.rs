@@ -5,6 +5,7 @@
 //! together become one refresh. Each load thread compares a version number once per turn and takes the
 //! new ranges when it has changed.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,10 +13,11 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_testkit::connection::Connection;
 use coracle_testkit::resp::Reply;
-use coracle_testkit::slots::{SLOTS, SlotRange, SlotsError, parse_cluster_slots};
+use coracle_testkit::slots::{SLOTS, SlotRange, SlotsError, named_ranges, parse_cluster_slots};
 use thiserror::Error;
+
+use super::access::Access;
 
 /// How long one server may take to answer a control command. Short: in a failover the first server
 /// asked may be the stopped one, and the next one knows better.
@@ -64,9 +66,20 @@ pub enum ReachError {
     },
 }
 
-fn ask(address: SocketAddr, command: &str) -> Result<Reply<'static>, ReachError> {
-    Connection::open(address, CONTROL_TIMEOUT)
+fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'static>, ReachError> {
+    access
+        .open(address, CONTROL_TIMEOUT)
         .and_then(|mut connection| connection.command(command))
+        .and_then(|reply| match reply.error() {
+            Some(text) if text.starts_with("NOAUTH") => {
+                Err(io::Error::other("it needs a login: give --password-file"))
+            }
+            Some(text) if text.contains("requires TLS") => {
+                Err(io::Error::other("it requires TLS: give --tls-ca"))
+            }
+            Some(text) if text.starts_with("NOPERM") => Err(io::Error::other(text)),
+            _ => Ok(reply),
+        })
         .map_err(|source| ReachError::Connection { address, source })
 }
 
@@ -74,8 +87,12 @@ fn ask(address: SocketAddr, command: &str) -> Result<Reply<'static>, ReachError>
 ///
 /// # Errors
 /// [`ReachError`].
-pub fn ask_cluster(address: SocketAddr) -> Result<Vec<SlotRange>, ReachError> {
-    let reply = ask(address, "CLUSTER SLOTS")?;
+pub fn ask_cluster(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
+    let reply = ask(address, access, "CLUSTER SLOTS")?;
+    let nodes = BTreeSet::from_iter(
+        named_ranges(&reply).into_iter().flatten().flat_map(|range| range.nodes),
+    );
+    nodes.iter().for_each(|(host, port)| access.learn(host, *port));
     parse_cluster_slots(&reply, address).map_err(|source| match source {
         SlotsError::Refused(text) => ReachError::NotACluster { address, text },
         source => ReachError::Slots { address, source },
@@ -86,8 +103,8 @@ pub fn ask_cluster(address: SocketAddr) -> Result<Vec<SlotRange>, ReachError> {
 ///
 /// # Errors
 /// [`ReachError`].
-pub fn ask_single(address: SocketAddr) -> Result<Vec<SlotRange>, ReachError> {
-    match ask(address, "PING")? {
+pub fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>, ReachError> {
+    match ask(address, access, "PING")? {
         Reply::Error(text) => Err(ReachError::Refused { address, text: text.into_owned() }),
         _ => Ok(vec![SlotRange { first: 0, last: SLOTS as u16 - 1, owner: address }]),
     }
@@ -96,6 +113,8 @@ pub fn ask_single(address: SocketAddr) -> Result<Vec<SlotRange>, ReachError> {
 /// The newest slot ranges, shared between the refreshing thread and the load threads.
 #[derive(Debug)]
 pub struct Topology {
+    /// The way into its servers.
+    pub access: Access,
     version: AtomicU64,
     ranges: Mutex<Arc<Vec<SlotRange>>>,
     requests: Option<SyncSender<Option<SocketAddr>>>,
@@ -103,8 +122,9 @@ pub struct Topology {
 
 impl Topology {
     /// A topology that never changes.
-    pub fn fixed(ranges: Vec<SlotRange>) -> Arc<Self> {
+    pub fn fixed(ranges: Vec<SlotRange>, access: Access) -> Arc<Self> {
         Arc::new(Self {
+            access,
             version: AtomicU64::new(1),
             ranges: Mutex::new(Arc::new(ranges)),
             requests: None,
@@ -113,9 +133,10 @@ impl Topology {
 
     /// A topology that starts as `ranges` and is refreshed from its servers, or from `seeds`, when
     /// asked. Its thread ends with the last handle.
-    pub fn refreshed(ranges: Vec<SlotRange>, seeds: Vec<SocketAddr>) -> Arc<Self> {
+    pub fn refreshed(ranges: Vec<SlotRange>, seeds: Vec<SocketAddr>, access: Access) -> Arc<Self> {
         let (sender, requests) = sync_channel(REFRESH_QUEUE_MAX);
         let topology = Arc::new(Self {
+            access,
             version: AtomicU64::new(1),
             ranges: Mutex::new(Arc::new(ranges)),
             requests: Some(sender),
@@ -167,7 +188,7 @@ fn refresh_loop(
                 continue;
             }
             asked.push(address);
-            if let Ok(ranges) = ask_cluster(address) {
+            if let Ok(ranges) = ask_cluster(address, &topology.access) {
                 // Published even when equal: a load thread may have noted a MOVED in between.
                 topology.publish(ranges);
                 break;

@@ -11,6 +11,7 @@ use coracle_testkit::resp::Reply;
 use coracle_testkit::slots::{SLOTS, SlotRange, parse_moved};
 
 use super::TiersError;
+use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
 
 /// Longest wait for one reply. A node that recovers or snapshots may be slow.
@@ -122,7 +123,9 @@ impl Control {
     fn owner(&mut self, slot: u16) -> Option<SocketAddr> {
         if self.slots.is_empty() {
             let mut seeds = self.seeds.iter();
-            self.slots = seeds.find_map(|seed| ask_cluster(*seed).ok()).unwrap_or_default();
+            self.slots = seeds
+                .find_map(|seed| ask_cluster(*seed, &Access::default()).ok())
+                .unwrap_or_default();
         }
         let range = self.slots.iter().find(|range| (range.first..=range.last).contains(&slot));
         range.map(|range| range.owner)

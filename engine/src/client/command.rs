@@ -10,6 +10,7 @@ use crate::client::events::Source;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
+use crate::client::trace::Trace;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::pending::Pending;
 use crate::raft::membership::{NodeSet, Reconfiguration};
@@ -97,6 +98,8 @@ pub(crate) enum Command {
     CoreStatus(oneshot::Sender<CoreStatus>),
     /// The measurements of the core.
     Metrics { with_sizes: bool, answer: oneshot::Sender<CoreMetrics> },
+    /// End the trace, and begin another one if `shortest` is given.
+    Trace { shortest: Option<Duration>, answer: oneshot::Sender<Trace> },
     /// The member table, and who is up.
     Members(oneshot::Sender<Vec<MemberStatus>>),
     /// Send what changes from now on.
@@ -153,6 +156,7 @@ impl Command {
             // A question that is dropped is answered with "gone".
             Self::CoreStatus(_)
             | Self::Metrics { .. }
+            | Self::Trace { .. }
             | Self::Members(_)
             | Self::Subscribe(_)
             | Self::Set { .. }

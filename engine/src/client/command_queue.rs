@@ -13,6 +13,7 @@ use crate::client::command::{Command, Committed, Consistency};
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
+use crate::client::trace::Tracer;
 use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
 use crate::signal::Signal;
@@ -118,6 +119,7 @@ pub(crate) struct CommandQueue {
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) request_latency: RefCell<Histogram>,
+    pub(crate) tracer: Tracer,
     /// As of the last turn.
     pub(crate) counters: Cell<CoreCounters>,
     /// What the operator allows; see [`Settings::replica_read_staleness`](super::settings::Settings).
@@ -138,6 +140,7 @@ impl CommandQueue {
             arrived,
             cluster,
             request_latency: RefCell::default(),
+            tracer: Tracer::default(),
             counters: Cell::default(),
             replica_read_staleness: Cell::new(None),
             stop: Cancel::default(),

@@ -220,6 +220,12 @@ impl CoreHandle {
         self.0.request_latency.borrow_mut().record(latency, 1);
     }
 
+    /// Adds one request of a service to the trace of this core, if one is being recorded.
+    #[inline]
+    pub fn trace_request(&self, name: &'static str, began: Duration, ended: Duration) {
+        self.0.tracer.record(name, None, began, ended);
+    }
+
     /// Counters of this core, as of its last turn.
     pub fn counters(&self) -> CoreCounters {
         self.0.counters.get()

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Context;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
@@ -18,6 +19,7 @@ use crate::client::events::ClusterEvents;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
+use crate::client::trace::Trace;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::pending::Pending;
 use crate::raft::membership::Reconfiguration;
@@ -293,6 +295,14 @@ impl RemoteCore {
         let (answer, metrics) = oneshot::channel();
         self.0.post(Command::Metrics { with_sizes, answer }).ok()?;
         metrics.await.ok()
+    }
+
+    /// Returns the spans that were recorded since the last call. From now on the core records those that take at least
+    /// `shortest`, or none. `None` when it has ended or its mailbox is full.
+    pub async fn trace(&self, shortest: Option<Duration>) -> Option<Trace> {
+        let (answer, trace) = oneshot::channel();
+        self.0.post(Command::Trace { shortest, answer }).ok()?;
+        trace.await.ok()
     }
 
     /// The address book and who is up, as the core sees it. `None` when it has ended or its mailbox is full.

@@ -10,3 +10,4 @@ pub(crate) mod metrics;
 pub(crate) mod remote;
 pub(crate) mod settings;
 pub(crate) mod status;
+pub(crate) mod trace;

@@ -54,6 +54,9 @@ impl<E: Env> Core<E> {
             }
             Command::CoreStatus(answer) => drop(answer.send(self.status())),
             Command::Metrics { with_sizes, answer } => drop(answer.send(self.metrics(with_sizes))),
+            Command::Trace { shortest, answer } => {
+                drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())))
+            }
             Command::Members(answer) => drop(answer.send(self.member_statuses())),
             Command::Subscribe(source) => self.subscribers.add(source),
             Command::Set { setting, answer } => drop(answer.send(self.set(setting))),

@@ -7,6 +7,7 @@ use coracle_wal::Lsn;
 
 use crate::LogIndex;
 use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
+use crate::client::trace::Tracer;
 use crate::core::Core;
 use crate::env::Env;
 use crate::limits::TIMED_BATCHES_MAX;
@@ -34,7 +35,7 @@ impl Meter {
     }
 
     /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.
-    pub(crate) fn applied(&mut self, at: usize, replica: &Replica, now: Duration) {
+    pub(crate) fn applied(&mut self, at: usize, replica: &Replica, now: Duration, tracer: &Tracer) {
         let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
         let last = if leads { replica.applied() } else { LogIndex(u64::MAX) };
         while let Some((&key, &(since, count))) =
@@ -43,14 +44,16 @@ impl Meter {
             self.proposed.remove(&key);
             if leads {
                 self.commit.record(now.saturating_sub(since), count);
+                tracer.record("commit", Some(replica.id), since, now);
             }
         }
     }
 
     /// The ends of the log after a turn.
-    pub(crate) fn logged(&mut self, appended: Lsn, durable: Lsn, now: Duration) {
+    pub(crate) fn logged(&mut self, appended: Lsn, durable: Lsn, now: Duration, tracer: &Tracer) {
         while let Some(&(_, since)) = self.appended.front().filter(|(end, _)| *end <= durable) {
             self.flush.record(now.saturating_sub(since), 1);
+            tracer.record("flush", None, since, now);
             self.appended.pop_front();
         }
         let timed = self.appended.back().map_or(durable, |(end, _)| *end);

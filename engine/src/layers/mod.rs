@@ -11,6 +11,7 @@
 
 pub(crate) mod fields;
 pub mod long;
+pub mod register;
 pub mod session;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -286,6 +286,11 @@ impl Manifest {
         padded(largest.max(1) as usize)
     }
 
+    /// The position of each chunk in their file, in bytes.
+    pub fn offsets(&self) -> impl Iterator<Item = u64> {
+        self.places().into_iter().map(|blocks| u64::from(blocks) * padded(1) as u64)
+    }
+
     /// Where each chunk begins in the file, counted in blocks: 4 bytes for each.
     pub(super) fn places(&self) -> Vec<u32> {
         let mut place = 0;

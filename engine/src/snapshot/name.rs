@@ -27,6 +27,12 @@ impl fmt::Display for SnapshotId {
 }
 
 impl SnapshotId {
+    /// The names of the files with its manifest and its chunks.
+    #[must_use]
+    pub fn file_names(self) -> [String; 2] {
+        [Kind::Manifest, Kind::Chunks].map(|kind| FileName::new(self, kind).to_string())
+    }
+
     /// The first part of it that can't be, in words.
     pub(super) fn flaw(&self) -> Option<String> {
         if !(1..=SNAPSHOT_INDEX_MAX).contains(&self.index.0) {

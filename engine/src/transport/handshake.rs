@@ -10,7 +10,7 @@ use thiserror::Error;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT};
 use crate::transport::wire::{
-    EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client,
+    EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client, is_tls,
 };
 
 /// Why a connection to a peer did not come about.
@@ -30,6 +30,8 @@ pub(crate) enum DialError {
     Refused { peer: String, reason: RefuseReason, text: String },
     #[error("not welcome now: {0}")]
     Busy(String),
+    #[error("the other side uses TLS, and this node does not here; check --tls-peers on both")]
+    Tls,
     /// Carries the bytes that have arrived.
     #[error("the other side is a client, not a node")]
     Client(BytesMut),
@@ -73,6 +75,9 @@ pub(crate) async fn read_frame_within<E: Env>(
     let reading = pin!(async {
         let mut decoder = FrameDecoder::new();
         loop {
+            if is_tls(&buf) {
+                return Err(DialError::Tls);
+            }
             match decoder.decode(&mut buf) {
                 Ok(Some(frame)) => return Ok((frame, buf)),
                 Ok(None) if buf.len() >= bytes_max => {

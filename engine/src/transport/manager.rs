@@ -47,7 +47,7 @@ use bytes::BytesMut;
 use futures_util::future::{join, select};
 
 use crate::cancel::Cancel;
-use crate::env::{Env, Listener, StreamWriter};
+use crate::env::{Env, Listener, StreamReader, StreamWriter};
 use crate::identity::{self, ClusterIdentity, Comparison, IDENTITY_SINCE};
 use crate::limits::{
     CONNECT_TIMEOUT, DIAL_PAUSE_MAX, GOODBYE_TIME, MEMBERS_BYTES_MAX, REFUSALS_REMEMBERED_MAX,
@@ -334,6 +334,15 @@ impl ConnectionManager {
         (RefuseReason::UnknownNode, text)
     }
 
+    /// The refusal of a member whose certificate is for another host than the member has.
+    fn impostor(&self, node: NodeId, reader: &impl StreamReader) -> Option<(RefuseReason, String)> {
+        let host = self.endpoint.cluster.book.borrow().get(node)?.peer_host.clone();
+        let text = format!(
+            "the certificate of node {node} is not valid for the host {host}; if the node has moved, give its new addresses to coraclectl add"
+        );
+        (!reader.peer_may_be(&host)).then_some((RefuseReason::Cluster, text))
+    }
+
     /// Another live process with the same node id.
     fn duplicate(&self, hello: &Hello, now: Duration) -> Option<(RefuseReason, String)> {
         let connections = self.connections.borrow();
@@ -384,7 +393,11 @@ impl ConnectionManager {
         let view = self.endpoint.cluster.view.borrow();
         let member = view.member(member)?;
         let port = member.peer_port.checked_add(core.0)?;
-        Some(format!("{}:{port}", member.peer_host))
+        let (ip, book) = (&member.peer_host, self.endpoint.cluster.book.borrow());
+        Some(match book.get(member.id).map(|record| &record.peer_host) {
+            Some(name) if name != ip => format!("{name}/{ip}:{port}"),
+            _ => format!("{ip}:{port}"),
+        })
     }
 
     /// Opens a connection to the core that hosts `shard` on another node, to pull a snapshot over it.
@@ -657,7 +670,8 @@ async fn greet<E: Env>(
         Err(error) => return tracing::warn!(from, "peer port: {error}; closed"),
     };
     let spoken = (purpose, hello.protocol);
-    if let Some(why) = manager.refusal(&hello, purpose, env.now()) {
+    let impostor = manager.impostor(hello.node, &reader);
+    if let Some(why) = impostor.or_else(|| manager.refusal(&hello, purpose, env.now())) {
         return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
     }
     let service = snapshots.filter(|_| purpose == Purpose::Snapshots);

@@ -3,6 +3,7 @@
 use coracle_engine::NodeId;
 use thiserror::Error;
 
+use crate::server::acl::AclError;
 use crate::server::limits::BULK_BYTES_MAX;
 
 /// A refusal. Its text is the error reply, code included.
@@ -16,6 +17,9 @@ pub enum CommandError {
         /// The first arguments in quotes.
         args: String,
     },
+    /// A refusal that concerns users.
+    #[error(transparent)]
+    Acl(#[from] AclError),
     /// There is no such subcommand.
     #[error("ERR unknown subcommand '{name}'. Try {container} HELP.")]
     UnknownSubcommand {

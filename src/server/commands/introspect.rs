@@ -1,7 +1,7 @@
 //! What the server says about its commands: `COMMAND` and the `HELP` subcommands.
 
 use super::tips::tips;
-use super::{CommandError, Handler, Spec, Subcommand, all, find, is, quoted};
+use super::{CommandError, Handler, Spec, all, find, is, quoted};
 use crate::server::kv::glob_matches;
 use crate::server::resp::{Args, Writer};
 
@@ -13,13 +13,6 @@ fn names(out: &mut Writer<'_>, text: &'static str) {
     let words = words(text);
     out.set(words.len());
     words.into_iter().for_each(|word| out.simple(word));
-}
-
-fn subcommands(spec: &Spec) -> &'static [Subcommand] {
-    match spec.handler {
-        Handler::Container(subcommands) => subcommands,
-        _ => &[],
-    }
 }
 
 /// `COMMAND` and `COMMAND INFO`: all commands, or those named; null for an unknown one.
@@ -50,7 +43,7 @@ fn one_info(spec: &Spec, out: &mut Writer<'_>) {
     out.array(tips.len());
     tips.iter().for_each(|tip| out.text(tip));
     key_specification(spec, out);
-    let subcommands = subcommands(spec);
+    let subcommands = spec.subcommands();
     out.array(subcommands.len());
     for subcommand in subcommands {
         out.array(10);
@@ -58,7 +51,7 @@ fn one_info(spec: &Spec, out: &mut Writer<'_>) {
         out.integer(subcommand.arity.into());
         out.set(0);
         (0..3).for_each(|_| out.integer(0));
-        names(out, spec.categories);
+        names(out, spec.categories_of(subcommand));
         (0..3).for_each(|_| out.array(0));
     }
 }
@@ -106,7 +99,7 @@ pub fn docs(asked: Args<'_>, out: &mut Writer<'_>) {
     out.map(chosen.len());
     for spec in chosen {
         out.text(spec.name);
-        let subcommands = subcommands(spec);
+        let subcommands = spec.subcommands();
         out.map(4 + usize::from(!subcommands.is_empty()));
         for (title, text) in [
             ("summary", spec.summary),
@@ -164,11 +157,11 @@ impl ListFilter {
         }
     }
 
-    fn takes(&self, spec: &Spec, name: &str) -> bool {
+    fn takes(&self, categories: &str, name: &str) -> bool {
         match self {
             Self::All => true,
             Self::Module => false,
-            Self::Category(category) => spec.categories.split(' ').any(|known| known == category),
+            Self::Category(category) => categories.split(' ').any(|known| known == category),
             Self::Pattern(pattern) => glob_matches(pattern, name.as_bytes()),
         }
     }
@@ -177,10 +170,11 @@ impl ListFilter {
 /// `COMMAND LIST`: names of commands and subcommands.
 pub fn list(filter: &ListFilter, out: &mut Writer<'_>) {
     let names_of = |spec: &'static Spec| {
-        let subcommands = subcommands(spec).iter();
-        let names = subcommands.map(|subcommand| format!("{}|{}", spec.name, subcommand.name));
-        let names = std::iter::once(spec.name.to_owned()).chain(names);
-        names.filter(|name| filter.takes(spec, name)).collect::<Vec<_>>()
+        let subcommands = spec.subcommands().iter();
+        let names =
+            subcommands.map(|sub| (spec.categories_of(sub), format!("{}|{}", spec.name, sub.name)));
+        let names = std::iter::once((spec.categories, spec.name.to_owned())).chain(names);
+        names.filter(|(categories, name)| filter.takes(categories, name)).map(|(_, name)| name)
     };
     let names: Vec<String> = all().iter().flat_map(names_of).collect();
     out.array(names.len());
@@ -214,7 +208,7 @@ pub fn keys<'a>(full: Args<'a>) -> Result<Vec<&'a [u8]>, CommandError> {
 /// The subcommands of a container.
 pub fn help(container: &[u8], out: &mut Writer<'_>) {
     let Some(spec) = find(container) else { return out.array(0) };
-    let subcommands = subcommands(spec);
+    let subcommands = spec.subcommands();
     out.array(1 + subcommands.len());
     let name = spec.name.to_ascii_uppercase();
     out.simple(&format!("{name} <subcommand> [<arg> [value] ...]. Subcommands are:"));

@@ -126,6 +126,15 @@ pub enum Sub {
     LatencyHistory,
     LatencyReset,
     LatencyHelp,
+    AclWhoami,
+    AclCat,
+    AclUsers,
+    AclList,
+    AclGetuser,
+    AclDryrun,
+    AclSetuser,
+    AclDeluser,
+    AclHelp,
 }
 
 /// A subcommand of a container command.
@@ -210,6 +219,36 @@ impl Spec {
     #[must_use]
     pub fn takes(&self, count: usize) -> bool {
         arity_fits(self.arity, count)
+    }
+
+    /// Its subcommands, if it has any.
+    pub(crate) fn subcommands(&self) -> &'static [Subcommand] {
+        match self.handler {
+            Handler::Container(subcommands) => subcommands,
+            _ => &[],
+        }
+    }
+
+    /// The access categories of one of its subcommands.
+    pub(crate) fn categories_of(&self, subcommand: &Subcommand) -> &'static str {
+        match (self.name, subcommand.name) {
+            ("client", "list" | "kill" | "no-evict") => "@admin @slow @dangerous @connection",
+            ("client" | "command", _) => "@slow @connection",
+            ("object", "help") => "@keyspace @slow",
+            (_, "help") | ("acl", "whoami" | "cat") => "@slow",
+            ("acl" | "config" | "slowlog" | "latency", _)
+            | ("cluster", "replicas" | "slaves" | "count-failure-reports") => {
+                "@admin @slow @dangerous"
+            }
+            ("object", _) => "@keyspace @read @slow",
+            ("memory", _) => "@read @slow",
+            _ => self.categories,
+        }
+    }
+
+    /// False for the few commands that everybody may run.
+    pub(crate) fn needs_login(&self) -> bool {
+        !self.flags.contains("no_auth")
     }
 
     /// Its keys among the arguments.

@@ -3,6 +3,18 @@
 use super::spec::{Handler, Spec, Sub, Subcommand, spec, sub};
 use super::{Fan, Local, keys, strings};
 
+const ACL: &[Subcommand] = &[
+    sub("whoami", 2, Sub::AclWhoami),
+    sub("cat", -2, Sub::AclCat),
+    sub("users", 2, Sub::AclUsers),
+    sub("list", 2, Sub::AclList),
+    sub("getuser", 3, Sub::AclGetuser),
+    sub("dryrun", -4, Sub::AclDryrun),
+    sub("setuser", -3, Sub::AclSetuser),
+    sub("deluser", -3, Sub::AclDeluser),
+    sub("help", 2, Sub::AclHelp),
+];
+
 const CLIENT: &[Subcommand] = &[
     sub("id", 2, Sub::ClientId),
     sub("info", 2, Sub::ClientInfo),
@@ -134,7 +146,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         "connection",
         "1.0.0",
         "O(N)",
-        "Logs in; there are no passwords here",
+        "Logs in",
         Handler::Local(Local::Auth),
     ),
     spec("client", -2, (0, 0, 0), "", "@slow").docs(
@@ -173,6 +185,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         "About commands",
         Handler::Container(COMMAND),
     ),
+    spec("acl", -2, (0, 0, 0), "", "@slow").docs("server", "6.0.0", "O(N)", "About users and their rights", Handler::Container(ACL)),
     spec("config", -2, (0, 0, 0), "", "@slow").docs(
         "server",
         "2.0.0",

@@ -45,7 +45,7 @@ use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine
 use self::keyspace::Keyspace;
 use self::op::{Fence, List, Op, Payload, Step, Write};
 use self::shadow::Bounds;
-use self::snapshot::{Loading, Manner, Stream};
+use self::snapshot::{Manner, Stream};
 use super::limits::{
     EXPIRED_PER_ENTRY_MAX, EXPIRED_PER_TICK_MAX, SNAPSHOT_ITEMS_PER_CHUNK_MAX,
     TRANSACTION_MOVED_BYTES_MAX, TRANSACTION_REPLY_BYTES_MAX,
@@ -57,6 +57,8 @@ pub use self::float::Summand;
 pub(super) use self::glob::matches as glob_matches;
 pub(super) use self::longest::{longest_value, note_growth, note_value};
 pub use self::read::{FirstDeadline, GLOB_ANY, ScanPage, long_reply_bytes};
+pub use self::snapshot::Item;
+pub(super) use self::snapshot::Loading;
 
 /// The whole answer of a query that can only be given after the log time has moved to the reader's
 /// clock. Every other answer is longer.

@@ -258,31 +258,51 @@ fn damaged(what: impl std::fmt::Display) -> SnapshotError {
     SnapshotError::Damaged(what.to_string())
 }
 
-/// An item whose value may go on in the next record.
+/// A key of a snapshot.
 #[derive(Debug)]
-struct Open {
+pub struct Item {
     position: Option<u64>,
-    key: Bytes,
-    value: Vec<u8>,
-    deadline_ms: Option<u64>,
+    /// The key.
+    pub key: Bytes,
+    /// Its value.
+    pub value: Vec<u8>,
+    /// Its expiry, in milliseconds since 1970.
+    pub deadline_ms: Option<u64>,
 }
 
 /// A state that is being restored.
 #[derive(Debug, Default)]
-pub(super) struct Loading {
+pub(in crate::server) struct Loading {
     /// Log time and number of keys, once they are known.
     begun: Option<(u64, u64)>,
     keys: Keyspace,
     /// Items ahead of their turn, by position: none below the keys that are there.
-    ahead: BTreeMap<u64, Open>,
-    open: Option<Open>,
+    ahead: BTreeMap<u64, Item>,
+    /// The item whose value may go on in the next record.
+    open: Option<Item>,
+    /// If items are passed on instead of kept: their number so far, and those that were not taken yet.
+    passed: Option<(usize, Vec<Item>)>,
     crc: crc32fast::Hasher,
     ended: bool,
 }
 
 impl Loading {
+    /// One that keeps no keys; see [`Loading::take_passed`].
+    pub(in crate::server) fn passing_on() -> Self {
+        Self { passed: Some((0, Vec::new())), ..Self::default() }
+    }
+
+    /// The items since the last call, without those that are due.
+    pub(in crate::server) fn take_passed(&mut self) -> Vec<Item> {
+        let log_time_ms = self.begun.map_or(0, |(time, _)| time);
+        let items = self.passed.iter_mut().flat_map(|(_, items)| items.drain(..));
+        items
+            .filter(|item| item.deadline_ms.is_none_or(|deadline| deadline > log_time_ms))
+            .collect()
+    }
+
     /// Takes the next chunk.
-    pub(super) fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
+    pub(in crate::server) fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let cut = |_| damaged("a record is cut off");
         let mut rest = chunk;
         if self.begun.is_none() {
@@ -325,7 +345,7 @@ impl Loading {
                     let value_bytes = rest.try_get_u32_le().map_err(cut)?;
                     let key = Bytes::copy_from_slice(take(&mut rest, key_bytes)?);
                     let value = take(&mut rest, value_bytes)?.to_vec();
-                    self.open = Some(Open { position, key, value, deadline_ms });
+                    self.open = Some(Item { position, key, value, deadline_ms });
                 }
                 _ => return Err(damaged(format_args!("a record of kind {kind}"))),
             }
@@ -339,6 +359,11 @@ impl Loading {
     /// The item before is complete: gives it its position.
     fn close(&mut self) -> Result<(), SnapshotError> {
         let Some(item) = self.open.take() else { return Ok(()) };
+        if let Some((count, items)) = &mut self.passed {
+            *count += 1;
+            items.push(item);
+            return Ok(());
+        }
         let keys = self.begun.map_or(0, |(_, keys)| keys);
         match item.position {
             None => self.insert(item)?,
@@ -360,7 +385,7 @@ impl Loading {
         Ok(())
     }
 
-    fn insert(&mut self, item: Open) -> Result<(), SnapshotError> {
+    fn insert(&mut self, item: Item) -> Result<(), SnapshotError> {
         let before = self.keys.len();
         self.keys.put(&item.key, &item.value, item.deadline_ms);
         if self.keys.len() == before {
@@ -371,13 +396,18 @@ impl Loading {
 
     /// The keys and the log time, if the image was whole.
     pub(super) fn end(self) -> Result<(Keyspace, u64), SnapshotError> {
+        self.check_end().map(|log_time_ms| (self.keys, log_time_ms))
+    }
+
+    /// The log time, if the image was whole.
+    pub(in crate::server) fn check_end(&self) -> Result<u64, SnapshotError> {
+        let found = self.passed.as_ref().map_or(self.keys.len(), |(count, _)| *count);
         match self.begun {
             Some((log_time_ms, keys)) if self.ended => {
-                if self.keys.len() as u64 != keys || !self.ahead.is_empty() {
-                    let found = self.keys.len();
+                if found as u64 != keys || !self.ahead.is_empty() {
                     return Err(damaged(format_args!("{found} of its {keys} keys are there")));
                 }
-                Ok((self.keys, log_time_ms))
+                Ok(log_time_ms)
             }
             _ => Err(damaged("it has no end")),
         }

@@ -1,13 +1,19 @@
 //! The command line of `coraclectl`.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Parser, Subcommand};
+use coracle::manual::Generate;
+use coracle::tls::ConnectorArgs;
 use coracle::{Member, ShardId};
 
+pub use super::backup::{ImportArgs, RestoreArgs, TargetArgs};
 use super::inspect::InspectArgs;
 use super::recover::RecoverArgs;
+pub use super::top::TopArgs;
+pub use super::trace::TraceArgs;
 
 /// Manages a Coracle cluster.
 ///
@@ -23,10 +29,22 @@ pub struct Args {
     /// Print one JSON document instead of tables.
     #[arg(long, global = true)]
     pub json: bool,
-    /// Timeout of the command.
+    /// Timeout of the command; in a backup that of each shard, in a restore that of each batch of keys.
     #[arg(long, global = true, default_value_t = 60, value_name = "S")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout_s: u64,
+    /// File with the admin token.
+    #[arg(
+        long,
+        global = true,
+        env = "CORACLE_TOKEN_FILE",
+        value_name = "FILE",
+        help_heading = "Security"
+    )]
+    pub token_file: Option<PathBuf>,
+    /// TLS.
+    #[command(flatten)]
+    pub tls: ConnectorArgs,
     /// Command.
     #[command(subcommand)]
     pub command: Command,
@@ -37,6 +55,10 @@ pub struct Args {
 pub enum Command {
     /// Show the nodes: cores, leaders, replicas, settings, problems.
     Status,
+    /// Watch the nodes: rates, latencies, leaders, problems.
+    Top(TopArgs),
+    /// Record a timeline of requests, commits and flushes.
+    Trace(TraceArgs),
     /// Show the members and their addresses.
     Members,
     /// Show the shards: leader, members, replication lag.
@@ -126,11 +148,28 @@ pub enum Command {
         #[arg(long)]
         all: bool,
     },
+    /// Copy all keys and users of the running cluster, each shard as of one moment.
+    Backup {
+        /// A new directory for the backup.
+        dir: PathBuf,
+    },
+    /// Write a backup to an empty, running cluster of any size.
+    Restore(RestoreArgs),
+    /// Write all keys to an RDB file, which Redis can load.
+    Export {
+        /// The new file.
+        file: PathBuf,
+    },
+    /// Copy string keys and their expiry from Redis.
+    Import(ImportArgs),
     /// Show the contents of a node's data directory, or the log entries of a shard. Read-only; the node may run.
     Inspect(InspectArgs),
     /// Restore a cluster that has lost a majority of its nodes for good, from the data directory of a surviving node.
     /// First lists what may be lost, and asks for confirmation.
     Recover(RecoverArgs),
+    /// Generate manual pages or shell completions.
+    #[command(subcommand)]
+    Generate(Generate),
 }
 
 /// Nodes, and perhaps the shards that are meant.

@@ -4,9 +4,12 @@ use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
-use coracle::NodeId;
-use coracle::admin::limits::{REPLY_BYTES_MAX, WAIT_MAX};
+use bytes::Bytes;
+use coracle::admin::limits::{LOGIN_MAX, REPLY_BYTES_MAX, WAIT_MAX};
 use coracle::admin::protocol::{Answer, Envelope, Failure, FailureKind, Reply, Request};
+use coracle::tls::{Connector, Stream};
+use coracle::{NodeId, Secret};
+use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use thiserror::Error;
 
 /// Longest time for a connection to come up: it does at once, or nobody is there.
@@ -60,6 +63,36 @@ pub struct Recipient {
     pub cluster_uuid: Option<String>,
     /// The node; any other refuses.
     pub node: Option<NodeId>,
+    /// What opens its port.
+    pub credentials: Credentials,
+}
+
+/// What opens admin ports.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    /// Connect with TLS.
+    pub tls: Option<Connector>,
+    /// The admin token.
+    pub token: Option<Secret>,
+}
+
+/// Connects to `HOST:PORT`, within two seconds for each address of the host.
+pub(super) fn open_stream(address: &str, tls: Option<&Connector>) -> io::Result<Stream<TcpStream>> {
+    let mut socket = Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
+    for found in address.to_socket_addrs()? {
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&found, CONNECT_MAX));
+    }
+    let socket = socket?;
+    // Requests are single writes; without this the kernel may hold one back.
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(LOGIN_MAX))?;
+    Stream::connect(socket, tls, address.rsplit_once(':').map_or(address, |(host, _)| host))
+}
+
+/// A refusal by TLS will not pass.
+fn denied(error: &io::Error) -> Option<CallError> {
+    (error.kind() == io::ErrorKind::PermissionDenied)
+        .then(|| CallError::Failed(Failure::new(FailureKind::Invalid, error.to_string())))
 }
 
 /// A connection to the admin port of a node.
@@ -67,7 +100,7 @@ pub struct Recipient {
 pub struct AdminClient {
     address: String,
     recipient: Recipient,
-    stream: BufReader<TcpStream>,
+    stream: BufReader<Stream<TcpStream>>,
 }
 
 impl AdminClient {
@@ -76,23 +109,12 @@ impl AdminClient {
     /// # Errors
     /// [`CallError::Unreached`] after two seconds at most for each address of the host.
     pub fn connect(address: &str, recipient: Recipient) -> Result<Self, CallError> {
-        let unreached = |error: io::Error| CallError::Unreached {
-            address: address.to_owned(),
-            reason: error.to_string(),
-        };
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-        for found in address.to_socket_addrs().map_err(unreached)? {
-            match TcpStream::connect_timeout(&found, CONNECT_MAX) {
-                Ok(stream) => {
-                    // Requests are single writes; without this the kernel may hold one back.
-                    stream.set_nodelay(true).map_err(unreached)?;
-                    let stream = BufReader::new(stream);
-                    return Ok(Self { address: address.to_owned(), recipient, stream });
-                }
-                Err(error) => last = error,
-            }
+        let address = address.to_owned();
+        match open_stream(&address, recipient.credentials.tls.as_ref()) {
+            Ok(stream) => Ok(Self { address, recipient, stream: BufReader::new(stream) }),
+            Err(error) => Err(denied(&error)
+                .unwrap_or(CallError::Unreached { address, reason: error.to_string() })),
         }
-        Err(unreached(last))
     }
 
     /// Has the node do something; it waits for the outcome for `wait`, ten minutes at most.
@@ -104,28 +126,53 @@ impl AdminClient {
         let mut envelope = Envelope::new(request);
         envelope.cluster.clone_from(&self.recipient.cluster);
         envelope.cluster_uuid.clone_from(&self.recipient.cluster_uuid);
+        envelope.token.clone_from(&self.recipient.credentials.token);
         envelope.node = self.recipient.node.map(|node| node.0);
         envelope.wait_ms = u64::try_from(wait.as_millis()).ok();
         match self.exchange(&envelope, wait + ANSWER_MARGIN) {
             Ok(Reply::Ok(answer)) => Ok(answer),
-            Ok(Reply::Error(failure)) => Err(CallError::Failed(failure)),
-            Err(error) => {
-                let reason = match error.kind() {
-                    io::ErrorKind::WouldBlock => "there is no answer".to_owned(),
-                    _ => error.to_string(),
-                };
-                Err(CallError::Broken { address: self.address.clone(), reason })
+            Ok(Reply::Error(mut failure)) => {
+                if failure.message.starts_with("this is no request of the admin protocol: unknown")
+                {
+                    failure.message = format!(
+                        "the node at {} is too old for this: upgrade it first",
+                        self.address
+                    );
+                }
+                Err(CallError::Failed(failure))
             }
+            Err(error) => Err(denied(&error).unwrap_or_else(|| self.broken(&error))),
         }
+    }
+
+    /// The next of the chunks that an [`Answer::Copy`] has announced.
+    pub(super) fn chunk(&mut self, bytes: u32, checksum: u32) -> Result<Bytes, CallError> {
+        let mut chunk = vec![0; (bytes as usize).min(SNAPSHOT_CHUNK_BYTES_MAX)];
+        self.stream.read_exact(&mut chunk).map_err(|error| self.broken(&error))?;
+        if crc32fast::hash(&chunk) != checksum {
+            return Err(self.broken(&io::Error::other(
+                "its snapshot is damaged; check its disk, and transfer the leadership",
+            )));
+        }
+        Ok(chunk.into())
+    }
+
+    fn broken(&self, error: &io::Error) -> CallError {
+        let reason = match error.kind() {
+            io::ErrorKind::WouldBlock => "there is no answer".to_owned(),
+            _ => error.to_string(),
+        };
+        CallError::Broken { address: self.address.clone(), reason }
     }
 
     fn exchange(&mut self, envelope: &Envelope, patience: Duration) -> io::Result<Reply> {
         let mut line = serde_json::to_vec(envelope)?;
         line.push(b'\n');
         let stream = self.stream.get_mut();
-        stream.set_write_timeout(Some(patience))?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.socket().set_write_timeout(Some(patience))?;
+        stream.socket().set_read_timeout(Some(patience))?;
         stream.write_all(&line)?;
+        stream.flush()?;
         line.clear();
         let mut bounded = self.stream.by_ref().take(REPLY_BYTES_MAX as u64);
         bounded.read_until(b'\n', &mut line)?;

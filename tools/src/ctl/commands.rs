@@ -7,51 +7,41 @@ use std::time::Duration;
 
 use coracle::admin::SETTINGS;
 use coracle::admin::protocol::{Answer, FailureKind, Request};
-use coracle::{NodeId, ShardId};
+use coracle::{NodeId, Secret, ShardId};
 use serde_json::{Value, json};
 
-use super::CtlError;
 use super::args::{Args, Command, Newcomer, OnNodes, Shards};
-use super::client::{CallError, unexpected};
+use super::client::{CallError, Credentials, unexpected};
 use super::cluster::{Cluster, Shard};
 use super::drive::{Goals, Progress, carry_out, reach};
 use super::plan::{self, Goal, Step, Want};
 use super::session::Session;
 use super::show::{self, count_of, shard_list};
-use super::{inspect, recover};
+use super::{CtlError, Done, backup, inspect, recover, top, trace};
 
 /// Pause before something is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-/// What a command prints when it is done.
-struct Done {
-    text: String,
-    json: Value,
-}
-
-impl Done {
-    /// A line for people, and the same with `facts` for programs.
-    fn new(text: String, mut facts: Value) -> Self {
-        facts["done"] = json!(text);
-        Self { text: text + "\n", json: facts }
-    }
-}
 
 /// Runs a command and prints what comes of it.
 #[must_use]
 pub fn run(args: Args) -> ExitCode {
     let mut stdout = std::io::stdout().lock();
-    let offline = match &args.command {
+    let printed = match &args.command {
         Command::Inspect(what) => Some(inspect::run(what, args.json, &mut stdout)),
         Command::Recover(what) => Some(recover::run(what, args.json, &mut stdout)),
+        Command::Generate(what) => {
+            Some(what.run::<Args>().map_err(|error| CtlError::Unfit(error.to_string())))
+        }
+        Command::Top(what) => {
+            Some(open(&args).and_then(|mut session| top::run(&mut session, what, args.json)))
+        }
         _ => None,
     };
     drop(stdout);
-    if let Some(done) = offline {
+    if let Some(done) = printed {
         return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
     }
-    let mut session = Session::new(args.admin, Duration::from_secs(args.timeout_s));
-    match carry_out_command(&mut session, args.command) {
+    match open(&args).and_then(|mut session| carry_out_command(&mut session, args.command)) {
         Ok(done) => {
             say(&if args.json { format!("{:#}\n", done.json) } else { done.text });
             ExitCode::SUCCESS
@@ -63,6 +53,15 @@ pub fn run(args: Args) -> ExitCode {
             fail(&error)
         }
     }
+}
+
+fn open(args: &Args) -> Result<Session, CtlError> {
+    let mut session = Session::new(args.admin.clone(), Duration::from_secs(args.timeout_s));
+    session.credentials = Credentials {
+        tls: args.tls.connector()?,
+        token: args.token_file.as_deref().map(Secret::read).transpose()?,
+    };
+    Ok(session)
 }
 
 fn fail(error: &CtlError) -> ExitCode {
@@ -118,7 +117,14 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
                 None => settings(session, &nodes),
             }
         }
-        Command::Inspect(_) | Command::Recover(_) => unreachable!("they need no session"),
+        Command::Backup { dir } => backup::backup(session, &dir),
+        Command::Restore(what) => backup::restore(session, &what),
+        Command::Export { file } => backup::export(session, &file),
+        Command::Import(what) => backup::import(session, &what),
+        Command::Trace(what) => trace::run(session, &what),
+        Command::Inspect(_) | Command::Recover(_) | Command::Generate(_) | Command::Top(_) => {
+            unreachable!("they print by themselves")
+        }
     }
 }
 

@@ -22,21 +22,44 @@
 //! | 2 | the command line makes no sense |
 
 pub mod args;
+mod backup;
 pub mod client;
 pub mod cluster;
 mod commands;
 mod disk;
 mod drive;
 pub mod inspect;
+mod new_file;
 pub mod plan;
+mod rdb;
 pub mod recover;
 mod session;
 pub mod show;
 mod stored;
+mod top;
+mod trace;
 
 pub use commands::run;
 
+use std::path::Path;
+
+use coracle::CredentialsError;
+use serde_json::{Value, json};
 use thiserror::Error;
+
+/// What a command prints when it is done.
+struct Done {
+    text: String,
+    json: Value,
+}
+
+impl Done {
+    /// A line for people, and the same with `facts` for programs.
+    fn new(text: String, mut facts: Value) -> Self {
+        facts["done"] = json!(text);
+        Self { text: text + "\n", json: facts }
+    }
+}
 
 /// Why a command was not done.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -68,9 +91,20 @@ pub enum CtlError {
     },
 }
 
+impl From<CredentialsError> for CtlError {
+    fn from(error: CredentialsError) -> Self {
+        Self::file(&error.path, error.reason)
+    }
+}
+
 impl CtlError {
+    /// A file cannot be used.
+    fn file(path: &Path, reason: impl std::fmt::Display) -> Self {
+        Self::Unfit(format!("{}: {reason}", path.display()))
+    }
+
     /// The error for programs, as it stands in place of a result.
     fn json(&self) -> String {
-        format!("{:#}\n", serde_json::json!({"error": self.to_string()}))
+        format!("{:#}\n", json!({"error": self.to_string()}))
     }
 }

@@ -14,7 +14,7 @@ use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::admin::protocol::{Answer, FailureKind, MemberInfo, NodeStatus, Request};
 
 use super::CtlError;
-use super::client::{AdminClient, CallError, Recipient, unexpected};
+use super::client::{AdminClient, CallError, Credentials, Recipient, unexpected};
 use super::cluster::{Cluster, Heard, Node};
 
 /// How long a node may take to say how it is.
@@ -38,6 +38,7 @@ pub struct Session {
     cluster: Option<String>,
     /// The number of its cluster, of each node that has told one.
     uuids: BTreeMap<NodeId, String>,
+    pub(super) credentials: Credentials,
     deadline: Instant,
     timeout: Duration,
 }
@@ -48,7 +49,25 @@ impl Session {
     pub fn new(addresses: Vec<String>, timeout: Duration) -> Self {
         let (reached, book, uuids) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let deadline = Instant::now() + timeout;
-        Self { addresses, reached, book, cluster: None, uuids, deadline, timeout }
+        Self {
+            addresses,
+            reached,
+            book,
+            cluster: None,
+            uuids,
+            credentials: Credentials::default(),
+            deadline,
+            timeout,
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Lets the timeout begin anew.
+    pub(super) fn renew(&mut self) {
+        self.deadline = Instant::now() + self.timeout;
     }
 
     /// Time that is left.
@@ -190,6 +209,28 @@ impl Session {
         self.connect(node)?.call(request, wait)
     }
 
+    /// Sends one request to all nodes at the same time.
+    pub(super) fn call_all(
+        &self,
+        cluster: &Cluster,
+        request: &Request,
+        wait: Duration,
+    ) -> BTreeMap<NodeId, Result<Answer, String>> {
+        let call = |id, node: &Node| {
+            node.heard.as_ref().map_err(String::clone)?;
+            self.call(id, request.clone(), wait).map_err(|error| error.to_string())
+        };
+        thread::scope(|scope| {
+            let calls = Vec::from_iter(
+                cluster.nodes.iter().map(|(id, node)| (*id, scope.spawn(move || call(*id, node)))),
+            );
+            calls
+                .into_iter()
+                .map(|(id, call)| (id, call.join().expect("a call does not panic")))
+                .collect()
+        })
+    }
+
     /// A connection to a node that was heard in the last look.
     ///
     /// # Errors
@@ -204,7 +245,12 @@ impl Session {
 
     fn recipient(&self, node: NodeId) -> Recipient {
         let cluster_uuid = self.uuids.get(&node).cloned();
-        Recipient { cluster: self.cluster.clone(), cluster_uuid, node: Some(node) }
+        Recipient {
+            cluster: self.cluster.clone(),
+            cluster_uuid,
+            node: Some(node),
+            credentials: self.credentials.clone(),
+        }
     }
 
     /// The first member that answers, and how it is; what it knows of the others is in the book then.
@@ -212,7 +258,7 @@ impl Session {
         let mut reasons = BTreeSet::new();
         for at in 0..self.addresses.len() {
             let address = self.addresses[at].clone();
-            match ask_contact(&address, self.cluster.clone()) {
+            match ask_contact(&address, self.cluster.clone(), self.credentials.clone()) {
                 Ok(Said { heard: Heard { status, .. }, members }) => {
                     self.note(members, true);
                     if self.is_member(status.node) {
@@ -256,7 +302,7 @@ impl Session {
         if is_loopback(host_of(&address)) && host != theirs && !is_loopback(host) {
             return Err(format!(
                 "its admin port {address} is on the loopback interface of {host}, out of reach from \
-                 {theirs}: start it with --admin {host}:PORT on a network that you trust, or run \
+                 {theirs}: start it with --admin {host}:PORT and TLS or a token, or run \
                  coraclectl there"
             ));
         }
@@ -305,8 +351,12 @@ struct Said {
 }
 
 /// Asks a node of which nothing is known.
-fn ask_contact(address: &str, cluster: Option<String>) -> Result<Said, CallError> {
-    let mut said = hear(address, Recipient { cluster, ..Recipient::default() })?;
+fn ask_contact(
+    address: &str,
+    cluster: Option<String>,
+    credentials: Credentials,
+) -> Result<Said, CallError> {
+    let mut said = hear(address, Recipient { cluster, credentials, ..Recipient::default() })?;
     let Heard { status, replicas, .. } = &said.heard;
     // It knows nobody but itself, nobody has told it that it belongs here, and it has nothing of any shard: it waits to
     // be added, and is not a cluster of its own.

@@ -40,3 +40,9 @@ pub use out::OutBuf;
 pub use pulse::NodeHeartbeat;
 #[allow(deprecated)]
 pub use pulse::Pulse;
+
+/// Whether bytes begin with an alert or a handshake of TLS, where a frame was expected.
+#[must_use]
+pub fn is_tls(received: &[u8]) -> bool {
+    matches!(received, [0x15 | 0x16, 3, ..])
+}

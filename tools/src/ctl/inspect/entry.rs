@@ -6,7 +6,7 @@ use coracle::server::kv::op::{
     Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
 };
 use coracle::sessions::Entry as SessionEntry;
-use coracle_engine::layers::long;
+use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
@@ -74,6 +74,9 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
         Some(payload) => op(&payload.op),
         None => opaque(payload),
     };
+    if let Some(expected) = register::Content::of_entry(&bytes::Bytes::copy_from_slice(payload)) {
+        return format!("a change of the users, if they are at version {}", expected.version);
+    }
     if let Some((id, position, length)) = long::place_of(payload) {
         return format!("a command of {length} bytes, number {id}: its part at {position}");
     }

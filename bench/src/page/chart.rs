@@ -1,0 +1,140 @@
+//! Draws curves as SVG, with axes and a legend.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) type Point = (f64, f64);
+type Curves = BTreeMap<String, Vec<Point>>;
+
+/// The pixels of the lowest and the highest value of each axis.
+const X: [f64; 2] = [56.0, 450.0];
+const Y: [f64; 2] = [234.0, 10.0];
+
+const COLOURS: [&str; 6] = ["#2b7bd6", "#e0701a", "#2a9d62", "#b45fc9", "#d6455d", "#8a8f98"];
+
+/// Latencies are microseconds, times seconds, and a percentile is its number of nines.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+pub(super) enum Axes {
+    LatencyByPercentile,
+    LatencyOverTime,
+    RateOverTime,
+}
+
+/// At least two values with their labels, in ascending order.
+struct Ticks(Vec<(f64, String)>);
+
+impl Ticks {
+    /// From 0 in round steps.
+    fn linear(highest: f64, label: fn(f64) -> String) -> Self {
+        let highest = highest.clamp(1.0, 1e12);
+        let mut steps =
+            (0..=12).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)));
+        let step = steps.find(|step| step * 6.0 >= highest).unwrap_or(highest);
+        Self(
+            (0..=(highest / step).ceil() as u32)
+                .map(|count| f64::from(count) * step)
+                .map(|value| (value, label(value)))
+                .collect(),
+        )
+    }
+
+    /// The powers of ten around two logarithms of microseconds.
+    fn decades(lowest: f64, highest: f64) -> Self {
+        let (first, last) = (lowest.clamp(0.0, 7.0) as u32, highest.clamp(0.0, 8.0).ceil() as u32);
+        let label = |power: u32| {
+            format!("{} {}", 10_u32.pow(power % 3), ["µs", "ms", "s"][power as usize / 3])
+        };
+        Self((first..=last.max(first + 1)).map(|power| (power.into(), label(power))).collect())
+    }
+
+    fn pixel(&self, value: f64, [from, to]: [f64; 2]) -> f64 {
+        let (first, last) = (self.0[0].0, self.0[self.0.len() - 1].0);
+        (from + (value - first) / (last - first) * (to - from)).round()
+    }
+}
+
+fn percentile(nines: f64) -> String {
+    format!("p{:.*}", (nines as usize).saturating_sub(2).min(9), 100.0 - 10_f64.powf(2.0 - nines))
+}
+
+fn count(value: f64) -> String {
+    match value {
+        1e6.. => format!("{}M", value / 1e6),
+        1e3.. => format!("{}k", value / 1e3),
+        _ => value.to_string(),
+    }
+}
+
+/// The curves of `earlier` are dashed.
+pub(super) fn draw(axes: Axes, curves: &Curves, earlier: Option<&Curves>) -> String {
+    let scaled =
+        |&(x, y): &Point| (x, if axes == Axes::RateOverTime { y } else { y.max(1.0).log10() });
+    let all = || [curves].into_iter().chain(earlier).flat_map(Curves::values).flatten().map(scaled);
+    let (widest, highest) =
+        all().fold((0.0, 0.0), |most: Point, (x, y)| (most.0.max(x), most.1.max(y)));
+    let xs = Ticks::linear(
+        widest,
+        if axes == Axes::LatencyByPercentile { percentile } else { |s| format!("{s} s") },
+    );
+    let ys = match axes {
+        Axes::RateOverTime => Ticks::linear(highest, count),
+        _ => Ticks::decades(all().map(|(_, y)| y).fold(highest, f64::min), highest),
+    };
+    let (mut svg, mut legend) = (grid(&xs, &ys), String::new());
+    for ((name, points), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
+        let before =
+            earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
+        for (points, class) in before.into_iter().chain([(points, "now")]) {
+            // The first point is there twice, so that a single one shows as a dot.
+            let pixels = points.first().into_iter().chain(points).map(scaled);
+            let pixels: String =
+                pixels.map(|(x, y)| format!("{},{} ", xs.pixel(x, X), ys.pixel(y, Y))).collect();
+            svg += &format!(r#"<polyline class="{class}" stroke="{colour}" points="{pixels}"/>"#);
+        }
+        legend += &format!(r#"<span style="border-color:{colour}">{}</span> "#, escape(name));
+    }
+    format!(r#"<svg viewBox="0 0 480 260">{svg}</svg><p>{legend}</p>"#)
+}
+
+fn grid(xs: &Ticks, ys: &Ticks) -> String {
+    let ([left, right], [bottom, top]) = (X, Y);
+    let columns = xs.0.iter().map(|(value, label)| {
+        let x = xs.pixel(*value, X);
+        format!(r#"<path d="M{x} {top}V{bottom}"/><text x="{x}" y="{bottom}" dy="18" text-anchor="middle">{label}</text>"#)
+    });
+    let rows = ys.0.iter().map(|(value, label)| {
+        let y = ys.pixel(*value, Y);
+        format!(r#"<path d="M{left} {y}H{right}"/><text x="{left}" y="{y}" dx="-6" dy="4" text-anchor="end">{label}</text>"#)
+    });
+    columns.chain(rows).collect()
+}
+
+/// For the content of an element.
+pub(super) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(ticks: Ticks) -> String {
+        Vec::from_iter(ticks.0.into_iter().map(|(_, label)| label)).join(", ")
+    }
+
+    #[test]
+    fn axes_cover_their_values_in_round_steps() {
+        assert_eq!(labels(Ticks::linear(130_000.0, count)), "0, 50k, 100k, 150k");
+        assert_eq!(labels(Ticks::linear(0.0, count)), "0, 1");
+        assert_eq!(labels(Ticks::linear(3.4, percentile)), "p0, p90, p99, p99.9, p99.99");
+        assert_eq!(labels(Ticks::decades(2.5, 3.1)), "100 µs, 1 ms, 10 ms");
+    }
+
+    #[test]
+    fn two_runs_share_their_axes() {
+        let curves = |rate| Curves::from([("requests".to_owned(), vec![(1.0, rate)])]);
+        let svg = draw(Axes::RateOverTime, &curves(50.0), Some(&curves(100.0)));
+        assert!(svg.contains("points=\"450,122 ") && svg.contains("points=\"450,10 "), "{svg}");
+    }
+}

@@ -1,0 +1,204 @@
+//! A register: one small value beside a state machine, replaced by compare-and-set. The server keeps its users in it.
+//!
+//! ```text
+//! entry = 0xC1 | expected version u64 LE | value          reply  = 1 if it was written, else 0
+//! query = 0xC1 | known version u64 LE                     answer = version u64 LE | value, unless that is known
+//! image = "CRG1" | version | length | value | crc32 u32 LE                      its numbers are LEB128
+//! ```
+//! The version counts the writes. A register that was never written leaves no trace in snapshots.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::hook::LeaderHook;
+use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
+use crate::limits::PAYLOAD_BYTES_MAX;
+use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+
+const MARK: u8 = 0xc1;
+
+/// The reply to an entry that has replaced the value.
+pub const WRITTEN: &[u8] = &[1];
+
+/// The content of a register.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Content {
+    /// The number of writes so far.
+    pub version: u64,
+    /// The value.
+    pub value: Bytes,
+}
+
+impl Content {
+    /// The entry that writes `value`, if the register still has this content.
+    #[must_use]
+    pub fn replacement(&self, value: &[u8]) -> Bytes {
+        [&[MARK][..], &self.version.to_le_bytes(), value].concat().into()
+    }
+
+    /// The query for a newer content.
+    #[must_use]
+    pub fn query(&self) -> Bytes {
+        self.replacement(&[])
+    }
+
+    /// The content in an answer to [`Content::query`], if it is a newer one.
+    #[must_use]
+    pub fn newer(&self, answer: Bytes) -> Option<Self> {
+        Self::decode(answer).filter(|other| other.version > self.version)
+    }
+
+    /// The expected version and the new value, if `payload` is an entry of a register.
+    #[must_use]
+    pub fn of_entry(payload: &Bytes) -> Option<Self> {
+        if payload.first() == Some(&MARK) { Self::decode(payload.slice(1..)) } else { None }
+    }
+
+    fn decode(mut value: Bytes) -> Option<Self> {
+        Some(Self { version: value.try_get_u64_le().ok()?, value })
+    }
+}
+
+/// Gives a state machine a register; see the [module](self).
+///
+/// The machine's own payloads and queries must not begin with `0xC1`, and its snapshots not with `CRG1`.
+#[derive(Debug)]
+pub struct Register<M> {
+    machine: M,
+    content: Content,
+    layers: Layers<ContentParse>,
+}
+
+impl<M: StateMachine> Register<M> {
+    /// An empty register beside `machine`.
+    pub fn new(machine: M) -> Self {
+        Self { machine, content: Content::default(), layers: Layers::new(true) }
+    }
+
+    /// The machine inside.
+    pub fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// The content.
+    pub fn content(&self) -> &Content {
+        &self.content
+    }
+}
+
+impl<M: StateMachine> StateMachine for Register<M> {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        let Some(Content { version, value }) = Content::of_entry(entry.payload) else {
+            return self.machine.apply(entry, reply);
+        };
+        let is_expected = version == self.content.version;
+        if is_expected {
+            self.content = Content { version: version + 1, value: Bytes::copy_from_slice(&value) };
+        }
+        reply.put_u8(is_expected.into());
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+        let Some(known) = Content::of_entry(request) else {
+            return self.machine.query(request, reply);
+        };
+        reply.put_u64_le(self.content.version);
+        if known.version < self.content.version {
+            reply.put_slice(&self.content.value);
+        }
+    }
+
+    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
+        self.machine.read(payload, reply);
+    }
+
+    fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
+        self.machine.prefetch(&mut payloads.filter(|payload| payload.first() != Some(&MARK)));
+    }
+
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        match Content::of_entry(payload) {
+            Some(new) => new.value.len() < self.content.value.len(),
+            None => self.machine.frees_space(payload),
+        }
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.layers.snapshot(&self.content, ContentRecords::new, &mut self.machine)
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.layers.restore(part, &mut self.content, &mut self.machine)
+    }
+
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        self.machine.hook()
+    }
+}
+
+struct ContentRecords(std::array::IntoIter<Bytes, 2>);
+
+impl ContentRecords {
+    fn new(content: &Content) -> Self {
+        let mut head = ContentParse::MAGIC.to_vec();
+        varint::put(&mut head, content.version);
+        varint::put(&mut head, content.value.len() as u64);
+        Self([head.into(), content.value.clone()].into_iter())
+    }
+}
+
+impl Records for ContentRecords {
+    fn next(&mut self, out: &mut Vec<u8>) -> bool {
+        self.0.next().map(|record| out.put(record)).is_some()
+    }
+}
+
+#[derive(Debug, Default)]
+struct ContentParse(Option<Content>);
+
+impl Parse for ContentParse {
+    const MAGIC: &'static [u8; 4] = b"CRG1";
+    const NAME: &'static str = "its register";
+    type State = Content;
+
+    fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
+        if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
+            return Err(Self::damaged("it does not start with CRG1"));
+        }
+        let (version, length) = (take!(rest), take!(rest));
+        if length > PAYLOAD_BYTES_MAX as u64 {
+            return Err(Self::damaged("it is too long"));
+        }
+        let Some(value) = rest.split_off(..length as usize) else { return Ok(Err(CutOff)) };
+        self.0 = Some(Content { version, value: Bytes::copy_from_slice(value) });
+        Ok(Ok(()))
+    }
+
+    fn is_whole(&self) -> bool {
+        self.0.is_some()
+    }
+
+    fn finish(&mut self) -> Content {
+        self.0.take().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layers::testing::{assert_changes_are_noticed, chunks, come_back};
+
+    #[test]
+    fn an_image_comes_back_from_any_chunks_and_damage_is_noticed() {
+        for value in [Bytes::new(), vec![7; 300].into()] {
+            let content = Content { version: 200, value };
+            assert!(
+                come_back::<ContentParse, _>(&content, ContentRecords::new)
+                    .iter()
+                    .all(|back| *back == content)
+            );
+            assert_changes_are_noticed::<ContentParse>(
+                &chunks(ContentRecords::new(&content), 1024).concat(),
+            );
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Sends a new snapshot of a shard over the admin port, for backups.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write};
+use std::time::Instant;
+
+use coracle_engine::snapshot::{Manifest, SnapshotId};
+
+use super::answer::{Administered, snapshot_failure, within};
+use super::protocol::{Answer, Failure, FailureKind};
+use crate::{QueryError, ShardId};
+
+/// The open files of a snapshot. They stay readable when the core deletes them.
+pub(super) struct SnapshotCopy {
+    manifest: Manifest,
+    chunks: File,
+}
+
+impl Administered {
+    /// A snapshot with every write that was acknowledged before the call.
+    pub(super) fn copy(&self, shard: ShardId, deadline: Instant) -> Result<SnapshotCopy, Failure> {
+        let confirmed =
+            within(deadline, self.handle.shard_status(shard))?.map_err(|error| match error {
+                QueryError::NotLeader { leader, .. } => {
+                    self.not_leader(leader, error.to_string(), deadline)
+                }
+                QueryError::UnknownShard(_) => {
+                    Failure::new(FailureKind::Refused, error.to_string())
+                }
+                _ => Failure::new(FailureKind::NotYet, error.to_string()),
+            })?;
+        let index = within(deadline, self.handle.snapshot(shard))?
+            .map_err(|error| snapshot_failure(&error))?;
+        let again = |reason: String| {
+            Failure::new(FailureKind::NotYet, format!("the snapshot of shard {shard}: {reason}"))
+        };
+        if index < confirmed.applied {
+            return Err(again("an older one was under way".to_owned()));
+        }
+        // A confirmed leader has applied an entry of its own term. After a change of leaders there are no such files.
+        let [manifest, chunks] = SnapshotId { shard, index, term: confirmed.term }.file_names();
+        let dir = self.handle.dir_of(shard);
+        let open = || -> io::Result<SnapshotCopy> {
+            let chunks = File::open(dir.join(chunks))?;
+            let mut bytes = std::fs::read(dir.join(manifest))?;
+            bytes.truncate(Manifest::encoded_bytes(&bytes).map_err(io::Error::other)?);
+            let (manifest, _) = Manifest::decode(&bytes).map_err(io::Error::other)?;
+            Ok(SnapshotCopy { manifest, chunks })
+        };
+        open().map_err(|error| again(error.to_string()))
+    }
+}
+
+impl SnapshotCopy {
+    pub(super) fn answer(&self) -> Answer {
+        let Manifest { id, chunks, .. } = &self.manifest;
+        Answer::Copy {
+            index: id.index.0,
+            chunks: chunks.iter().map(|chunk| (chunk.bytes, chunk.checksum)).collect(),
+        }
+    }
+
+    pub(super) fn send(mut self, out: &mut impl Write) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        for (offset, chunk) in self.manifest.offsets().zip(&self.manifest.chunks) {
+            bytes.resize(chunk.bytes as usize, 0);
+            self.chunks.seek(SeekFrom::Start(offset))?;
+            self.chunks.read_exact(&mut bytes)?;
+            out.write_all(&bytes)?;
+        }
+        out.flush()
+    }
+}

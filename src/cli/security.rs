@@ -1,0 +1,75 @@
+//! The flags for TLS, passwords and users, which `serve` and `dev` share.
+
+use std::path::PathBuf;
+
+use coracle::Config;
+use coracle::tls::{TlsConfig, TlsMode};
+
+use super::set;
+
+#[derive(Clone, clap::Args)]
+#[command(next_help_heading = "Security")]
+pub struct SecurityArgs {
+    /// File with the password of the default user; or set CORACLE_REQUIREPASS. No flag takes the password itself,
+    /// because the process list would show it.
+    #[arg(long, value_name = "FILE")]
+    requirepass_file: Option<PathBuf>,
+    /// File with users, in the ACL syntax of Redis.
+    #[arg(long, value_name = "FILE")]
+    acl_file: Option<PathBuf>,
+    /// File with a token that opens the admin port.
+    #[arg(long, value_name = "FILE")]
+    admin_token_file: Option<PathBuf>,
+    /// Certificate of this node, PEM. With it, all ports but that for metrics require TLS.
+    #[arg(long, value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of the certificate.
+    #[arg(long, value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+    /// Authorities of nodes and administrators; any certificate from them gives full access.
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// Demand of clients a certificate from these authorities.
+    #[arg(long, value_name = "FILE")]
+    tls_client_ca: Option<PathBuf>,
+    /// TLS between nodes [default: require].
+    #[arg(long, value_name = "MODE")]
+    tls_peers: Option<TlsMode>,
+    /// TLS for clients: off, accept, require [default: require].
+    #[arg(long, value_name = "MODE", hide_possible_values = true)]
+    tls_clients: Option<TlsMode>,
+    /// TLS on the admin port: off, accept, require [default: require].
+    #[arg(long, value_name = "MODE", hide_possible_values = true)]
+    tls_admin: Option<TlsMode>,
+}
+
+impl SecurityArgs {
+    /// Flags go before the environment, and that before the file.
+    pub fn apply(self, config: &mut Config) {
+        if let Some(file) = self.requirepass_file {
+            (config.requirepass, config.requirepass_file) = (None, Some(file));
+        } else if let Some(password) = std::env::var_os("CORACLE_REQUIREPASS") {
+            // One that is not UTF-8 is refused later, like an empty one.
+            config.requirepass = Some(password.into_string().unwrap_or_default().into());
+            config.requirepass_file = None;
+        }
+        config.acl_file = self.acl_file.or(config.acl_file.take());
+        config.admin_token_file = self.admin_token_file.or(config.admin_token_file.take());
+
+        let files = [&self.tls_cert, &self.tls_key, &self.tls_ca, &self.tls_client_ca];
+        let modes = [self.tls_clients, self.tls_peers, self.tls_admin];
+        if files.into_iter().any(Option::is_some)
+            || modes.into_iter().any(|mode| mode > Some(TlsMode::Off))
+        {
+            config.tls.get_or_insert_with(TlsConfig::default);
+        }
+        let Some(tls) = &mut config.tls else { return };
+        set(&mut tls.cert, self.tls_cert);
+        set(&mut tls.key, self.tls_key);
+        set(&mut tls.ca, self.tls_ca.map(Some));
+        set(&mut tls.client_ca, self.tls_client_ca.map(Some));
+        set(&mut tls.clients, self.tls_clients);
+        set(&mut tls.peers, self.tls_peers);
+        set(&mut tls.admin, self.tls_admin);
+    }
+}

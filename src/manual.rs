@@ -1,0 +1,41 @@
+//! Manual pages and shell completions, made from the definition of a command line. For the programs of this workspace.
+
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+
+/// The subcommands of `generate`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Generate {
+    /// Print the completions for a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages.
+    Man {
+        /// Directory for the pages.
+        dir: PathBuf,
+    },
+}
+
+impl Generate {
+    /// Generates it for the command line `C`.
+    ///
+    /// # Errors
+    /// The output cannot be written.
+    pub fn run<C: clap::CommandFactory>(&self) -> io::Result<()> {
+        let mut command = C::command();
+        match self {
+            Self::Completions { shell } => {
+                let (name, mut script) = (command.get_name().to_owned(), Vec::new());
+                clap_complete::generate(*shell, &mut command, name, &mut script);
+                io::stdout().write_all(&script)
+            }
+            Self::Man { dir } => std::fs::create_dir_all(dir)
+                .and_then(|()| clap_mangen::generate_to(command, dir))
+                .map_err(|error| {
+                    io::Error::new(error.kind(), format!("{}: {error}", dir.display()))
+                }),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! A listener that hands out connections when their TLS handshake, if any, is done.
+//!
+//! | the other side begins with | TLS is required | plain text is taken, too |
+//! |---|---|---|
+//! | a handshake | accepted if that succeeds in time | the same |
+//! | other bytes | told and closed | accepted |
+//! | silence | closed in time | accepted as plain text in time |
+//!
+//! Handshakes run as tasks, so a slow one delays no other. While all places are taken they get less time, and new
+//! connections wait in the kernel.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Instant;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::env::Listener;
+use futures_channel::oneshot;
+use futures_util::StreamExt as _;
+use futures_util::future::{Either, select};
+use futures_util::stream::FuturesUnordered;
+
+use super::net::{SocketListener, SocketReader, SocketWriter};
+use super::stream::{TcpReader, TcpWriter, halves};
+use super::tls::{Session, receive};
+use crate::executor;
+use crate::limits::{
+    TLS_HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_TIMEOUT_CROWDED, TLS_HANDSHAKES_MAX, TLS_REPORT_INTERVAL,
+};
+use crate::tls::{HANDSHAKE, Port};
+
+type Accepted = (TcpReader, TcpWriter, String);
+
+/// Receives TCP connections at one address.
+pub struct TcpListener {
+    socket: SocketListener,
+    tls: Option<Rc<Handshakes>>,
+}
+
+struct Handshakes {
+    port: Port,
+    address: SocketAddr,
+    /// The answer to plain text that is not taken.
+    refusal: &'static [u8],
+    running: RefCell<FuturesUnordered<oneshot::Receiver<Accepted>>>,
+    reported: Cell<Option<Instant>>,
+}
+
+impl TcpListener {
+    pub(super) fn new(socket: SocketListener, port: Option<Port>, refusal: &'static [u8]) -> Self {
+        let (address, (running, reported)) = (socket.address(), Default::default());
+        Self {
+            socket,
+            tls: port.map(|port| Rc::new(Handshakes { port, address, refusal, running, reported })),
+        }
+    }
+
+    /// The address listened at, with the port that was taken.
+    pub fn address(&self) -> SocketAddr {
+        self.socket.address()
+    }
+}
+
+impl Listener for TcpListener {
+    type Reader = TcpReader;
+    type Writer = TcpWriter;
+
+    /// Never fails for a want of descriptors or memory, or because of one connection.
+    async fn accept(&self) -> io::Result<Accepted> {
+        let Some(tls) = &self.tls else {
+            let (reader, writer, from) = self.socket.accept().await?;
+            let (reader, writer) = halves(reader, writer, BytesMut::new(), None);
+            return Ok((reader, writer, from));
+        };
+        loop {
+            let ended = poll_fn(|cx| match tls.running.borrow_mut().poll_next_unpin(cx) {
+                Poll::Ready(Some(ended)) => Poll::Ready(ended),
+                _ => Poll::Pending,
+            });
+            let arrived = async {
+                if tls.is_crowded() {
+                    std::future::pending().await
+                } else {
+                    self.socket.accept().await
+                }
+            };
+            match select(ended, pin!(arrived)).await {
+                Either::Left((Ok(accepted), _)) => return Ok(accepted),
+                Either::Left((Err(oneshot::Canceled), _)) => {}
+                Either::Right((arrived, _)) => {
+                    let (done, result) = oneshot::channel();
+                    executor::spawn(tls.clone().admit(arrived?, done));
+                    tls.running.borrow().push(result);
+                }
+            }
+        }
+    }
+}
+
+impl Handshakes {
+    fn is_crowded(&self) -> bool {
+        self.running.borrow().len() >= TLS_HANDSHAKES_MAX
+    }
+
+    async fn admit(
+        self: Rc<Self>,
+        (mut reader, writer, from): (SocketReader, SocketWriter, String),
+        done: oneshot::Sender<Accepted>,
+    ) {
+        let (mut incoming, began) = (BytesMut::new(), Instant::now());
+        let tls = match self.in_time(began, receive(&mut reader, &mut incoming, 0)).await {
+            // Load balancers probe like this.
+            Some(Ok(false) | Err(_)) => return,
+            _ if incoming.first() == Some(&HANDSHAKE) => {
+                let handshake = async {
+                    Session::establish(self.port.begin()?, (&mut reader, &writer), &mut incoming)
+                        .await
+                        .map(Some)
+                };
+                self.in_time(began, handshake)
+                    .await
+                    .unwrap_or_else(|| Err(io::Error::other("TLS: the handshake took too long")))
+            }
+            _ if self.port.takes_plain_text => Ok(None),
+            _ => {
+                writer.try_send(Bytes::from_static(self.refusal));
+                Err(io::Error::other(
+                    "this port requires TLS, and the other side has not begun with it",
+                ))
+            }
+        };
+        match tls {
+            Ok(tls) => {
+                let (reader, writer) = halves(reader, writer, incoming, tls);
+                drop(done.send((reader, writer, from)));
+            }
+            Err(error) => {
+                self.report(&from, &error);
+                // Closing with bytes unread would reset the connection, and the refusal might be lost.
+                writer.finish();
+                let discard = async {
+                    while let Ok(true) = receive(&mut reader, &mut incoming, 0).await {
+                        incoming.clear();
+                        executor::yield_now().await;
+                    }
+                };
+                self.in_time(began, discard).await;
+            }
+        }
+    }
+
+    async fn in_time<T>(&self, began: Instant, work: impl Future<Output = T>) -> Option<T> {
+        let allowed = || {
+            if self.is_crowded() { TLS_HANDSHAKE_TIMEOUT_CROWDED } else { TLS_HANDSHAKE_TIMEOUT }
+        };
+        let mut work = pin!(work);
+        while began.elapsed() < allowed() {
+            if let Either::Left((result, _)) =
+                select(&mut work, pin!(executor::sleep(TLS_HANDSHAKE_TIMEOUT_CROWDED))).await
+            {
+                return Some(result);
+            }
+        }
+        None
+    }
+
+    fn report(&self, from: &str, error: &io::Error) {
+        if self.reported.get().is_some_and(|last| last.elapsed() < TLS_REPORT_INTERVAL) {
+            return tracing::debug!(from, at = %self.address, "refused a connection: {error}");
+        }
+        self.reported.set(Some(Instant::now()));
+        tracing::warn!(from, at = %self.address, "refused a connection: {error}");
+    }
+}

@@ -1,0 +1,157 @@
+//! TLS over a socket of a core.
+//!
+//! The handshake is over before a stream is split. From then on only the sending half writes to the socket, so a read
+//! stays safe to cancel.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, BufRead as _, IoSlice, Write as _};
+use std::rc::Rc;
+
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
+use coracle_engine::env::{StreamReader as _, StreamWriter as _};
+use rustls::Connection;
+
+use super::net::{SocketReader, SocketWriter};
+use crate::limits::{TLS_BATCH_BYTES, TLS_RECEIVE_BYTES_MIN};
+use crate::tls::{closed_in_handshake, explain, is_valid_for};
+
+/// The state that the two halves of a stream share.
+pub(super) struct Session {
+    connection: RefCell<Connection>,
+    socket: SocketWriter,
+    /// Stays set if a write is given up: the stream may then end within a record.
+    is_writing: Cell<bool>,
+}
+
+impl Session {
+    /// Does the handshake. `incoming` has the bytes that were received and not used, before and after.
+    pub(super) async fn establish(
+        mut connection: Connection,
+        (reader, writer): (&mut SocketReader, &SocketWriter),
+        incoming: &mut BytesMut,
+    ) -> io::Result<Rc<Self>> {
+        connection.set_buffer_limit(Some(TLS_BATCH_BYTES));
+        let session = Self {
+            connection: connection.into(),
+            socket: writer.clone(),
+            is_writing: Cell::new(false),
+        };
+        session.flush(0).await?;
+        while session.connection.borrow().is_handshaking() {
+            if !receive(reader, incoming, 0).await? {
+                return Err(closed_in_handshake());
+            }
+            // After a failure there is an alert to send.
+            let processed = session.decrypt(incoming);
+            processed.and(session.flush(0).await)?;
+        }
+        Ok(Rc::new(session))
+    }
+
+    pub(super) fn peer_is(&self, host: &str) -> bool {
+        let connection = self.connection.borrow();
+        connection
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .is_some_and(|theirs| is_valid_for(theirs, host))
+    }
+
+    /// Fills `room` with as much as has arrived, at least a byte. 0 is the end of the stream, with close_notify or without:
+    /// our protocols notice a message that is cut off.
+    pub(super) async fn read(
+        &self,
+        reader: &mut SocketReader,
+        incoming: &mut BytesMut,
+        mut room: impl BufMut,
+    ) -> io::Result<usize> {
+        let wanted = room.remaining_mut();
+        while self.take_plain_text(&mut room) {
+            let has_some = room.remaining_mut() < wanted;
+            if has_some && incoming.is_empty() || !receive(reader, incoming, wanted).await? {
+                break;
+            }
+            self.decrypt(incoming)?;
+        }
+        Ok(wanted - room.remaining_mut())
+    }
+
+    /// True if there is room left, and more may come.
+    fn take_plain_text(&self, room: &mut impl BufMut) -> bool {
+        let mut connection = self.connection.borrow_mut();
+        let mut plain = connection.reader();
+        while room.has_remaining_mut() {
+            let chunk = match plain.fill_buf() {
+                Ok([]) => return false,
+                Ok(chunk) => chunk,
+                Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
+            };
+            let count = chunk.len().min(room.remaining_mut());
+            room.put_slice(&chunk[..count]);
+            plain.consume(count);
+        }
+        false
+    }
+
+    /// Hands the next part of `incoming`, which is not empty, to rustls.
+    fn decrypt(&self, incoming: &mut BytesMut) -> io::Result<()> {
+        let mut connection = self.connection.borrow_mut();
+        if connection.read_tls(&mut incoming.reader())? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        connection.process_new_packets().map(drop).map_err(|error| explain(&error))
+    }
+
+    pub(super) async fn write_all(&self, bufs: &mut Vec<Bytes>) -> io::Result<()> {
+        let mut slices: Vec<_> =
+            bufs.iter().filter(|buf| !buf.is_empty()).map(|buf| IoSlice::new(buf)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            let taken = self.connection.borrow_mut().writer().write_vectored(rest)?;
+            IoSlice::advance_slices(&mut rest, taken);
+            self.flush(taken).await?;
+        }
+        bufs.clear();
+        Ok(())
+    }
+
+    async fn flush(&self, plain_bytes: usize) -> io::Result<()> {
+        if self.is_writing.replace(true) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        let records = self.records(plain_bytes);
+        self.socket.clone().write_all(&mut vec![records.into()]).await?;
+        self.is_writing.set(false);
+        Ok(())
+    }
+
+    fn records(&self, plain_bytes: usize) -> Vec<u8> {
+        // A record of up to 16 KiB grows by less than 32 bytes.
+        let mut records = Vec::with_capacity(plain_bytes + plain_bytes / 512 + 32);
+        let mut connection = self.connection.borrow_mut();
+        while connection.write_tls(&mut records).is_ok_and(|count| count > 0) {}
+        records
+    }
+}
+
+impl Drop for Session {
+    /// OpenSSL reports an error for a stream that ends without close_notify.
+    fn drop(&mut self) {
+        if !self.is_writing.get() {
+            self.connection.get_mut().send_close_notify();
+            self.socket.try_send(self.records(0).into());
+        }
+    }
+}
+
+/// Waits until `incoming` is not empty. False at the end of the stream.
+pub(super) async fn receive(
+    reader: &mut SocketReader,
+    incoming: &mut BytesMut,
+    wanted: usize,
+) -> io::Result<bool> {
+    if incoming.is_empty() {
+        incoming.reserve(wanted.clamp(TLS_RECEIVE_BYTES_MIN, TLS_BATCH_BYTES));
+        reader.read(incoming).await?;
+    }
+    Ok(!incoming.is_empty())
+}

@@ -1,0 +1,67 @@
+//! The protection of a node's ports: loaded at the start, with a warning for each port that is open to a network.
+
+use std::net::IpAddr;
+
+use crate::Config;
+use crate::credentials::{self, CredentialsError, Reloaded, Secret};
+use crate::tls::{NodeTls, Port};
+
+#[derive(Clone, Default)]
+pub(crate) struct Security {
+    pub(crate) tls: NodeTls,
+    pub(crate) admin_token: Option<Reloaded<Secret>>,
+}
+
+impl Security {
+    /// Reads the files of a valid configuration.
+    pub(crate) fn load(config: &Config) -> Result<Self, CredentialsError> {
+        let file = config.admin_token_file.clone();
+        let admin_token = file
+            .map(|file| credentials::watch(vec![file.clone()], move || Secret::read(&file)))
+            .transpose()?;
+        let Some(files) = &config.tls else { return Ok(Self { admin_token, ..Self::default() }) };
+        let tls = NodeTls::load(files, admin_token.is_some())?;
+        if let Some(objection) =
+            config.own_member().and_then(|own| files.objection_of_peers(&own.peer_host))
+        {
+            tracing::warn!("peers will refuse this node: {} {objection}", files.cert.display());
+        }
+        if files.client_ca.is_some() && files.client_ca == files.ca {
+            tracing::warn!(
+                "clients and nodes share an authority, so any client has full access: give clients one of their own"
+            );
+        }
+        Ok(Self { tls, admin_token })
+    }
+
+    pub(crate) fn warn_of_peer_port(&self, address: &str) {
+        if !is_loopback(address) && takes_plain_text(self.tls.peers.as_ref()) {
+            tracing::warn!(
+                "the peer ports at {address} have no authentication: anyone who reaches them can read and change all data. \
+                 Require TLS with --tls-cert, --tls-key and --tls-ca"
+            );
+        }
+    }
+
+    pub(crate) fn warn_of_admin_port(&self, address: std::net::SocketAddr) {
+        if address.ip().is_loopback() || !takes_plain_text(self.tls.admin.as_ref()) {
+            return;
+        }
+        match self.admin_token {
+            None => tracing::warn!(
+                "the admin port {address} has no authentication: give --admin-token-file, or require TLS"
+            ),
+            Some(_) => tracing::warn!(
+                "the admin port {address} takes its token in plain text: require TLS"
+            ),
+        }
+    }
+}
+
+fn takes_plain_text(port: Option<&Port>) -> bool {
+    port.is_none_or(|port| port.takes_plain_text)
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}

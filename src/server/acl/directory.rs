@@ -1,0 +1,245 @@
+//! The users of one node, kept up to date by a thread that is a client of shard 0.
+//!
+//! The thread reads the register before each login of a stored user, so a change holds for new logins on all nodes as soon
+//! as it is acknowledged. While there are stored users it also polls, for the connections that are open. If shard 0 is not
+//! available, the users that were read last stay in force.
+
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use coracle_engine::layers::register::{Content, WRITTEN};
+use futures_channel::oneshot;
+
+use super::user::User;
+use super::{AclError, DEFAULT, Table};
+use crate::credentials::{self, CredentialsError, Reloaded, read_text};
+use crate::server::limits::{
+    USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
+};
+use crate::wait::wait_until;
+use crate::{Client, ClientBuilder, Config, Consistency, Secret, ShardId, StartError};
+
+const SHARD: ShardId = ShardId(0);
+
+/// The users at one moment.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct Users {
+    pub(super) configured: Arc<Table>,
+    /// `None` until they were read.
+    pub(super) stored: Option<Arc<Table>>,
+}
+
+impl Users {
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.configured.get(name).or_else(|| self.stored.as_ref()?.get(name))
+    }
+
+    pub(in crate::server) fn has(&self, name: &[u8]) -> bool {
+        self.get(name).is_some()
+    }
+
+    pub(super) fn sorted(&self) -> Vec<&Arc<User>> {
+        let mut all: Vec<_> = self
+            .configured
+            .iter()
+            .chain(self.stored.iter().flat_map(|stored| stored.iter()))
+            .collect();
+        all.sort_by_key(|user| &user.name);
+        all.dedup_by(|a, b| a.name == b.name);
+        all
+    }
+
+    /// The user of a new connection, unless it has to log in.
+    pub(super) fn anonymous(&self) -> Option<&Arc<User>> {
+        self.get(DEFAULT.as_bytes()).filter(|user| user.is_on && user.takes_any_password)
+    }
+
+    pub(in crate::server) fn need_login(&self) -> bool {
+        self.anonymous().is_none()
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.configured, &other.configured)
+            && self.stored.as_ref().map(Arc::as_ptr) == other.stored.as_ref().map(Arc::as_ptr)
+    }
+}
+
+/// Work for the thread. It has no `Debug`, because rules contain passwords.
+pub(in crate::server) enum Job {
+    Read,
+    Set {
+        name: Vec<u8>,
+        rules: Vec<Vec<u8>>,
+        /// Whether all members are known to have a register. Once it was written, they have.
+        may_be_first: Result<(), Box<AclError>>,
+    },
+    Delete(Vec<Vec<u8>>),
+}
+
+/// The number of users that a job has changed.
+pub(super) type Outcome = Result<usize, AclError>;
+type Queued = (Job, oneshot::Sender<Outcome>);
+
+/// Each core has a clone. The thread ends with the last one.
+#[derive(Clone)]
+pub(in crate::server) struct Directory {
+    configured: Reloaded<Table>,
+    stored: Arc<ArcSwapOption<Table>>,
+    jobs: Option<SyncSender<Queued>>,
+}
+
+/// For a server without a node: one user, who may do everything.
+impl Default for Directory {
+    fn default() -> Self {
+        let open = Table::configured(None, None).expect("the rules of the default user are valid");
+        Self {
+            configured: ArcSwap::from_pointee(open).into(),
+            stored: ArcSwapOption::from_pointee(Table::default()).into(),
+            jobs: None,
+        }
+    }
+}
+
+impl Directory {
+    pub(in crate::server) fn start(
+        config: &Config,
+        cluster: ClientBuilder,
+    ) -> Result<Self, StartError> {
+        let Config { acl_file, requirepass, requirepass_file, .. } = config.clone();
+        let files = acl_file.iter().chain(&requirepass_file).cloned().collect();
+        let configured = credentials::watch(files, move || {
+            let text = acl_file.as_deref().map(read_text).transpose()?;
+            let password =
+                requirepass_file.as_deref().map(Secret::read).transpose()?.or(requirepass.clone());
+            Table::configured(text.as_deref(), password.as_ref()).map_err(|reason| {
+                CredentialsError { path: acl_file.clone().unwrap_or_default(), reason }
+            })
+        })?;
+        let (stored, (jobs, queue)) = (Arc::default(), mpsc::sync_channel(USER_JOBS_MAX));
+        let store = Store {
+            cluster,
+            client: None,
+            content: Content::default(),
+            table: Arc::default(),
+            published: Arc::clone(&stored),
+        };
+        let thread = std::thread::Builder::new().name(format!("users-{}", config.id));
+        thread.spawn(move || store.run(&queue)).map_err(StartError::Keeper)?;
+        Ok(Self { configured, stored, jobs: Some(jobs) })
+    }
+
+    pub(in crate::server) fn users(&self) -> Users {
+        Users { configured: self.configured.load_full(), stored: self.stored.load_full() }
+    }
+
+    pub(super) async fn run(&self, job: Job) -> Outcome {
+        let jobs =
+            self.jobs.as_ref().ok_or_else(|| unavailable("this server runs without a node"))?;
+        let (answer, outcome) = oneshot::channel();
+        jobs.try_send((job, answer)).map_err(|_| AclError::Busy)?;
+        outcome.await.unwrap_or(Err(AclError::OutcomeUnknown))
+    }
+}
+
+fn unavailable(reason: impl ToString) -> AclError {
+    AclError::Unavailable(reason.to_string())
+}
+
+struct Store {
+    cluster: ClientBuilder,
+    client: Option<Client>,
+    content: Content,
+    table: Arc<Table>,
+    published: Arc<ArcSwapOption<Table>>,
+}
+
+impl Store {
+    fn run(mut self, queue: &Receiver<Queued>) {
+        loop {
+            let first = match queue.recv_timeout(if self.client.is_some() {
+                USERS_POLL_INTERVAL
+            } else {
+                Duration::MAX
+            }) {
+                Ok(first) => Some(first),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            if first.is_none() && self.content.value.is_empty() {
+                // No connection can have a stored user.
+                self.client = None;
+                continue;
+            }
+            // One read serves all that have asked before it.
+            let jobs: Vec<_> =
+                first.into_iter().chain(queue.try_iter().take(USER_JOBS_MAX)).collect();
+            let (reads, changes): (Vec<_>, _) =
+                jobs.into_iter().partition(|(job, _)| matches!(job, Job::Read));
+            let read = self.read(Instant::now() + USERS_READ_TIMEOUT).map(|_| 0);
+            reads.into_iter().for_each(|(_, answer)| drop(answer.send(read.clone())));
+            let deadline = Instant::now() + USERS_CHANGE_TIMEOUT;
+            changes
+                .into_iter()
+                .for_each(|(job, answer)| drop(answer.send(self.change(&job, deadline))));
+        }
+    }
+
+    fn read(&mut self, deadline: Instant) -> Result<Client, AclError> {
+        let late = || unavailable("no leader has answered in time");
+        let client = match &self.client {
+            Some(client) => client.clone(),
+            None => {
+                let connecting = self.cluster.clone().timeout(USERS_CHANGE_TIMEOUT).connect();
+                self.client
+                    .insert(
+                        wait_until(deadline, connecting).ok_or_else(late)?.map_err(unavailable)?,
+                    )
+                    .clone()
+            }
+        };
+        let answer = wait_until(
+            deadline,
+            client.query(SHARD, self.content.query(), Consistency::Linearizable),
+        );
+        if let Some(newer) = self.content.newer(answer.ok_or_else(late)?.map_err(unavailable)?) {
+            self.table = Table::decode(&newer.value).map_err(unavailable)?.into();
+            self.content = newer;
+        }
+        self.published.store(Some(self.table.clone()));
+        Ok(client)
+    }
+
+    /// Repeats the change on the newest users until no other node comes in between.
+    fn change(&mut self, job: &Job, deadline: Instant) -> Outcome {
+        while Instant::now() < deadline {
+            let client = self.read(deadline)?;
+            let (mut table, version) = (Table::clone(&self.table), self.content.version + 1);
+            let count = match job {
+                Job::Read => 0,
+                Job::Set { may_be_first: Err(refusal), .. } if version == 1 => {
+                    return Err(*refusal.clone());
+                }
+                Job::Set { name, rules, .. } => table.set(name, rules, version).map(|()| 1)?,
+                Job::Delete(names) => names.iter().filter(|name| table.remove(name)).count(),
+            };
+            if table == *self.table {
+                return Ok(count);
+            }
+            let value = table.encode()?;
+            match client.propose(SHARD, self.content.replacement(value.as_bytes())).wait() {
+                Ok(committed) if committed.reply == WRITTEN => {
+                    (self.content, self.table) =
+                        (Content { version, value: value.into() }, table.into());
+                    self.published.store(Some(self.table.clone()));
+                    return Ok(count);
+                }
+                Ok(_) => {}
+                Err(error) if error.outcome_is_unknown() => return Err(AclError::OutcomeUnknown),
+                Err(error) => return Err(unavailable(error)),
+            }
+        }
+        Err(AclError::Busy)
+    }
+}

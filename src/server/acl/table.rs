@@ -1,0 +1,99 @@
+//! A set of users, and its two forms as text: the ACL file, and the value of the register.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::user::User;
+use super::{AclError, DEFAULT};
+use crate::Secret;
+use crate::server::limits::USERS_BYTES_MAX;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::server) struct Table(BTreeMap<String, Arc<User>>);
+
+impl Table {
+    /// The users of a node's configuration. With an ACL file, `default` is off unless a line or the password says otherwise.
+    pub(super) fn configured(
+        file: Option<&str>,
+        password: Option<&Secret>,
+    ) -> Result<Self, String> {
+        let mut table = Self::default();
+        let lines = (1..).zip(file.unwrap_or_default().lines().map(str::trim));
+        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+            table.add_line(line, 0).map_err(|reason| format!("line {number}: {reason}"))?;
+        }
+        let rule = password.map(|password| format!(">{}", password.expose()));
+        let rules: &[&str] = match (table.get(DEFAULT.as_bytes()), &rule) {
+            (Some(_), Some(_)) => {
+                return Err(
+                    "it has the default user, and requirepass is set, too; keep one".to_owned()
+                );
+            }
+            (Some(_), None) => return Ok(table),
+            (None, Some(rule)) => &["on", rule, "~*", "+@all"],
+            (None, None) if file.is_some() => &[],
+            (None, None) => &["on", "nopass", "~*", "+@all"],
+        };
+        table.set(DEFAULT.as_bytes(), rules, 0).map_err(|error| error.to_string())?;
+        Ok(table)
+    }
+
+    /// Reads the register: for each user the version that created it, a space, and its line of an ACL file.
+    pub(in crate::server) fn decode(value: &[u8]) -> Result<Self, String> {
+        let mut table = Self::default();
+        for line in String::from_utf8_lossy(value).lines() {
+            let (created, line) = line.split_once(' ').unwrap_or_default();
+            table.add_line(line, created.parse().map_err(|_| "a stored user has no version")?)?;
+        }
+        Ok(table)
+    }
+
+    pub(super) fn encode(&self) -> Result<String, AclError> {
+        let text: String = self.iter().map(|user| format!("{} {user}\n", user.created)).collect();
+        if text.len() <= USERS_BYTES_MAX { Ok(text) } else { Err(AclError::TooManyUsers) }
+    }
+
+    /// The lines of an ACL file.
+    pub(in crate::server) fn lines(&self) -> Vec<String> {
+        self.iter().map(ToString::to_string).collect()
+    }
+
+    fn add_line(&mut self, line: &str, created: u64) -> Result<(), String> {
+        let mut words = line.split_whitespace();
+        let (Some("user"), Some(name)) = (words.next(), words.next()) else {
+            return Err("expected `user NAME RULE...`".to_owned());
+        };
+        if self.0.contains_key(name) {
+            return Err("this user has a line already".to_owned());
+        }
+        self.set(name.as_bytes(), words, created)
+            .map_err(|error| error.to_string().trim_start_matches("ERR ").to_owned())
+    }
+
+    /// Applies all rules to a user or none. `version` is that of a new user.
+    pub(super) fn set(
+        &mut self,
+        name: &[u8],
+        rules: impl IntoIterator<Item = impl AsRef<[u8]>>,
+        version: u64,
+    ) -> Result<(), AclError> {
+        let user = self
+            .get(name)
+            .map_or_else(|| User::new(name, version), |user| Ok(User::clone(user)))?
+            .with(rules)?;
+        self.0.insert(user.name.clone(), Arc::new(user));
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self, name: &[u8]) -> bool {
+        str::from_utf8(name).is_ok_and(|name| self.0.remove(name).is_some())
+    }
+
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+        self.0.get(str::from_utf8(name).ok()?)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<User>> {
+        self.0.values()
+    }
+}

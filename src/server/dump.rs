@@ -1,0 +1,64 @@
+//! Reads the keys and users out of a snapshot of the server, a chunk at a time, for backups.
+
+use std::cell::RefCell;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::{Apply, Restore, SnapshotError, StateMachine};
+
+use super::acl::Table;
+pub use super::kv::Item;
+use super::kv::Loading;
+use super::machine::{Layered, layered};
+
+/// The reader of one snapshot.
+pub struct Dump(Layered<Keys>);
+
+impl Dump {
+    /// Begins before the first chunk.
+    ///
+    /// # Errors
+    /// [`SnapshotError`].
+    pub fn begin() -> Result<Self, SnapshotError> {
+        let mut machine = layered(Keys(Loading::passing_on().into()));
+        machine.restore(Restore::Begin).map(|()| Self(machine))
+    }
+
+    /// The keys that are complete with this chunk, without expired ones.
+    ///
+    /// # Errors
+    /// The snapshot is damaged, or not one of the server.
+    pub fn chunk(&mut self, chunk: &Bytes) -> Result<Vec<Item>, SnapshotError> {
+        self.0.restore(Restore::Chunk(chunk))?;
+        Ok(self.0.machine().machine().machine().0.borrow_mut().take_passed())
+    }
+
+    /// Checks that the snapshot was whole, and returns its users as lines of an ACL file.
+    ///
+    /// # Errors
+    /// As [`Dump::chunk`].
+    pub fn end(mut self) -> Result<Vec<String>, SnapshotError> {
+        self.0.restore(Restore::End)?;
+        Ok(Table::decode(&self.0.content().value).map_err(SnapshotError::Damaged)?.lines())
+    }
+}
+
+/// Stands where the key-value machine would, so that the layers around it take their parts of the snapshot.
+struct Keys(RefCell<Loading>);
+
+impl StateMachine for Keys {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
+        unreachable!("a dump is only restored");
+    }
+
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {
+        unreachable!("a dump is only restored");
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        match part {
+            Restore::Begin => Ok(()),
+            Restore::Chunk(chunk) => self.0.get_mut().chunk(chunk),
+            Restore::End => self.0.get_mut().check_end().map(drop),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The `[tls]` table of a node's configuration.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// The use of TLS on one kind of port. A running cluster goes through the modes in order, with a rolling restart for each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[cfg_attr(feature = "server", derive(clap::ValueEnum))]
+#[serde(rename_all = "lowercase")]
+pub enum TlsMode {
+    /// Plain text only.
+    Off,
+    /// Accept both; connect to peers in plain text.
+    Accept,
+    /// Accept both; connect to peers with TLS.
+    Prefer,
+    /// TLS only.
+    #[default]
+    Require,
+}
+
+/// The certificates of a node, and the ports that use them. All files are PEM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TlsConfig {
+    /// The certificate of the node, followed by any intermediate ones. It names the node's hosts.
+    pub cert: PathBuf,
+    /// Its private key, not encrypted.
+    pub key: PathBuf,
+    /// The authorities of nodes and administrators. Any certificate from them gives full access to the cluster.
+    pub ca: Option<PathBuf>,
+    /// If set, the client ports demand a certificate from these authorities, or from `ca`.
+    pub client_ca: Option<PathBuf>,
+    /// The mode of the client ports.
+    pub clients: TlsMode,
+    /// The mode of the peer ports.
+    pub peers: TlsMode,
+    /// The mode of the admin port.
+    pub admin: TlsMode,
+}
+
+impl TlsConfig {
+    /// Requires TLS on all ports.
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        Self { cert: cert.into(), key: key.into(), ca: Some(ca.into()), ..Self::default() }
+    }
+
+    /// The reason why these settings cannot work, if there is one.
+    pub(crate) fn flaw(&self, has_admin_token: bool) -> Option<&'static str> {
+        if self.cert.as_os_str().is_empty() || self.key.as_os_str().is_empty() {
+            Some("TLS needs a certificate and its key: give --tls-cert and --tls-key")
+        } else if self.ca.is_some() {
+            None
+        } else if self.peers != TlsMode::Off {
+            Some("TLS between nodes needs their authority: give --tls-ca, or --tls-peers off")
+        } else if self.admin != TlsMode::Off && !has_admin_token {
+            Some(
+                "TLS on the admin port needs --tls-ca or --admin-token-file; or give --tls-admin off",
+            )
+        } else {
+            None
+        }
+    }
+}

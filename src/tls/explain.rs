@@ -1,0 +1,65 @@
+//! The failures of TLS in words that say which side has to change what.
+
+use std::io;
+
+use rustls::{AlertDescription as Alert, CertificateError as Certificate, Error};
+
+pub(crate) fn explain(error: &Error) -> io::Error {
+    let refused = |why| format!("the other side refuses our certificate: {why}");
+    let text = match error {
+        Error::NoCertificatesPresented => "the other side has shown no certificate".to_owned(),
+        Error::InvalidCertificate(flaw) => {
+            format!("the certificate of the other side {}", flaw_of(flaw))
+        }
+        Error::AlertReceived(Alert::CertificateRequired) => {
+            "the other side demands a certificate, and we have none".to_owned()
+        }
+        Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
+            refused("it is from an authority that is not trusted there")
+        }
+        Error::AlertReceived(Alert::CertificateExpired) => {
+            refused("it has expired or is not valid yet")
+        }
+        Error::AlertReceived(Alert::BadCertificate) => refused("it may be for another host"),
+        Error::AlertReceived(Alert::UnsupportedCertificate) => {
+            refused("check its extended key usage")
+        }
+        Error::InvalidMessage(_) => "the other side does not speak TLS on this port".to_owned(),
+        other => other.to_string(),
+    };
+    io::Error::new(io::ErrorKind::PermissionDenied, format!("TLS: {text}"))
+}
+
+/// The end of a sentence about a certificate.
+pub(super) fn flaw_of(flaw: &Certificate) -> String {
+    match flaw {
+        Certificate::UnknownIssuer | Certificate::BadSignature => {
+            "is from an authority that is not trusted".to_owned()
+        }
+        Certificate::Expired | Certificate::ExpiredContext { .. } => "has expired".to_owned(),
+        Certificate::NotValidYet | Certificate::NotValidYetContext { .. } => {
+            "is not valid yet; check the clocks".to_owned()
+        }
+        Certificate::NotValidForNameContext { expected, .. } => {
+            format!(
+                "is not valid for the host {}, which has to be among its subject alternative names",
+                expected.to_str()
+            )
+        }
+        // rustls hands these two on without a type of its own, and both are what `openssl` makes by default.
+        other if other.to_string().contains("CaUsedAsEndEntity") => {
+            "is that of an authority; use one that the authority has issued".to_owned()
+        }
+        other if other.to_string().contains("UnsupportedCertVersion") => {
+            "is of X.509 version 1; issue it with a subject alternative name".to_owned()
+        }
+        other => format!("is not valid: {other}"),
+    }
+}
+
+pub(crate) fn closed_in_handshake() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "TLS: the other side has closed the connection in the handshake; does it use TLS?",
+    )
+}

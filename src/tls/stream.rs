@@ -1,0 +1,125 @@
+//! TLS over the sockets of plain threads. That of cores is in `runtime::tls`.
+
+use std::io::{self, Read, Write};
+
+use rustls::Connection;
+
+use super::{Connector, Port, closed_in_handshake, explain};
+
+/// A socket, with TLS or without. Written bytes may stay in a buffer until [`Write::flush`].
+#[derive(Debug)]
+pub struct Stream<S> {
+    socket: S,
+    tls: Option<Box<Connection>>,
+}
+
+impl<S: Read + Write> Stream<S> {
+    /// Plain text.
+    pub fn plain(socket: S) -> Self {
+        Self { socket, tls: None }
+    }
+
+    /// With a connector, does the handshake and checks that the other side is `host`.
+    ///
+    /// # Errors
+    /// Those of the socket, or [`io::ErrorKind::PermissionDenied`] if TLS fails. A refusal of our own certificate may
+    /// come with the first read instead.
+    pub fn connect(socket: S, connector: Option<&Connector>, host: &str) -> io::Result<Self> {
+        match connector {
+            Some(connector) => Self::shake_hands(socket, connector.begin(host)?),
+            None => Ok(Self::plain(socket)),
+        }
+    }
+
+    /// As [`Stream::connect`], for a socket that does not block: the first write begins the handshake, and reads finish it.
+    ///
+    /// # Errors
+    /// `host` is not a host name.
+    pub fn begin(socket: S, connector: Option<&Connector>, host: &str) -> io::Result<Self> {
+        let mut tls = connector.map(|connector| connector.begin(host).map(Box::new)).transpose()?;
+        // What is written during the handshake has to wait here: the socket would not tell when to write it again.
+        tls.iter_mut().for_each(|tls| tls.set_buffer_limit(None));
+        Ok(Self { socket, tls })
+    }
+
+    pub(crate) fn accept(socket: S, port: &Port) -> io::Result<Self> {
+        Self::shake_hands(socket, port.begin()?)
+    }
+
+    fn shake_hands(mut socket: S, mut tls: Connection) -> io::Result<Self> {
+        send(&mut tls, &mut socket)?;
+        while tls.is_handshaking() {
+            match receive(&mut tls, &mut socket) {
+                Ok(true) => send(&mut tls, &mut socket)?,
+                Ok(false) => return Err(closed_in_handshake()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "TLS: no answer to the handshake; does the other side use TLS?",
+                    ));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self { socket, tls: Some(Box::new(tls)) })
+    }
+
+    /// The socket, for its options.
+    pub fn socket(&mut self) -> &mut S {
+        &mut self.socket
+    }
+
+    /// Whether the other side has shown a trusted certificate.
+    pub(crate) fn is_certified(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.peer_certificates().is_some())
+    }
+}
+
+fn send(tls: &mut Connection, socket: &mut impl Write) -> io::Result<()> {
+    while tls.wants_write() {
+        if tls.write_tls(socket)? == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+    }
+    Ok(())
+}
+
+/// False at the end of the stream.
+fn receive(tls: &mut Connection, socket: &mut (impl Read + Write)) -> io::Result<bool> {
+    let count = tls.read_tls(socket)?;
+    if let Err(error) = tls.process_new_packets() {
+        let _ = send(tls, socket); // the alert, if the other side is still there
+        return Err(explain(&error));
+    }
+    Ok(count > 0)
+}
+
+impl<S: Read + Write> Read for Stream<S> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.read(buf) };
+        while tls.wants_read() {
+            let is_handshaking = tls.is_handshaking();
+            // Our protocols notice a message that is cut off, so an end without close_notify is no error.
+            if !receive(tls, &mut self.socket)? {
+                return Ok(0);
+            }
+            if is_handshaking {
+                send(tls, &mut self.socket)?;
+            }
+        }
+        tls.reader().read(buf)
+    }
+}
+
+impl<S: Read + Write> Write for Stream<S> {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.write(buf) };
+        send(tls, &mut self.socket)?;
+        tls.writer().write(buf)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.tls.as_mut().map_or(Ok(()), |tls| send(tls, &mut self.socket))
+    }
+}

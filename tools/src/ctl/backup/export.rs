@@ -1,0 +1,132 @@
+//! Writes the keys of all shards to an RDB file, each shard as of one moment.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+use std::time::Duration;
+
+use coracle::admin::protocol::{Answer, FailureKind, Request};
+use coracle::server::dump::Dump;
+use coracle::{NodeId, ShardId};
+use indicatif::ProgressBar;
+
+use super::{FORMAT, Manifest, checksum_of, unix_ms};
+use crate::ctl::client::{AdminClient, CallError, unexpected};
+use crate::ctl::cluster::Cluster;
+use crate::ctl::new_file::NewFile;
+use crate::ctl::session::Session;
+use crate::ctl::{CtlError, rdb};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The reason why a shard was not fetched.
+enum Setback {
+    Passing(String),
+    Final(CtlError),
+}
+
+impl From<CallError> for Setback {
+    fn from(error: CallError) -> Self {
+        match error.kind() {
+            FailureKind::Refused | FailureKind::Invalid => {
+                Self::Final(CtlError::Refused(error.to_string()))
+            }
+            _ => Self::Passing(error.to_string()),
+        }
+    }
+}
+
+struct Export<'a> {
+    path: &'a Path,
+    writer: rdb::Writer<'a>,
+    manifest: Manifest,
+    connections: BTreeMap<NodeId, AdminClient>,
+}
+
+/// The timeout of the session applies to each shard.
+pub(super) fn write(session: &mut Session, path: &Path) -> Result<Manifest, CtlError> {
+    let unwritable = |error| CtlError::file(path, error);
+    let file = NewFile::create(path)?;
+    let mut cluster = session.look_once()?;
+    let manifest = Manifest {
+        format: FORMAT,
+        cluster: cluster.name.clone(),
+        began_unix_ms: unix_ms(),
+        ..Manifest::default()
+    };
+    let mut export = Export {
+        path,
+        writer: rdb::Writer::new(file.file()).map_err(unwritable)?,
+        manifest,
+        connections: BTreeMap::new(),
+    };
+    for shard in
+        ProgressBar::new(cluster.shard_count.into()).wrap_iter(0..cluster.shard_count).map(ShardId)
+    {
+        session.renew();
+        let mark = export.writer.mark();
+        while let Err(setback) =
+            leader_of(&cluster, shard).and_then(|leader| export.fetch(session, leader, shard))
+        {
+            match setback {
+                Setback::Final(error) => return Err(error),
+                Setback::Passing(reason) if session.left().is_zero() => {
+                    return Err(CtlError::Unfit(format!(
+                        "shard {shard} could not be copied within --timeout-s: {reason}"
+                    )));
+                }
+                Setback::Passing(_) => session.pause(RETRY_PAUSE),
+            }
+            export.connections.clear();
+            export.writer.rewind(mark.clone()).map_err(unwritable)?;
+            cluster = session.look()?;
+        }
+    }
+    let Export { writer, manifest, .. } = { export };
+    let checksum = format!("{:016x}", writer.finish().map_err(unwritable)?);
+    let manifest = Manifest { checksum, users_checksum: checksum_of(&manifest.users), ..manifest };
+    file.finish(&[]).map(|()| manifest)
+}
+
+fn leader_of(cluster: &Cluster, shard: ShardId) -> Result<NodeId, Setback> {
+    let shard = cluster.shards.get(&shard);
+    shard.and_then(|shard| shard.leader).ok_or_else(|| {
+        let silence =
+            shard.and_then(|shard| cluster.nodes.get(&shard.hearsay?)?.heard.as_ref().err());
+        Setback::Passing(silence.map_or("it has no leader".to_owned(), |reason| {
+            format!("its leader does not answer: {reason}")
+        }))
+    })
+}
+
+impl Export<'_> {
+    fn fetch(&mut self, session: &Session, leader: NodeId, shard: ShardId) -> Result<(), Setback> {
+        let client = match self.connections.entry(leader) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(place) => place.insert(session.connect(leader)?),
+        };
+        let Answer::Copy { index, chunks } =
+            client.call(Request::Copy { shard: shard.0 }, session.timeout())?
+        else {
+            return Err(unexpected(&format!("node {leader}")).into());
+        };
+        // The chunks have passed their checksums by then.
+        let foreign = |error| {
+            Setback::Final(CtlError::Unfit(format!(
+                "shard {shard} does not hold the keys of a Coracle server: {error}"
+            )))
+        };
+        let (mut dump, mut keys) = (Dump::begin().map_err(foreign)?, 0);
+        for (bytes, checksum) in chunks {
+            for item in dump.chunk(&client.chunk(bytes, checksum)?).map_err(foreign)? {
+                let written = self.writer.key(&item.key, &item.value, item.deadline_ms);
+                written.map_err(|error| Setback::Final(CtlError::file(self.path, error)))?;
+                keys += 1;
+            }
+        }
+        self.manifest.users.extend(dump.end().map_err(foreign)?);
+        self.manifest.keys += keys;
+        self.manifest.indices.push(index);
+        Ok(())
+    }
+}

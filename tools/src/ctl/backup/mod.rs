@@ -1,0 +1,162 @@
+//! `backup`, `export`, `restore` and `import`: all keys out of a running cluster, and into one.
+//!
+//! `export` fetches a new snapshot of each shard from its leader's admin port and writes the keys to one RDB file.
+//! `import` checks a whole RDB file and then writes its keys as a client, so the target may have any number of nodes,
+//! cores and shards. A backup is an export and a [`Manifest`], which is written last.
+//!
+//! | failure | result |
+//! |---|---|
+//! | a leader is lost, or a chunk is damaged, while a shard is fetched | that shard is fetched again |
+//! | a backup is interrupted | it has no manifest, and `restore` refuses it |
+//! | a file is damaged, or has keys that the target cannot store | nothing is written |
+//! | a leader is lost while keys are written | the writes are repeated, which is harmless |
+//! | a restore is interrupted | the target has a part; `--merge` goes on |
+
+mod export;
+mod import;
+mod redis;
+mod target;
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub use self::import::ImportArgs;
+use self::import::Source;
+pub(super) use self::import::import;
+use self::target::Target;
+pub use self::target::TargetArgs;
+use super::new_file::{NewFile, create_dir};
+use super::session::Session;
+use super::show::count_of;
+use super::{CtlError, Done};
+
+const FORMAT: u32 = 1;
+const KEYS: &str = "keys.rdb";
+const MANIFEST: &str = "backup.json";
+
+/// The description of a backup.
+#[derive(Debug, Default, Deserialize, Serialize)]
+struct Manifest {
+    format: u32,
+    cluster: String,
+    began_unix_ms: u64,
+    keys: usize,
+    /// Of the RDB file, hexadecimal.
+    checksum: String,
+    /// The stored users, as lines of an ACL file.
+    users: Vec<String>,
+    /// CRC-32 of these lines, joined by line feeds.
+    users_checksum: u32,
+    /// For each shard, the last log entry that the backup includes.
+    indices: Vec<u64>,
+}
+
+impl Manifest {
+    fn read(dir: &Path) -> Result<Self, CtlError> {
+        let path = dir.join(MANIFEST);
+        let file = File::open(&path).map_err(|error| {
+            CtlError::file(
+                &path,
+                format!(
+                    "{error}; this is not a finished backup. For an RDB file, use coraclectl import"
+                ),
+            )
+        })?;
+        let manifest: Self = serde_json::from_reader(BufReader::new(file))
+            .map_err(|error| CtlError::file(&path, error))?;
+        if manifest.format != FORMAT {
+            return Err(CtlError::file(
+                &path,
+                format!("format {} needs a newer coraclectl", manifest.format),
+            ));
+        }
+        if manifest.users_checksum != checksum_of(&manifest.users) {
+            return Err(CtlError::file(&path, "the users in it are damaged"));
+        }
+        Ok(manifest)
+    }
+}
+
+fn checksum_of(users: &[String]) -> u32 {
+    crc32fast::hash(users.join("\n").as_bytes())
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+pub(super) fn export(session: &mut Session, path: &Path) -> Result<Done, CtlError> {
+    let Manifest { keys, .. } = export::write(session, path)?;
+    Ok(Done::new(
+        format!("exported {} to {}", count_of(keys, "key"), path.display()),
+        json!({"keys": keys}),
+    ))
+}
+
+pub(super) fn backup(session: &mut Session, dir: &Path) -> Result<Done, CtlError> {
+    create_dir(dir).map_err(|error| CtlError::file(dir, error))?;
+    let file = NewFile::create(&dir.join(MANIFEST))?;
+    let manifest = export::write(session, &dir.join(KEYS))?;
+    file.finish(format!("{:#}\n", json!(manifest)).as_bytes())?;
+    Ok(summary("backed up", &manifest, 0))
+}
+
+/// The arguments of `restore`.
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// The directory of the backup.
+    dir: PathBuf,
+    /// Only check that the backup is whole; no cluster is needed.
+    #[arg(long)]
+    check: bool,
+    /// Restore the keys only.
+    #[arg(long)]
+    skip_users: bool,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done, CtlError> {
+    let (mut manifest, path) = (Manifest::read(&args.dir)?, args.dir.join(KEYS));
+    let source = Source::open(&path)?;
+    if format!("{:016x}", source.checksum) != manifest.checksum {
+        return Err(CtlError::file(
+            &path,
+            format!("this is not the file that {MANIFEST} describes"),
+        ));
+    }
+    if args.check {
+        return Ok(summary("the backup is whole:", &manifest, 0));
+    }
+    let mut target = Target::open(session, &args.target)?;
+    let expired = source.write_to(&mut target)?;
+    if args.skip_users {
+        manifest.users.clear();
+    }
+    manifest.users.iter().try_for_each(|line| target.set_user(line)).map_err(|error| {
+        CtlError::Refused(format!(
+            "all keys are restored, but not all users, whom {MANIFEST} lists: {error}"
+        ))
+    })?;
+    Ok(summary("restored", &manifest, expired))
+}
+
+fn summary(verb: &str, manifest: &Manifest, expired: usize) -> Done {
+    let (keys, users) = (manifest.keys.saturating_sub(expired), manifest.users.len());
+    let text = format!(
+        "{verb} {} and {}{}",
+        count_of(keys, "key"),
+        count_of(users, "user"),
+        note_on(expired)
+    );
+    Done::new(text, json!({"keys": keys, "users": users, "expired": expired}))
+}
+
+fn note_on(expired: usize) -> String {
+    if expired == 0 { String::new() } else { format!("; {} had expired", count_of(expired, "key")) }
+}

@@ -1,0 +1,62 @@
+//! An output file that appears whole and durable, or not at all. Only its owner may read it.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+use super::CtlError;
+
+pub(super) struct NewFile {
+    temporary: NamedTempFile,
+    path: PathBuf,
+}
+
+impl NewFile {
+    pub(super) fn create(path: &Path) -> Result<Self, CtlError> {
+        if path.symlink_metadata().is_ok() {
+            return Err(CtlError::file(
+                path,
+                "it exists already; remove it or choose another name",
+            ));
+        }
+        let temporary = tempfile::Builder::new().prefix("unfinished-").tempfile_in(parent(path));
+        Ok(Self {
+            temporary: temporary.map_err(|error| CtlError::file(parent(path), error.kind()))?,
+            path: path.to_owned(),
+        })
+    }
+
+    pub(super) fn file(&self) -> &File {
+        self.temporary.as_file()
+    }
+
+    /// Appends the last bytes, and gives the file its name.
+    pub(super) fn finish(self, last: &[u8]) -> Result<(), CtlError> {
+        let Self { mut temporary, path } = self;
+        let finish = || {
+            temporary.write_all(last)?;
+            temporary.as_file().sync_all()?;
+            temporary.persist_noclobber(&path)?;
+            sync_name(&path)
+        };
+        finish().map_err(|error| CtlError::file(&path, error))
+    }
+}
+
+/// Creates a directory and its parents durably.
+pub(super) fn create_dir(path: &Path) -> io::Result<()> {
+    let missing =
+        Vec::from_iter(path.ancestors().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()));
+    std::fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(sync_name)
+}
+
+fn sync_name(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?.sync_all()
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

@@ -1,0 +1,25 @@
+//! The RDB file of Redis, as far as string keys and their expiry go. Backups and exports are written in it.
+//!
+//! ```text
+//! file = "REDIS" | version, 4 digits | record ... | 0xFF | CRC-64 of all before, LE; 0 if it was not computed
+//! key  = [0xFC | expiry in ms, u64 LE] | type, 0 for a string | key | value
+//! ```
+
+mod read;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+pub(super) use read::{Key, Reader, Record};
+pub(super) use write::Writer;
+
+use crc::{CRC_64_REDIS, Crc, Table};
+
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+type Digest = crc::Digest<'static, u64, Table<16>>;
+
+const STRING: u8 = 0;
+const EXPIRY_MS: u8 = 0xfc;
+const DATABASE: u8 = 0xfe;
+const END: u8 = 0xff;

@@ -1,0 +1,296 @@
+//! Reads versions 1 to 12 (up to Redis 8.0 and Valkey 8) a key at a time. Values that are no strings are passed over.
+
+use std::io::{self, BufRead};
+
+use coracle::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
+use thiserror::Error;
+
+use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};
+
+const VERSION_MAX: u32 = 12;
+const CHECKSUM_SINCE: u32 = 5;
+
+const SLOT_SIZES: u8 = 0xf4;
+const FUNCTIONS: u8 = 0xf5;
+const MODULE_DATA: u8 = 0xf7;
+const IDLE_TIME: u8 = 0xf8;
+const FREQUENCY: u8 = 0xf9;
+const PROPERTY: u8 = 0xfa;
+const TABLE_SIZES: u8 = 0xfb;
+const EXPIRY_S: u8 = 0xfd;
+
+#[derive(Debug, Error)]
+pub(in crate::ctl) enum RdbError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("not an RDB file; unpack it if it is compressed, or have Redis write one with SAVE")]
+    NotRdb,
+    #[error("RDB version {0} is not supported, only 1 to {VERSION_MAX}")]
+    Version(u32),
+    #[error("the file is cut off at byte {0}")]
+    CutOff(u64),
+    #[error("the file is damaged before byte {0}: {1}")]
+    Damaged(u64, &'static str),
+    #[error(
+        "more follows the RDB data at byte {0}; if this is an append-only file, have Redis write an RDB file with SAVE"
+    )]
+    Trailing(u64),
+}
+
+type Result<T> = std::result::Result<T, RdbError>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::ctl) struct Key {
+    pub(in crate::ctl) name: Vec<u8>,
+    pub(in crate::ctl) value: Vec<u8>,
+    pub(in crate::ctl) deadline_ms: Option<u64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::ctl) enum Record {
+    Key(Key),
+    /// A key that Coracle cannot store, and its kind in the plural.
+    Unsupported(&'static str),
+    /// The file is whole, and has this checksum.
+    End(u64),
+}
+
+/// The head of a string.
+enum Length {
+    Bytes(u64),
+    Encoding(u8),
+}
+
+pub(in crate::ctl) struct Reader<R> {
+    input: R,
+    position: u64,
+    digest: Digest,
+    version: u32,
+    database: u64,
+}
+
+impl<R: BufRead> Reader<R> {
+    pub(in crate::ctl) fn new(input: R) -> Result<Self> {
+        let mut reader = Self { input, position: 0, digest: CRC.digest(), version: 0, database: 0 };
+        let head: [u8; 9] = match reader.array() {
+            Err(RdbError::CutOff(_)) => return Err(RdbError::NotRdb),
+            head => head?,
+        };
+        let digits = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
+        reader.version = digits
+            .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok())
+            .ok_or(RdbError::NotRdb)?;
+        if (1..=VERSION_MAX).contains(&reader.version) {
+            Ok(reader)
+        } else {
+            Err(RdbError::Version(reader.version))
+        }
+    }
+
+    pub(in crate::ctl) fn next(&mut self) -> Result<Record> {
+        let mut deadline_ms = None;
+        loop {
+            match self.byte()? {
+                END => return self.end(),
+                DATABASE => self.database = self.number()?,
+                EXPIRY_MS => {
+                    deadline_ms =
+                        Some(u64::try_from(i64::from_le_bytes(self.array()?)).unwrap_or(0))
+                }
+                EXPIRY_S => deadline_ms = Some(u64::from(u32::from_le_bytes(self.array()?)) * 1000),
+                TABLE_SIZES => self.skip_numbers(2)?,
+                SLOT_SIZES => self.skip_numbers(3)?,
+                IDLE_TIME => self.skip_numbers(1)?,
+                FREQUENCY => self.skip(1)?,
+                PROPERTY => self.skip_strings(2)?,
+                FUNCTIONS => self.skip_strings(1)?,
+                MODULE_DATA => self.skip_module()?,
+                STRING => {
+                    return Ok(
+                        match (self.string(BULK_BYTES_MAX)?, self.string(LONG_VALUE_BYTES_MAX)?) {
+                            _ if self.database != 0 => {
+                                Record::Unsupported("strings outside of database 0")
+                            }
+                            (None, _) => Record::Unsupported("names over 1 MiB"),
+                            (_, None) => Record::Unsupported("values over 16 MiB"),
+                            (Some(name), Some(value)) => {
+                                Record::Key(Key { name, value, deadline_ms })
+                            }
+                        },
+                    );
+                }
+                other => return self.skip_key(other).map(Record::Unsupported),
+            }
+        }
+    }
+
+    fn end(&mut self) -> Result<Record> {
+        let computed = self.digest.clone().finalize();
+        if self.version >= CHECKSUM_SINCE
+            && ![0, computed].contains(&u64::from_le_bytes(self.array()?))
+        {
+            return Err(self.damaged("the checksum is wrong"));
+        }
+        if self.input.fill_buf()?.is_empty() {
+            Ok(Record::End(computed))
+        } else {
+            Err(RdbError::Trailing(self.position))
+        }
+    }
+
+    /// Each kind has several types: its elements one by one, or packed into strings.
+    fn skip_key(&mut self, value_type: u8) -> Result<&'static str> {
+        let kind = match value_type {
+            1 | 10 | 14 | 18 => "lists",
+            2 | 11 | 20 => "sets",
+            3 | 5 | 12 | 17 => "sorted sets",
+            4 | 9 | 13 | 16 | 24 | 25 => "hashes",
+            15 | 19 | 21 => "streams",
+            7 => "values of modules",
+            _ => return Err(self.damaged("unknown type of value")),
+        };
+        self.skip_strings(1)?;
+        if matches!(value_type, 24 | 25) {
+            self.skip(8)?; // the first expiry of a field
+        }
+        match value_type {
+            1 | 2 | 14 => self.each(|this| this.skip_strings(1)),
+            3 => self.each(|this| {
+                this.skip_strings(1)?;
+                // The score as text; three lengths stand for NaN and the infinities.
+                let length = this.byte()?;
+                this.skip(if length < 253 { length.into() } else { 0 })
+            }),
+            4 => self.each(|this| this.skip_strings(2)),
+            5 => self.each(|this| this.skip_strings(1).and_then(|()| this.skip(8))),
+            7 => self.skip_module(),
+            18 => self.each(|this| this.skip_numbers(1).and_then(|()| this.skip_strings(1))),
+            24 => self.each(|this| this.skip_numbers(1).and_then(|()| this.skip_strings(2))),
+            15 | 19 | 21 => self.skip_stream(value_type >= 19, value_type == 21),
+            _ => self.skip_strings(1),
+        }?;
+        Ok(kind)
+    }
+
+    /// Entries, counters, and groups with their pending entries and their consumers.
+    fn skip_stream(&mut self, has_lag: bool, has_active_times: bool) -> Result<()> {
+        const ID: u64 = 16;
+        const TIME: u64 = 8;
+        self.each(|this| this.skip_strings(2))?;
+        self.skip_numbers(if has_lag { 8 } else { 3 })?;
+        self.each(|group| {
+            group.skip_strings(1)?;
+            group.skip_numbers(if has_lag { 3 } else { 2 })?;
+            group.each(|pending| pending.skip(ID + TIME).and_then(|()| pending.skip_numbers(1)))?;
+            group.each(|consumer| {
+                consumer.skip_strings(1)?;
+                consumer.skip(if has_active_times { 2 * TIME } else { TIME })?;
+                consumer.each(|pending| pending.skip(ID))
+            })
+        })
+    }
+
+    /// The id of the module, then fields that each begin with their type.
+    fn skip_module(&mut self) -> Result<()> {
+        self.skip_numbers(1)?;
+        loop {
+            match self.number()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip_numbers(1)?,
+                3 => self.skip(4)?,
+                4 => self.skip(8)?,
+                5 => self.skip_strings(1)?,
+                _ => return Err(self.damaged("unknown field of a module")),
+            }
+        }
+    }
+
+    fn each(&mut self, element: impl Fn(&mut Self) -> Result<()>) -> Result<()> {
+        (0..self.number()?).try_for_each(|_| element(self))
+    }
+
+    fn skip_numbers(&mut self, count: usize) -> Result<()> {
+        (0..count).try_for_each(|_| self.number().map(drop))
+    }
+
+    fn skip_strings(&mut self, count: usize) -> Result<()> {
+        (0..count).try_for_each(|_| self.string(0).map(drop))
+    }
+
+    /// A longer string is passed over.
+    fn string(&mut self, bytes_max: usize) -> Result<Option<Vec<u8>>> {
+        let text = |number: i32| Ok(Some(number.to_string().into_bytes()));
+        let (stored, unpacked) = match self.length()? {
+            Length::Bytes(bytes) => (bytes, None),
+            Length::Encoding(0) => return text(i8::from_le_bytes(self.array()?).into()),
+            Length::Encoding(1) => return text(i16::from_le_bytes(self.array()?).into()),
+            Length::Encoding(2) => return text(i32::from_le_bytes(self.array()?)),
+            Length::Encoding(3) => (self.number()?, Some(self.number()?)),
+            Length::Encoding(_) => return Err(self.damaged("unknown encoding of a string")),
+        };
+        if stored.max(unpacked.unwrap_or(0)) > bytes_max as u64 {
+            return self.skip(stored).map(|()| None);
+        }
+        let mut bytes = Vec::with_capacity(stored as usize);
+        self.take(stored, |part| bytes.extend_from_slice(part))?;
+        let Some(length) = unpacked.map(|length| length as usize) else { return Ok(Some(bytes)) };
+        let bytes = lzf::decompress(&bytes, length).ok().filter(|bytes| bytes.len() == length);
+        bytes.map(Some).ok_or_else(|| self.damaged("a compressed string is not valid"))
+    }
+
+    fn number(&mut self) -> Result<u64> {
+        match self.length()? {
+            Length::Bytes(number) => Ok(number),
+            Length::Encoding(_) => Err(self.damaged("expected a number")),
+        }
+    }
+
+    fn length(&mut self) -> Result<Length> {
+        let first = self.byte()?;
+        Ok(match first {
+            ..0x40 => Length::Bytes(first.into()),
+            0x40..0x80 => Length::Bytes(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
+            0x80 => Length::Bytes(u32::from_be_bytes(self.array()?).into()),
+            0x81 => Length::Bytes(u64::from_be_bytes(self.array()?)),
+            0xc0.. => Length::Encoding(first & 0x3f),
+            _ => return Err(self.damaged("expected a length")),
+        })
+    }
+
+    fn byte(&mut self) -> Result<u8> {
+        self.array().map(u8::from_le_bytes)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (mut array, mut filled) = ([0; N], 0);
+        self.take(N as u64, |part| {
+            array[filled..][..part.len()].copy_from_slice(part);
+            filled += part.len();
+        })?;
+        Ok(array)
+    }
+
+    fn skip(&mut self, bytes: u64) -> Result<()> {
+        self.take(bytes, |_| {})
+    }
+
+    fn take(&mut self, mut bytes: u64, mut on_part: impl FnMut(&[u8])) -> Result<()> {
+        while bytes > 0 {
+            let buffered = self.input.fill_buf()?;
+            let count = bytes.min(buffered.len() as u64);
+            if count == 0 {
+                return Err(RdbError::CutOff(self.position));
+            }
+            let part = &buffered[..count as usize];
+            self.digest.update(part);
+            on_part(part);
+            self.input.consume(count as usize);
+            (self.position, bytes) = (self.position + count, bytes - count);
+        }
+        Ok(())
+    }
+
+    fn damaged(&self, what: &'static str) -> RdbError {
+        RdbError::Damaged(self.position, what)
+    }
+}

@@ -1,0 +1,81 @@
+//! Writes version 9, which Redis reads since 5.0.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
+
+use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};
+
+pub(in crate::ctl) struct Writer<'a> {
+    out: BufWriter<&'a File>,
+    end: Mark,
+}
+
+/// A position to which a writer can go back.
+#[derive(Clone)]
+pub(in crate::ctl) struct Mark {
+    bytes: u64,
+    digest: Digest,
+}
+
+impl<'a> Writer<'a> {
+    pub(in crate::ctl) fn new(empty: &'a File) -> io::Result<Self> {
+        let mut writer = Self {
+            out: BufWriter::with_capacity(1 << 20, empty),
+            end: Mark { bytes: 0, digest: CRC.digest() },
+        };
+        writer.put(b"REDIS0009")?;
+        writer.put(&[DATABASE, 0])?;
+        Ok(writer)
+    }
+
+    pub(in crate::ctl) fn key(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        deadline_ms: Option<u64>,
+    ) -> io::Result<()> {
+        if let Some(deadline_ms) = deadline_ms {
+            self.put(&[EXPIRY_MS])?;
+            self.put(&deadline_ms.to_le_bytes())?;
+        }
+        self.put(&[STRING])?;
+        self.string(key)?;
+        self.string(value)
+    }
+
+    pub(in crate::ctl) fn mark(&self) -> Mark {
+        self.end.clone()
+    }
+
+    pub(in crate::ctl) fn rewind(&mut self, mark: Mark) -> io::Result<()> {
+        self.out.seek(SeekFrom::Start(mark.bytes))?;
+        self.out.get_ref().set_len(mark.bytes)?;
+        self.end = mark;
+        Ok(())
+    }
+
+    /// Returns the checksum.
+    pub(in crate::ctl) fn finish(mut self) -> io::Result<u64> {
+        self.put(&[END])?;
+        let checksum = self.end.digest.finalize();
+        self.out.write_all(&checksum.to_le_bytes())?;
+        self.out.flush().map(|()| checksum)
+    }
+
+    fn string(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let [a, b, c, d] =
+            u32::try_from(bytes.len()).expect("values have at most 16 MiB").to_be_bytes();
+        match bytes.len() {
+            ..64 => self.put(&[d])?,
+            64..16_384 => self.put(&[0x40 | c, d])?,
+            _ => self.put(&[0x80, a, b, c, d])?,
+        }
+        self.put(bytes)
+    }
+
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.end.bytes += bytes.len() as u64;
+        self.end.digest.update(bytes);
+        self.out.write_all(bytes)
+    }
+}

@@ -1,0 +1,84 @@
+//! `trace`: a timeline of all cores in the Trace Event format, which Perfetto and Chromium show.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle::NodeId;
+use coracle::admin::protocol::{Answer, Request, SpanInfo};
+use serde_json::{Value, json};
+
+use super::new_file::NewFile;
+use super::session::Session;
+use super::show::count_of;
+use super::{CtlError, Done};
+
+/// The arguments of `trace`.
+#[derive(Debug, clap::Args)]
+pub struct TraceArgs {
+    /// The JSON file to write.
+    file: PathBuf,
+    /// Time to record.
+    #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=300))]
+    seconds: u64,
+    /// Leave out work that takes less than this.
+    #[arg(long, default_value_t = 0, value_name = "US")]
+    min_us: u64,
+}
+
+pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlError> {
+    let (file, cluster) = (NewFile::create(&args.file)?, session.look_once()?);
+    let request = Request::Trace { ms: args.seconds * 1000, min_us: args.min_us };
+    let (mut nodes, mut notes) = (BTreeMap::new(), String::new());
+    for (id, answer) in session.call_all(&cluster, &request, Duration::from_secs(args.seconds + 20))
+    {
+        let Ok(Answer::Trace { spans, dropped }) = answer else {
+            notes += &format!("\nnode {id} is missing: {}", answer.err().unwrap_or_default());
+            continue;
+        };
+        if dropped > 0 {
+            notes += &format!(
+                "\nnode {id} had no room for its last {dropped} spans; keep only slow ones with --min-us"
+            );
+        }
+        nodes.insert(id, spans);
+    }
+    if nodes.is_empty() {
+        return Err(CtlError::Refused(format!("nothing was recorded{notes}")));
+    }
+    write(&nodes, BufWriter::new(file.file()))
+        .map_err(|error| CtlError::file(&args.file, error))?;
+    file.finish(b"\n")?;
+    let spans = nodes.values().map(Vec::len).sum();
+    let text = format!(
+        "wrote {} to {}; open it in Perfetto or chrome://tracing{notes}",
+        count_of(spans, "span"),
+        args.file.display()
+    );
+    Ok(Done::new(text, json!({"spans": spans})))
+}
+
+/// Each core is a process. Its spans overlap, so they are asynchronous events, which viewers group by name.
+fn write(nodes: &BTreeMap<NodeId, Vec<SpanInfo>>, mut out: impl Write) -> io::Result<()> {
+    let spans =
+        || nodes.iter().flat_map(|(node, spans)| spans.iter().map(move |span| (node, span)));
+    let origin = spans().map(|(_, span)| span.unix_us).min().unwrap_or(0);
+    let cores = BTreeSet::from_iter(spans().map(|(node, span)| (node, span.core)));
+    let pids = BTreeMap::from_iter(cores.into_iter().zip(1..));
+    let names = pids.iter().map(|((node, core), pid)| {
+        json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": format!("node {node} core {core}")}})
+    });
+    let events = spans().zip(1_u64..).flat_map(|((node, span), id)| {
+        let (pid, began) = (pids[&(node, span.core)], span.unix_us - origin);
+        let args = Value::from_iter(span.shard.map(|shard| ("shard", shard)));
+        [("b", began), ("e", began.saturating_add(span.us))]
+            .map(|(phase, us)| json!({"ph": phase, "cat": "coracle", "name": span.name, "id": id, "pid": pid, "tid": pid, "ts": us, "args": args}))
+    });
+    write!(out, r#"{{"otherData":{{"began_unix_us":{origin}}},"traceEvents":["#)?;
+    for (place, event) in names.chain(events).enumerate() {
+        write!(out, "{}\n{event}", if place == 0 { "" } else { "," })?;
+    }
+    out.write_all(b"]}")?;
+    out.flush()
+}

@@ -1,0 +1,186 @@
+//! A directory with nodes in it. All programs run there, so command lines name files as an operator would.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use coracle::tls::{Connector, Stream};
+use coracle_testkit::process::Process;
+use tempfile::TempDir;
+
+use crate::support::client::Client;
+use crate::support::cluster::REPLY_TIMEOUT;
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+use crate::support::{Connection, Reply};
+
+const CTL: &str = env!("CARGO_BIN_EXE_coraclectl");
+
+pub struct Site {
+    pub running: BTreeMap<u64, Process>,
+    /// The host of all members.
+    pub host: &'static str,
+    nodes: u64,
+    pub ports: Ports,
+    dir: TempDir,
+}
+
+impl Site {
+    pub fn new(nodes: u64) -> Self {
+        Self {
+            running: BTreeMap::new(),
+            host: "127.0.0.1",
+            nodes,
+            ports: Ports::reserve(),
+            dir: TempDir::new().unwrap(),
+        }
+    }
+
+    /// A cluster whose admin ports are open, when it is whole.
+    pub fn with(nodes: u64, flags: &str) -> Self {
+        let mut site = Self::new(nodes);
+        site.start_all(flags, "");
+        site
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        std::fs::write(self.path(name), content).unwrap();
+    }
+
+    pub fn read(&self, name: &str) -> Vec<u8> {
+        std::fs::read(self.path(name)).unwrap()
+    }
+
+    pub fn command(&self, program: impl AsRef<Path>, line: &str) -> Command {
+        let mut command = Command::new(program.as_ref());
+        command.current_dir(&self.dir).args(line.split_whitespace());
+        command
+    }
+
+    /// A program of this workspace.
+    pub fn own(&self, program: &str, line: &str) -> Command {
+        self.command(Path::new(CTL).with_file_name(program), line)
+    }
+
+    pub fn serve(&self, id: u64, flags: &str) -> Command {
+        let Self { host, ports, .. } = self;
+        let member =
+            |id| format!(" --member {id}={host}:{},{host}:{}", ports.client(id), ports.peer(id));
+        let members: String = (1..=self.nodes).map(member).collect();
+        let admin = ports.admin(id);
+        self.own("coracle", &format!("serve --id {id} --data-dir node-{id} --segment-mib 16 --admin {host}:{admin}{members} {flags}"))
+    }
+
+    /// Starts a node, after killing the one that runs.
+    pub fn start(&mut self, id: u64, flags: &str) {
+        self.kill(id);
+        self.spawn(id, self.serve(id, flags));
+        self.wait_for_log(id, "serves on");
+    }
+
+    pub fn spawn(&mut self, id: u64, command: Command) {
+        let log = self.path(&format!("{id}-{}.log", fastrand::u64(..)));
+        self.running.insert(id, Process::start(&format!("node {id}"), command, &log).unwrap());
+    }
+
+    pub fn start_all(&mut self, flags: &str, ctl_flags: &str) {
+        self.running.clear();
+        (1..=self.nodes).for_each(|id| self.start(id, flags));
+        self.wait_until_whole(ctl_flags);
+    }
+
+    pub fn kill(&mut self, id: u64) {
+        self.running.remove(&id);
+    }
+
+    #[track_caller]
+    pub fn wait_for_log(&self, id: u64, part: &str) {
+        until_has(part, || self.running[&id].output());
+    }
+
+    /// Until all nodes know the leaders and reach each other.
+    #[track_caller]
+    pub fn wait_until_whole(&self, flags: &str) {
+        until_has("no problems", || {
+            self.ctl(&format!("top --interval-s 1 {flags}")).unwrap_or_else(|error| error)
+        });
+    }
+
+    pub fn ctl(&self, line: &str) -> Result<String, String> {
+        let first = self.running.keys().next().map_or(1, |id| *id);
+        run(&mut self
+            .command(CTL, &format!("--admin {}:{} {line}", self.host, self.ports.admin(first))))
+    }
+
+    pub fn address(&self, id: u64) -> SocketAddr {
+        ([127, 0, 0, 1], self.ports.client(id)).into()
+    }
+
+    pub fn connect(&self, id: u64) -> Connection {
+        Connection::open(self.address(id), SOON).unwrap()
+    }
+
+    /// A connection on which `AUTH` has succeeded.
+    #[track_caller]
+    pub fn log_in(&self, id: u64, credentials: &str) -> Connection {
+        let mut connection = self.connect(id);
+        until_has("OK", || say(&mut connection, &format!("AUTH {credentials}")));
+        connection
+    }
+
+    pub fn connector(&self, ca: &str, own: Option<&str>) -> Connector {
+        let own =
+            own.map(|name| ["crt", "key"].map(|ending| self.path(&format!("{name}.{ending}"))));
+        Connector::new(
+            &self.path(&format!("{ca}.crt")),
+            own.as_ref().map(|[cert, key]| (&**cert, &**key)),
+        )
+        .unwrap()
+    }
+
+    pub fn connect_tls(&self, id: u64, connector: &Connector) -> Connection {
+        let socket = TcpStream::connect(self.address(id)).unwrap();
+        let stream =
+            Stream::begin(socket.try_clone().unwrap(), Some(connector), self.host).unwrap();
+        Connection::over(socket, SOON).unwrap().through(stream)
+    }
+
+    pub fn client(&self) -> Client {
+        Client::new((1..=self.nodes).map(|id| self.address(id)).collect(), REPLY_TIMEOUT)
+    }
+}
+
+/// What a program prints, as an error if it fails.
+pub fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().map_err(|error| error.to_string())?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+/// The reply to a command, or the failure of the connection, as words.
+pub fn say(connection: &mut Connection, line: &str) -> String {
+    connection.command(line).map_or_else(|error| error.to_string(), |reply| words(&reply))
+}
+
+pub fn words(reply: &Reply) -> String {
+    match reply {
+        Reply::Simple(text) | Reply::Error(text) => text.to_string(),
+        Reply::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        Reply::Integer(number) => number.to_string(),
+        Reply::Nil => "nil".to_owned(),
+        Reply::Array(items) => Vec::from_iter(items.iter().map(words)).join(" "),
+    }
+}
+
+#[track_caller]
+pub fn until_has(part: &str, mut look: impl FnMut() -> String) {
+    wait::until(part, SOON, || match look() {
+        text if text.contains(part) => Ok(()),
+        text => Err(text),
+    });
+}

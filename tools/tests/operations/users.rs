@@ -1,0 +1,204 @@
+//! Logins and rights.
+
+use std::thread;
+
+use coracle_testkit::resp::encode;
+
+use crate::assert_has;
+use crate::site::{Site, run, say, until_has, words};
+use crate::support::Connection;
+
+const PROTECTED: &str = "--requirepass-file password --log debug";
+
+fn protected(nodes: u64, flags: &str) -> Site {
+    let mut site = Site::new(nodes);
+    site.write("password", "s3cret\n");
+    site.start_all(&format!("{PROTECTED} {flags}"), "");
+    site
+}
+
+/// Each reply begins as expected.
+#[track_caller]
+fn talk(connection: &mut Connection, steps: &[(&str, &str)]) {
+    for (line, expected) in steps {
+        let reply = say(connection, line);
+        assert!(reply.starts_with(expected), "{line}: expected {expected}, got {reply}");
+    }
+}
+
+#[test]
+fn nothing_is_done_without_a_login() {
+    let site = protected(1, "");
+    let mut connection = site.connect(1);
+    for spec in coracle::server::commands::all()
+        .iter()
+        .filter(|spec| !["auth", "quit", "reset"].contains(&spec.name))
+    {
+        let arguments = " 1".repeat(usize::from(spec.arity.unsigned_abs()) - 1);
+        talk(&mut connection, &[(&format!("{}{arguments}", spec.name), "NOAUTH")]);
+    }
+    talk(
+        &mut connection,
+        &[
+            ("AUTH wrong", "WRONGPASS"),
+            ("AUTH nobody s3cret", "WRONGPASS"),
+            ("HELLO 3 AUTH default wrong", "WRONGPASS"),
+            ("PING", "NOAUTH"),
+            ("HELLO 2 AUTH default s3cret", "server"),
+            ("ACL WHOAMI", "default"),
+            ("RESET", "RESET"),
+            ("PING", "NOAUTH"),
+        ],
+    );
+    // The limit on requests ends with the login, also within a pipeline.
+    let long = encode(&[b"SET", b"k", &[b'v'; 100_000]]);
+    connection.send_raw(&[&encode(&[b"AUTH", b"s3cret"])[..], &long].concat()).unwrap();
+    assert_eq!([(); 2].map(|()| words(&connection.reply().unwrap())), ["OK", "OK"]);
+    let mut anonymous = site.connect(1);
+    anonymous.send_raw(&long[..50]).unwrap();
+    assert_has(words(&anonymous.reply().unwrap()), "NOAUTH");
+}
+
+#[test]
+fn rights_hold_in_transactions_and_sessions() {
+    let site = protected(1, "");
+    let mut root = site.log_in(1, "s3cret");
+    talk(
+        &mut root,
+        &[
+            ("ACL SETUSER ann on >pw ~{t}own:* +@all -@dangerous -del", "OK"),
+            ("ACL SETUSER default nopass", "ERR user 'default' belongs"),
+        ],
+    );
+    let mut ann = site.log_in(1, "ann pw");
+    let once =
+        format!("ONCE {} 1 1", say(&mut ann, "SESSION OPEN {t}own:a").split(' ').nth(1).unwrap());
+    talk(
+        &mut ann,
+        &[
+            ("SET {t}own:a 1", "OK"),
+            ("GET other", "NOPERM User ann has no permissions to access the 'other' key"),
+            (
+                "ACL SETUSER ann +@all",
+                "NOPERM User ann has no permissions to run the 'acl|setuser' command",
+            ),
+            (&format!("{once} DEL {{t}}own:a"), "NOPERM"),
+            (&format!("{once} MSET {{t}}own:a 2 {{t}}other 2"), "NOPERM"),
+            (&format!("{once} SET {{t}}own:a 1"), "OK"),
+            ("MULTI", "OK"),
+            ("SET {t}own:a 3", "QUEUED"),
+            ("SET {t}other 3", "NOPERM"),
+            ("EXEC", "EXECABORT"),
+            ("MULTI", "OK"),
+            ("SET {t}own:a 4", "QUEUED"),
+        ],
+    );
+    talk(
+        &mut root,
+        &[
+            ("ACL SETUSER ann -set", "OK"),
+            ("ACL SETUSER ann +set nonsense", "ERR Error in ACL rule 2"),
+        ],
+    );
+    talk(&mut ann, &[("EXEC", "NOPERM"), ("SET {t}own:a 5", "NOPERM"), ("GET {t}own:a", "1")]);
+    assert_has(say(&mut root, "CLIENT LIST"), "user=ann");
+    talk(&mut root, &[("CLIENT KILL USER ann", "1")]);
+    assert!(ann.command("PING").is_err());
+}
+
+#[test]
+fn users_are_the_same_on_all_nodes_and_outlive_them() {
+    let flags = "--cores 2 --shards 4";
+    let mut site = protected(3, flags);
+    site.ctl("remove 3 --shards 0").unwrap();
+    thread::scope(|scope| {
+        for id in 1..=3 {
+            let mut root = site.log_in(id, "s3cret");
+            scope.spawn(move || {
+                (0..5).for_each(|n| {
+                    until_has("OK", || {
+                        say(&mut root, &format!("ACL SETUSER u{id}{n} on >pw +ping"))
+                    })
+                })
+            });
+        }
+    });
+    site.ctl("snapshot 0").unwrap();
+    until_has("OK", || say(&mut site.log_in(2, "s3cret"), "ACL SETUSER u10 +echo"));
+    site.start_all(&format!("{PROTECTED} {flags}"), "");
+    let mut open = [1, 2, 3].map(|id| site.log_in(id, "u10 pw"));
+    open.iter_mut().for_each(|connection| talk(connection, &[("ECHO a", "a"), ("TIME", "NOPERM")]));
+    assert_eq!(say(&mut site.log_in(3, "s3cret"), "ACL USERS").split(' ').count(), 16);
+
+    // A namesake does not inherit the connections.
+    let mut root = site.log_in(1, "s3cret");
+    until_has("true", || say(&mut root, "ACL DELUSER u10").parse::<u8>().is_ok().to_string());
+    until_has("OK", || say(&mut root, "ACL SETUSER u10 on >new +@all"));
+    for connection in &mut open {
+        assert_eq!(connection.drain_lossy(), b"");
+    }
+
+    // Without shard 0, a node goes by the users that it has read; after a restart only by its configuration.
+    site.kill(1);
+    talk(&mut site.connect(3), &[("AUTH u10 pw", "WRONGPASS"), ("AUTH u11 pw", "OK")]);
+    site.start(3, &format!("{PROTECTED} {flags}"));
+    talk(
+        &mut site.connect(3),
+        &[("AUTH u11 pw", "TRYAGAIN"), ("PING", "NOAUTH"), ("AUTH s3cret", "OK")],
+    );
+}
+
+#[test]
+fn the_acl_file_is_followed_while_the_node_runs() {
+    let mut site = Site::new(1);
+    site.write("users.acl", "user ann on >one +ping\nuser bob on >two +ping\n");
+    site.start(1, "--acl-file users.acl");
+    talk(&mut site.connect(1), &[("PING", "NOAUTH")]);
+    let (mut ann, mut bob) = (site.log_in(1, "ann one"), site.log_in(1, "bob two"));
+    site.write("users.acl", "user ann on one +ping\n");
+    site.wait_for_log(1, "users.acl: line 1: Error in ACL rule 2");
+    talk(&mut bob, &[("PING", "PONG")]);
+    site.write("users.acl", "user ann on >one +echo\n");
+    assert_eq!(bob.drain_lossy(), b"");
+    talk(&mut ann, &[("PING", "NOPERM"), ("ECHO a", "a")]);
+}
+
+#[test]
+fn passwords_show_nowhere() {
+    let site = protected(1, "");
+    let (mut root, mut seen) = (site.log_in(1, "s3cret"), String::new());
+    for line in [
+        "CONFIG SET slowlog-log-slower-than 0",
+        "ACL SETUSER ann on >s3cret",
+        "ACL SETUSER ann s3cret",
+        "ACL SETUSER ann <s3cret2",
+        "AUTH s3cret ann",
+        "AUTH ann s3cret2",
+        "ACL LIST",
+        "ACL GETUSER default",
+        "CONFIG GET *",
+        "SLOWLOG GET",
+        "INFO everything",
+    ] {
+        seen += &say(&mut root, line);
+    }
+    for line in [
+        "requirepass = 's3cret'",
+        "requirepass = s3cret",
+        "requirepass s3cret",
+        "password = 's3cret'",
+    ] {
+        site.write("node.toml", line);
+        seen +=
+            &run(&mut site.serve(1, "--check --config node.toml")).unwrap_or_else(|error| error);
+    }
+    seen += &run(site.serve(1, "--check").env("CORACLE_REQUIREPASS", "s3cret")).unwrap();
+    assert_eq!(seen.matches("<hidden>").count(), 2);
+    assert!(!seen.contains("s3cret"), "{seen}");
+    site.ctl("backup copy").unwrap();
+    site.wait_for_log(1, "refused a login");
+    assert_eq!(
+        run(&mut site.command("grep", "-rl s3cret --exclude node.toml .")).unwrap(),
+        "./password\n"
+    );
+}
