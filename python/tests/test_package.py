@@ -4,6 +4,7 @@ import asyncio
 import math
 import os
 import runpy
+import shutil
 import socket
 import subprocess
 import sys
@@ -64,6 +65,19 @@ def test_an_exception_stops_its_shard_only(alone: dict[str, Any]) -> None:
         assert client.propose(1, b"7") == b"7"
         with pytest.raises(coracle.CoracleError, match="takes no snapshots"):
             node.snapshot(1)
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl makes the certificate")
+def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
+    request = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=node"
+    extensions = " -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run((request + extensions).split(), cwd=tmp_path, check=True)
+    tls = {"cert": tmp_path / "cert", "key": tmp_path / "key", "ca": tmp_path / "cert"}
+    with coracle.Node(Counter, tls=tls, **alone) as node:
+        assert node.client(timeout=60).propose(0, b"") == b"1"
+        assert coracle.Client.connect(node.address, timeout=60, tls=tls).query(0, b"") == b"1"
+        with pytest.raises(coracle.Unavailable):
+            coracle.Client.connect(node.address, timeout=1)
 
 
 def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:

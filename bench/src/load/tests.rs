@@ -340,3 +340,41 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
     let drawn = std::fs::read_to_string(path).unwrap();
     assert!(drawn.contains("<svg") && drawn.contains("coracle::server"), "{}", drawn.len());
 }
+
+#[test]
+fn a_server_with_tls_and_a_password_is_measured() {
+    let dir = tempfile::tempdir().unwrap();
+    let (pem, password) = (dir.path().join("node.pem"), dir.path().join("password"));
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    std::fs::write(&pem, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(&password, "secret").unwrap();
+    let config =
+        LocalClusterConfig { nodes: 1, ..LocalClusterConfig::on_free_ports(dir.path()).unwrap() };
+    let _cluster = LocalCluster::start_with(&config, |mut node| {
+        node.admin = coracle::admin::AdminAddress::Off;
+        node.tls = Some(coracle::tls::TlsConfig::new(&pem, &pem, &pem));
+        node.requirepass_file = Some(password.clone());
+        coracle::server::builder(node)
+    })
+    .unwrap();
+    let plan = |options: &str| {
+        let line = format!(
+            "load --single --addr localhost:{} --seconds {SECONDS_MAX} {options}",
+            config.port
+        );
+        prepare(&Line::parse_from(line.split_whitespace()).args).map_err(|error| error.to_string())
+    };
+    // The first question to a server has little time.
+    let attempts = |options: String| (0..100).map(move |_| plan(&options));
+    let tls = format!("--tls-ca {}", pem.display());
+    for (options, advice) in [(String::new(), "--tls-ca"), (tls.clone(), "--password-file")] {
+        assert!(attempts(options).any(|plan| plan.unwrap_err().contains(advice)), "{advice}");
+    }
+    let load = "--clients 3 --pipeline 8 --requests 200 --keys 5 --value-bytes 100000 --read-percent 50 --check --timeout-ms 60000";
+    let plan = attempts(format!("{tls} --password-file {} {load}", password.display()))
+        .find_map(Result::ok)
+        .unwrap();
+    let outcome = execute(&plan, &Progress::new("test", 1)).unwrap();
+    assert_eq!(outcome.ok, 200, "{outcome:?}");
+    outcome.verdict().unwrap();
+}

@@ -130,7 +130,7 @@ impl Upgrade {
         wrong.extend(
             errors.iter().filter(|e| !is_expected(e)).map(|e| format!("a client got: {e}")),
         );
-        println!("{:?}", self.traffic.tally());
+        println!("{:?}, errors: {errors:?}", self.traffic.tally());
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 

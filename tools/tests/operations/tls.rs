@@ -114,13 +114,15 @@ fn long_values_snapshots_and_backups_pass_through() {
         say(&mut site.connect_tls(id, &site.connector("ca", None)), line)
     };
     // Several segments, so that the start of the log goes.
-    for _ in 0..12 { until_has("OK", || at_leader(&site, 1, &format!("SET long {value}"))); }
+    for _ in 0..12 {
+        until_has("OK", || at_leader(&site, 1, &format!("SET long {value}")));
+    }
     site.ctl(&format!("backup copy {tls}")).unwrap();
     site.ctl(&format!("snapshot --node 2 {tls}")).unwrap();
 
     site.kill(3);
     std::fs::remove_dir_all(site.path("node-3")).unwrap();
-    for first in [1, 2].map(|id| site.path(&format!("node-{id}/core-0/seg-0000000000000001"))) {
+    for first in [1, 2].map(|id| site.path(&format!("node-{id}/core-000/seg-0000000000000001"))) {
         until_has("false", || first.exists().to_string());
     }
     site.start(3, &serve);
