@@ -1,4 +1,4 @@
-//! `trace`: a timeline of all cores in the Trace Event format, which Perfetto and Chromium show.
+//! `trace`: a timeline of all cores in the Trace Event format, which Perfetto shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
@@ -52,7 +52,7 @@ pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlEr
     file.finish(b"\n")?;
     let spans = nodes.values().map(Vec::len).sum();
     let text = format!(
-        "wrote {} to {}; open it in Perfetto or chrome://tracing{notes}",
+        "wrote {} to {}; open it in Perfetto{notes}",
         count_of(spans, "span"),
         args.file.display()
     );
@@ -72,8 +72,13 @@ fn write(nodes: &BTreeMap<NodeId, Vec<SpanInfo>>, mut out: impl Write) -> io::Re
     let events = spans().zip(1_u64..).flat_map(|((node, span), id)| {
         let (pid, began) = (pids[&(node, span.core)], span.unix_us - origin);
         let args = Value::from_iter(span.shard.map(|shard| ("shard", shard)));
-        [("b", began), ("e", began.saturating_add(span.us))]
-            .map(|(phase, us)| json!({"ph": phase, "cat": "coracle", "name": span.name, "id": id, "pid": pid, "tid": pid, "ts": us, "args": args}))
+        [("b", began), ("e", began.saturating_add(span.us))].map(|(phase, us)| {
+            // With a plain `id`, Perfetto would put the spans of all cores on one track.
+            json!({
+                "ph": phase, "cat": "coracle", "name": span.name, "ts": us, "args": args,
+                "pid": pid, "tid": pid, "id2": {"local": format!("{id:#x}")},
+            })
+        })
     });
     write!(out, r#"{{"otherData":{{"began_unix_us":{origin}}},"traceEvents":["#)?;
     for (place, event) in names.chain(events).enumerate() {
