@@ -5,6 +5,9 @@
 //! that has arrived is taken in before anything of it is worked on, and becomes one turn of the core. Without work the
 //! core sleeps in that same system call, which a socket, a completed operation or another thread ends.
 //!
+//! A core with a [backlog](BACKLOG_TASKS) only sends, and leaves new bytes in the kernel for a moment. Otherwise it would
+//! read from all connections before it answers any, and their requests would have left the processor's cache by then.
+//!
 //! # And glommio
 //! Where io_uring is allowed, the loop runs within the main task of a glommio executor, which places the thread on its
 //! CPU and gets a turn every [`HOST_EVERY`] for whatever others start on it. Requests do not go through it: for one of
@@ -38,6 +41,10 @@ use timers::Timers;
 const TASKS_PER_LOOK: usize = 128;
 /// A look is due after this, however few tasks have run.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
+/// Runnable tasks from which on nothing new is taken in. 4 and 24 measured the same on one node; three did worse with 4.
+const BACKLOG_TASKS: usize = 24;
+/// Longest time for which a backlog keeps new bytes waiting.
+const INTAKE_PAUSE_MAX: Duration = Duration::from_millis(2);
 /// How often the executor around the loop gets a turn, also on an idle core.
 const HOST_EVERY: Duration = Duration::from_millis(40);
 /// How long a busy core lets those wait who want a lull.
@@ -88,6 +95,7 @@ struct Core {
     /// How long an idle core looks for work before it sleeps.
     spin: Duration,
     idle_since: Cell<Option<Instant>>,
+    last_intake: Cell<Instant>,
     /// Who waits for a lull, and since when the first of them does.
     waiting_for_lull: RefCell<Vec<Waker>>,
     lull_wanted: Cell<Option<Instant>>,
@@ -128,6 +136,7 @@ pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
         poller,
         spin,
         idle_since: Cell::new(None),
+        last_intake: Cell::new(Instant::now()),
         waiting_for_lull: RefCell::default(),
         lull_wanted: Cell::new(None),
         is_over: Cell::new(false),
@@ -222,7 +231,13 @@ impl Core {
         if !is_idle || spins || self.is_over.get() || !self.shared.may_sleep() {
             sleep_max = Duration::ZERO;
         }
-        self.poller.look(sleep_max);
+        let has_backlog = self.runnable.borrow().len() >= BACKLOG_TASKS;
+        if has_backlog && now < self.last_intake.get() + INTAKE_PAUSE_MAX {
+            self.poller.send();
+        } else {
+            self.poller.look(sleep_max);
+            self.last_intake.set(now);
+        }
         self.shared.woke();
         now
     }

@@ -168,6 +168,11 @@ impl Poller {
             }
         }
     }
+
+    /// Starts the sends that wait, and takes nothing in. With epoll none wait.
+    pub(super) fn send(&self) {
+        self.0.ring.iter().for_each(Ring::send);
+    }
 }
 
 /// A socket that is watched.

@@ -213,6 +213,18 @@ impl Ring {
         inner.take_completed()
     }
 
+    /// Hands over what is to be done, without letting the kernel finish the receives that it has deferred.
+    pub(super) fn send(&self) {
+        let count = self.0.uring.borrow_mut().submission().len() as u32;
+        if count > 0 {
+            // SAFETY: the requests are in the queue as `push` has put them. Those that the kernel refuses stay there for
+            // the next look.
+            let _ = unsafe { self.0.uring.borrow().submitter().enter::<()>(count, 0, 0, None) };
+            // If the poller has something, it still has at the next look, and is watched again by then.
+            self.0.take_completed();
+        }
+    }
+
     /// Has the core's sleep end whenever `signal` is signalled. It is never read.
     pub(super) fn watch_signal(&self, signal: RawFd) {
         let mut signals = self.0.signals.borrow_mut();

@@ -35,6 +35,29 @@ async fn read_exactly(reader: &mut TcpReader, len: usize) -> Vec<u8> {
 }
 
 #[test]
+fn a_core_whose_backlog_never_ends_still_accepts_and_receives() {
+    on_core(|env| async move {
+        for _ in 0..200 {
+            env.spawn(std::future::poll_fn(|cx| {
+                cx.waker().wake_by_ref();
+                std::task::Poll::Pending
+            }));
+        }
+        let listener = env.listen(ANY_PORT).await.unwrap();
+        for _ in 0..20 {
+            let address = listener.address().to_string();
+            let (accepted, connected) =
+                futures_util::join!(listener.accept(), env.connect(&address, TIMEOUT));
+            let (mut reader, mut writer) = (accepted.unwrap().0, connected.unwrap().1);
+            let mut bufs = vec![Bytes::from_static(b"hello")];
+            let (read, written) =
+                futures_util::join!(read_exactly(&mut reader, 5), writer.write_all(&mut bufs));
+            assert_eq!((&read[..], written.ok()), (&b"hello"[..], Some(())));
+        }
+    });
+}
+
+#[test]
 fn bytes_come_back_whole_and_in_order_whatever_the_slices_and_sizes() {
     on_core(|env| async move {
         let listener = env.listen(ANY_PORT).await.unwrap();

@@ -86,7 +86,15 @@ impl Table {
         }
         let records = || positions[..count].iter().filter_map(|at| self.get(*at as usize));
         let hashes = records().fold(0, |all, record| all ^ record.hash);
-        let keys = records().fold(0, |all, record| all ^ record.key().first().unwrap_or(&0));
+        let ends = |record: &Record| {
+            let (key, value) = (record.key(), record.value());
+            // These are all the cache lines of a small record.
+            [key.first(), value.get(value.len() / 2), value.last()]
+                .into_iter()
+                .flatten()
+                .fold(0, |all, byte| all ^ byte)
+        };
+        let keys = records().fold(0, |all, record| all ^ ends(record));
         std::hint::black_box((hashes, keys));
     }
 

@@ -296,7 +296,8 @@ impl Decoder {
     ) -> Result<Option<std::ops::Range<usize>>, ProtocolError> {
         let start = self.position + 1;
         let from = self.searched.max(start);
-        let found = buffer.get(from..).and_then(|rest| memchr::memchr(b'\r', rest));
+        // A few digits: a plain loop is faster than `memchr`.
+        let found = buffer.get(from..).and_then(|rest| rest.iter().position(|byte| *byte == b'\r'));
         let end = found.map_or(buffer.len(), |offset| from + offset);
         if end.saturating_sub(start) > LINE_BYTES_MAX {
             return Err(too_long);
