@@ -338,7 +338,8 @@ impl ConnectionManager {
     fn impostor(&self, node: NodeId, reader: &impl StreamReader) -> Option<(RefuseReason, String)> {
         let host = self.endpoint.cluster.book.borrow().get(node)?.peer_host.clone();
         let text = format!(
-            "the certificate of node {node} is not valid for the host {host}; if the node has moved, give its new addresses to coraclectl add"
+            "the certificate of node {node} is not valid for the host {host}; if the node has moved, \
+             give its new addresses to coraclectl add"
         );
         (!reader.peer_may_be(&host)).then_some((RefuseReason::Cluster, text))
     }

@@ -82,7 +82,10 @@ fn stored_users_are_bounded() {
 proptest! {
     #[test]
     fn a_stored_user_comes_back_with_the_same_rights(
-        rules in prop::collection::vec(r"on|off|nopass|reset|resetkeys|[<>][ab ]|(%R|%W)?~(\*|a|.?)|[+-](@all|@read|@fast|@admin|get|client|client\|list)", 0..24),
+        rules in prop::collection::vec(
+            r"on|off|nopass|reset|resetkeys|[<>][ab ]|(%R|%W)?~(\*|a|.?)|[+-](@all|@read|@fast|@admin|get|client|client\|list)",
+            0..24,
+        ),
     ) {
         let mut table = Table::default();
         rules.iter().for_each(|rule| drop(table.set(b"ann", [rule], 7)));

@@ -21,6 +21,9 @@ impl NewFile {
                 "it exists already; remove it or choose another name",
             ));
         }
+        if !parent(path).is_dir() {
+            return Err(CtlError::file(parent(path), "there is no such directory"));
+        }
         let temporary = tempfile::Builder::new().prefix("unfinished-").tempfile_in(parent(path));
         Ok(Self {
             temporary: temporary.map_err(|error| CtlError::file(parent(path), error.kind()))?,

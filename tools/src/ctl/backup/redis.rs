@@ -31,7 +31,8 @@ impl Url {
         let (user, address) =
             rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
         if user.is_some_and(|user| user.contains(':')) {
-            return Err(CtlError::Unfit("the process list shows a password in a URL: give it with --password-file or --source-password-file".to_owned()));
+            let advice = "the process list shows a password in a URL: give it with --password-file or --source-password-file";
+            return Err(CtlError::Unfit(advice.to_owned()));
         }
         let address = address.trim_end_matches("/0").trim_end_matches('/');
         let has_port = address.contains(':') && !address.ends_with(']');
@@ -40,7 +41,8 @@ impl Url {
             || address.contains('/')
             || host_port(&address).is_none()
         {
-            return Err(CtlError::Unfit("expected redis://[USER@]HOST:PORT, or rediss:// for TLS; only database 0 is supported".to_owned()));
+            let advice = "expected redis://[USER@]HOST:PORT, or rediss:// for TLS; only database 0 is supported";
+            return Err(CtlError::Unfit(advice.to_owned()));
         }
         Ok(Self { has_tls: scheme == "rediss", user: user.map(str::to_owned), address })
     }

@@ -1,4 +1,4 @@
-//! Reads versions 1 to 12 (up to Redis 8.0 and Valkey 8) a key at a time. Values that are no strings are passed over.
+//! Reads versions 1 to 12 (that of Redis 7.4) a key at a time. Values that are no strings are passed over.
 
 use std::io::{self, BufRead};
 
