@@ -100,7 +100,7 @@ use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerEvent;
 use crate::transport::liveness::{Connections, Liveness};
 use crate::transport::manager::ConnectionManager;
-use crate::{LogIndex, ProposeError, ShardId, raft};
+use crate::{ProposeError, ShardId, raft};
 
 /// A core, ready to run.
 pub struct Core<E: Env> {
@@ -378,7 +378,7 @@ impl<E: Env> Core<E> {
             }
             let before = self.counters.proposals;
             self.shards[at].submit(now, &mut self.counters);
-            self.meter.proposed(at, &self.shards[at], self.counters.proposals - before, now);
+            self.meter.proposed(&self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
         }
         // The connections before the log: the followers' writes are on the critical path, ours is beside it.
@@ -397,7 +397,7 @@ impl<E: Env> Core<E> {
         for i in 0..done {
             let at = self.touched[i];
             self.halt_stopped(at);
-            self.meter.applied(at, &self.shards[at], applied_at, &self.commands.tracer);
+            self.meter.applied(&self.shards[at], applied_at, &self.commands.tracer);
         }
         self.read_and_evict(done);
         self.show(done);
@@ -443,19 +443,7 @@ impl<E: Env> Core<E> {
                 self.read_for_machine(at);
             }
         }
-        let shards = &self.shards;
-        let position = |id| shards.binary_search_by_key(&id, |shard| shard.id).ok();
-        let evictable =
-            |id| position(id).map_or(LogIndex(u64::MAX), |at| shards[at].raft.evictable());
-        let mut evictions = Vec::new();
-        while let Some(eviction) = self.storage.next_eviction(evictable) {
-            evictions.push(eviction);
-        }
-        for eviction in evictions {
-            if let Some(at) = self.position_of(eviction.shard) {
-                self.shards[at].raft.evict_to(eviction.up_to);
-            }
-        }
+        self.evict();
         self.storage.summarize();
         self.maintain_log_early();
         self.take_up_offers();

@@ -21,6 +21,7 @@ mod pending;
 pub mod raft;
 mod replica;
 mod report;
+mod shard_map;
 mod signal;
 pub mod snapshot;
 mod state_machine;

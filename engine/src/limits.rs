@@ -148,6 +148,13 @@ pub const OUT_BYTES_KEPT: usize = 16 << 10;
 /// beside any budget, and large beside what a group itself takes.
 pub const MEMORY_GROUP_BYTES_MAX: u64 = 64 << 10;
 
+/// One of so many parts of the memory budget keeps the newest entries although nobody needs them. A follower that becomes
+/// leader may have to send them.
+pub(crate) const MEMORY_TAIL_PARTS: u64 = 256;
+
+/// Bytes of entries that nobody needs and one turn frees. After a follower has caught up there is a whole budget of them.
+pub(crate) const UNNEEDED_BYTES_PER_TURN: u64 = 2 << 20;
+
 /// Items (runs, hard states, bases) that are collected for the summaries of segments that are not sealed
 /// yet. At about 20 bytes each they would not fit a summary any more.
 pub const SUMMARY_ITEMS_MAX: usize = 64 << 10;

@@ -1,6 +1,6 @@
 //! Times the commits and flushes of a core, once per batch, and collects its [`CoreMetrics`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use coracle_wal::Lsn;
@@ -13,11 +13,14 @@ use crate::env::Env;
 use crate::limits::TIMED_BATCHES_MAX;
 use crate::raft::Role;
 use crate::replica::Replica;
+use crate::shard_map::ShardMap;
 
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Start and number of the proposals of a turn, by the position of their replica and their last index.
-    proposed: BTreeMap<(usize, LogIndex), (Duration, u64)>,
+    /// Last index, start and number of the proposals of each turn.
+    proposed: ShardMap<VecDeque<(LogIndex, Duration, u64)>>,
+    /// How many such batches there are.
+    timed: usize,
     /// The end of the log after each turn that appended, and the time of that turn.
     appended: VecDeque<(Lsn, Duration)>,
     commit: Histogram,
@@ -28,24 +31,29 @@ pub(crate) struct Meter {
 
 impl Meter {
     /// `count` proposals have entered the log of a replica.
-    pub(crate) fn proposed(&mut self, at: usize, replica: &Replica, count: u64, now: Duration) {
-        if count > 0 && self.proposed.len() < TIMED_BATCHES_MAX {
-            self.proposed.insert((at, replica.raft.last_index()), (now, count));
+    pub(crate) fn proposed(&mut self, replica: &Replica, count: u64, now: Duration) {
+        if count > 0 && self.timed < TIMED_BATCHES_MAX {
+            let batches = self.proposed.slot(replica.id).get_or_insert_default();
+            batches.push_back((replica.raft.last_index(), now, count));
+            self.timed += 1;
         }
     }
 
     /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.
-    pub(crate) fn applied(&mut self, at: usize, replica: &Replica, now: Duration, tracer: &Tracer) {
+    pub(crate) fn applied(&mut self, replica: &Replica, now: Duration, tracer: &Tracer) {
+        let Some(batches) = self.proposed.get_mut(replica.id) else { return };
         let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
         let last = if leads { replica.applied() } else { LogIndex(u64::MAX) };
-        while let Some((&key, &(since, count))) =
-            self.proposed.range((at, LogIndex(0))..=(at, last)).next()
-        {
-            self.proposed.remove(&key);
+        while let Some(&(_, since, count)) = batches.front().filter(|(index, ..)| *index <= last) {
+            batches.pop_front();
+            self.timed -= 1;
             if leads {
                 self.commit.record(now.saturating_sub(since), count);
                 tracer.record("commit", Some(replica.id), since, now);
             }
+        }
+        if !replica.ticking {
+            batches.shrink_to_fit();
         }
     }
 
@@ -92,7 +100,12 @@ impl<E: Env> Core<E> {
             apply: meter.apply,
             request: *self.commands.request_latency.borrow(),
             elections_won: meter.elections_won,
-            proposals_in_flight: meter.proposed.values().map(|(_, count)| count).sum(),
+            proposals_in_flight: meter
+                .proposed
+                .iter()
+                .flat_map(|(_, batches)| batches)
+                .map(|(.., count)| count)
+                .sum(),
             requests_queued: (queues.requests + queues.letters) as u64,
             log_backlog_bytes: queues.backlog_bytes as u64,
             peer_backlog_bytes: self.connections.values().map(|peer| peer.buffered() as u64).sum(),

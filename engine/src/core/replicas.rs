@@ -9,11 +9,21 @@ use std::time::Duration;
 use crate::client::events::ClusterEvent;
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::{QUEUE_KEPT, RESTING_ENTRIES_PER_TICK};
+use crate::limits::{QUEUE_KEPT, RESTING_ENTRIES_PER_TICK, UNNEEDED_BYTES_PER_TURN};
 use crate::raft::{self, Role};
+use crate::replica::Replica;
 use crate::transport::connection::PeerCore;
 use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ShardId, Term};
+
+fn position_in(replicas: &[Replica], shard: ShardId) -> Option<usize> {
+    // The shards of a core are a range, but for those that are lost.
+    let at = shard.0.checked_sub(replicas.first()?.id.0)? as usize;
+    match replicas.get(at) {
+        Some(found) if found.id == shard => Some(at),
+        _ => replicas.binary_search_by_key(&shard, |replica| replica.id).ok(),
+    }
+}
 
 impl<E: Env> Core<E> {
     /// Hands Raft an event outside of the order of the inbox.
@@ -23,13 +33,7 @@ impl<E: Env> Core<E> {
     }
 
     pub(crate) fn position_of(&self, shard: ShardId) -> Option<usize> {
-        // The shards of a core are a range, but for those that are lost.
-        let first = self.shards.first()?.id;
-        let at = shard.0.checked_sub(first.0)? as usize;
-        match self.shards.get(at) {
-            Some(found) if found.id == shard => Some(at),
-            _ => self.shards.binary_search_by_key(&shard, |shard| shard.id).ok(),
-        }
+        position_in(&self.shards, shard)
     }
 
     /// Has a shard looked after in this turn. To be called before whatever happens to it: one that had no ticks
@@ -130,6 +134,29 @@ impl<E: Env> Core<E> {
         }
         shard.rest();
         true
+    }
+
+    /// Frees the entries that exceed the memory budget, and those that are applied and replicated.
+    pub(crate) fn evict(&mut self) {
+        let mut freed = 0;
+        loop {
+            let replicas = &self.shards;
+            let ask = |shard, up_to: fn(&Replica) -> LogIndex| {
+                position_in(replicas, shard).map_or(LogIndex(u64::MAX), |at| up_to(&replicas[at]))
+            };
+            let evictable = |shard| ask(shard, |replica| replica.raft.evictable());
+            let done =
+                |shard| ask(shard, |replica| replica.raft.replicated().min(replica.applied()));
+            let mut next = self.storage.next_eviction(evictable);
+            if next.is_none() && freed < UNNEEDED_BYTES_PER_TURN {
+                next = self.storage.next_unneeded(done);
+            }
+            let Some(eviction) = next else { return };
+            freed += eviction.bytes;
+            if let Some(at) = self.position_of(eviction.shard) {
+                self.shards[at].raft.evict_to(eviction.up_to);
+            }
+        }
     }
 
     /// Gives back memory for shards that sleep.

@@ -5,8 +5,6 @@
 //! ([`Index::appended`]), by recovery when it reads one ([`Index::record`]) or the summary of a
 //! segment. All give the same index.
 
-use std::collections::BTreeMap;
-
 use coracle_wal::Lsn;
 use coracle_wal::limits::RECORD_HEADER_BYTES;
 
@@ -15,6 +13,7 @@ use crate::log::records::ENTRY_HEAD_BYTES;
 use crate::log::runs::{Run, Runs};
 use crate::log::summary::{Item, Summaries};
 use crate::raft::{Base, HardState};
+use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
 
 /// What is left in the log of one shard, and where.
@@ -147,7 +146,7 @@ pub struct Index {
     trail: Trail,
     /// Bytes of the records of entries that were written again.
     kept_bytes: u64,
-    shards: BTreeMap<ShardId, ShardIndex>,
+    shards: ShardMap<ShardIndex>,
     summaries: Summaries,
 }
 
@@ -155,18 +154,18 @@ impl Index {
     /// What the log holds of a shard.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardIndex> {
-        self.shards.get(&shard)
+        self.shards.get(shard)
     }
 
     /// All shards that the log holds anything of.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &ShardIndex)> {
-        self.shards.iter().map(|(id, shard)| (*id, shard))
+        self.shards.iter()
     }
 
     /// The lowest batch that any shard needs; see [`ShardIndex::oldest`].
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
-        self.shards.values().filter_map(ShardIndex::oldest).min()
+        self.shards.iter().filter_map(|(_, shard)| shard.oldest()).min()
     }
 
     /// Bytes of the records of entries that were written again and seen here. Grows.
@@ -216,7 +215,7 @@ impl Index {
     }
 
     fn take(&mut self, item: &Item, stretch: Option<Stretch>) {
-        let index = self.shards.entry(item.shard()).or_default();
+        let index = self.shard_mut(item.shard());
         match *item {
             Item::Run { run, kept, .. } => index.take_run(run, kept, stretch),
             Item::HardState { at, .. } => index.take_hard_state(at),
@@ -225,7 +224,7 @@ impl Index {
     }
 
     pub(crate) fn shard_mut(&mut self, shard: ShardId) -> &mut ShardIndex {
-        self.shards.entry(shard).or_default()
+        self.shards.slot(shard).get_or_insert_default()
     }
 
     /// The summary of a sealed segment whose records lie from `start` to `end`, if all of them were seen

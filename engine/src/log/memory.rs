@@ -8,6 +8,10 @@
 //! Only what is durable is evicted, for the rest can be read from nowhere else, and of that only what its shard
 //! can do without. So memory holds at most the budget, what is not durable yet or in use, and one group.
 //!
+//! The budget is for followers that lag. While none does, entries leave long before it is used, so that new ones go into
+//! memory that the processor still has in its caches. They leave in the same order, because entries of all shards share
+//! allocations: a few that stayed behind would hold much more than they count for.
+//!
 //! Bytes are counted exactly: those of an entry are freed when it is evicted, truncated or compacted away,
 //! whichever comes first.
 
@@ -15,7 +19,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use coracle_wal::Lsn;
 
-use crate::limits::MEMORY_GROUP_BYTES_MAX;
+use crate::limits::{MEMORY_GROUP_BYTES_MAX, MEMORY_TAIL_PARTS};
+use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId};
 
 /// What is to leave memory: the entries of a shard up to an index.
@@ -63,14 +68,20 @@ pub struct Memory {
     held: u64,
     groups_made: u64,
     order: BTreeMap<u64, ShardId>,
-    shards: BTreeMap<ShardId, Held>,
+    shards: ShardMap<Held>,
 }
 
 impl Memory {
     /// Nothing in memory; `budget` in bytes.
     #[must_use]
     pub fn new(budget: u64) -> Self {
-        Self { budget, held: 0, groups_made: 0, order: BTreeMap::new(), shards: BTreeMap::new() }
+        Self {
+            budget,
+            held: 0,
+            groups_made: 0,
+            order: BTreeMap::new(),
+            shards: ShardMap::default(),
+        }
     }
 
     /// Bytes that are in memory.
@@ -88,7 +99,7 @@ impl Memory {
     /// The first entry of a shard that is in memory, if one is.
     #[must_use]
     pub fn first(&self, shard: ShardId) -> Option<LogIndex> {
-        self.shards.get(&shard).map(|held| held.first)
+        self.shards.get(shard).map(|held| held.first)
     }
 
     /// Takes in entries from `first` on, each with what it counts for
@@ -103,12 +114,12 @@ impl Memory {
         end: Lsn,
     ) {
         self.truncate_from(shard, first);
-        if self.shards.get(&shard).is_some_and(|held| held.next() != first) {
+        if self.shards.get(shard).is_some_and(|held| held.next() != first) {
             self.reset(shard);
         }
         let mut costs = costs.into_iter().map(|cost| u32::try_from(cost).unwrap_or(u32::MAX));
         let Some(cost) = costs.next() else { return };
-        let held = self.shards.entry(shard).or_insert_with(|| Held {
+        let held = self.shards.slot(shard).get_or_insert_with(|| Held {
             first,
             // Most shards have an entry or two in memory.
             costs: VecDeque::with_capacity(1),
@@ -151,7 +162,7 @@ impl Memory {
         }
         let mut found = None;
         for (&number, &shard) in &self.order {
-            let Some(held) = self.shards.get(&shard) else { continue };
+            let Some(held) = self.shards.get(shard) else { continue };
             // Behind one that stays, the others of the shard stay, too.
             let Some(group) = held.groups.front().filter(|group| group.number == number) else {
                 continue;
@@ -173,9 +184,28 @@ impl Memory {
         Some(Eviction { shard, up_to, bytes: before - self.held })
     }
 
+    /// The oldest group, if its shard is `done` with all of it and it is not among the newest entries. It counts as gone
+    /// when this returns.
+    pub(crate) fn next_unneeded(
+        &mut self,
+        durable: Lsn,
+        done: impl FnOnce(ShardId) -> LogIndex,
+    ) -> Option<Eviction> {
+        let (_, &shard) = self.order.first_key_value()?;
+        let Group { last, bytes, end, .. } = *self.shards.get(shard)?.groups.front()?;
+        if self.held - bytes < self.budget / MEMORY_TAIL_PARTS
+            || end > durable
+            || last > done(shard)
+        {
+            return None;
+        }
+        self.compact_to(shard, last);
+        Some(Eviction { shard, up_to: last, bytes })
+    }
+
     /// The shard's log was cut: everything from `index` on is gone.
     pub fn truncate_from(&mut self, shard: ShardId, index: LogIndex) {
-        let Some(held) = self.shards.get_mut(&shard) else { return };
+        let Some(held) = self.shards.get_mut(shard) else { return };
         while held.next() > index
             && let Some(cost) = held.costs.pop_back()
         {
@@ -197,7 +227,7 @@ impl Memory {
 
     /// Everything up to and including `index` is gone: compacted away, or evicted.
     pub fn compact_to(&mut self, shard: ShardId, index: LogIndex) {
-        let Some(held) = self.shards.get_mut(&shard) else { return };
+        let Some(held) = self.shards.get_mut(shard) else { return };
         while held.first <= index
             && let Some(cost) = held.costs.pop_front()
             && let Some(group) = held.groups.front_mut()
@@ -219,8 +249,8 @@ impl Memory {
     }
 
     fn forget_if_empty(&mut self, shard: ShardId) {
-        if self.shards.get(&shard).is_some_and(|held| held.costs.is_empty()) {
-            self.shards.remove(&shard);
+        if self.shards.get(shard).is_some_and(|held| held.costs.is_empty()) {
+            *self.shards.slot(shard) = None;
         }
     }
 }

@@ -215,6 +215,14 @@ impl<D: Disk> Storage<D> {
         self.books.memory.next_eviction(self.wal.durable(), evictable)
     }
 
+    /// The oldest entries in memory, if `done` says that their shard has no more use for them.
+    pub(crate) fn next_unneeded(
+        &mut self,
+        done: impl FnOnce(ShardId) -> LogIndex,
+    ) -> Option<Eviction> {
+        self.books.memory.next_unneeded(self.wal.durable(), done)
+    }
+
     /// The entries of a shard up to `index`, which are durable, leave memory.
     pub fn leave_memory(&mut self, shard: ShardId, index: LogIndex) {
         self.books.memory.compact_to(shard, index);

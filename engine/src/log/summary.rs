@@ -16,6 +16,7 @@ use crate::log::place::{Place, Stretch};
 use crate::log::records::{decode_hard_state, hard_state_head};
 use crate::log::runs::Run;
 use crate::raft::{Base, HardState};
+use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
 
 const VERSION: u8 = 1;
@@ -53,7 +54,7 @@ struct Part {
     /// Runs and bases.
     items: Vec<Item>,
     /// The item with the run that the next entry of a shard may go on with.
-    open: BTreeMap<ShardId, usize>,
+    open: ShardMap<usize>,
     hard_states: BTreeMap<ShardId, Item>,
     /// It has what no summary can say.
     spoiled: bool,
@@ -137,9 +138,9 @@ impl Part {
         let shard = item.shard();
         match &item {
             Item::HardState { .. } => return self.hard_states.insert(shard, item).is_none(),
-            Item::Base { .. } => drop(self.open.remove(&shard)),
+            Item::Base { .. } => *self.open.slot(shard) = None,
             Item::Run { run, kept, .. } => {
-                if let Some(at) = self.open.get(&shard)
+                if let Some(at) = self.open.get(shard)
                     && let Some(Item::Run { run: open, kept: open_kept, .. }) =
                         self.items.get_mut(*at)
                     && open_kept == kept
@@ -148,7 +149,7 @@ impl Part {
                     open.extend(run);
                     return false;
                 }
-                self.open.insert(shard, self.items.len());
+                *self.open.slot(shard) = Some(self.items.len());
             }
         }
         self.items.push(item);

@@ -57,6 +57,12 @@ impl Raft {
         if self.role == Role::Leader { durable.min(self.log.committed()) } else { durable }
     }
 
+    /// Up to where this replica has nothing to send to anybody, and [may forget](Raft::evictable) the payloads.
+    pub(crate) fn replicated(&self) -> LogIndex {
+        let followers = self.peers.iter().filter(|_| self.role == Role::Leader);
+        followers.map(|peer| peer.progress.matched).fold(self.evictable(), LogIndex::min)
+    }
+
     /// Drops the log up to `index`, which must be in a durable snapshot
     /// ([`Event::Snapshot`](super::Event::Snapshot)), as far as it is durable. Returns the base to be
     /// stored; nothing waits for it. `None` if the log begins there already.

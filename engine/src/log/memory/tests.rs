@@ -21,6 +21,23 @@ fn big(count: usize) -> Vec<usize> {
 }
 
 #[test]
+fn unneeded_entries_leave_in_order_down_to_a_tail() {
+    let mut memory = Memory::new(MEMORY_TAIL_PARTS * (100 << 10));
+    memory.admit(A, LogIndex(1), big(2), Lsn(10));
+    memory.admit(B, LogIndex(1), big(1), Lsn(20));
+    memory.admit(A, LogIndex(3), big(1), Lsn(30));
+    let mut next = |durable, done_by_a| {
+        let done = |shard| LogIndex(if shard == A { done_by_a } else { 9 });
+        memory.next_unneeded(durable, done).map(|gone| (gone.shard, gone.up_to.0))
+    };
+    assert_eq!(next(Lsn(9), 9), None, "not durable");
+    assert_eq!(next(FAR, 1), None, "A needs one, and B does not overtake it");
+    assert_eq!([next(FAR, 2), next(FAR, 2)], [Some((A, 2)), Some((B, 1))]);
+    assert_eq!(next(FAR, 9), None, "the tail stays");
+    assert_eq!(memory.bytes(), 100 << 10);
+}
+
+#[test]
 fn the_oldest_leaves_first_whichever_shard_it_belongs_to() {
     let mut memory = Memory::new(300 << 10);
     memory.admit(A, LogIndex(1), big(1), Lsn(10));
@@ -54,7 +71,7 @@ fn a_group_that_was_cut_evicts_only_what_is_left_of_it() {
     assert_eq!(evictions(&mut memory, Lsn(10)), [(1, 2)]);
     memory.reset(A);
     assert_eq!(evictions(&mut memory, FAR), []);
-    assert_eq!((memory.bytes(), memory.order.len(), memory.shards.len()), (0, 0, 0));
+    assert_eq!((memory.bytes(), memory.order.len(), memory.shards.iter().count()), (0, 0, 0));
 }
 
 #[test]

@@ -1,0 +1,83 @@
+//! [`ShardMap`]: a value for each shard, found without a search.
+
+use std::collections::BTreeMap;
+
+use crate::ShardId;
+
+const PAGE_SHARDS: u32 = 128;
+
+/// An ordered map for the shards of a core, whose ids are a range. It has pages and not one vector, because ids also come
+/// from the disk, and a large one must not size an allocation.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardMap<T> {
+    pages: BTreeMap<u32, Vec<Option<T>>>,
+}
+
+impl<T> Default for ShardMap<T> {
+    fn default() -> Self {
+        Self { pages: BTreeMap::new() }
+    }
+}
+
+fn locate(shard: ShardId) -> (u32, usize) {
+    (shard.0 / PAGE_SHARDS, (shard.0 % PAGE_SHARDS) as usize)
+}
+
+impl<T> ShardMap<T> {
+    pub(crate) fn get(&self, shard: ShardId) -> Option<&T> {
+        let (page, at) = locate(shard);
+        self.pages.get(&page)?.get(at)?.as_ref()
+    }
+
+    pub(crate) fn get_mut(&mut self, shard: ShardId) -> Option<&mut T> {
+        let (page, at) = locate(shard);
+        self.pages.get_mut(&page)?.get_mut(at)?.as_mut()
+    }
+
+    /// The place of a shard's value, to fill or to empty.
+    pub(crate) fn slot(&mut self, shard: ShardId) -> &mut Option<T> {
+        let (page, at) = locate(shard);
+        let page = self.pages.entry(page).or_default();
+        if page.len() <= at {
+            page.resize_with((at + 1).next_power_of_two(), || None);
+        }
+        &mut page[at]
+    }
+
+    /// In the order of the ids.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, &T)> {
+        self.pages.iter().flat_map(|(page, slots)| {
+            let ids = (page * PAGE_SHARDS..=u32::MAX).map(ShardId);
+            ids.zip(slots).filter_map(|(id, slot)| Some((id, slot.as_ref()?)))
+        })
+    }
+
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.pages.values_mut().flatten().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_behaves_like_a_tree(
+            changes in prop::collection::vec((prop_oneof![0..300_u32, Just(u32::MAX)], any::<Option<u8>>()), 0..200),
+        ) {
+            let (mut map, mut tree) = (ShardMap::default(), BTreeMap::new());
+            for (id, value) in changes {
+                let shard = ShardId(id);
+                prop_assert_eq!(map.get(shard), tree.get(&shard));
+                prop_assert_eq!(map.get_mut(shard).copied(), tree.remove(&shard));
+                *map.slot(shard) = value;
+                tree.extend(value.map(|value| (shard, value)));
+            }
+            prop_assert!(map.iter().eq(tree.iter().map(|(id, value)| (*id, value))));
+            prop_assert!(map.values_mut().eq(tree.values_mut()));
+        }
+    }
+}
