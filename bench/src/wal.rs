@@ -165,8 +165,12 @@ impl Sample {
     }
 
     fn record(&mut self, latency: Duration, bytes: u64) {
-        self.latency_ns.saturating_record(latency.as_nanos() as u64);
-        self.bytes += bytes;
+        self.record_many(latency, bytes, 1);
+    }
+
+    fn record_many(&mut self, latency: Duration, bytes_each: u64, count: u64) {
+        self.latency_ns.saturating_record_n(latency.as_nanos() as u64, count);
+        self.bytes += bytes_each * count;
     }
 
     fn add(&mut self, other: &Sample) {
@@ -333,12 +337,12 @@ async fn run_disk(
     time: Duration,
 ) -> io::Result<Sample> {
     let position = Rc::new(Cell::new(0));
+    let buffers: Vec<_> = (0..depth).map(|_| raw::pattern(bytes)).collect();
     let start = Instant::now();
-    let writers = (0..depth).map(|_| {
+    let writers = buffers.into_iter().map(|mut buf| {
         let position = position.clone();
         async move {
             let mut sample = Sample::new();
-            let mut buf = raw::pattern(bytes);
             while start.elapsed() < time {
                 let at = position.get();
                 let next = at + bytes as u64;

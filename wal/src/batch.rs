@@ -3,8 +3,12 @@
 use crc32fast::Hasher;
 
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, SegmentId};
-use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH};
+use crate::limits::{
+    BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES,
+};
 use crate::{AlignedBuf, Lsn, Record};
+
+const SUMS_AT_ONCE: usize = 32;
 
 /// Buffers for batches, reused so that an append allocates nothing.
 pub(crate) struct Pool {
@@ -40,13 +44,13 @@ impl Pool {
     }
 }
 
-/// The buffer size that serves `bytes`.
+/// The buffer size that serves `bytes`. A log with little to do needs no huge pages.
 fn class(bytes: usize) -> usize {
-    let mut size = BUFFER_BYTES_MIN;
-    while size < bytes {
-        size = (size * BUFFER_GROWTH).min(BATCH_BYTES_MAX.max(bytes));
+    if bytes <= BUFFER_BYTES_MIN {
+        BUFFER_BYTES_MIN
+    } else {
+        bytes.next_multiple_of(HUGE_PAGE_BYTES)
     }
-    size
 }
 
 /// Records that will be written as one batch.
@@ -56,7 +60,9 @@ pub(crate) struct Batch {
     buf: AlignedBuf,
     used: usize,
     records: u32,
+    /// The checksum over those of the records, but for the last few: it takes many at once much faster.
     sums: Hasher,
+    last_sums: [[u8; 4]; SUMS_AT_ONCE],
     limit: usize,
 }
 
@@ -77,6 +83,7 @@ impl Batch {
             used: BATCH_HEADER_BYTES,
             records: 0,
             sums: Hasher::new_with_initial(id.seed),
+            last_sums: [[0; 4]; SUMS_AT_ONCE],
             limit,
         }
     }
@@ -109,7 +116,11 @@ impl Batch {
     pub(crate) fn push(&mut self, record: &Record<'_>) {
         let end = self.used + format::record_bytes(record);
         let sum = format::encode_record(&mut self.buf[self.used..end], self.id.seed, record);
-        self.sums.update(&sum.to_le_bytes());
+        let at = self.records as usize % SUMS_AT_ONCE;
+        self.last_sums[at] = sum.to_le_bytes();
+        if at + 1 == SUMS_AT_ONCE {
+            self.sums.update(self.last_sums.as_flattened());
+        }
         self.used = end;
         self.records += 1;
     }
@@ -146,6 +157,7 @@ impl Batch {
 
     /// Writes header and padding: the batch is ready to be written.
     pub(crate) fn seal(mut self, prev: Chain, durable: Lsn, trimmed: Lsn, flags: u32) -> Sealed {
+        self.sums.update(self.last_sums[..self.records as usize % SUMS_AT_ONCE].as_flattened());
         let mut header = BatchHeader {
             position: self.id.lsn(self.offset),
             prev,

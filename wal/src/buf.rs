@@ -4,6 +4,10 @@
 //! A fresh large buffer costs a page fault for each of its pages, which is more than to read it from a fast disk. So
 //! each thread keeps those that it drops, as spares for the next ones: [`SPARE_BUFFERS_BYTES_MAX`] at most. What is not
 //! used goes back to the system, one buffer with each [`AlignedBuf::give_back`].
+//!
+//! # Huge pages
+//! A device gets a buffer as a list of the pieces that are contiguous in physical memory, and takes time for each. So
+//! buffers whose length is a multiple of [`HUGE_PAGE_BYTES`] ask for huge pages, which are one piece each.
 
 #![allow(unsafe_code, reason = "memory aligned to a block for O_DIRECT")]
 
@@ -13,10 +17,11 @@ use std::mem::ManuallyDrop;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-use memmap2::MmapMut;
+use memmap2::{Advice, MmapMut};
 
 use crate::limits::{
-    BLOCK_BYTES, LARGE_BUFFER_BYTES, LARGE_BUFFER_STEP_BYTES, SPARE_BUFFERS_BYTES_MAX,
+    BLOCK_BYTES, HUGE_PAGE_BYTES, LARGE_BUFFER_BYTES, LARGE_BUFFER_STEP_BYTES,
+    SPARE_BUFFERS_BYTES_MAX,
 };
 
 /// Bytes on the heap whose address and length are multiples of [`BLOCK_BYTES`].
@@ -76,16 +81,28 @@ struct Memory {
 
 impl Memory {
     fn zeroed(bytes: usize) -> Self {
-        let pages = (bytes >= LARGE_BUFFER_BYTES).then(|| MmapMut::map_anon(bytes).ok()).flatten();
-        if let Some(mut pages) = pages {
-            let ptr = NonNull::from(&mut pages[..]).cast();
-            return Self { ptr, bytes, pages: Some(pages) };
+        if bytes >= LARGE_BUFFER_BYTES
+            && let Some(mapped) = Self::map(bytes)
+        {
+            return mapped;
         }
         let layout = Self::layout(bytes);
         // SAFETY: `layout` has a non-zero size.
         let raw = unsafe { alloc_zeroed(layout) };
         let Some(ptr) = NonNull::new(raw) else { handle_alloc_error(layout) };
         Self { ptr, bytes, pages: None }
+    }
+
+    fn map(bytes: usize) -> Option<Self> {
+        let is_huge = bytes.is_multiple_of(HUGE_PAGE_BYTES);
+        let alignment = if is_huge { HUGE_PAGE_BYTES } else { BLOCK_BYTES };
+        let mut pages = MmapMut::map_anon(bytes + alignment - BLOCK_BYTES).ok()?;
+        if is_huge {
+            let _ = pages.advise(Advice::HugePage); // ordinary pages do as well
+        }
+        let start = pages.as_ptr().addr().wrapping_neg() % alignment;
+        let ptr = NonNull::from(&mut pages[start..start + bytes]).cast();
+        Some(Self { ptr, bytes, pages: Some(pages) })
     }
 
     fn layout(bytes: usize) -> Layout {

@@ -71,6 +71,9 @@ pub const LARGE_BUFFER_BYTES: usize = 128 << 10;
 /// have too much is never touched.
 pub const LARGE_BUFFER_STEP_BYTES: usize = 256 << 10;
 
+/// A transparent huge page, where ordinary ones have 4 KiB.
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
 /// What a thread keeps of large buffers that are not in use: what a transfer of snapshots has in flight, or a few
 /// readers of old entries.
 pub const SPARE_BUFFERS_BYTES_MAX: usize = 16 << 20;
@@ -89,10 +92,10 @@ pub const FILL_BYTES: usize = 512 << 10;
 /// much as sixteen blocks more in one, and disks behind a hypervisor have a limit on their number.
 pub const BESIDE_BYTES_MIN: usize = 64 << 10;
 
-/// Smallest buffer of a batch; buffers grow in steps of [`BUFFER_GROWTH`] up to [`BATCH_BYTES_MAX`].
+/// Smallest buffer of a batch; larger ones are whole huge pages, up to [`BATCH_BYTES_MAX`].
 pub const BUFFER_BYTES_MIN: usize = 64 << 10;
 
-/// Factor by which a batch's buffer grows.
+/// Factor by which a batch's buffer grows at least.
 pub const BUFFER_GROWTH: usize = 4;
 
 /// How often in a row a write may be answered `WouldBlock` or `Interrupted` without writing

@@ -25,7 +25,7 @@ use std::io;
 
 use crate::error::{Fault, Trouble};
 use crate::format::{self, SegmentId};
-use crate::limits::{BLOCK_BYTES, FILL_BYTES, POSITION_MAX};
+use crate::limits::{BLOCK_BYTES, FILL_BYTES, HUGE_PAGE_BYTES, POSITION_MAX};
 use crate::transfer;
 use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
 
@@ -266,7 +266,7 @@ async fn fill<F: DiskFile>(
     goes_on: impl AsyncFn(u64) -> bool,
 ) -> Result<(), Trouble> {
     file.allocate(bytes).await.map_err(Trouble::passing("allocating", name))?;
-    let mut zeros = AlignedBuf::zeroed(FILL_BYTES);
+    let mut zeros = AlignedBuf::zeroed(FILL_BYTES.next_multiple_of(HUGE_PAGE_BYTES));
     let mut position = 0;
     while position < bytes {
         if !goes_on(position).await {

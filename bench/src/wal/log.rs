@@ -68,7 +68,8 @@ impl Log {
         let (start, mut now) = (Instant::now(), Instant::now());
         let mut trimmed = self.wal.durable();
         loop {
-            while window.len() < count && now - start < time {
+            let goes_on = now - start < time;
+            while window.len() < count && goes_on {
                 match self.wal.append(&record) {
                     Ok(appended) => window.push_back((appended.end, now)),
                     Err(AppendError::Full { .. }) if !window.is_empty() => break,
@@ -79,9 +80,11 @@ impl Log {
             // Durable at its position, so beyond the one before.
             let durable = self.wal.durable_beyond(Lsn(oldest.0 - 1)).await?;
             now = Instant::now();
-            while let Some((_, since)) = window.front().filter(|(lsn, _)| *lsn <= durable) {
-                sample.record(now - *since, counted);
-                window.pop_front();
+            // Records with the same latency are counted together: one by one, that takes as long as appending them.
+            while let Some(&(_, since)) = window.front().filter(|(lsn, _)| *lsn <= durable) {
+                let same = window.partition_point(|(lsn, at)| *lsn <= durable && *at == since);
+                sample.record_many(now - since, counted, same as u64);
+                window.drain(..same);
             }
             if durable.0 - trimmed.0 > TRIM_EVERY_BYTES {
                 self.wal.trim(durable);

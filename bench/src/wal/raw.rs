@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use coracle::uring::SyncMethod;
 use coracle::uring::bare::{IoUring, opcode, squeue::Flags, types};
 use coracle_wal::AlignedBuf;
+use coracle_wal::limits::HUGE_PAGE_BYTES;
 
 use super::{Mode, Sample, compute};
 
@@ -61,10 +62,10 @@ impl RawDevice {
         time: Duration,
         mode: Mode,
     ) -> io::Result<Sample> {
-        let start = Instant::now();
         let mut sample = Sample::new();
         let mut slots: Vec<InFlight> =
-            (0..depth).map(|_| InFlight { buf: pattern(bytes), since: start }).collect();
+            (0..depth).map(|_| InFlight { buf: pattern(bytes), since: Instant::now() }).collect();
+        let start = Instant::now();
         for (index, slot) in slots.iter_mut().enumerate() {
             slot.since = Instant::now();
             self.submit(index, &slot.buf, bytes)?;
@@ -171,9 +172,9 @@ pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
     }
 }
 
-/// What the log writes is not zeros, which a host may treat as less than a write.
+/// What the log writes is not zeros, which a host may treat as less than a write. It lies in huge pages.
 pub(super) fn pattern(bytes: usize) -> AlignedBuf {
-    let mut buf = AlignedBuf::zeroed(bytes);
-    buf.iter_mut().zip((0..=250).cycle()).for_each(|(byte, value)| *byte = value);
+    let mut buf = AlignedBuf::zeroed(bytes.next_multiple_of(HUGE_PAGE_BYTES));
+    buf[..bytes].iter_mut().zip((0..=250).cycle()).for_each(|(byte, value)| *byte = value);
     buf
 }
