@@ -70,6 +70,10 @@ pub trait StreamReader: 'static {
     /// and which is not zero). `Ok(0)` is the end of the stream.
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize>;
 
+    /// Waits until a [`read`](Self::read) is worth a buffer, so that an idle stream needs none. It may end early, and does
+    /// so at once unless implemented.
+    async fn readable(&mut self) {}
+
     /// Reads exactly `len` bytes into `buf[at..at + len]`, and gives the buffer back in any case. Nothing
     /// beyond them is taken off the stream; what an earlier [`read`](Self::read) has taken is the
     /// caller's to put in front. A future that is dropped loses the buffer and an unknown part of the

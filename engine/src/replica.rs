@@ -72,6 +72,13 @@ enum Answer {
 }
 
 impl Answer {
+    fn rider(&self) -> Option<&Bytes> {
+        match self {
+            Self::Rider(payload, _) => Some(payload),
+            Self::Proposal(_) | Self::Change(_) => None,
+        }
+    }
+
     fn send(self, outcome: Result<Committed, ProposeError>) {
         match self {
             Self::Proposal(answer) | Self::Rider(_, answer) => drop(answer.send(outcome)),
@@ -478,6 +485,12 @@ impl Replica {
             let entries = indices.map_while(|index| self.raft.entry(index));
             let normal = entries.filter(|entry| entry.kind == EntryKind::Normal);
             self.machine.prefetch(&mut normal.map(|entry| &entry.payload));
+            let last = last.min(LogIndex(self.applied.0 + PREFETCHED as u64));
+            let next = self.waiting.iter().take_while(|waiting| waiting.position.index <= last);
+            let mut riders = next.filter_map(|waiting| waiting.answer.rider()).peekable();
+            if riders.peek().is_some() {
+                self.machine.prefetch(&mut riders.take(PREFETCHED));
+            }
         }
     }
 

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -32,7 +32,8 @@ use io_uring::{IoUring, cqueue, opcode};
 const ENTRIES: u32 = 1024;
 /// Buffers of the pool. The kernel wants a power of two.
 const BUFFERS: u16 = 512;
-const BUFFER_BYTES: usize = 8 << 10;
+/// No power of two: most requests fill only the first lines of a buffer, and those would share a few sets of the cache.
+const BUFFER_BYTES: usize = (8 << 10) - 192;
 /// The pool's number on its ring.
 const GROUP: u16 = 0;
 /// Buffers that one stream may hold before it receives no more, until they are read.
@@ -141,7 +142,9 @@ struct Sending {
 
 /// A stream, as the ring sees it. It stays until the kernel has nothing to do with it any more.
 struct State {
-    stream: Rc<TcpStream>,
+    /// Keeps `fd` open.
+    _stream: Rc<TcpStream>,
+    fd: RawFd,
     is_receiving: Cell<bool>,
     is_stopping: Cell<bool>,
     received: RefCell<VecDeque<Chunk>>,
@@ -260,7 +263,8 @@ impl Ring {
             waker: None,
         };
         let state = Rc::new(State {
-            stream,
+            fd: stream.as_raw_fd(),
+            _stream: stream,
             is_receiving: Cell::new(false),
             is_stopping: Cell::new(false),
             received: RefCell::default(),
@@ -470,7 +474,10 @@ impl State {
     }
 
     fn wait_to_read(&self, cx: &Context<'_>) {
-        self.reader.replace(Some(cx.waker().clone()));
+        let mut reader = self.reader.borrow_mut();
+        if !reader.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
+            *reader = Some(cx.waker().clone());
+        }
     }
 
     fn on_own_received(&self, result: i32) {
@@ -505,19 +512,23 @@ impl RingStream {
         cx: &Context<'_>,
         room: &mut [MaybeUninit<u8>],
     ) -> Poll<io::Result<usize>> {
-        let state = &self.state;
+        ready!(self.poll_readable(cx));
         let filled = self.take(room.len(), |at, part| {
             let place = room[at..][..part.len()].as_mut_ptr().cast::<u8>();
             // SAFETY: the place has room for the part, and they are not the same memory.
             unsafe { place.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
         });
-        if filled > 0 {
-            return Poll::Ready(Ok(filled));
-        }
-        match state.end.get() {
-            Some(0) => return Poll::Ready(Ok(0)),
-            Some(code) => return Poll::Ready(Err(io::Error::from_raw_os_error(-code))),
-            None => {}
+        Poll::Ready(match self.state.end.get() {
+            Some(code @ ..0) if filled == 0 => Err(io::Error::from_raw_os_error(-code)),
+            _ => Ok(filled),
+        })
+    }
+
+    /// Ready when something has been received, or the stream has ended.
+    pub(crate) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
+        let state = &self.state;
+        if !state.received.borrow().is_empty() || state.end.get().is_some() {
+            return Poll::Ready(());
         }
         state.wait_to_read(cx);
         if state.own.borrow().is_some() || state.is_receiving.get() {
@@ -527,7 +538,7 @@ impl RingStream {
             self.receive_own(AlignedBuf::arbitrary(BUFFER_BYTES), 0..BUFFER_BYTES, false);
         } else {
             state.is_receiving.set(true);
-            let request = opcode::RecvMulti::new(Fd(state.stream.as_raw_fd()), GROUP).build();
+            let request = opcode::RecvMulti::new(Fd(state.fd), GROUP).build();
             self.ring.0.push(request, Op::Receive.of(self.at));
         }
         Poll::Pending
@@ -556,6 +567,9 @@ impl RingStream {
                 inner.give_back(&empty);
             }
         }
+        if received.is_empty() {
+            received.clear(); // back to the start of its memory, which is in the cache
+        }
         taken
     }
 
@@ -564,7 +578,7 @@ impl RingStream {
         let start = buf[place.clone()].as_mut_ptr();
         let flags = if is_wanted { libc::MSG_WAITALL } else { 0 };
         self.state.own.replace(Some(OwnReceive { buf, is_wanted, result: None }));
-        let fd = Fd(self.state.stream.as_raw_fd());
+        let fd = Fd(self.state.fd);
         let request = opcode::Recv::new(fd, start, place.len() as u32).flags(flags).build();
         self.ring.0.push(request, Op::ReceiveOwn.of(self.at));
     }
@@ -673,17 +687,22 @@ impl RingStream {
         if sending.parts.is_empty() {
             return false;
         }
-        sending.slices.clear();
-        sending.slices.extend(sending.parts.iter().take(GATHER_MAX).map(|part| libc::iovec {
-            iov_base: part.as_ptr().cast_mut().cast(),
-            iov_len: part.len(),
-        }));
-        sending.head.msg_iov = sending.slices.as_mut_ptr();
-        sending.head.msg_iovlen = sending.slices.len() as _;
         (sending.is_under_way, sending.result) = (true, None);
-        let fd = Fd(self.state.stream.as_raw_fd());
-        let flags = (libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32;
-        let request = opcode::SendMsg::new(fd, &raw const *sending.head).flags(flags).build();
+        let (fd, flags) = (Fd(self.state.fd), libc::MSG_NOSIGNAL | libc::MSG_WAITALL);
+        let request = if sending.parts.len() == 1 {
+            let part = &sending.parts[0];
+            let len = part.len().min(i32::MAX as usize) as u32;
+            opcode::Send::new(fd, part.as_ptr(), len).flags(flags).build()
+        } else {
+            sending.slices.clear();
+            sending.slices.extend(sending.parts.iter().take(GATHER_MAX).map(|part| libc::iovec {
+                iov_base: part.as_ptr().cast_mut().cast(),
+                iov_len: part.len(),
+            }));
+            sending.head.msg_iov = sending.slices.as_mut_ptr();
+            sending.head.msg_iovlen = sending.slices.len() as _;
+            opcode::SendMsg::new(fd, &raw const *sending.head).flags(flags as u32).build()
+        };
         self.ring.0.push(request, Op::Send.of(self.at));
         true
     }

@@ -133,6 +133,12 @@ impl StreamReader for SocketReader {
         poll_fn(|cx| self.poll_read(cx, buf)).await
     }
 
+    async fn readable(&mut self) {
+        if let Transfers::Ring(ring) = &self.0.transfers {
+            poll_fn(|cx| ring.poll_readable(cx)).await;
+        }
+    }
+
     /// Without a copy: the kernel writes to the buffer, but for what has arrived before.
     async fn read_aligned(
         &mut self,

@@ -58,6 +58,12 @@ impl StreamReader for TcpReader {
         }
     }
 
+    async fn readable(&mut self) {
+        if self.is_direct() {
+            self.socket.readable().await;
+        }
+    }
+
     async fn read_aligned(
         &mut self,
         mut buf: AlignedBuf,

@@ -140,6 +140,13 @@ impl<E: Env> Source<E> {
         }
     }
 
+    /// Waits until a read is worth a buffer.
+    async fn readable(&mut self) {
+        if self.ahead.is_empty() && self.dropped_bytes.is_none() && !self.ended {
+            self.client.reader.unless(|| self.client.stops_reading(), self.reader.readable()).await;
+        }
+    }
+
     /// Appends what comes next.
     async fn read(&mut self, buffer: &mut BytesMut) -> Received {
         if !self.ahead.is_empty() {
@@ -258,10 +265,21 @@ impl<E: Env> Input<E> {
         extra == 0 || others + extra <= READ_BYTES_PER_CORE_MAX
     }
 
-    /// Gives a large buffer back when nothing is in it.
-    fn shrink(&mut self) {
-        if self.buffer.is_empty() && self.buffer.capacity() > READ_BYTES_MAX {
-            self.buffer = BytesMut::new();
+    /// Leaves the empty buffer to the next connection that needs one, unless it is large.
+    fn give_back(&mut self) {
+        let buffer = std::mem::take(&mut self.buffer);
+        if buffer.capacity() <= READ_BYTES_MAX {
+            self.server.spare_input.set(buffer);
+        }
+        let counted = std::mem::take(&mut self.extra_bytes);
+        self.server.read_bytes.set(self.server.read_bytes.get() - counted);
+    }
+
+    /// Takes the buffer that was used last, which is still in the processor's cache. A core that is short of memory for
+    /// buffers must not refuse a small request because this one is large.
+    fn take_spare(&mut self) {
+        if self.server.read_bytes.get() + READ_BYTES_MAX <= READ_BYTES_PER_CORE_MAX / 2 {
+            self.buffer = self.server.spare_input.take();
         }
     }
 }
@@ -280,7 +298,11 @@ async fn read_requests<E: Env>(
     let mut decoder = Decoder::new();
     let mut wanted = READ_BYTES_MIN;
     loop {
-        input.shrink();
+        if input.buffer.is_empty() {
+            input.give_back();
+            source.readable().await;
+            input.take_spare();
+        }
         if !input.make_room(decoder.needed().max(wanted)) {
             let text = "ERR the receive buffers of this core are full, try again later";
             session.client.push(Slot::Ready(refusal::error(text)));
@@ -319,7 +341,7 @@ async fn take_requests<E: Env>(
     buffer: &mut BytesMut,
     source: &mut Source<E>,
 ) -> Option<End> {
-    let mut taken = 0;
+    let (mut taken, mut prefetched) = (0, 0);
     let end = loop {
         let (arg_bytes_max, request_bytes_max) = session.limits();
         decoder.set_limits(arg_bytes_max, request_bytes_max);
@@ -339,6 +361,9 @@ async fn take_requests<E: Env>(
                 if session.client.is_killed() || take_one(session, decoder, request, source).await {
                     break Some(End::Closed);
                 }
+                if (prefetched..buffer.len()).contains(&taken) {
+                    prefetched = taken + session.prefetch(&buffer[taken..]);
+                }
             }
             Err(error) => {
                 add(&session.server.stats.errors, 1);
@@ -351,7 +376,11 @@ async fn take_requests<E: Env>(
             }
         }
     };
-    buffer.advance(taken);
+    if taken == buffer.len() {
+        buffer.clear()
+    } else {
+        buffer.advance(taken)
+    }
     end
 }
 
@@ -388,7 +417,7 @@ async fn take_one<E: Env>(
             Step::Fan(request) => {
                 let client = session.client.clone();
                 source.until(Client::is_idle).await;
-                let asking = fan::run(&session.server, &client, request);
+                let asking = Box::pin(fan::run(&session.server, &client, request));
                 let reply = client.room.unless(|| client.is_killed(), asking).await;
                 let Some(reply) = reply else { return true };
                 client.push(Slot::Ready(reply));

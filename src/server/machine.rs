@@ -11,7 +11,7 @@ use coracle_engine::hook::LeaderHook;
 use coracle_engine::layers::long::LongEntries;
 use coracle_engine::layers::register::Register;
 use coracle_engine::session::Sessions;
-use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
 
 use super::kv::Kv;
 
@@ -31,6 +31,15 @@ pub struct KvSessions(Layered<Kv>);
 impl Default for KvSessions {
     fn default() -> Self {
         Self(layered(Kv::new()))
+    }
+}
+
+impl KvSessions {
+    /// The state of a shard that the connections of this thread serve.
+    pub(super) fn of(shard: ShardId) -> Self {
+        let keys = Kv::new();
+        keys.register_as(shard);
+        Self(layered(keys))
     }
 }
 

@@ -13,11 +13,12 @@ use crate::{Config, CoreId, Node, StartError};
 /// Describes a node that serves Redis clients and has the admin port of its configuration; more can be asked of it before it is started.
 pub fn builder(config: Config) -> NodeBuilder {
     let admin = config.admin_address();
-    let node = Node::builder(config.clone(), |_shard| Box::new(KvSessions::default()))
-        .service_from(move |cluster| {
+    let node = Node::builder(config.clone(), |shard| Box::new(KvSessions::of(shard))).service_from(
+        move |cluster| {
             let directory = Directory::start(&config, cluster)?;
             Ok(move |context| serve_core(context, config.clone(), directory.clone()))
-        });
+        },
+    );
     match admin {
         Some(address) => node.admin(address),
         None => node,

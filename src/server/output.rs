@@ -1,10 +1,19 @@
 //! Replies on their way out: small ones are copied together, large ones go from their own memory.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
 use super::limits::{REPLY_OWN_CHUNK_BYTES_MIN, WRITE_BYTES_MAX, WRITE_PIECE_BYTES_MAX};
+
+/// Bytes that are allocated at a time for the small replies of all connections.
+const CHUNK_BYTES: usize = 32 << 10;
+
+thread_local! {
+    /// The rest of the newest chunk. A buffer for each connection would have left the processor's cache between two replies.
+    static CHUNK: Cell<BytesMut> = Cell::default();
+}
 
 /// What the next gather write sends.
 #[derive(Debug, Default)]
@@ -21,8 +30,18 @@ pub(super) struct Output {
 impl Output {
     /// Adds a reply.
     pub(super) fn push(&mut self, reply: Bytes) {
+        if reply.is_empty() {
+            return;
+        }
         self.bytes += reply.len();
         if reply.len() < REPLY_OWN_CHUNK_BYTES_MIN {
+            if self.tail.capacity() == 0 {
+                self.tail = CHUNK.take();
+            }
+            if self.tail.capacity() - self.tail.len() < reply.len() {
+                self.close_tail();
+                self.tail = BytesMut::with_capacity(CHUNK_BYTES);
+            }
             self.tail.extend_from_slice(&reply);
         } else {
             self.close_tail();
@@ -43,6 +62,7 @@ impl Output {
     fn close_tail(&mut self) {
         if !self.tail.is_empty() {
             self.chunks.push(self.tail.split().freeze());
+            CHUNK.set(std::mem::take(&mut self.tail));
         }
     }
 

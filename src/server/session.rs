@@ -15,7 +15,7 @@ use super::cluster::{Route, route, slot_of};
 use super::commands::{self, CommandError, Fan, Handler, Parse, ParseFn, Spec};
 use super::fan::FanRequest;
 use super::kv::op::{Encoder, Head, Inspect, Read};
-use super::kv::{TIME_MUST_ADVANCE, long_reply_bytes, note_value};
+use super::kv::{TIME_MUST_ADVANCE, long_reply_bytes, note_value, prefetch};
 use super::limits::{
     ANONYMOUS_REQUEST_BYTES_MAX, BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX,
     REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
@@ -23,10 +23,11 @@ use super::limits::{
 use super::once::Once;
 use super::record::Taken;
 use super::refusal;
-use super::resp::{Args, Writer};
+use super::resp::{Args, Writer, next_get};
 use super::state::{Asked, Client, Mute, Shared, Slot, add};
 use super::transaction::{self, Transaction};
 use super::upgrade::new_entries_allowed;
+use crate::slots::shard_of_slot;
 
 /// What the reading half does after a request.
 pub(super) enum Step {
@@ -79,6 +80,8 @@ pub(super) struct Session<E: Env> {
     /// Replies go here instead of to the client.
     captured: Option<BytesMut>,
     pub(super) mixture: Mixture,
+    /// The last request was a read that needed no turn of the core.
+    has_answered: bool,
 }
 
 /// Whether a client sends reads and writes together.
@@ -116,11 +119,13 @@ impl<E: Env> Session<E> {
             transaction: None,
             captured: None,
             mixture: Mixture::default(),
+            has_answered: false,
         }
     }
 
     /// Takes one request.
     pub(super) fn take(&mut self, args: Args<'_>) -> Step {
+        self.has_answered = false;
         if args.is_empty() {
             return Step::Next;
         }
@@ -267,7 +272,10 @@ impl<E: Env> Session<E> {
             return Ok(Step::AfterWrites(place.shard));
         }
         self.mixture.has_write |= writes;
-        let may_order = !writes && !place.stale && self.mixture.wants_order();
+        let may_order = !writes
+            && !place.stale
+            && self.mixture.wants_order()
+            && !self.can_answer_now(place.shard);
         let in_order = behind_writes || may_order && self.server.log_takes_reads();
         let now_ms = self.set_head(place);
         let value_bytes_max = self.value_bytes_max();
@@ -433,6 +441,7 @@ impl<E: Env> Session<E> {
             Kind::Write { sets_expiry } | Kind::InSession { sets_expiry } => sets_expiry,
         };
         if let Some(reply) = self.answer_now(&payload, place, kind) {
+            self.has_answered = true;
             return self.client.push(Slot::Answered(reply));
         }
         let core = &self.server.core;
@@ -465,6 +474,23 @@ impl<E: Env> Session<E> {
                 Slot::Read(asked!(core.query_here(shard, payload.clone(), consistency), payload))
             }
         });
+    }
+
+    fn can_answer_now(&self, shard: ShardId) -> bool {
+        !self.client.is_unfinished(shard)
+            && self.server.core.can_answer_now(shard, self.client.last_active.get())
+    }
+
+    /// Prefetches for the first reads among `requests`, if the last request was a read that was answered at once. Returns
+    /// the bytes that it has looked at.
+    pub(super) fn prefetch(&self, requests: &[u8]) -> usize {
+        if !self.has_answered {
+            return 0;
+        }
+        let (shards, mut rest) = (self.server.core.view().shards, requests);
+        let keys = std::iter::from_fn(|| next_get(&mut rest));
+        prefetch(keys.map(|key| (shard_of_slot(slot_of(key), shards), key)));
+        requests.len() - rest.len()
     }
 
     /// The reply to a read that needs no turn of the core. Not before what this connection has asked earlier, and not a

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
 use coracle_engine::core::{Committed, Consistency, CoreHandle, CorePending};
 use coracle_engine::env::Env;
@@ -74,6 +74,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) expiry: ExpiryPlan,
     /// Receive buffers beyond their first size.
     pub(super) read_bytes: Cell<usize>,
+    /// An empty receive buffer. Idle connections have none.
+    pub(super) spare_input: Cell<BytesMut>,
     /// Payloads of proposals and queries without an answer.
     pub(super) payload_bytes: Cell<usize>,
     /// What the replies of all clients take or may take until they are sent.
@@ -119,6 +121,7 @@ impl<E: Env> Shared<E> {
             next_client: Cell::new(1),
             expiry: ExpiryPlan::default(),
             read_bytes: Cell::new(0),
+            spare_input: Cell::default(),
             payload_bytes: Cell::new(0),
             reply_bytes: Rc::default(),
             read_refused: Cell::new(None),
@@ -427,7 +430,11 @@ impl Client {
     }
 
     pub(super) fn pop(&self) -> Option<(Slot, Taken)> {
-        let next = self.slots.borrow_mut().pop_front();
+        let mut slots = self.slots.borrow_mut();
+        let next = slots.pop_front();
+        if slots.is_empty() {
+            slots.clear(); // back to the start of its memory, which is in the cache
+        }
         self.in_hand.set(next.as_ref().map(|(slot, _)| slot.reply_bytes_max()));
         next
     }

@@ -141,6 +141,12 @@ impl CoreHandle {
         (!self.0.stop.is_cancelled()).then(|| self.0.local_reads.answer(shard, payload, now))?
     }
 
+    /// Whether [`CoreHandle::answer_now`] would ask the state machine of `shard`.
+    #[must_use]
+    pub fn can_answer_now(&self, shard: ShardId, now: Duration) -> bool {
+        !self.0.stop.is_cancelled() && now < self.0.local_reads.open_until(shard)
+    }
+
     /// How `shard`, which this node must lead, is at some moment between call and answer: who leads it in which term,
     /// what is committed, who belongs to it. Answered when a quorum has confirmed, after the call, that this replica
     /// leads; what was committed before the call is applied in it. The stale way is

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::record::Record;
 use super::shadow::Shadow;
-use super::table::{INDEX_BYTES, Table};
+use super::table::{self, INDEX_BYTES, Table};
 use crate::server::cluster::slot_of;
 
 #[derive(Debug, Default)]
@@ -61,9 +61,13 @@ impl SlotCounts {
 }
 
 impl Keyspace {
-    /// See [`Table::prefetch`].
+    /// See [`table::prefetch`].
     pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.records.prefetch(keys);
+        table::prefetch(keys.map(|key| (&self.records, key)));
+    }
+
+    pub(super) fn table(&self) -> &Table {
+        &self.records
     }
 
     /// How many keys there are, due ones that are not removed yet included.

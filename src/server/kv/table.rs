@@ -70,34 +70,6 @@ impl Table {
         part.find(spread(hash), is_it).map(|position| *position as usize)
     }
 
-    /// Has the processor fetch what look-ups of these keys touch. It fetches many things at once if none of them says
-    /// where the next one is: so one step is done for all keys before the next.
-    pub(super) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let (mut positions, mut count) = ([0; PREFETCHED_MAX], 0);
-        for (place, key) in positions.iter_mut().zip(keys) {
-            *place = self.hash(key);
-            count += 1;
-        }
-        for place in &mut positions[..count] {
-            let part = self.index.get(part_of(*place, self.index.len()));
-            // The first with the same tag is nearly always the one.
-            *place =
-                part.and_then(|part| part.find(spread(*place), |_| true)).copied().unwrap_or(0);
-        }
-        let records = || positions[..count].iter().filter_map(|at| self.get(*at as usize));
-        let hashes = records().fold(0, |all, record| all ^ record.hash);
-        let ends = |record: &Record| {
-            let (key, value) = (record.key(), record.value());
-            // These are all the cache lines of a small record.
-            [key.first(), value.get(value.len() / 2), value.last()]
-                .into_iter()
-                .flatten()
-                .fold(0, |all, byte| all ^ byte)
-        };
-        let keys = records().fold(0, |all, record| all ^ ends(record));
-        std::hint::black_box((hashes, keys));
-    }
-
     /// The record at a position.
     pub(super) fn get(&self, position: usize) -> Option<&Record> {
         self.pages.0.get(position / PAGE_RECORDS)?.get(position % PAGE_RECORDS)
@@ -196,6 +168,35 @@ impl Table {
         pages.0.reverse();
         Records { page: Vec::new().into_iter(), rest: pages }
     }
+}
+
+/// Has the processor fetch what look-ups of these keys touch. It fetches many things at once if none of them says where the
+/// next one is: so one step is done for all keys before the next.
+pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
+    let (mut hashed, mut count) = ([None; PREFETCHED_MAX], 0);
+    for (place, (table, key)) in hashed.iter_mut().zip(keys) {
+        let hash = table.hash(key);
+        let part = table.index.get(part_of(hash, table.index.len()));
+        *place = part.map(|part| (table, part, spread(hash)));
+        count += 1;
+    }
+    let mut positions = [None; PREFETCHED_MAX];
+    for (place, (table, part, hash)) in positions.iter_mut().zip(hashed[..count].iter().flatten()) {
+        // The first with the same tag is nearly always the one.
+        *place = part.find(*hash, |_| true).map(|at| (table, *at));
+    }
+    let records = || positions[..count].iter().flatten().map(|(table, at)| &table.pages[*at]);
+    let hashes = records().fold(0, |all, record| all ^ record.hash);
+    let ends = |record: &Record| {
+        let (key, value) = (record.key(), record.value());
+        // These are all the cache lines of a small record.
+        [key.first(), value.first(), value.get(value.len() / 2), value.last()]
+            .into_iter()
+            .flatten()
+            .fold(0, |all, byte| all ^ byte)
+    };
+    let keys = records().fold(0, |all, record| all ^ ends(record));
+    std::hint::black_box((hashes, keys));
 }
 
 /// The vector.

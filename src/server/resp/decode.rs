@@ -1,9 +1,11 @@
 //! The request decoder: incremental, bounded, and without copies.
 
+use std::ops::Range;
+
 use thiserror::Error;
 
-use super::inline;
 use super::number::parse_i64;
+use super::{inline, whole};
 use crate::server::limits::{ARGS_MAX, BULK_BYTES_MAX, LINE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// The stream is not RESP, or breaks a limit. The connection gets the text and is closed, because
@@ -186,6 +188,15 @@ impl Decoder {
         if self.state == State::Start && self.position == 0 && self.searched == 0 {
             self.spans.clear();
             self.inline = None;
+            // So few bytes break no limit.
+            let short = &buffer[..buffer.len().min(self.limits.0).min(self.limits.1).min(ARGS_MAX)];
+            let note = |arg: Range<usize>| {
+                self.spans.push(Span { start: arg.start as u32, end: arg.end as u32 })
+            };
+            if let Some(bytes) = whole::scan(short, note) {
+                return Ok(Some(bytes));
+            }
+            self.spans.clear();
         }
         loop {
             let go_on = match self.state {
@@ -293,7 +304,7 @@ impl Decoder {
         &mut self,
         buffer: &[u8],
         too_long: ProtocolError,
-    ) -> Result<Option<std::ops::Range<usize>>, ProtocolError> {
+    ) -> Result<Option<Range<usize>>, ProtocolError> {
         let start = self.position + 1;
         let from = self.searched.max(start);
         // A few digits: a plain loop is faster than `memchr`.

@@ -58,6 +58,26 @@ proptest! {
         prop_assert_eq!(got, words);
     }
 
+    /// A decoder that has seen the first byte alone does not take the short way.
+    #[test]
+    fn the_short_way_agrees_on_damaged_requests_and_at_limits(
+        words in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..14), 1..4),
+        damage in proptest::option::of((any::<prop::sample::Index>(), prop::sample::select(b"*$\r\n0129-+".to_vec()))),
+        limits in (0_usize..100, 0_usize..100),
+    ) {
+        let mut stream = encoded(&words);
+        if let Some((place, byte)) = damage {
+            *place.get_mut(&mut stream[1..]) = byte;
+        }
+        let [short, long] = [0, 1].map(|seen| {
+            let mut decoder = Decoder::new();
+            decoder.set_limits(limits.0, limits.1);
+            assert_eq!(decoder.decode(&stream[..seen]), Ok(None));
+            (decoder.decode(&stream), decoder.args(&stream).iter().map(<[u8]>::to_vec).collect::<Vec<_>>())
+        });
+        prop_assert_eq!(short, long);
+    }
+
     #[test]
     fn random_bytes_are_requests_or_errors(bytes in proptest::collection::vec(
         prop_oneof![4 => prop::sample::select(b"*$\r\n0129-\"'\\x a".to_vec()), 1 => any::<u8>()],
@@ -97,6 +117,16 @@ proptest! {
         let padded = text.replacen(|c: char| c.is_ascii_digit(), &"0".repeat(zeros), 1) + "7";
         prop_assert_eq!(parse_i64(padded.as_bytes()), None);
     }
+}
+
+#[test]
+fn looking_ahead_finds_the_keys_of_whole_gets() {
+    let words = |line: &str| encoded(&line.split(' ').map(Vec::from).collect::<Vec<_>>());
+    let stream = ["GET a", "SET get b", "DEL c", "GET", "get d", "GET e"].map(words).concat();
+    let mut rest = &stream[..stream.len() - 1];
+    let keys: Vec<_> = std::iter::from_fn(|| super::next_get(&mut rest)).collect();
+    assert_eq!(keys, [b"a", b"d"]);
+    assert_eq!(rest.len(), words("GET e").len() - 1);
 }
 
 #[test]

@@ -1,0 +1,63 @@
+//! Fetches the keys of a pipeline into the processor's cache before its reads are answered one by one.
+//!
+//! A look-up waits for memory several times in a row, while look-ups of different keys can wait together. The engine arranges
+//! that for the batch of one shard, but the keys of a pipeline belong to many. Nothing that is seen here reaches a reply.
+
+use std::cell::{Ref, RefCell};
+use std::rc::{Rc, Weak};
+
+use coracle_engine::ShardId;
+
+use super::table::{self, PREFETCHED_MAX};
+use super::{Kv, State};
+
+thread_local! {
+    /// The states of this core, by shard.
+    static STATES: RefCell<Vec<Weak<RefCell<State>>>> = RefCell::default();
+}
+
+impl Kv {
+    /// Lets [`prefetch`] find this state, on this thread.
+    pub(in crate::server) fn register_as(&self, shard: ShardId) {
+        STATES.with_borrow_mut(|states| {
+            let at = shard.0 as usize;
+            states.resize(states.len().max(at + 1), Weak::new());
+            states[at] = Rc::downgrade(&self.state);
+        });
+    }
+}
+
+/// Takes up to [`PREFETCHED_MAX`] keys and touches their records. Returns how many of them have their shard on this core.
+pub(in crate::server) fn prefetch<'k>(keys: impl Iterator<Item = (ShardId, &'k [u8])>) -> usize {
+    let mut found = [const { None }; PREFETCHED_MAX];
+    STATES.with_borrow(|states| {
+        for (place, (shard, key)) in found.iter_mut().zip(keys) {
+            *place = states.get(shard.0 as usize).and_then(Weak::upgrade).zip(Some(key));
+        }
+    });
+    let mut borrowed: [Option<(Ref<'_, State>, &[u8])>; _] = [const { None }; PREFETCHED_MAX];
+    for (place, (state, key)) in borrowed.iter_mut().zip(found.iter().flatten()) {
+        *place = Some((state.borrow(), key));
+    }
+    let keys = || borrowed.iter().map_while(Option::as_ref);
+    table::prefetch(keys().map(|(state, key)| (state.keys.table(), *key)));
+    keys().count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_living_shards_of_this_core_are_touched_and_no_lookup_is_counted() {
+        let (empty, filled, gone) = (Kv::new(), Kv::new(), Kv::new());
+        filled.state.borrow_mut().keys.put(b"key", b"value", None);
+        for (kv, shard) in [(&filled, 5), (&empty, 1), (&gone, 2)] {
+            kv.register_as(ShardId(shard));
+        }
+        drop(gone);
+        let mut keys = (0..40).map(|shard| (ShardId(shard), &b"key"[..]));
+        assert_eq!(prefetch(&mut keys), 2);
+        assert_eq!((keys.len(), filled.lookups()), (40 - PREFETCHED_MAX, (0, 0)));
+    }
+}
