@@ -4,10 +4,6 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// Keeps keys and connections in huge pages. With ordinary ones, most look-ups also miss the TLB.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     cli::run()
 }

@@ -47,8 +47,9 @@ const BACKLOG_TASKS: usize = 24;
 const INTAKE_PAUSE_MAX: Duration = Duration::from_millis(2);
 /// How often the executor around the loop gets a turn, also on an idle core.
 const HOST_EVERY: Duration = Duration::from_millis(40);
-/// How long a busy core lets those wait who want a lull.
-const LULL_MAX: Duration = Duration::from_micros(100);
+/// How long a busy core lets those wait who want a lull. A durable write takes as much processor time as several requests,
+/// so a core that has none to spare serves more with fewer writes. Longer waits gained nothing.
+const LULL_MAX: Duration = Duration::from_millis(1);
 /// Pause before the kernel is asked again to take what it has refused for now.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
@@ -127,7 +128,7 @@ fn with_core<T>(use_it: impl FnOnce(&Core) -> T) -> T {
 pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
     let poller = Poller::new(sockets)?;
     let core = Core {
-        shared: Arc::new(Shared::new(poller.wakeup()?)),
+        shared: Arc::new(Shared::new(&poller)?),
         runnable: RefCell::default(),
         yielded: RefCell::default(),
         tasks: RefCell::default(),

@@ -122,11 +122,6 @@ impl Poller {
         Ok(watched)
     }
 
-    /// What ends the sleep of this core from any thread.
-    pub(super) fn wakeup(&self) -> io::Result<mio::Waker> {
-        mio::Waker::new(&self.0.registry, SIGNAL)
-    }
-
     /// Has the core's sleep end when `signal` becomes readable. It is never read: each new signal counts.
     pub(super) fn watch_signal(&self, signal: RawFd) -> io::Result<()> {
         if let Some(ring) = self.ring() {

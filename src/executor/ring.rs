@@ -167,8 +167,8 @@ struct Inner {
     pool: RefCell<Pool>,
     streams: RefCell<Vec<Option<Rc<State>>>>,
     vacant: RefCell<Vec<usize>>,
-    /// What ends the core's sleep: a file for each disk that was opened on this core. Places are not used again, for a
-    /// poll may end late.
+    /// What ends the core's sleep: a file for other threads, and one for each disk that was opened on this core. Places
+    /// are not used again, for a poll may end late.
     signals: RefCell<Vec<Option<RawFd>>>,
     /// Requests that will still complete.
     in_flight: Cell<usize>,

@@ -1,10 +1,14 @@
 //! How other threads wake the tasks of a core.
 
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use async_task::Runnable;
 use crossbeam_queue::SegQueue;
-use mio::Waker;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::Poller;
 
 /// The part of a core that other threads reach.
 pub(super) struct Shared {
@@ -12,12 +16,15 @@ pub(super) struct Shared {
     woken: SegQueue<Runnable>,
     /// The core sleeps, or is about to.
     sleeps: AtomicBool,
-    wakeup: Waker,
+    wakeup: OwnedFd,
 }
 
 impl Shared {
-    pub(super) fn new(wakeup: Waker) -> Self {
-        Self { woken: SegQueue::new(), sleeps: AtomicBool::new(false), wakeup }
+    /// Must live as long as the core looks at `poller`.
+    pub(super) fn new(poller: &Poller) -> io::Result<Self> {
+        let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        poller.watch_signal(wakeup.as_raw_fd())?;
+        Ok(Self { woken: SegQueue::new(), sleeps: AtomicBool::new(false), wakeup })
     }
 
     /// Another thread has woken a task.
@@ -26,7 +33,7 @@ impl Shared {
         // This thread sees that the core sleeps, or the core sees the task: both write before they read.
         fence(Ordering::SeqCst);
         if self.sleeps.swap(false, Ordering::SeqCst)
-            && let Err(error) = self.wakeup.wake()
+            && let Err(error) = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes())
         {
             tracing::error!(%error, "cannot wake a core");
         }

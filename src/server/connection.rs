@@ -22,7 +22,7 @@ use coracle_engine::core::{Committed, CorePending};
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
 use coracle_engine::layers::long;
 use futures_util::StreamExt;
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesUnordered;
 
 use super::acl::{self, AclError};
@@ -473,6 +473,7 @@ async fn write_replies<E: Env>(server: &Shared<E>, client: &Client, mut writer: 
             }
             continue;
         };
+        output.expect(taken.since);
         let asks_shard = !matches!(slot, Slot::Ready(_));
         let Some(mut reply) = resolve(server, client, &mut writer, &mut output, slot).await else {
             return;
@@ -504,7 +505,7 @@ async fn write_replies<E: Env>(server: &Shared<E>, client: &Client, mut writer: 
     client.writer.until(|| client.is_killed() || client.lingering_since.get().is_none()).await;
 }
 
-/// The reply of a slot; earlier replies are sent before it is waited for. `None` ends the connection.
+/// The reply of a slot; earlier replies wait for it [briefly at most](Output::patience). `None` ends the connection.
 async fn resolve<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -621,6 +622,13 @@ async fn outcome<E: Env, F: Future + Unpin>(
     let now = poll_fn(|cx| Poll::Ready(Pin::new(&mut *pending).poll(cx))).await;
     if let Poll::Ready(result) = now {
         return Some(result);
+    }
+    if let Some(patience) = output.patience(|| server.env.now()) {
+        let timeout = pin!(server.env.sleep(patience));
+        if let Either::Left((result, _)) = select(&mut *pending, timeout).await {
+            output.has_waited();
+            return Some(result);
+        }
     }
     if !flush(server, client, writer, output).await {
         return None;

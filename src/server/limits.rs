@@ -263,3 +263,6 @@ pub const USERS_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Time for a change of stored users.
 pub const USERS_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time after its arrival for which the reply to a request waits for those that arrived with it.
+pub(super) const REPLY_DELAY_MAX: Duration = Duration::from_millis(5);

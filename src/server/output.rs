@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::limits::{REPLY_OWN_CHUNK_BYTES_MIN, WRITE_BYTES_MAX, WRITE_PIECE_BYTES_MAX};
+use super::limits::{
+    REPLY_DELAY_MAX, REPLY_OWN_CHUNK_BYTES_MIN, WRITE_BYTES_MAX, WRITE_PIECE_BYTES_MAX,
+};
 
 /// Bytes that are allocated at a time for the small replies of all connections.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -25,9 +27,23 @@ pub(super) struct Output {
     bytes: usize,
     /// The time, asked for once for all replies that are ready together.
     now: Option<Duration>,
+    /// When the requests arrived whose replies are here or come next, if all of them did together.
+    arrived: Option<Duration>,
 }
 
 impl Output {
+    /// The next reply is to a request that arrived at this time.
+    pub(super) fn expect(&mut self, arrived: Duration) {
+        self.arrived = (self.is_empty() || self.arrived == Some(arrived)).then_some(arrived);
+    }
+
+    /// How long the replies may wait for the next one. Whoever sends requests together mostly waits for all of them, and
+    /// each send costs both sides more than several requests do.
+    pub(super) fn patience(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
+        let arrived = self.arrived.filter(|_| !self.is_empty())?;
+        (arrived + REPLY_DELAY_MAX).checked_sub(now())
+    }
+
     /// Adds a reply.
     pub(super) fn push(&mut self, reply: Bytes) {
         if reply.is_empty() {

@@ -1,13 +1,16 @@
 //! The handle of a node, used by a program without an async runtime, and its events as a stream.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, ClusterEvent, Consistency, LocalClusterConfig, Node, Restore, SnapshotBuffer,
-    SnapshotError, SnapshotStream, StateMachine,
+    Apply, ClusterEvent, Consistency, LocalClusterConfig, Node, NodeHandle, Restore, ShardId,
+    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 use futures_util::StreamExt;
+
+use crate::support::wait;
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -66,4 +69,36 @@ fn many_payloads_are_applied_in_their_order_and_events_come_as_a_stream() {
     let mut taken = events.filter(|event| std::future::ready(*event == wanted)).boxed();
     assert_eq!(futures_executor::block_on(taken.next()), Some(wanted.clone()));
     node.stop();
+}
+
+#[test]
+fn entries_stay_in_memory_only_while_a_follower_lacks_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let configs = LocalClusterConfig { shards: 1, ..free }.nodes();
+    let start = |at: usize| {
+        Node::builder(configs[at].clone(), |_| Box::new(Count::default())).start().unwrap()
+    };
+    // Each look writes, because a shard that sleeps frees its entries anyway.
+    let write_until = |nodes: &[Node], bytes: usize, wanted: Range<u64>| {
+        wait::until("the memory of the leader", BOUND, || {
+            let takes = |node: &NodeHandle| node.propose(ShardId(0), vec![0; bytes]).wait().is_ok();
+            let leader = nodes.iter().map(Node::handle).find(takes).ok_or("no leader")?;
+            let held = futures_executor::block_on(leader.status())[0].counters.log_memory_bytes;
+            wanted.contains(&held).then_some(()).ok_or(format!("{held} bytes"))
+        });
+    };
+    let mut nodes = vec![start(0), start(1), start(2)];
+    write_until(&nodes, 1, 0..u64::MAX);
+    for node in &nodes {
+        wait::until("the first entry", BOUND, || {
+            let count = node.handle().query(ShardId(0), "", Consistency::Stale).wait();
+            count.ok().filter(|count| count[..] != [0; 8]).ok_or("not applied".to_owned())
+        });
+    }
+    nodes.remove(2).stop();
+    write_until(&nodes, 512 << 10, 4 << 20..u64::MAX);
+    nodes.push(start(2));
+    write_until(&nodes, 1, 0..2 << 20);
+    nodes.into_iter().for_each(Node::stop);
 }

@@ -22,6 +22,7 @@ mod harness;
 mod hostile;
 mod many_starts;
 mod monitoring;
+mod pipelines;
 mod proxy;
 mod redis_tools;
 mod refusals;

@@ -225,6 +225,13 @@ mod tests {
     }
 
     #[test]
+    fn whole_huge_pages_begin_where_one_does() {
+        for len in [HUGE_PAGE_BYTES, 2 * HUGE_PAGE_BYTES] {
+            assert_eq!(AlignedBuf::zeroed(len).as_ptr().addr() % HUGE_PAGE_BYTES, 0);
+        }
+    }
+
+    #[test]
     fn large_ones_are_used_again_and_small_ones_are_not() {
         let address = |buf: &AlignedBuf| buf.as_ptr().addr();
         let (large, other) = (AlignedBuf::zeroed(MIB), AlignedBuf::zeroed(MIB - BLOCK_BYTES));

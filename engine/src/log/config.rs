@@ -19,7 +19,8 @@ pub const TRANSFER_BYTES_PER_S_MIN: u64 = 64 << 10;
 /// When a core moves entries from memory to disk alone, takes snapshots, and gives up log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TierConfig {
-    /// Bytes of entries ([`Entry::cost`](crate::raft::Entry::cost)) of all shards that are kept in memory.
+    /// Bytes of entries ([`Entry::cost`](crate::raft::Entry::cost)) of all shards that are kept in memory
+    /// at most; those that are applied and replicated leave earlier.
     /// Beyond it, the oldest that are durable are forgotten, to be read from their segments when they are
     /// needed. What is not durable yet comes on top; `uncommitted_bytes_max` and the log's own buffer bound
     /// that. 0: nothing that is durable is kept.

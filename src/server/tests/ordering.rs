@@ -10,7 +10,7 @@ use coracle_engine::{NodeId, ProposeError, QueryError, ShardId, Term};
 use super::world::{World, command, view};
 use crate::server::commands;
 use crate::server::kv::op::{Op, Payload};
-use crate::server::limits::LEADER_WAIT_MAX;
+use crate::server::limits::{LEADER_WAIT_MAX, REPLY_DELAY_MAX};
 use crate::server::slot_of;
 
 fn pipeline(lines: &[&str]) -> Vec<u8> {
@@ -89,11 +89,28 @@ fn a_reply_that_is_ready_waits_for_the_one_before_it() {
     world.holds = true;
     client.send(&pipeline(&["PING", "SET k v", "PING", "NOSUCH"]));
     world.run();
+    world.advance(REPLY_DELAY_MAX);
     assert_eq!(client.received(), "+PONG\r\n");
     world.holds = false;
     world.run();
     let rest = client.received();
     assert!(rest.starts_with(b"+OK\r\n+PONG\r\n-ERR unknown command 'NOSUCH'"), "{rest:?}");
+}
+
+#[test]
+fn a_reply_waits_briefly_for_requests_that_came_with_it_and_not_for_later_ones() {
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    world.holds = true;
+    client.send(&pipeline(&["PING", "SET k v"]));
+    world.run();
+    world.advance(REPLY_DELAY_MAX / 2);
+    client.send(&command("SET k later"));
+    world.run();
+    assert_eq!(client.received(), "");
+    assert!(world.serve_one());
+    world.run();
+    assert_eq!(client.received(), "+PONG\r\n+OK\r\n");
 }
 
 #[test]
