@@ -68,7 +68,8 @@ pub struct Memory {
     held: u64,
     groups_made: u64,
     order: BTreeMap<u64, ShardId>,
-    shards: ShardMap<Held>,
+    /// Boxed, because a shard that sleeps has nothing here.
+    shards: ShardMap<Box<Held>>,
 }
 
 impl Memory {
@@ -119,11 +120,13 @@ impl Memory {
         }
         let mut costs = costs.into_iter().map(|cost| u32::try_from(cost).unwrap_or(u32::MAX));
         let Some(cost) = costs.next() else { return };
-        let held = self.shards.slot(shard).get_or_insert_with(|| Held {
-            first,
-            // Most shards have an entry or two in memory.
-            costs: VecDeque::with_capacity(1),
-            groups: VecDeque::with_capacity(1),
+        let held = self.shards.slot(shard).get_or_insert_with(|| {
+            Box::new(Held {
+                first,
+                // Most shards have an entry or two in memory.
+                costs: VecDeque::with_capacity(1),
+                groups: VecDeque::with_capacity(1),
+            })
         });
         let mut bytes = u64::from(cost);
         held.costs.push_back(cost);
