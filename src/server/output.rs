@@ -37,8 +37,8 @@ impl Output {
         self.arrived = (self.is_empty() || self.arrived == Some(arrived)).then_some(arrived);
     }
 
-    /// How long the replies may wait for the next one. Whoever sends requests together mostly waits for all of them, and
-    /// each send costs both sides more than several requests do.
+    /// How long the replies may wait for the next one. A pipelining client usually waits for all its replies, and an
+    /// extra send costs more than several requests.
     pub(super) fn patience(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
         let arrived = self.arrived.filter(|_| !self.is_empty())?;
         (arrived + REPLY_DELAY_MAX).checked_sub(now())
