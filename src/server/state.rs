@@ -74,7 +74,7 @@ pub(super) struct Shared<E: Env> {
     pub(super) expiry: ExpiryPlan,
     /// Receive buffers beyond their first size.
     pub(super) read_bytes: Cell<usize>,
-    /// An empty receive buffer. Idle connections have none.
+    /// An empty receive buffer. Idle connections on io_uring without TLS hold none of their own.
     pub(super) spare_input: Cell<BytesMut>,
     /// Payloads of proposals and queries without an answer.
     pub(super) payload_bytes: Cell<usize>,

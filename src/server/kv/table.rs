@@ -185,7 +185,9 @@ pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
         // The first with the same tag is nearly always the one.
         *place = part.find(*hash, |_| true).map(|at| (table, *at));
     }
-    let records = || positions[..count].iter().flatten().map(|(table, at)| &table.pages[*at]);
+    // No indexing: connections also prefetch from a shard that has halted in the middle of a change.
+    let records =
+        || positions[..count].iter().flatten().filter_map(|(table, at)| table.get(*at as usize));
     let hashes = records().fold(0, |all, record| all ^ record.hash);
     let ends = |record: &Record| {
         let (key, value) = (record.key(), record.value());
