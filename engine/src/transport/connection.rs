@@ -24,7 +24,7 @@ use crate::raft::Message;
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
-use crate::transport::wire::{Frame, FrameDecoder, NodeHeartbeat, OutBuf, VERSION};
+use crate::transport::wire::{CANDIDACY_SINCE, Frame, FrameDecoder, NodeHeartbeat, OutBuf};
 use crate::{CoreId, NodeId, ShardId};
 
 /// One core of one peer.
@@ -132,7 +132,7 @@ impl PeerConnection {
         }
         if let Message::Vote(vote) = message
             && vote.needs_candidacy()
-            && self.protocol < VERSION
+            && self.protocol < CANDIDACY_SINCE
         {
             return true; // it would answer without the candidacy; it is asked again when it may
         }
@@ -366,7 +366,7 @@ mod tests {
 
     fn connection() -> PeerConnection {
         let peer = PeerCore { node: NodeId(2), core: CoreId(0) };
-        PeerConnection::new(peer, (1, VERSION), Duration::ZERO, LINK_BUFFER_BYTES_MAX)
+        PeerConnection::new(peer, (1, crate::wire::VERSION), Duration::ZERO, LINK_BUFFER_BYTES_MAX)
     }
 
     /// Closing did not reach a writer that waited for the peer: the connection stayed until TCP gave up.

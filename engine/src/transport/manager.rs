@@ -498,19 +498,24 @@ async fn say_hello<E: Env>(
     Ok(greeted)
 }
 
-/// Connects to the core at `address`, says HELLO, and is accepted. A node of the last release is greeted in its own
-/// version.
+/// Connects to the core at `address`, says HELLO, and is accepted. Falls back to older protocol versions until the
+/// peer accepts one.
 async fn exchange_hellos<E: Env>(
     env: &E,
     manager: &ConnectionManager,
     address: &str,
     purpose: Purpose,
 ) -> Result<Greeted<E>, DialError> {
-    match exchange_in(env, manager, address, purpose, VERSION).await {
-        Err(DialError::Refused { reason: RefuseReason::Version, .. }) => {
-            exchange_in(env, manager, address, purpose, VERSION_MIN).await
+    let mut version = VERSION;
+    loop {
+        match exchange_in(env, manager, address, purpose, version).await {
+            Err(DialError::Refused { reason: RefuseReason::Version, .. })
+                if version > VERSION_MIN =>
+            {
+                version -= 1;
+            }
+            result => return result,
         }
-        result => result,
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crate::identity::ClusterIdentity;
 use crate::raft::membership::NodeSet;
 use crate::transport::members::{MemberRecord, MemberTable};
-use crate::transport::wire::VERSION;
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// A member of the cluster, as one core sees it.
@@ -126,9 +125,18 @@ impl ClusterView {
         moved
     }
 
-    /// All members are known to speak the newest version of the peer protocol, also those that are down.
+    /// Records that all members have cluster identities, including members that are down.
     pub(crate) fn note_upgraded(&mut self) {
-        self.members.iter_mut().for_each(|member| member.protocol = Some(VERSION));
+        for member in &mut self.members {
+            member.protocol = member.protocol.max(Some(crate::identity::IDENTITY_SINCE));
+        }
+    }
+
+    /// Returns whether all members are known to support `version` of the peer protocol. A new kind of log entry or
+    /// snapshot may be written only once this holds for the version that introduced it.
+    pub fn all_support(&self, version: u8) -> bool {
+        let mut others = self.members.iter().filter(|member| member.id != self.node);
+        others.all(|member| member.protocol >= Some(version))
     }
 
     /// Whether this core hosts `shard`.

@@ -24,7 +24,7 @@ const APPEND_FIXED_BYTES: usize = 40;
 const ENTRY_LINE_BYTES: usize = 16;
 
 /// First version whose votes name their candidacy.
-const CANDIDACY_SINCE: u8 = 6;
+pub(crate) const CANDIDACY_SINCE: u8 = 6;
 
 const ACCEPTED: u8 = 0;
 const REJECTED: u8 = 1;

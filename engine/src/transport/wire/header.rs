@@ -11,9 +11,9 @@ const PULSE_BYTES: usize = 13;
 pub const HEADER_BYTES: usize = 24;
 
 /// Version of the peer protocol.
-pub const VERSION: u8 = 6;
+pub const VERSION: u8 = 7;
 
-/// Oldest version that is understood: that of the last release, whose nodes run beside ours while a cluster is upgraded.
+/// Oldest supported version. Nodes of earlier releases run beside this one while a cluster is upgraded.
 pub const VERSION_MIN: u8 = 5;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];

@@ -32,6 +32,7 @@ mod out;
 mod pulse;
 
 pub use crate::transport::members::MemberList;
+pub(crate) use body::CANDIDACY_SINCE;
 pub use decoder::{Frame, FrameDecoder};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};
