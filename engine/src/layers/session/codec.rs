@@ -10,6 +10,7 @@
 //!   5 tick                        | wall clock of the leader, milliseconds
 //!   6 configure                   | the six limits in their order
 //!   7 request in turn             | as request
+//!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine
@@ -46,7 +47,11 @@ mod kind {
     pub const TICK: u8 = 5;
     pub const CONFIGURE: u8 = 6;
     pub const REQUEST_IN_TURN: u8 = 7;
+    pub const OWNED: u8 = 8;
 }
+
+pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
+pub(super) const OWNED_BYTE: u8 = VERSION | kind::OWNED;
 
 mod status {
     pub const APPLIED: u8 = 0;
@@ -127,6 +132,11 @@ impl Entry {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
+        self.put(&mut out);
+        out.freeze()
+    }
+
+    pub(super) fn put(&self, out: &mut BytesMut) {
         match self {
             Self::Plain(payload) => {
                 out.reserve(1 + payload.len());
@@ -135,30 +145,29 @@ impl Entry {
             }
             Self::Open => out.put_u8(VERSION | kind::OPEN),
             Self::Request { session, request, first, payload } => {
-                return encode_request(*session, *request, *first, payload);
+                put_request(out, kind::REQUEST, *session, *request, *first, payload);
             }
             Self::RequestInTurn { session, request, first, payload } => {
-                return encode_kind(kind::REQUEST_IN_TURN, *session, *request, *first, payload);
+                put_request(out, kind::REQUEST_IN_TURN, *session, *request, *first, payload);
             }
             Self::KeepAlive { session, first } => {
                 out.put_u8(VERSION | kind::KEEP_ALIVE);
-                varint::put(&mut out, session.0);
-                varint::put(&mut out, first.0);
+                varint::put(out, session.0);
+                varint::put(out, first.0);
             }
             Self::Close { session } => {
                 out.put_u8(VERSION | kind::CLOSE);
-                varint::put(&mut out, session.0);
+                varint::put(out, session.0);
             }
             Self::Tick { now_ms } => {
                 out.put_u8(VERSION | kind::TICK);
-                varint::put(&mut out, *now_ms);
+                varint::put(out, *now_ms);
             }
             Self::Configure(limits) => {
                 out.put_u8(VERSION | kind::CONFIGURE);
-                limits.encode(&mut out);
+                limits.encode(out);
             }
         }
-        out.freeze()
     }
 
     /// Reads an entry. Payloads are slices of `bytes`.
@@ -211,24 +220,26 @@ pub(crate) fn encode_request(
     first: RequestId,
     payload: &[u8],
 ) -> Bytes {
-    encode_kind(kind::REQUEST, session, request, first, payload)
+    let mut out = BytesMut::new();
+    put_request(&mut out, kind::REQUEST, session, request, first, payload);
+    out.freeze()
 }
 
-fn encode_kind(
+fn put_request(
+    out: &mut BytesMut,
     kind: u8,
     session: SessionId,
     request: RequestId,
     first: RequestId,
     payload: &[u8],
-) -> Bytes {
+) {
     assert!(0 < first.0 && first <= request, "request {request} is below the first, {first}");
-    let mut out = BytesMut::with_capacity(1 + 3 * varint::VARINT_BYTES_MAX + payload.len());
+    out.reserve(1 + 3 * varint::VARINT_BYTES_MAX + payload.len());
     out.put_u8(VERSION | kind);
     for number in [session.0, request.0, request.0 - first.0] {
-        varint::put(&mut out, number);
+        varint::put(out, number);
     }
     out.put_slice(payload);
-    out.freeze()
 }
 
 /// What an entry is answered.

@@ -3,6 +3,7 @@
 //! ```text
 //! image   = "CSE1" | limits (6 numbers) | wall clock | session clock | sessions | session ... | crc32 u32 LE
 //! session = id | last use - id | idle time | first | replies | reply ...
+//!         | id | last use | idle time | first | replies | owner | reply ...       if the id is 2^62 or more
 //! reply   = id - first | 0, or length + 1 and so many bytes
 //! ```
 //! All numbers are LEB128 in their shortest form. Sessions and replies are in the order of their ids, so equal
@@ -17,7 +18,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::layers::session::bounds::SessionLimits;
 use crate::layers::session::table::{Session, Table, cost};
-use crate::layers::session::{RequestId, SessionId};
+use crate::layers::session::{Owner, RequestId, SessionId};
 use crate::layers::{CutOff, Parse, Records, take, varint};
 use crate::limits::{SESSION_REPLY_BYTES_MAX, SESSION_WINDOW_MAX, SESSIONS_MAX};
 use crate::{LogIndex, SnapshotError};
@@ -69,12 +70,13 @@ impl Records for SessionRecords {
         } else if let Some((id, session)) = self.sessions.next() {
             let numbers = [
                 id.0,
-                session.used.0 - id.0,
+                session.used.0 - opened_at(id),
                 self.clock_ms - session.used_ms,
                 session.first.0,
                 session.replies.len() as u64,
             ];
-            numbers.into_iter().for_each(|number| varint::put(out, number));
+            let owner = session.owner.map(|owner| owner.0);
+            numbers.into_iter().chain(owner).for_each(|number| varint::put(out, number));
             let first = session.first;
             self.open = Some((session, first));
         } else {
@@ -82,6 +84,11 @@ impl Records for SessionRecords {
         }
         true
     }
+}
+
+/// Returns the index that the last use of a session is stored relative to.
+fn opened_at(id: SessionId) -> u64 {
+    if id.is_owned() { 0 } else { id.0 }
 }
 
 /// What comes next.
@@ -139,8 +146,9 @@ impl Parse for SessionParse {
             Expect::Sessions(sessions) => {
                 let (id, unused_since, idle_ms) = (take!(rest), take!(rest), take!(rest));
                 let (first, replies) = (take!(rest), take!(rest));
-                let used =
-                    id.checked_add(unused_since).ok_or_else(|| Self::damaged("a last use"))?;
+                let owner = if SessionId(id).is_owned() { Some(Owner(take!(rest))) } else { None };
+                let used = opened_at(SessionId(id)).checked_add(unused_since);
+                let used = used.ok_or_else(|| Self::damaged("a last use"))?;
                 let used_ms = self.table.clocks().1.checked_sub(idle_ms);
                 let used_ms =
                     used_ms.ok_or_else(|| Self::damaged("one is older than the clock"))?;
@@ -151,6 +159,7 @@ impl Parse for SessionParse {
                 }
                 self.last = id;
                 let session = Session {
+                    owner,
                     used: LogIndex(used),
                     used_ms,
                     first: RequestId(first),

@@ -5,10 +5,10 @@ use std::cell::Cell;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::session::SessionLimits;
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply};
 use crate::layers::session::image::{SessionParse, SessionRecords};
 use crate::layers::session::table::{Admission, Table};
+use crate::layers::session::{Owner, SessionId, SessionLimits};
 use crate::layers::{Layers, pass};
 use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
@@ -94,7 +94,16 @@ impl<M: StateMachine> Sessions<M> {
         self.table.len()
     }
 
-    fn apply_entry(&mut self, entry: Apply<'_>, decoded: Entry, reply: &mut BytesMut) {
+    fn apply_entry(
+        &mut self,
+        entry: Apply<'_>,
+        (decoded, owned): (Entry, Option<(Owner, SessionId)>),
+        reply: &mut BytesMut,
+    ) {
+        let owner = owned.map(|(owner, _)| owner);
+        if decoded.session().is_some_and(|session| self.table.is_foreign(session, owner)) {
+            return SessionReply::UnknownSession.encode(reply);
+        }
         let index = entry.index;
         let in_turn = matches!(decoded, Entry::RequestInTurn { .. });
         let done_if = |done: bool| match done {
@@ -125,8 +134,15 @@ impl<M: StateMachine> Sessions<M> {
                 }
             }
             Entry::Open => {
-                let session = self.table.open(index);
-                SessionReply::Opened { session, limits: self.table.limits() }
+                let session = match owned {
+                    None => Some(self.table.open(index)),
+                    Some((owner, id)) => self.table.open_owned(index, id, owner).then_some(id),
+                };
+                let limits = self.table.limits();
+                session.map_or(SessionReply::Malformed, |session| SessionReply::Opened {
+                    session,
+                    limits,
+                })
             }
             Entry::KeepAlive { session, first } => {
                 done_if(self.table.keep_alive(index, session, first))
@@ -150,7 +166,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if self.layers.takes_bare() && !Entry::is_one(entry.payload) {
             self.machine.apply(entry, reply);
         } else {
-            match Entry::decode(entry.payload) {
+            match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
                 Err(_) => {
                     sometimes!(session_entry_malformed);
@@ -190,7 +206,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.frees_space(payload);
         }
-        match Entry::decode(payload) {
+        match Entry::decode_owned(payload).map(|(entry, _)| entry) {
             Ok(
                 Entry::Plain(payload)
                 | Entry::Request { payload, .. }

@@ -21,7 +21,7 @@
 //! **A session's id is the index of its entry**, not a name that the client chose. An index comes once in the life of
 //! a shard, so a late copy of a request of a session that is gone never meets another one of that name. The
 //! price: a client that does not know whether its *open* was applied opens another, and the first one is dropped as
-//! idle.
+//! idle. A service with several users can open sessions that have an [`Owner`] and a random id instead.
 //!
 //! # What a request meets
 //! A session has `first`, the lowest id that is not acknowledged, and a reply for each request that was applied
@@ -118,6 +118,7 @@ mod image;
 mod machine;
 #[cfg(test)]
 mod model_tests;
+mod owner;
 mod table;
 
 use std::fmt;
@@ -126,8 +127,9 @@ pub use bounds::SessionLimits;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
 pub use machine::Sessions;
+pub use owner::Owner;
 
-/// A session of a shard: the index of the entry that opened it.
+/// A session of a shard: the index of the entry that opened it, unless it is [owned](SessionId::owned).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 

@@ -13,12 +13,14 @@ use bytes::Bytes;
 
 use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
-use crate::layers::session::{RequestId, SessionId};
+use crate::layers::session::{Owner, RequestId, SessionId};
 use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSIONS_SWEPT_MAX};
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Session {
+    /// `Some` if and only if the id is an owned one.
+    pub(crate) owner: Option<Owner>,
     /// The last entry that used it.
     pub(crate) used: LogIndex,
     /// What the clock of the sessions showed then.
@@ -112,9 +114,29 @@ impl Table {
 
     /// Makes the session of the entry at `index`.
     pub(crate) fn open(&mut self, index: LogIndex) -> SessionId {
-        self.make_room(self.limits.sessions - 1);
         let id = SessionId(index.0);
+        self.add(index, id, None);
+        id
+    }
+
+    /// Opens the session `id` for `owner`. Returns `false` if the id is in use.
+    pub(crate) fn open_owned(&mut self, index: LogIndex, id: SessionId, owner: Owner) -> bool {
+        let is_free = !self.sessions.contains_key(&id);
+        if is_free {
+            self.add(index, id, Some(owner));
+        }
+        is_free
+    }
+
+    /// Returns whether the session `id` exists and belongs to an owner other than `owner`.
+    pub(crate) fn is_foreign(&self, id: SessionId, owner: Option<Owner>) -> bool {
+        id.is_owned() && self.sessions.get(&id).is_some_and(|session| session.owner != owner)
+    }
+
+    fn add(&mut self, index: LogIndex, id: SessionId, owner: Option<Owner>) {
+        self.make_room(self.limits.sessions - 1);
         let session = Session {
+            owner,
             used: index,
             used_ms: self.clock_ms,
             first: RequestId(1),
@@ -123,7 +145,6 @@ impl Table {
         };
         let is_new = self.insert(id, session);
         assert!(is_new, "the entry at {index} was applied before");
-        id
     }
 
     /// Decides about a request, which is the entry at `index`. One that comes `in_turn` and is the first whose reply

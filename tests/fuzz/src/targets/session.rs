@@ -21,8 +21,9 @@ pub(super) const TARGET: Target = Target {
 fn run(data: &[u8]) {
     let mut index = 0;
     echo::run(Sessions::new(Echo::default()), data, |machine, payload| {
-        if let Ok(entry) = Entry::decode(&payload) {
-            assert_eq!(entry.encode(), payload, "an entry can be written in one way only");
+        if let Ok((entry, owned)) = Entry::decode_owned(&payload) {
+            let encoded = owned.map_or(entry.encode(), |(owner, id)| entry.encode_as(owner, id));
+            assert_eq!(encoded, payload, "an entry can be written in one way only");
         }
         index += 1;
         let reply = echo::apply(machine, index, &payload);

@@ -66,7 +66,7 @@ pub fn time_ms(entry: &StoredEntry<'_>) -> Option<u64> {
 fn in_session(payload: &[u8]) -> Option<SessionEntry> {
     // Payloads of the key-value machine begin with another byte.
     payload.first().filter(|first| **first >> 4 == 0xe)?;
-    SessionEntry::decode(&Bytes::copy_from_slice(payload)).ok()
+    Some(SessionEntry::decode_owned(&Bytes::copy_from_slice(payload)).ok()?.0)
 }
 
 fn command(shard: ShardId, payload: &[u8]) -> String {
