@@ -43,6 +43,10 @@ impl Replica {
         let patience = self.raft.config().election_timeout * BOUNDED_READ_TIMEOUTS;
         let deadline = now.saturating_add(patience);
         let freshness = self.freshness.get_or_insert_default();
+        if self.restoring {
+            // Otherwise a later read could be answered at once while this one still waits.
+            freshness.forget_proof();
+        }
         freshness.wait(now, staleness, deadline, (payload, answer));
         true
     }

@@ -106,6 +106,11 @@ impl<W> BoundedReads<W> {
         self.proven.is_some_and(|proven| proven > since)
     }
 
+    /// Makes all reads wait for the next proof.
+    pub(crate) fn forget_proof(&mut self) {
+        self.proven = None;
+    }
+
     /// A read that comes at `now` waits for a proof, until `deadline` at most.
     pub(crate) fn wait(&mut self, now: Duration, staleness: Duration, deadline: Duration, read: W) {
         let since = now.saturating_sub(staleness);
