@@ -2,8 +2,8 @@
 //!
 //! The reading half decodes as many requests as have arrived and submits each at once, so that a
 //! pipeline becomes one group commit. It stops taking requests in while too many wait for replies or
-//! the client does not take its replies: the client then feels it through TCP. The writing half turns
-//! outcomes into replies in the order of the requests and sends what is ready with one gather write.
+//! the client does not take its replies: the client then feels it through TCP. The writing half is in
+//! `replies.rs`.
 //!
 //! # Clients that send everything before they read
 //! Such a client waits for the server to read, and the server for the client. So while a client takes nothing of its
@@ -12,34 +12,27 @@
 //! What is sent beyond that is dropped, and an error behind the last reply says so.
 
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 
-use bytes::{Buf, Bytes, BytesMut};
-use coracle_engine::ProposeError;
-use coracle_engine::core::{Committed, CorePending};
-use coracle_engine::env::{Env, StreamReader, StreamWriter};
-use coracle_engine::layers::long;
+use bytes::{Buf, BytesMut};
+use coracle_engine::env::{Env, StreamReader};
 use futures_util::StreamExt;
-use futures_util::future::{Either, join, select};
+use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 
 use super::acl::{self, AclError};
-use super::commands;
 use super::fan;
-use super::kv::{long_reply_bytes, op};
 use super::limits::{
     LEADERS_PAUSE, LINGER_BYTES_MAX, LINGER_TIME_MAX, READ_BYTES_MAX, READ_BYTES_MIN,
     READ_BYTES_PER_CORE_MAX, READS_AHEAD_MAX, REQUESTS_AHEAD_BYTES_MAX, STALL_MIN, STALLED_MAX,
 };
-use super::once;
-use super::output::Output;
-use super::record::Sender;
 use super::refusal;
+use super::replies::write_replies;
 use super::resp::Decoder;
 use super::session::{Session, Step};
-use super::state::{Asked, Client, Shared, Slot, Way, add};
+use super::state::{Client, Shared, Slot, add};
+use super::watch::Watching;
 
 /// Takes a client off the list when its connection has ended.
 pub(super) struct Registration<E: Env> {
@@ -52,7 +45,7 @@ impl<E: Env> Drop for Registration<E> {
         let waiting = self.client.payload_bytes_waiting();
         self.server.payload_bytes.set(self.server.payload_bytes.get() - waiting);
         self.client.drop_replies();
-        self.client.unwatch(&self.server.watches);
+        self.server.watches.reset(&self.client, Watching::Nothing);
         self.server.clients.borrow_mut().remove(&self.client.id);
         self.server.client_left.notify();
     }
@@ -397,11 +390,16 @@ async fn take_one<E: Env>(
         match step {
             Step::Next => return false,
             Step::Close => return true,
-            Step::AfterQueries(shard) => {
-                source.until(|client| !client.queries_unfinished(shard)).await;
+            Step::AfterLane(shard) => {
+                source.until(|client| client.lanes.get(shard).is_none()).await
             }
-            Step::AfterWrites(shard) => {
-                source.until(|client| !client.writes_unfinished(shard)).await;
+            Step::FinishExec(transaction) => {
+                source.until(Client::is_idle).await;
+                if session.client.is_killed() {
+                    return true;
+                }
+                session.finish_exec(&transaction);
+                return false;
             }
             Step::AfterElection => {
                 let (client, env) = (session.client.clone(), &session.server.env);
@@ -453,208 +451,4 @@ async fn discard<E: Env>(session: &mut Session<E>, input: &mut Input<E>, reader:
         }
         client.lingering_since.set(Some(session.server.env.now()));
     }
-}
-
-async fn write_replies<E: Env>(server: &Shared<E>, client: &Client, mut writer: E::Writer) {
-    let mut output = Output::default();
-    loop {
-        let Some((slot, taken)) = client.pop() else {
-            if !output.is_empty() {
-                if !flush(server, client, &mut writer, &mut output).await {
-                    return;
-                }
-            } else if client.is_killed() {
-                return;
-            } else if client.input_ended() {
-                break;
-            } else {
-                client.writer.until(|| client.wakes_writer()).await;
-                output.has_waited();
-            }
-            continue;
-        };
-        output.expect(taken.since);
-        let asks_shard = !matches!(slot, Slot::Ready(_));
-        let Some(mut reply) = resolve(server, client, &mut writer, &mut output, slot).await else {
-            return;
-        };
-        let is_error = reply.first() == Some(&b'-');
-        let sender = Sender { address: &client.address, name: &client.name };
-        let clocks = (output.now(|| server.env.now()), || server.env.unix_ms());
-        server.core.record_request(clocks.0.saturating_sub(taken.since));
-        if let Some(place) = taken.command {
-            server.core.trace_request(
-                commands::all()[usize::from(place)].name,
-                taken.since,
-                clocks.0,
-            );
-        }
-        server.record.note(taken, clocks, (is_error, asks_shard), &sender, &server.settings);
-        if taken.is_silent {
-            reply = Bytes::new();
-        }
-        client.replied(reply.len());
-        output.push(reply);
-        if output.is_full() && !flush(server, client, &mut writer, &mut output).await {
-            return;
-        }
-    }
-    // While the reading half drops what is still under way, the connection must not be reset. From now on it may
-    // be quiet.
-    client.lingering_since.set(client.lingering_since.get().map(|_| server.env.now()));
-    client.writer.until(|| client.is_killed() || client.lingering_since.get().is_none()).await;
-}
-
-/// The reply of a slot; earlier replies wait for it [briefly at most](Output::patience). `None` ends the connection.
-async fn resolve<E: Env>(
-    server: &Shared<E>,
-    client: &Client,
-    writer: &mut E::Writer,
-    output: &mut Output,
-    slot: Slot,
-) -> Option<Bytes> {
-    match slot {
-        Slot::Ready(reply) | Slot::Answered(reply) => Some(reply),
-        Slot::Read(mut asked) => {
-            let first = outcome(server, client, writer, output, &mut asked.pending).await?;
-            let settling = fan::settle(server, &asked, first);
-            let reply = client.writer.unless(|| client.is_killed(), settling).await?;
-            let reply = match long_reply_bytes(&reply) {
-                None => Some(reply),
-                Some(bytes) => long_reply(server, client, writer, output, &asked, bytes).await,
-            };
-            finished(server, client, &asked, Way::Query);
-            reply
-        }
-        Slot::Write(asked) => {
-            let written = written(server, client, writer, output, asked).await?;
-            Some(written.unwrap_or_else(|refusal| refusal))
-        }
-        Slot::InSession(asked) => {
-            let shard = asked.shard;
-            let written = written(server, client, writer, output, asked).await?;
-            Some(written.map_or_else(|refusal| refusal, |reply| once::reply(shard, &reply)))
-        }
-        Slot::LoggedRead(mut asked) => {
-            let result = outcome(server, client, writer, output, &mut asked.pending).await?;
-            let why = match result {
-                Ok(committed) => {
-                    finished(server, client, &asked, Way::LoggedRead);
-                    return Some(committed.reply);
-                }
-                Err(why) => why,
-            };
-            server.read_refused.set(Some(server.env.now()));
-            if !client.turns_into_query(asked.shard) {
-                // A later write is under way: whatever is read now may have it already.
-                finished(server, client, &asked, Way::LoggedRead);
-                add(&server.stats.errors, 1);
-                return Some(refusal::of_logged_read(&server.core.view(), asked.slot, &why));
-            }
-            // All earlier writes have their outcome, and later ones wait: just ask.
-            let asking = fan::ask(server, asked.shard, asked.slot, asked.payload.clone());
-            let reply = client.writer.unless(|| client.is_killed(), asking).await;
-            finished(server, client, &asked, Way::Query);
-            reply
-        }
-    }
-}
-
-/// The reply of a query that has announced its length. It is built when its turn to be written has come.
-async fn long_reply<E: Env, P>(
-    server: &Shared<E>,
-    client: &Client,
-    writer: &mut E::Writer,
-    output: &mut Output,
-    asked: &Asked<P>,
-    bytes: usize,
-) -> Option<Bytes> {
-    if !flush(server, client, writer, output).await {
-        return None;
-    }
-    if !client.expect_long_reply(bytes) {
-        add(&server.stats.errors, 1);
-        return Some(refusal::overloaded("too many reply bytes wait on this core"));
-    }
-    let payload = op::with_whole_reply(&asked.payload);
-    let asking = fan::ask_at(server, asked, payload);
-    client.writer.unless(|| client.is_killed(), asking).await
-}
-
-/// What the state machine replied to a proposal, or the error reply. `None` ends the connection.
-async fn written<E: Env>(
-    server: &Shared<E>,
-    client: &Client,
-    writer: &mut E::Writer,
-    output: &mut Output,
-    mut asked: Asked<CorePending<Committed, ProposeError>>,
-) -> Option<Result<Bytes, Bytes>> {
-    let result = outcome(server, client, writer, output, &mut asked.pending).await;
-    finished(server, client, &asked, Way::Write);
-    if asked.sets_expiry {
-        server.expiry.note_write(asked.shard);
-    }
-    let refused = |why| {
-        add(&server.stats.errors, 1);
-        refusal::of_proposal(&server.core.view(), asked.slot, &why)
-    };
-    Some(match result? {
-        Ok(committed) if committed.reply == long::INCOMPLETE => {
-            add(&server.stats.errors, 1);
-            Err(refusal::overloaded("not all parts of a long request found room in the log"))
-        }
-        result => result.map(|committed| committed.reply).map_err(refused),
-    })
-}
-
-fn finished<E: Env, P>(server: &Shared<E>, client: &Client, asked: &Asked<P>, way: Way) {
-    server.payload_bytes.set(server.payload_bytes.get() - asked.bytes);
-    client.finished(asked.shard, asked.bytes, way);
-}
-
-async fn outcome<E: Env, F: Future + Unpin>(
-    server: &Shared<E>,
-    client: &Client,
-    writer: &mut E::Writer,
-    output: &mut Output,
-    pending: &mut F,
-) -> Option<F::Output> {
-    let now = poll_fn(|cx| Poll::Ready(Pin::new(&mut *pending).poll(cx))).await;
-    if let Poll::Ready(result) = now {
-        return Some(result);
-    }
-    if let Some(patience) = output.patience(|| server.env.now()) {
-        let timeout = pin!(server.env.sleep(patience));
-        if let Either::Left((result, _)) = select(&mut *pending, timeout).await {
-            output.has_waited();
-            return Some(result);
-        }
-    }
-    if !flush(server, client, writer, output).await {
-        return None;
-    }
-    output.has_waited();
-    client.writer.unless(|| client.is_killed(), pending).await
-}
-
-/// Sends what has been gathered. `false` ends the connection.
-async fn flush<E: Env>(
-    server: &Shared<E>,
-    client: &Client,
-    writer: &mut E::Writer,
-    output: &mut Output,
-) -> bool {
-    while let Some((bytes, chunks)) = output.next() {
-        client.writing_since.set(Some(server.env.now()));
-        let writing = writer.write_all(chunks);
-        let result = client.writer.unless(|| client.is_killed(), writing).await;
-        client.writing_since.set(None);
-        output.has_waited();
-        add(&server.stats.output_bytes, bytes as u64);
-        client.sent(bytes);
-        if !matches!(result, Some(Ok(()))) {
-            return false;
-        }
-    }
-    true
 }

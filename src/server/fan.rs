@@ -1,7 +1,6 @@
 //! Asking shards from the server itself: reads that must be asked again, and commands about all keys.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -11,59 +10,31 @@ use coracle_engine::{QueryError, ShardId};
 
 use super::cluster::{shard_of_slot, slots_of_shard};
 use super::commands::{self, CommandError, Fan, ScanRequest};
-use super::kv::op::{Fence, Read, Write};
-use super::kv::{ExpiryReport, FirstDeadline, TIME_MUST_ADVANCE, long_reply_bytes};
+use super::kv::op::{Read, Write};
+use super::kv::{ExpiryReport, TIME_MUST_ADVANCE, long_reply_bytes};
 use super::limits::{
     COPIED_AT_ONCE_MAX, KEYS_AT_ONCE_MAX, LONG_ANSWER_PAUSE, REPLIES_PER_CORE_BYTES_MAX,
-    REPLY_BYTES_MAX, SHARDS_ASKED_MAX, TIME_ADVANCES_MAX, WATCHED_BYTES_PER_CORE_MAX,
+    REPLY_BYTES_MAX, SHARDS_ASKED_MAX, TIME_ADVANCES_MAX,
 };
 use super::machine::COUNTS;
 use super::refusal;
 use super::resp::{Args, Writer, parse_i64};
-use super::state::{Asked, Client, Shared, add};
-use super::watch::Watch;
+use super::state::{Client, Shared, add};
+use super::watch;
 
-/// The final reply of a read, given its first outcome: moves the log time and asks again if needed.
-pub(super) async fn settle<E: Env, P>(
-    server: &Shared<E>,
-    asked: &Asked<P>,
-    first: Result<Bytes, QueryError>,
-) -> Bytes {
-    let consistency = server.consistency(asked.stale);
-    settle_query(server, (asked.shard, asked.slot), &asked.payload, consistency, first)
-        .await
-        .unwrap_or_else(|refusal| refusal)
-}
-
-/// Asks a shard for a linearizable read.
+/// Queries a shard. Returns the answer or the error reply.
 pub(super) async fn ask<E: Env>(
     server: &Shared<E>,
-    shard: ShardId,
-    slot: u16,
-    payload: Bytes,
-) -> Bytes {
-    let consistency = Consistency::Linearizable;
+    (shard, slot): (ShardId, u16),
+    payload: &Bytes,
+    consistency: Consistency,
+) -> Result<Bytes, Bytes> {
     let first = server.core.query(shard, payload.clone(), consistency).await;
-    settle_query(server, (shard, slot), &payload, consistency, first)
-        .await
-        .unwrap_or_else(|refusal| refusal)
+    settle(server, (shard, slot), payload, consistency, first).await
 }
 
-/// Asks again, with another payload, what a read has asked.
-pub(super) async fn ask_at<E: Env, P>(
-    server: &Shared<E>,
-    asked: &Asked<P>,
-    payload: Bytes,
-) -> Bytes {
-    let consistency = server.consistency(asked.stale);
-    let first = server.core.query(asked.shard, payload.clone(), consistency).await;
-    settle_query(server, (asked.shard, asked.slot), &payload, consistency, first)
-        .await
-        .unwrap_or_else(|refusal| refusal)
-}
-
-/// An answer, or the error reply.
-async fn settle_query<E: Env>(
+/// Like [`ask`], given the first outcome. Advances the log time and repeats the query if the answer requires that.
+pub(super) async fn settle<E: Env>(
     server: &Shared<E>,
     (shard, slot): (ShardId, u16),
     payload: &Bytes,
@@ -156,7 +127,10 @@ pub(super) async fn run<E: Env>(server: &Shared<E>, client: &Client, request: Fa
             asking.slot(slot, &Read::KeysInSlot { slot, count }).await
         }
         FanRequest::Wait => Ok(asking.replicas_reached()),
-        FanRequest::Watch { shard, slot, keys } => asking.watch(shard, slot, keys).await,
+        FanRequest::Watch { shard, slot, keys } => {
+            let watched = watch::run(server, client, (shard, slot), &keys).await;
+            watched.map(|()| asking.reply(|out| out.ok()))
+        }
     };
     reply.unwrap_or_else(|refusal| refusal)
 }
@@ -250,7 +224,7 @@ impl<E: Env> Asking<'_, E> {
     ) -> Result<Bytes, Bytes> {
         let slot = slots_of_shard(shard, self.server.core.view().shards).start;
         let first = pending.await;
-        settle_query(self.server, (shard, slot), payload, self.consistency(), first).await
+        settle(self.server, (shard, slot), payload, self.consistency(), first).await
     }
 
     /// The answers of all shards, many asked at the same time.
@@ -387,52 +361,6 @@ impl<E: Env> Asking<'_, E> {
         let copies = led.filter_map(|shard| Some(view.replicas.get(shard)?.len()));
         let reached = copies.min().map_or(0, |copies| copies / 2);
         self.reply(|out| out.count(reached))
-    }
-
-    /// Watches keys: whatever is proposed from now on marks them, and all that was proposed before is applied when this
-    /// ends.
-    async fn watch(&self, shard: ShardId, slot: u16, keys: Vec<Bytes>) -> Result<Bytes, Bytes> {
-        let (server, client) = (self.server, self.client);
-        let watch = client.watch.borrow().clone();
-        let watch = watch.unwrap_or_else(|| Rc::new(Watch::new(shard, slot)));
-        if watch.shard != shard {
-            return Err(refusal::error(&CommandError::CrossSlot.to_string()));
-        }
-        if server.watches.bytes() + keys.iter().map(Bytes::len).sum::<usize>()
-            > WATCHED_BYTES_PER_CORE_MAX
-        {
-            return Err(refusal::overloaded("too many keys are watched on this core"));
-        }
-        keys.iter().for_each(|key| server.watches.add(&watch, key));
-        client.watch.replace(Some(watch.clone()));
-        let tick = server.tick(shard);
-        let barrier = server.core.propose(shard, tick).await;
-        let refused = |why| refusal::of_proposal(&server.core.view(), slot, &why);
-        let term = match barrier {
-            Ok(committed) => committed.term.0,
-            Err(why) => {
-                client.unwatch(&server.watches);
-                return Err(refused(why));
-            }
-        };
-        let question = server.encode(Default::default(), false, |out| {
-            out.first_deadline(keys.iter().map(|key| &key[..]))
-        });
-        let first = server.core.query(shard, question.clone(), Consistency::Linearizable).await;
-        let place = (shard, slot);
-        let answer = settle_query(server, place, &question, Consistency::Linearizable, first).await;
-        let Some(first) = answer.as_deref().ok().and_then(FirstDeadline::decode) else {
-            client.unwatch(&server.watches);
-            return answer;
-        };
-        let known = watch.fence.get();
-        if known.term != 0 && known.term != term {
-            watch.touched.set(true); // Somebody else may have led the shard meanwhile.
-        }
-        let until_ms = known.until_ms.min(first.at_ms);
-        watch.fence.set(Fence { term, until_ms });
-        watch.any_present.set(watch.any_present.get() || first.any_present);
-        Ok(self.reply(|out| out.ok()))
     }
 
     /// Asks the shard of a slot as far as this core has a copy of it.

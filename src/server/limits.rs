@@ -46,6 +46,9 @@ pub const READ_REFUSED_PAUSE: Duration = Duration::from_secs(5);
 /// Most commands of one connection whose replies are not written yet.
 pub const PIPELINE_MAX: usize = 1024;
 
+/// Slots whose queries are repeated together after an earlier read was repeated. Each further repetition wastes them.
+pub(super) const REPEATED_AT_ONCE_MAX: usize = 32;
+
 /// A query for one of many replies gets at most so much at once; a longer reply is announced, and asked for when its
 /// turn to be written has come. So the replies of a full pipeline fit [`REPLIES_WAITING_BYTES_MAX`].
 pub const REPLY_SHORT_BYTES_MAX: usize = 16 << 10;
@@ -64,6 +67,13 @@ pub const TRANSACTION_MOVED_BYTES_MAX: usize = 256 << 20;
 
 /// Bytes that the commands of a transaction take while they are queued; no more fit a log entry.
 pub const TRANSACTION_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
+
+/// Memory of the queued commands of all transactions of a core.
+pub(super) const QUEUED_BYTES_PER_CORE_MAX: usize = 256 << 20;
+
+/// Commands in one transaction that list clients, commands, nodes or slow commands. Their replies can take megabytes,
+/// and `EXEC` builds all of them at once.
+pub(super) const TRANSACTION_LISTINGS_MAX: usize = 8;
 
 /// What all watched keys of a core take.
 pub const WATCHED_BYTES_PER_CORE_MAX: usize = 64 << 20;

@@ -14,6 +14,7 @@ use super::limits::{CLIENT_NAME_BYTES_MAX, SLOTS};
 use super::refusal;
 use super::resp::{Args, Protocol, Writer, parse_i64};
 use super::session::{Session, Step};
+use super::watch::Watching;
 
 /// What becomes of a command that is answered here.
 pub(super) type Answered = Result<Step, CommandError>;
@@ -69,7 +70,7 @@ impl<E: Env> Session<E> {
             Local::Exec => self.exec(),
             Local::Discard => self.discard(),
             Local::Unwatch => {
-                self.client.unwatch(&self.server.watches);
+                self.server.watches.reset(&self.client, Watching::Nothing);
                 self.answer(|out| out.ok())
             }
             Local::Asking => self.answer(|out| out.ok()),

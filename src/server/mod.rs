@@ -23,11 +23,8 @@
 //! | `IOERR ...` | the core's log failed | mend the disk, restart the node |
 //!
 //! # Order
-//! Commands of one connection to one shard take effect in the order in which they were sent, also when
-//! they are sent without waiting for replies. Writes are proposed at once, one behind the other. A read
-//! behind unfinished writes to the same shard goes through the log, too; any other read asks the
-//! leader. A write behind unfinished queries waits for them. A read that the log refuses is asked again only if no write
-//! behind it is under way.
+//! Commands of one connection to one shard take effect in the order in which they were sent, reads included, also
+//! when they are pipelined. Commands to different shards are not ordered. `order.rs` has the rule that ensures this.
 
 mod acl;
 mod clients;
@@ -51,9 +48,11 @@ mod local;
 mod machine;
 mod node;
 mod once;
+mod order;
 mod output;
 mod record;
 mod refusal;
+mod replies;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod resp;

@@ -7,8 +7,8 @@
 //! SESSION CLOSE key id                     OK
 //! ```
 //! A session belongs to a shard, that of the key it was opened with, and serves all keys of that shard. Its id names
-//! both, `shard-number`: numbers are given by each shard alone, and a session of another shard with the same number is
-//! somebody else's. The client counts its requests from 1, and says with each which is the `first` whose reply it still
+//! both, `shard-number`. The number is random, so that a restored cluster does not issue it again, and only the user
+//! who opened the session can use it. The client counts its requests from 1, and says with each which is the `first` whose reply it still
 //! waits for. What a request meets is told in [`session`](coracle_engine::session).
 //!
 //! The reply to a copy is what the first one was answered, byte for byte, in the protocol (RESP2 or RESP3) that its
@@ -17,7 +17,7 @@
 use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
 use coracle_engine::env::Env;
-use coracle_engine::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply};
+use coracle_engine::session::{Entry, Owner, RequestId, SessionId, SessionLimits, SessionReply};
 
 use super::cluster::slot_of;
 use super::commands::{self, CommandError, Handler, Sub, quoted};
@@ -25,6 +25,9 @@ use super::limits::REPLY_SHORT_BYTES_MAX;
 use super::refusal;
 use super::resp::{Args, Protocol, Writer, parse_i64};
 use super::session::{Kind, Session, Step};
+
+/// Version of the peer protocol that introduced sessions with owners.
+const OWNERS_SINCE: u8 = 7;
 
 /// A session, as clients name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +76,7 @@ impl Once {
         shard: ShardId,
         payload: Bytes,
         in_turn: bool,
+        owner: Owner,
     ) -> Result<Bytes, CommandError> {
         let Self { name, request, first } = self;
         let session = name.of(shard)?;
@@ -80,7 +84,7 @@ impl Once {
             true => Entry::RequestInTurn { session, request, first, payload },
             false => Entry::Request { session, request, first, payload },
         };
-        Ok(entry.encode())
+        Ok(entry.encode_as(owner, session))
     }
 }
 
@@ -118,15 +122,21 @@ impl<E: Env> Session<E> {
             Ok(place) => place,
             Err(step) => return Ok(step),
         };
-        let entry = match (sub, name) {
-            (Sub::SessionKeepalive, Some(name)) => {
-                Entry::KeepAlive { session: name.of(place.shard)?, first }
+        let owner = self.client.login.owner();
+        let entry = match (sub, name.map(|name| name.of(place.shard)).transpose()?) {
+            (Sub::SessionKeepalive, Some(session)) => {
+                Entry::KeepAlive { session, first }.encode_as(owner, session)
             }
-            (Sub::SessionClose, Some(name)) => Entry::Close { session: name.of(place.shard)? },
-            _ => Entry::Open,
+            (Sub::SessionClose, Some(session)) => {
+                Entry::Close { session }.encode_as(owner, session)
+            }
+            _ if self.server.core.view().all_support(OWNERS_SINCE) => {
+                Entry::Open.encode_as(owner, SessionId::owned(self.server.env.random()))
+            }
+            _ => Entry::Open.encode(),
         };
         let kind = Kind::InSession { sets_expiry: false };
-        self.accept(entry.encode(), place, kind, REPLY_SHORT_BYTES_MAX);
+        self.accept(entry, place, kind, REPLY_SHORT_BYTES_MAX);
         Ok(Step::Next)
     }
 }
@@ -153,7 +163,7 @@ pub(super) fn reply(shard: ShardId, applied: &Bytes) -> Bytes {
         SessionReply::Opened { session, limits } => opened(shard, session, limits),
         SessionReply::Done => Bytes::from_static(b"+OK\r\n"),
         SessionReply::UnknownSession => refusal::error(
-            "NOSESSION there is no such session: it was idle for too long, evicted or closed; nothing was done now, \
+            "NOSESSION there is no such session: it was idle for too long, evicted or closed, or it belongs to another user; nothing was done now, \
              and no copy of its requests will be done any more",
         ),
         SessionReply::Acknowledged => refusal::error(

@@ -16,6 +16,8 @@ pub(super) struct Taken {
     pub(super) since: Duration,
     /// The client wants no reply to it.
     pub(super) is_silent: bool,
+    /// The reply goes back to the reading half, which completes it.
+    pub(super) is_held: bool,
 }
 
 /// How often a command was done, and how.

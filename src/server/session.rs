@@ -15,18 +15,20 @@ use super::cluster::{Route, route, slot_of};
 use super::commands::{self, CommandError, Fan, Handler, Parse, ParseFn, Spec};
 use super::fan::FanRequest;
 use super::kv::op::{Encoder, Head, Inspect, Read};
-use super::kv::{TIME_MUST_ADVANCE, long_reply_bytes, note_value, prefetch};
+use super::kv::{is_postponed, note_value, prefetch};
 use super::limits::{
     ANONYMOUS_REQUEST_BYTES_MAX, BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX,
     REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
 };
 use super::once::Once;
+use super::order::Path;
 use super::record::Taken;
 use super::refusal;
 use super::resp::{Args, Writer, next_get};
 use super::state::{Asked, Client, Mute, Shared, Slot, add};
 use super::transaction::{self, Transaction};
 use super::upgrade::new_entries_allowed;
+use super::watch::Watching;
 use crate::slots::shard_of_slot;
 
 /// What the reading half does after a request.
@@ -35,10 +37,10 @@ pub(super) enum Step {
     Next,
     /// Reads no more; the connection ends after the replies.
     Close,
-    /// Waits until no query of the shard is unfinished, then takes the same request again.
-    AfterQueries(ShardId),
-    /// Waits until no write to the shard is unfinished, then takes the same request again.
-    AfterWrites(ShardId),
+    /// Waits until all earlier requests to the shard have finished, then takes the same request again.
+    AfterLane(ShardId),
+    /// Waits for all replies, then [completes](Session::finish_exec) the held reply to `EXEC`.
+    FinishExec(Box<Transaction>),
     /// Waits a moment for the shard to have a leader, then takes the same request again.
     AfterElection,
     /// Waits for all replies, then asks the shards of the core.
@@ -134,7 +136,7 @@ impl<E: Env> Session<E> {
         let mute = self.client.mute.get();
         self.client.mute.set(if mute == Mute::All { mute } else { Mute::No });
         let (since, is_silent) = (self.client.last_active.get(), mute != Mute::No);
-        self.client.taken.set(Taken { command: None, since, is_silent });
+        self.client.taken.set(Taken { command: None, since, is_silent, is_held: false });
         self.take_again(args)
     }
 
@@ -162,6 +164,15 @@ impl<E: Env> Session<E> {
         self.client
             .taken
             .set(Taken { command: commands::place_of(spec), ..self.client.taken.get() });
+        let step = self.check_and_run(spec, args);
+        // A `WATCH` that succeeds goes on with `Step::Fan`.
+        if matches!((spec.handler, &step), (Handler::Fan(Fan::Watch), Err(_) | Ok(Step::Next))) {
+            self.server.watches.reset(&self.client, Watching::Failed);
+        }
+        step
+    }
+
+    fn check_and_run(&mut self, spec: &'static Spec, args: Args<'_>) -> Result<Step, CommandError> {
         if !spec.takes(args.len()) {
             return self.unless_http(args, CommandError::WrongArity(spec.name.to_owned()));
         }
@@ -194,12 +205,27 @@ impl<E: Env> Session<E> {
         }
     }
 
+    /// Returns the slot that a command is routed by. With a single shard, its keys may have different slots.
+    pub(super) fn slot_of(&self, spec: &Spec, args: Args<'_>) -> Result<u16, CommandError> {
+        let slot = match spec.slot_of(args) {
+            Err(CommandError::CrossSlot) if self.has_one_shard() => {
+                spec.keys_of(args).next().map(slot_of)
+            }
+            slot => slot?,
+        };
+        slot.ok_or(CommandError::NoKeys)
+    }
+
+    pub(super) fn has_one_shard(&self) -> bool {
+        self.server.core.view().shards == 1
+    }
+
     /// `WATCH`.
     fn watch(&mut self, spec: &Spec, args: Args<'_>) -> Result<Step, CommandError> {
         if self.transaction.is_some() {
             return Err(CommandError::WatchInMulti);
         }
-        let Some(slot) = spec.slot_of(args)? else { return Err(CommandError::NoKeys) };
+        let slot = self.slot_of(spec, args)?;
         let place = match self.find_place(slot, true) {
             Ok(place) => place,
             Err(step) => return Ok(step),
@@ -260,23 +286,16 @@ impl<E: Env> Session<E> {
         once: Option<Once>,
     ) -> Result<Step, CommandError> {
         let writes = matches!(spec.handler, Handler::Write(_));
-        // All commands with a shard have a key: their arity says so.
-        let Some(slot) = spec.slot_of(args)? else { return Err(CommandError::NoKeys) };
+        let slot = self.slot_of(spec, args)?;
         let place = match self.find_place(slot, writes) {
             Ok(place) => place,
             Err(step) => return Ok(step),
         };
-        // Only the log can put a read behind writes that are not committed yet.
-        let behind_writes = !writes && self.client.writes_unfinished(place.shard);
-        if behind_writes && place.stale {
-            return Ok(Step::AfterWrites(place.shard));
-        }
         self.mixture.has_write |= writes;
-        let may_order = !writes
-            && !place.stale
-            && self.mixture.wants_order()
-            && !self.can_answer_now(place.shard);
-        let in_order = behind_writes || may_order && self.server.log_takes_reads();
+        let in_order = !writes && self.prefers_log(place);
+        if !writes && !in_order && !self.admits_query(place) {
+            return Ok(Step::AfterLane(place.shard));
+        }
         let now_ms = self.set_head(place);
         let value_bytes_max = self.value_bytes_max();
         self.encoder.set_short(!writes && !in_order);
@@ -296,7 +315,7 @@ impl<E: Env> Session<E> {
         {
             // The log would refuse it, or its reply could not wait for its turn. When it comes again, it is a query.
             self.mixture.is_likely = false;
-            return Ok(Step::AfterWrites(place.shard));
+            return Ok(Step::AfterLane(place.shard));
         }
         if writes {
             note_value(payload.len().min(value_bytes_max));
@@ -305,7 +324,10 @@ impl<E: Env> Session<E> {
         let (payload, kind) = match once {
             Some(once) => {
                 let in_turn = new_entries_allowed(&self.server.core.view()).is_ok();
-                (once.entry(place.shard, payload, in_turn)?, Kind::InSession { sets_expiry })
+                (
+                    once.entry(place.shard, payload, in_turn, self.client.login.owner())?,
+                    Kind::InSession { sets_expiry },
+                )
             }
             None if writes => (payload, Kind::Write { sets_expiry }),
             None if in_order => (payload, Kind::LoggedRead),
@@ -313,6 +335,24 @@ impl<E: Env> Session<E> {
         };
         self.accept(payload, place, kind, reply_bytes_max);
         Ok(Step::Next)
+    }
+
+    /// Returns whether a read should go through the log. That saves it from waiting for the writes before it, and the
+    /// writes after it from waiting for the read.
+    fn prefers_log(&self, place: Place) -> bool {
+        let lanes = &self.client.lanes;
+        let expects_write = match lanes.get(place.shard) {
+            _ if place.stale || !lanes.admits(place.shard, Path::Log) => return false,
+            Some(lane) if lane.writes > 0 => return true,
+            Some(_) => self.mixture.is_likely,
+            None => self.mixture.wants_order() && !self.can_answer_now(place.shard),
+        };
+        expects_write && self.server.log_takes_reads()
+    }
+
+    /// Returns whether a query may be sent now without overtaking an earlier request, or being overtaken by one.
+    pub(super) fn admits_query(&self, place: Place) -> bool {
+        self.client.lanes.admits(place.shard, Path::Query(self.server.consistency(place.stale)))
     }
 
     /// Sets what payloads for a place start with; gives the time in it.
@@ -326,8 +366,8 @@ impl<E: Env> Session<E> {
 
     /// Asks a shard for something that logs do not have.
     fn query(&mut self, payload: Bytes, place: Place) -> Step {
-        if self.client.writes_unfinished(place.shard) {
-            return Step::AfterWrites(place.shard);
+        if !self.admits_query(place) {
+            return Step::AfterLane(place.shard);
         }
         self.accept(payload, place, Kind::Read, REPLY_SHORT_BYTES_MAX);
         Step::Next
@@ -354,10 +394,10 @@ impl<E: Env> Session<E> {
                 return Err(Step::Next);
             }
         };
-        match writes && self.client.queries_unfinished(place.shard) {
+        match writes && !self.client.lanes.admits(place.shard, Path::Log) {
             true => {
                 self.mixture.is_likely = true;
-                Err(Step::AfterQueries(place.shard))
+                Err(Step::AfterLane(place.shard))
             }
             false => Ok(place),
         }
@@ -445,7 +485,9 @@ impl<E: Env> Session<E> {
             return self.client.push(Slot::Answered(reply));
         }
         let core = &self.server.core;
-        let bytes = payload.len();
+        let (bytes, consistency) = (payload.len(), self.server.consistency(stale));
+        let reply_bytes_max =
+            if kind == Kind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
         self.server.payload_bytes.set(self.server.payload_bytes.get() + bytes);
         macro_rules! asked {
             ($pending:expr, $payload:expr) => {
@@ -453,7 +495,8 @@ impl<E: Env> Session<E> {
                     pending: $pending,
                     shard,
                     slot,
-                    stale,
+                    consistency,
+                    round: 0,
                     sets_expiry,
                     payload: $payload,
                     bytes,
@@ -470,15 +513,13 @@ impl<E: Env> Session<E> {
                 Slot::LoggedRead(asked!(core.read_in_order_here(shard, payload.clone()), payload))
             }
             Kind::Read => {
-                let consistency = self.server.consistency(stale);
                 Slot::Read(asked!(core.query_here(shard, payload.clone(), consistency), payload))
             }
         });
     }
 
     fn can_answer_now(&self, shard: ShardId) -> bool {
-        !self.client.is_unfinished(shard)
-            && self.server.core.can_answer_now(shard, self.client.last_active.get())
+        self.server.core.can_answer_now(shard, self.client.last_active.get())
     }
 
     /// Prefetches for the first reads among `requests`, if the last request was a read that was answered at once. Returns
@@ -497,12 +538,12 @@ impl<E: Env> Session<E> {
     /// long one, which has to wait until there is room for it.
     fn answer_now(&self, payload: &Bytes, place: Place, kind: Kind) -> Option<Bytes> {
         let may_be_now = kind == Kind::Read && !place.stale;
-        if !may_be_now || self.client.is_unfinished(place.shard) {
+        if !may_be_now || self.client.lanes.get(place.shard).is_some() {
             return None;
         }
         let asked_at = self.client.last_active.get();
         let reply = self.server.core.answer_now(place.shard, payload, asked_at)?;
-        (reply != TIME_MUST_ADVANCE && long_reply_bytes(&reply).is_none()).then_some(reply)
+        (!is_postponed(&reply)).then_some(reply)
     }
 
     /// Queues a reply that `write` makes.

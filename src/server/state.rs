@@ -19,14 +19,15 @@ use super::kv::op::{Encoder, Head};
 use super::leadership::Leaderships;
 use super::limits::{
     FIND_LEADERS_MAX, PAYLOADS_WAITING_BYTES_MAX, PIPELINE_MAX, READ_REFUSED_PAUSE,
-    REPLIES_PER_CORE_BYTES_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX, SLOTS,
+    REPLIES_PER_CORE_BYTES_MAX, REPLIES_WAITING_BYTES_MAX, SLOTS,
 };
 use super::listen::ServerOptions;
+use super::order::{Lanes, Path};
 use super::record::{Record, Taken};
 use super::resp::Protocol;
 use super::settings::Settings;
 use super::signal::Signal;
-use super::watch::{Watch, Watches};
+use super::watch::{Watches, Watching};
 
 /// Counters for `INFO`, since the server was started or `CONFIG RESETSTAT`.
 #[derive(Debug, Default)]
@@ -80,6 +81,8 @@ pub(super) struct Shared<E: Env> {
     pub(super) payload_bytes: Cell<usize>,
     /// What the replies of all clients take or may take until they are sent.
     pub(super) reply_bytes: Rc<Cell<usize>>,
+    /// Memory of the commands that all clients have queued since `MULTI`.
+    pub(super) queued_bytes: Rc<Cell<usize>>,
     /// When the log last refused a read.
     pub(super) read_refused: Cell<Option<Duration>>,
     /// How many payloads were proposed in parts.
@@ -124,6 +127,7 @@ impl<E: Env> Shared<E> {
             spare_input: Cell::default(),
             payload_bytes: Cell::new(0),
             reply_bytes: Rc::default(),
+            queued_bytes: Rc::default(),
             read_refused: Cell::new(None),
             long_entries: Cell::default(),
             watches: Watches::default(),
@@ -194,6 +198,9 @@ impl<E: Env> Shared<E> {
     }
 }
 
+/// A query that is in flight.
+pub(super) type Query = Asked<CorePending<Bytes, QueryError>>;
+
 /// A command whose reply is not written yet.
 pub(super) enum Slot {
     /// The reply is known.
@@ -201,7 +208,7 @@ pub(super) enum Slot {
     /// The shard has replied already.
     Answered(Bytes),
     /// A query is under way.
-    Read(Asked<CorePending<Bytes, QueryError>>),
+    Read(Query),
     /// A read that goes through the log behind the connection's own writes.
     LoggedRead(Asked<CorePending<Committed, ProposeError>>),
     /// A proposal is under way.
@@ -215,8 +222,7 @@ impl Slot {
     fn reply_bytes_max(&self) -> usize {
         match self {
             Self::Ready(reply) | Self::Answered(reply) => reply.len(),
-            // A longer one is announced first.
-            Self::Read(_) => REPLY_SHORT_BYTES_MAX,
+            Self::Read(asked) => asked.reply_bytes_max,
             Self::LoggedRead(asked) | Self::Write(asked) | Self::InSession(asked) => {
                 asked.reply_bytes_max
             }
@@ -224,50 +230,22 @@ impl Slot {
     }
 }
 
-/// How a request gets to its shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// As a query.
-    Query,
-    /// Through the log, without a change.
-    LoggedRead,
-    /// Through the log.
-    Write,
-}
-
 /// What was asked of a shard.
 pub(super) struct Asked<P> {
     pub(super) pending: P,
     pub(super) shard: ShardId,
     pub(super) slot: u16,
-    pub(super) stale: bool,
+    pub(super) consistency: Consistency,
+    /// The [round](Lanes::round) in which `pending` was sent.
+    pub(super) round: u32,
     /// Whether it may give a key a new deadline.
     pub(super) sets_expiry: bool,
     /// The request itself, for reads that must be asked again.
     pub(super) payload: Bytes,
     /// Its size.
     pub(super) bytes: usize,
-    /// The most that its reply takes, of what goes through the log.
+    /// Upper bound of the reply. A query announces a longer reply instead of building it.
     pub(super) reply_bytes_max: usize,
-}
-
-/// Unfinished requests of one connection to one shard.
-#[derive(Clone, Copy, Debug)]
-struct Unfinished {
-    shard: ShardId,
-    queries: u32,
-    logged_reads: u32,
-    writes: u32,
-}
-
-impl Unfinished {
-    fn of(&mut self, way: Way) -> &mut u32 {
-        match way {
-            Way::Query => &mut self.queries,
-            Way::LoggedRead => &mut self.logged_reads,
-            Way::Write => &mut self.writes,
-        }
-    }
 }
 
 /// To which commands a client wants no reply (`CLIENT REPLY`).
@@ -300,15 +278,16 @@ pub(super) struct Client {
     pub(super) commands: Cell<u64>,
     /// Commands since `MULTI`.
     pub(super) queued: Cell<Option<usize>>,
-    /// The keys that it watches.
-    pub(super) watch: RefCell<Option<Rc<Watch>>>,
+    pub(super) watching: RefCell<Watching>,
+    /// The reply to the last command whose reply is [held back](Taken::is_held).
+    pub(super) held_reply: Cell<Bytes>,
     /// The command that is being taken in.
     pub(super) taken: Cell<Taken>,
     pub(super) mute: Cell<Mute>,
     slots: RefCell<VecDeque<(Slot, Taken)>>,
     /// The most that the reply of the slot takes which the writer works on; it is in the queue no more.
     in_hand: Cell<Option<usize>>,
-    unfinished: RefCell<Vec<Unfinished>>,
+    pub(super) lanes: Lanes,
     waiting_bytes: Cell<usize>,
     /// What replies take that are not sent yet, and the most that those of unfinished commands take.
     reply_bytes: Cell<usize>,
@@ -342,13 +321,6 @@ impl Client {
     ) -> Self {
         let (created, last_active) = (now, Cell::new(now));
         Self { id, address, created, last_active, reply_bytes_of_core, ..Self::default() }
-    }
-
-    /// Watches no key any more.
-    pub(super) fn unwatch(&self, watches: &Watches) {
-        if let Some(watch) = self.watch.take() {
-            watches.remove(&watch);
-        }
     }
 
     /// Whether one more command may be taken in.
@@ -414,11 +386,9 @@ impl Client {
     pub(super) fn push(&self, slot: Slot) {
         match &slot {
             Slot::Ready(_) | Slot::Answered(_) => {}
-            Slot::Read(asked) => self.begin(asked.shard, asked.bytes, Way::Query),
-            Slot::LoggedRead(asked) => self.begin(asked.shard, asked.bytes, Way::LoggedRead),
-            Slot::Write(asked) | Slot::InSession(asked) => {
-                self.begin(asked.shard, asked.bytes, Way::Write);
-            }
+            Slot::Read(asked) => self.begin(asked, Path::Query(asked.consistency), false),
+            Slot::LoggedRead(asked) => self.begin(asked, Path::Log, false),
+            Slot::Write(asked) | Slot::InSession(asked) => self.begin(asked, Path::Log, true),
         }
         self.replace_reply_bytes(0, slot.reply_bytes_max());
         let mut slots = self.slots.borrow_mut();
@@ -445,57 +415,25 @@ impl Client {
         self.room.notify();
     }
 
-    fn begin(&self, shard: ShardId, bytes: usize, way: Way) {
-        self.waiting_bytes.set(self.waiting_bytes.get() + bytes);
-        let mut unfinished = self.unfinished.borrow_mut();
-        let known = unfinished.iter().position(|known| known.shard == shard);
-        let at = known.unwrap_or_else(|| {
-            unfinished.push(Unfinished { shard, queries: 0, logged_reads: 0, writes: 0 });
-            unfinished.len() - 1
-        });
-        *unfinished[at].of(way) += 1;
+    fn begin<P>(&self, asked: &Asked<P>, path: Path, is_write: bool) {
+        self.waiting_bytes.set(self.waiting_bytes.get() + asked.bytes);
+        self.lanes.enter(asked.shard, path, is_write);
     }
 
-    /// A request to a shard has its final result.
-    pub(super) fn finished(&self, shard: ShardId, bytes: usize, way: Way) {
-        self.waiting_bytes.set(self.waiting_bytes.get() - bytes);
-        let mut unfinished = self.unfinished.borrow_mut();
-        let Some(at) = unfinished.iter().position(|known| known.shard == shard) else { return };
-        *unfinished[at].of(way) -= 1;
-        let Unfinished { queries, logged_reads, writes, .. } = unfinished[at];
-        if queries == 0 && logged_reads == 0 && writes == 0 {
-            unfinished.swap_remove(at);
+    /// Records that a request has its final result.
+    pub(super) fn finished<P>(&self, asked: &Asked<P>, is_write: bool) {
+        self.waiting_bytes.set(self.waiting_bytes.get() - asked.bytes);
+        self.lanes.leave(asked.shard, is_write);
+    }
+
+    /// Calls `visit` in order with the queries to `shard` among the next `count` slots.
+    pub(super) fn next_queries(&self, shard: ShardId, count: usize, visit: impl Fn(&mut Query)) {
+        for (slot, _) in self.slots.borrow_mut().iter_mut().take(count) {
+            match slot {
+                Slot::Read(asked) if asked.shard == shard => visit(asked),
+                _ => {}
+            }
         }
-    }
-
-    /// The log has refused the oldest unfinished request, a read. It may be asked as a query if no write behind it is
-    /// under way, which it would see; from now on writes wait for it. False if it may not.
-    pub(super) fn turns_into_query(&self, shard: ShardId) -> bool {
-        let mut unfinished = self.unfinished.borrow_mut();
-        let known = unfinished.iter_mut().find(|known| known.shard == shard);
-        let Some(known) = known.filter(|known| known.writes == 0) else { return false };
-        known.logged_reads -= 1;
-        known.queries += 1;
-        true
-    }
-
-    fn count(&self, shard: ShardId, count: impl FnOnce(&Unfinished) -> u32) -> u32 {
-        self.unfinished.borrow().iter().find(|known| known.shard == shard).map_or(0, count)
-    }
-
-    /// Whether anything that was asked of the shard is unfinished.
-    pub(super) fn is_unfinished(&self, shard: ShardId) -> bool {
-        self.unfinished.borrow().iter().any(|known| known.shard == shard)
-    }
-
-    /// Whether a query of the shard is unfinished.
-    pub(super) fn queries_unfinished(&self, shard: ShardId) -> bool {
-        self.count(shard, |known| known.queries) > 0
-    }
-
-    /// Whether a write to the shard is unfinished.
-    pub(super) fn writes_unfinished(&self, shard: ShardId) -> bool {
-        self.count(shard, |known| known.writes) > 0
     }
 
     pub(super) fn is_killed(&self) -> bool {

@@ -2,27 +2,35 @@
 //!
 //! Between `MULTI` and `EXEC` commands are checked and queued, as the steps of what will be one log entry. So a
 //! transaction is atomic and durable like any write. One that only reads, and whose connection watches nothing, is a
-//! query. Commands that the connection answers by itself are done with `EXEC` and take part as replies.
+//! query. Commands that the connection answers by itself run after the shard has done its part, and only if it has.
 //!
 //! | what goes wrong | the command gets | `EXEC` gets |
 //! |---|---|---|
 //! | unknown command, wrong number of arguments, keys of several slots, led elsewhere | the error | `EXECABORT`, nothing is done |
 //! | arguments that make no sense | `QUEUED` | the error in its place; the others are done, as in Redis |
 //! | commands with different slots | `QUEUED` | `CROSSSLOT`, nothing is done |
-//! | a watched key was written to | | null, nothing is done |
+//! | a watched key was written to, or a `WATCH` has failed | | null, nothing is done |
 //! | a member of the cluster could not apply the entry | | `UPGRADE`, nothing is done |
 
-use bytes::{Bytes, BytesMut};
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::BytesMut;
 use coracle_engine::env::Env;
 
 use super::acl::AclError;
 use super::commands::{self, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub};
 use super::kv::note_value;
 use super::kv::op::{Fence, Steps};
-use super::limits::{REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
-use super::resp::{Args, OwnedArgs, Writer};
+use super::limits::{
+    QUEUED_BYTES_PER_CORE_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
+    TRANSACTION_LISTINGS_MAX,
+};
+use super::record::Taken;
+use super::resp::{Args, OwnedArgs, Writer, array_elements};
 use super::session::{Kind, Session, Step};
 use super::upgrade::new_entries_allowed;
+use super::watch::Watching;
 
 /// What a command that is kept as it came counts for besides its bytes.
 const LOCAL_COST_BYTES: usize = 64;
@@ -30,11 +38,14 @@ const LOCAL_COST_BYTES: usize = 64;
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
-    /// Runs of steps, each behind a command of the connection; the first one is behind none.
+    /// Commands on keys.
     steps: Steps,
     /// Commands that the connection answers, and how many steps precede each.
     locals: Vec<(usize, OwnedArgs)>,
+    listings: usize,
+    /// Memory of the queued commands, which is part of `bytes_of_core`.
     bytes: usize,
+    bytes_of_core: Rc<Cell<usize>>,
     slot: Option<u16>,
     has_several_slots: bool,
     writes: bool,
@@ -50,20 +61,53 @@ impl Transaction {
         self.steps.len() + self.locals.len()
     }
 
-    /// A command was refused, so that nothing will be done.
+    /// Dooms the transaction after a command was refused, and frees its commands.
     pub(super) fn refuse(&mut self) {
-        self.refused = true;
+        (self.refused, self.steps, self.locals) = (true, Steps::default(), Vec::new());
+        self.release();
+    }
+
+    fn release(&mut self) {
+        self.bytes_of_core.set(self.bytes_of_core.get() - std::mem::take(&mut self.bytes));
     }
 
     fn grow(&mut self, bytes: usize, bytes_max: usize) -> Result<(), CommandError> {
+        if self.bytes + bytes > bytes_max {
+            return Err(CommandError::TransactionTooLarge(bytes_max));
+        }
+        if self.bytes_of_core.get() + bytes > QUEUED_BYTES_PER_CORE_MAX {
+            return Err(CommandError::QueuesFull);
+        }
         self.bytes += bytes;
-        let fits = self.bytes <= bytes_max;
-        fits.then_some(()).ok_or(CommandError::TransactionTooLarge(bytes_max))
+        self.bytes_of_core.set(self.bytes_of_core.get() + bytes);
+        Ok(())
     }
 
     fn take_slot(&mut self, slot: u16) {
         self.has_several_slots |= *self.slot.get_or_insert(slot) != slot;
     }
+}
+
+impl Drop for Transaction {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+/// Returns whether the reply to a subcommand can be far longer than its request.
+fn is_listing(sub: Sub) -> bool {
+    use Sub::*;
+    matches!(
+        sub,
+        ClientList
+            | ClusterSlots
+            | ClusterShards
+            | ClusterNodes
+            | CommandDocs
+            | CommandInfo
+            | CommandList
+            | SlowlogGet
+    )
 }
 
 /// Whether a command is not queued but acts on the transaction.
@@ -82,7 +126,8 @@ impl<E: Env> Session<E> {
         if self.transaction.is_some() {
             return Err(CommandError::NestedMulti);
         }
-        self.transaction = Some(Box::default());
+        let transaction = self.transaction.insert(Box::default());
+        transaction.bytes_of_core = self.server.queued_bytes.clone();
         self.client.queued.set(Some(0));
         self.client.login.has_changed.set(false);
         self.reply(|out| out.ok());
@@ -102,7 +147,7 @@ impl<E: Env> Session<E> {
     /// Forgets the transaction and the watched keys.
     pub(super) fn end_transaction(&mut self) -> Option<Box<Transaction>> {
         self.client.queued.set(None);
-        self.client.unwatch(&self.server.watches);
+        self.server.watches.reset(&self.client, Watching::Nothing);
         self.transaction.take()
     }
 
@@ -110,15 +155,15 @@ impl<E: Env> Session<E> {
     pub(super) fn queue(&mut self, spec: &Spec, args: Args<'_>) -> Result<Step, CommandError> {
         match spec.handler {
             Handler::Read(parse) | Handler::Write(parse) => {
-                let slot = spec.slot_of(args)?;
-                if slot.is_some_and(|slot| self.awaits_leader(slot)) {
+                let slot = self.slot_of(spec, args)?;
+                if self.awaits_leader(slot) {
                     return Ok(Step::AfterElection);
                 }
-                if !self.queue_keyed(spec, parse, args)? {
+                if !self.queue_keyed(spec, parse, args, slot)? {
                     return Ok(Step::Next);
                 }
             }
-            Handler::Local(_) => self.queue_local(args)?,
+            Handler::Local(_) => self.queue_local(args, false)?,
             Handler::Container(subcommands) => match commands::find_sub(spec, subcommands, args)? {
                 Sub::AclUsers
                 | Sub::AclList
@@ -138,7 +183,7 @@ impl<E: Env> Session<E> {
                 | Sub::MemoryUsage => {
                     return Err(CommandError::NotInTransaction(spec.name));
                 }
-                _ => self.queue_local(args)?,
+                sub => self.queue_local(args, is_listing(sub))?,
             },
             Handler::Once | Handler::Fan(_) => {
                 return Err(CommandError::NotInTransaction(spec.name));
@@ -150,8 +195,14 @@ impl<E: Env> Session<E> {
         Ok(Step::Next)
     }
 
-    fn queue_local(&mut self, args: Args<'_>) -> Result<(), CommandError> {
-        let Some(transaction) = &mut self.transaction else { return Ok(()) };
+    fn queue_local(&mut self, args: Args<'_>, is_listing: bool) -> Result<(), CommandError> {
+        let Some(transaction) = self.transaction.as_mut().filter(|open| !open.refused) else {
+            return Ok(());
+        };
+        transaction.listings += usize::from(is_listing);
+        if transaction.listings > TRANSACTION_LISTINGS_MAX {
+            return Err(CommandError::TooManyListings(TRANSACTION_LISTINGS_MAX));
+        }
         let bytes: usize = args.iter().map(|arg| arg.len() + 8).sum();
         let bytes_max = self.server.settings.transaction_bytes_max();
         transaction.grow(bytes + LOCAL_COST_BYTES, bytes_max)?;
@@ -165,15 +216,18 @@ impl<E: Env> Session<E> {
         spec: &Spec,
         parse: ParseFn,
         args: Args<'_>,
+        slot: u16,
     ) -> Result<bool, CommandError> {
         let writes = matches!(spec.handler, Handler::Write(_));
-        let Some(slot) = spec.slot_of(args)? else { return Err(CommandError::NoKeys) };
         if let Err(redirection) = self.place(slot, writes) {
             self.push_refusal(redirection);
             if let Some(transaction) = &mut self.transaction {
                 transaction.refuse();
             }
             return Ok(false);
+        }
+        if self.transaction.as_ref().is_some_and(|transaction| transaction.refused) {
+            return Ok(true);
         }
         let protocol = self.client.protocol.get();
         let (value_bytes_max, bytes_max) =
@@ -210,7 +264,7 @@ impl<E: Env> Session<E> {
         };
         let refused = match (transaction.refused, transaction.has_several_slots) {
             (true, _) => Some(CommandError::ExecAbort),
-            (_, true) => Some(CommandError::CrossSlot),
+            (_, true) if !self.has_one_shard() => Some(CommandError::CrossSlot),
             _ if self.client.login.has_changed.get() => Some(AclError::ChangedInTransaction.into()),
             _ => None,
         };
@@ -218,16 +272,22 @@ impl<E: Env> Session<E> {
             self.end_transaction();
             return Err(refused);
         }
-        let watch = self.client.watch.borrow().clone();
-        let slot = transaction.slot.or(watch.as_ref().map(|watch| watch.slot));
+        let (watch, has_changed) = match &*self.client.watching.borrow() {
+            Watching::Nothing => (None, false),
+            Watching::Failed => (None, true),
+            Watching::Keys(watch) => (
+                Some((watch.shard, watch.slot, watch.fence)),
+                self.server.watches.has_changed(watch),
+            ),
+        };
+        if has_changed {
+            self.end_transaction();
+            return self.answer(|out| out.null_array());
+        }
         let writes = transaction.writes || watch.is_some();
-        let Some(slot) = slot else {
+        let Some(slot) = transaction.slot.or(watch.map(|(_, slot, _)| slot)) else {
             let transaction = self.end_transaction().unwrap_or_default();
-            let replies = self.local_replies(&transaction);
-            self.reply(|out| {
-                out.array(transaction.len());
-                replies.iter().for_each(|(_, reply)| out.raw(reply));
-            });
+            self.run_locals(&transaction, &[]);
             return Ok(Step::Next);
         };
         let place = match self.find_place(slot, writes) {
@@ -239,53 +299,62 @@ impl<E: Env> Session<E> {
             // It comes again.
             Err(wait) => return Ok(wait),
         };
-        if !writes && self.client.writes_unfinished(place.shard) {
-            return Ok(Step::AfterWrites(place.shard));
+        if !writes && !self.admits_query(place) {
+            return Ok(Step::AfterLane(place.shard));
         }
         let Some(transaction) = self.end_transaction() else { return Ok(Step::Next) };
-        let fence = match &watch {
+        let fence = match watch {
             None => Fence::OPEN,
-            Some(watch) if watch.touched.get() => {
-                self.reply(|out| out.null_array());
-                return Ok(Step::Next);
-            }
             // Both have to be in one log.
-            Some(watch) if watch.shard != place.shard => return Err(CommandError::CrossSlot),
-            Some(watch) => watch.fence.get(),
+            Some((shard, ..)) if shard != place.shard => return Err(CommandError::CrossSlot),
+            Some((.., fence)) => fence,
         };
         if writes {
             new_entries_allowed(&self.server.core.view())?;
         }
-        let steps = self.all_steps(&transaction);
+        let steps = &transaction.steps;
         self.set_head(place);
         self.encoder.set_short(!writes);
         let (payload, kind) = match writes {
             true => {
-                let payload = self.encoder.exec(fence, &steps);
+                let payload = self.encoder.exec(fence, steps);
                 self.server.watches.touch(place.shard, &payload);
                 (payload, Kind::Write { sets_expiry: transaction.sets_expiry })
             }
-            false => (self.encoder.each(&steps), Kind::Read),
+            false => (self.encoder.each(steps), Kind::Read),
         };
         let mut parsing = Parse::new(&mut self.encoder, self.now_ms);
         parsing.values = transaction.values;
         let short = REPLY_SHORT_BYTES_MAX.max(payload.len() + 128 * steps.len());
         let reply_bytes_max = (parsing.reply_bytes_max() + short).min(REPLIES_WAITING_BYTES_MAX);
+        let is_held = !transaction.locals.is_empty();
+        self.client.taken.set(Taken { is_held, ..self.client.taken.get() });
         self.accept(payload, place, kind, reply_bytes_max);
-        Ok(Step::Next)
+        Ok(if is_held { Step::FinishExec(transaction) } else { Step::Next })
     }
 
-    /// The steps with the replies of the connection's own commands in their places.
-    fn all_steps(&mut self, transaction: &Transaction) -> Steps {
-        match transaction.locals.is_empty() {
-            true => transaction.steps.clone(),
-            false => transaction.steps.with_replies(&self.local_replies(transaction)),
+    /// Completes `EXEC` once the shard has replied to the commands on keys.
+    pub(super) fn finish_exec(&mut self, transaction: &Transaction) {
+        self.client.taken.set(Taken { is_held: false, ..self.client.taken.get() });
+        let reply = self.client.held_reply.take();
+        match array_elements(&reply) {
+            Some(of_steps) => self.run_locals(transaction, &of_steps),
+            None => self.push_reply(reply),
         }
     }
 
-    /// Does the queued commands that the connection answers by itself.
-    fn local_replies(&mut self, transaction: &Transaction) -> Vec<(usize, Bytes)> {
-        let answer = |(at, args): &(usize, OwnedArgs)| (*at, self.capture(args.args()));
-        transaction.locals.iter().map(answer).collect()
+    /// Runs the commands that the connection answers by itself, and replies with their results among `of_steps`.
+    fn run_locals(&mut self, transaction: &Transaction, of_steps: &[&[u8]]) {
+        let mut reply = BytesMut::new();
+        Writer::new(&mut reply, self.client.protocol.get()).array(transaction.len());
+        let mut of_steps = of_steps.iter().enumerate().peekable();
+        for (steps_before, args) in &transaction.locals {
+            while let Some((_, step)) = of_steps.next_if(|(at, _)| at < steps_before) {
+                reply.extend_from_slice(step);
+            }
+            reply.extend_from_slice(&self.capture(args.args()));
+        }
+        of_steps.for_each(|(_, step)| reply.extend_from_slice(step));
+        self.push_reply(reply.freeze());
     }
 }

@@ -1,101 +1,194 @@
-//! `WATCH`: keys that must not change until a connection's transaction.
+//! `WATCH`: keys that must not change before a connection's transaction.
 //!
-//! All writes to a shard are proposed by the core that leads it, in the order of its log. So that core can tell
-//! whether a key was written to since it was watched: each write marks the watches of its keys before it is proposed.
-//! Two things it can't tell, and the entry of the transaction has them as conditions ([`Fence`]): that no other core has
-//! led the shard meanwhile, and that no watched key has expired when the entry is applied.
+//! The core that leads a shard proposes all writes to it, in log order. It stamps each watched key when it proposes a
+//! write to that key, and `EXEC` compares the stamps with the time at which the key was watched. A write counts even if
+//! it changes nothing.
 //!
-//! A write counts even if it changes nothing: the client then tries again.
+//! The core cannot see two kinds of changes: writes under another leader, and expiry. The transaction's log entry
+//! therefore carries a [`Fence`] that rules out both when it is applied.
 //!
-//! Entries that an embedding program proposes to these shards by itself, and not by commands, mark nothing.
+//! Entries that an embedding program proposes to these shards directly, without commands, are not tracked.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::rc::Rc;
+use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
+use coracle_engine::env::Env;
+use coracle_engine::{ShardId, Term};
 
+use super::commands::CommandError;
+use super::fan;
+use super::kv::FirstDeadline;
 use super::kv::op::{Fence, Op, Payload, Write};
+use super::limits::WATCHED_BYTES_PER_CORE_MAX;
+use super::refusal;
+use super::state::{Client, Shared};
 
-/// The keys that one connection watches. They have one shard, and mostly one slot.
+/// Memory that a watched key takes besides its bytes.
+const KEY_COST_BYTES: usize = 128;
+
+/// The number of writes that the core had proposed at some moment while keys were watched.
+type Stamp = u64;
+
+/// The `WATCH` state of a connection.
+#[derive(Debug, Default)]
+pub(super) enum Watching {
+    #[default]
+    Nothing,
+    Keys(Box<Watch>),
+    /// A `WATCH` has failed. The client may not have noticed, so the next `EXEC` fails too.
+    Failed,
+}
+
+/// The keys that one connection watches, all in one shard.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) shard: ShardId,
     pub(super) slot: u16,
-    keys: RefCell<Vec<Bytes>>,
-    /// One of the keys was there when it was watched.
-    pub(super) any_present: Cell<bool>,
-    /// One of the keys was written to.
-    pub(super) touched: Cell<bool>,
-    pub(super) fence: Cell<Fence>,
+    /// When each key was first watched.
+    keys: HashMap<Bytes, Stamp>,
+    /// When the first key that existed was watched. `FLUSHALL` does not change the others.
+    present_since: Option<Stamp>,
+    pub(super) fence: Fence,
 }
 
-impl Watch {
-    pub(super) fn new(shard: ShardId, slot: u16) -> Self {
-        Self {
-            shard,
-            slot,
-            keys: RefCell::default(),
-            any_present: Cell::new(false),
-            touched: Cell::new(false),
-            fence: Cell::new(Fence::OPEN),
-        }
-    }
+#[derive(Debug, Default)]
+struct WatchedKey {
+    watchers: u32,
+    written: Stamp,
 }
 
-/// All watched keys of a core.
+/// All watched keys of a core. Each operation takes time in proportion to the keys that it names.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
-    by_key: RefCell<HashMap<Bytes, Vec<Rc<Watch>>>>,
+    keys: RefCell<HashMap<Bytes, WatchedKey>>,
+    flushed: RefCell<HashMap<ShardId, Stamp>>,
+    now: Cell<Stamp>,
     bytes: Cell<usize>,
 }
 
-/// What a watched key takes besides its bytes.
-const KEY_COST_BYTES: usize = 128;
-
 impl Watches {
-    /// What the watched keys take in memory.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.get()
-    }
-
-    pub(super) fn add(&self, watch: &Rc<Watch>, key: &Bytes) {
-        if watch.keys.borrow().contains(key) {
-            return;
-        }
-        self.bytes.set(self.bytes.get() + key.len() + KEY_COST_BYTES);
-        watch.keys.borrow_mut().push(key.clone());
-        self.by_key.borrow_mut().entry(key.clone()).or_default().push(watch.clone());
-    }
-
-    pub(super) fn remove(&self, watch: &Rc<Watch>) {
-        let mut by_key = self.by_key.borrow_mut();
-        for key in watch.keys.take() {
-            self.bytes.set(self.bytes.get() - key.len() - KEY_COST_BYTES);
-            let Some(watches) = by_key.get_mut(&key) else { continue };
-            watches.retain(|other| !Rc::ptr_eq(other, watch));
-            if watches.is_empty() {
-                by_key.remove(&key);
-            }
-        }
-    }
-
-    /// A change is about to be proposed to `shard`.
+    /// Records a write that is about to be proposed to `shard`.
     pub(super) fn touch(&self, shard: ShardId, payload: &[u8]) {
-        let by_key = self.by_key.borrow();
-        if by_key.is_empty() {
+        let mut keys = self.keys.borrow_mut();
+        if keys.is_empty() {
             return;
         }
+        let now = self.now.get() + 1;
+        self.now.set(now);
         match Payload::decode(payload).map(|payload| payload.op) {
-            Some(Op::Write(Write::Flush)) => {
-                let watches = by_key.values().flatten().filter(|watch| watch.shard == shard);
-                watches.filter(|watch| watch.any_present.get()).for_each(|w| w.touched.set(true));
-            }
+            Some(Op::Write(Write::Flush)) => drop(self.flushed.borrow_mut().insert(shard, now)),
             Some(Op::Write(write)) => write.for_each_key(&mut |key| {
-                by_key.get(key).into_iter().flatten().for_each(|watch| watch.touched.set(true));
+                if let Some(watched) = keys.get_mut(key) {
+                    watched.written = now;
+                }
             }),
             _ => {}
         }
     }
+
+    /// Returns whether a write to one of the keys was proposed after that key was watched.
+    pub(super) fn has_changed(&self, watch: &Watch) -> bool {
+        let flushed = self.flushed.borrow().get(&watch.shard).copied().unwrap_or(0);
+        let keys = self.keys.borrow();
+        watch.present_since.is_some_and(|since| flushed > since)
+            || watch.keys.iter().any(|(key, since)| keys[key].written > *since)
+    }
+
+    /// Adds `new` to the keys of `watch`. Returns `false` if the core's limit is reached first.
+    fn add(&self, watch: &mut Watch, new: &[Bytes]) -> bool {
+        let mut keys = self.keys.borrow_mut();
+        for key in new {
+            let Entry::Vacant(vacant) = watch.keys.entry(key.clone()) else { continue };
+            let bytes = self.bytes.get() + key.len() + KEY_COST_BYTES;
+            if bytes > WATCHED_BYTES_PER_CORE_MAX {
+                return false;
+            }
+            self.bytes.set(bytes);
+            vacant.insert(self.now.get());
+            keys.entry(key.clone()).or_default().watchers += 1;
+        }
+        true
+    }
+
+    /// Releases the keys that `client` watches and puts it into the state `next`.
+    pub(super) fn reset(&self, client: &Client, next: Watching) {
+        let Watching::Keys(watch) = client.watching.replace(next) else { return };
+        let mut keys = self.keys.borrow_mut();
+        for key in watch.keys.into_keys() {
+            self.bytes.set(self.bytes.get() - key.len() - KEY_COST_BYTES);
+            if let Entry::Occupied(mut watched) = keys.entry(key) {
+                watched.get_mut().watchers -= 1;
+                if watched.get().watchers == 0 {
+                    watched.remove();
+                }
+            }
+        }
+        if keys.is_empty() {
+            keys.shrink_to(64);
+        }
+    }
+}
+
+/// Runs `WATCH`. When it succeeds, all earlier writes have been applied, and all later ones are tracked.
+pub(super) async fn run<E: Env>(
+    server: &Shared<E>,
+    client: &Client,
+    (shard, slot): (ShardId, u16),
+    keys: &[Bytes],
+) -> Result<(), Bytes> {
+    let watching = async {
+        let since = server.watches.now.get();
+        register(&server.watches, client, (shard, slot), keys)?;
+        let (term, found) = inspect(server, (shard, slot), keys).await?;
+        let Watching::Keys(watch) = &mut *client.watching.borrow_mut() else { return Ok(()) };
+        // The earliest term counts: another node may have led the shard since then.
+        if watch.fence.term == Fence::OPEN.term {
+            watch.fence.term = term.0;
+        }
+        watch.fence.until_ms = watch.fence.until_ms.min(found.at_ms);
+        if found.any_present {
+            watch.present_since.get_or_insert(since);
+        }
+        Ok(())
+    };
+    watching.await.inspect_err(|_| server.watches.reset(client, Watching::Failed))
+}
+
+fn register(
+    watches: &Watches,
+    client: &Client,
+    (shard, slot): (ShardId, u16),
+    keys: &[Bytes],
+) -> Result<(), Bytes> {
+    let watching = &mut *client.watching.borrow_mut();
+    if matches!(watching, Watching::Nothing) {
+        let (keys, fence) = (HashMap::new(), Fence::OPEN);
+        *watching =
+            Watching::Keys(Box::new(Watch { shard, slot, keys, present_since: None, fence }));
+    }
+    let Watching::Keys(watch) = watching else { return Ok(()) };
+    if watch.shard != shard {
+        return Err(refusal::error(&CommandError::CrossSlot.to_string()));
+    }
+    match watches.add(watch, keys) {
+        true => Ok(()),
+        false => Err(refusal::overloaded("too many keys are watched on this core")),
+    }
+}
+
+/// Waits until all earlier proposals are applied. Returns the leader's term and the state of the keys.
+async fn inspect<E: Env>(
+    server: &Shared<E>,
+    (shard, slot): (ShardId, u16),
+    keys: &[Bytes],
+) -> Result<(Term, FirstDeadline), Bytes> {
+    let barrier = server.core.propose(shard, server.tick(shard)).await;
+    let barrier = barrier.map_err(|why| refusal::of_proposal(&server.core.view(), slot, &why))?;
+    let question = server.encode(Default::default(), false, |out| {
+        out.first_deadline(keys.iter().map(|key| &key[..]))
+    });
+    let answer = fan::ask(server, (shard, slot), &question, server.consistency(false)).await?;
+    Ok((barrier.term, FirstDeadline::decode(&answer).ok_or(answer)?))
 }

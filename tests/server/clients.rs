@@ -81,7 +81,6 @@ from django.conf import settings
 settings.configure(CACHES={'default': {
     'BACKEND': 'django.core.cache.backends.redis.RedisCache',
     'LOCATION': 'redis://127.0.0.1:' + sys.argv[1],
-    'KEY_PREFIX': '{site}',
 }})
 django.setup()
 from django.core.cache import cache
@@ -104,6 +103,27 @@ print('all right')
 fn the_cache_of_django_works() {
     let test = "the_cache_of_django_works";
     script(test, ("python3", "-c"), "import redis, django.core.cache.backends.redis", DJANGO);
+}
+
+const FLASK: &str = r"
+import sys, flask, flask_caching
+cache = flask_caching.Cache(flask.Flask('site'), config={
+    'CACHE_TYPE': 'RedisCache',
+    'CACHE_REDIS_URL': 'redis://127.0.0.1:' + sys.argv[1],
+})
+cache.set_many({'a': 1, 'b': [2], 'c': 3})
+assert cache.get_many('a', 'b', 'x') == [1, [2], None]
+assert not cache.add('a', 5) and cache.add('d', 5)
+cache.delete_many('a', 'b')
+assert not cache.has('a') and cache.has('c')
+cache.clear()
+assert cache.get_many('c', 'd') == [None, None]
+print('all right')
+";
+
+#[test]
+fn the_cache_of_flask_works() {
+    script("the_cache_of_flask_works", ("python3", "-c"), "import redis, flask_caching", FLASK);
 }
 
 const IOREDIS: &str = r"

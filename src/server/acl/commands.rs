@@ -6,7 +6,10 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Buf;
 use coracle_engine::env::Env;
+use coracle_engine::session::Owner;
 
 use super::directory::Outcome;
 use super::rights::{CATEGORIES, Operation};
@@ -48,6 +51,12 @@ impl Login {
 
     pub(in crate::server) fn name(&self) -> String {
         self.user.borrow().as_ref().map_or(DEFAULT, |user| &user.name).to_owned()
+    }
+
+    /// Returns the owner of the sessions that this user opens. Logs contain it, so the formula must not change.
+    pub(in crate::server) fn owner(&self) -> Owner {
+        let hash = digest(&SHA256, self.name().as_bytes());
+        Owner::new(hash.as_ref().get_u64_le())
     }
 
     #[inline]

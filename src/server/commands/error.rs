@@ -185,6 +185,16 @@ pub enum CommandError {
         "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
     TransactionTooLarge(usize),
+    /// A transaction has more commands with long listings than the limit.
+    #[error(
+        "ERR a transaction may have at most {0} commands that list clients, commands, nodes or slow commands"
+    )]
+    TooManyListings(usize),
+    /// The queued commands of all connections have reached their limit.
+    #[error(
+        "TRYAGAIN overloaded: too many commands are queued in transactions on this core; try again later"
+    )]
+    QueuesFull,
     /// A key that is too long, while values may be longer.
     #[error("ERR a key has {0} bytes; keys may have at most {BULK_BYTES_MAX}")]
     KeyTooLong(usize),

@@ -268,17 +268,15 @@ impl Spec {
     /// # Errors
     /// [`CommandError::CrossSlot`] if the keys have different slots, or [`CommandError::KeyTooLong`].
     pub fn slot_of(&self, args: Args<'_>) -> Result<Option<u16>, CommandError> {
-        let mut slot = None;
+        let (mut slot, mut is_mixed) = (None, false);
         for key in self.keys_of(args) {
             if key.len() > BULK_BYTES_MAX {
                 return Err(CommandError::KeyTooLong(key.len()));
             }
             let own = slot_of(key);
-            if *slot.get_or_insert(own) != own {
-                return Err(CommandError::CrossSlot);
-            }
+            is_mixed |= *slot.get_or_insert(own) != own;
         }
-        Ok(slot)
+        if is_mixed { Err(CommandError::CrossSlot) } else { Ok(slot) }
     }
 }
 

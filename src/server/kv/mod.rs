@@ -66,6 +66,11 @@ pub(super) use self::snapshot::Loading;
 /// clock. Every other answer is longer.
 pub const TIME_MUST_ADVANCE: &[u8] = &[1];
 
+/// Returns whether the answer to a query is not a reply yet, so that the query has to be repeated.
+pub(super) fn is_postponed(answer: &[u8]) -> bool {
+    answer == TIME_MUST_ADVANCE || long_reply_bytes(answer).is_some()
+}
+
 /// What entries change.
 #[derive(Debug, Default)]
 struct State {

@@ -8,6 +8,7 @@
 mod decode;
 mod inline;
 mod number;
+mod reply;
 mod whole;
 mod write;
 
@@ -16,5 +17,6 @@ mod tests;
 
 pub use decode::{Args, Decoder, OwnedArgs, ProtocolError};
 pub use number::{parse_f64, parse_i64, parse_u64};
+pub(super) use reply::array_elements;
 pub(super) use whole::next_get;
 pub use write::{Protocol, Writer};

@@ -39,10 +39,11 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 }
 
 fn compare(name: &str, golden: &str) {
-    let mut world = World::new(view(1, 1));
+    // With one shard, keys of different slots could be combined.
+    let mut world = World::new(view(2, 1));
     let mut client = world.connect();
     let (mut asked, mut differences, mut compared) = (String::new(), Vec::new(), 0);
-    let mut reply = Vec::new();
+    let (mut reply, mut watch_failed) = (Vec::new(), false);
     for (number, line) in golden.lines().enumerate() {
         if let Some(command) = line.strip_prefix("> ") {
             let words = words(command);
@@ -51,6 +52,9 @@ fn compare(name: &str, golden: &str) {
             (asked, reply) = (command.to_owned(), client.received().to_vec());
         } else if let Some(expected) = line.strip_prefix("< ") {
             compared += 1;
+            // Unlike in Redis, a refused `WATCH` makes the `EXEC` after it fail.
+            let expected = if watch_failed && asked == "EXEC" { "*-1\\r\\n" } else { expected };
+            watch_failed = asked.starts_with("WATCH") && expected.starts_with('-');
             if reply != unescaped(expected) {
                 let got = String::from_utf8_lossy(&reply).into_owned();
                 differences.push(format!(

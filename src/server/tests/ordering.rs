@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_engine::core::{Consistency, testing};
 use coracle_engine::{NodeId, ProposeError, QueryError, ShardId, Term};
 
-use super::world::{World, command, view};
+use super::world::{TestClient, World, command, view};
 use crate::server::commands;
 use crate::server::kv::op::{Op, Payload};
 use crate::server::limits::{LEADER_WAIT_MAX, REPLY_DELAY_MAX};
@@ -49,6 +49,71 @@ fn a_write_does_not_overtake_the_read_that_was_sent_before_it() {
     world.holds = false;
     world.run();
     assert_eq!(client.received(), "+OK\r\n$3\r\nnew\r\n");
+}
+
+/// Serves one request at a time, with an `INCR n` of `other` after each. Returns the values of `n` that `client` read.
+fn counters_read(world: &mut World, client: &TestClient, other: &TestClient) -> Vec<u32> {
+    let mut replies = Vec::new();
+    for _ in 0..400 {
+        other.send(&command("INCR n"));
+        world.run();
+        world.serve_one();
+        world.serve_one();
+        replies.extend_from_slice(&client.received());
+    }
+    let replies = String::from_utf8(replies).unwrap();
+    replies.split("\r\n").filter_map(|line| line.parse().ok()).collect()
+}
+
+#[test]
+fn reads_that_are_repeated_are_not_overtaken() {
+    for repeated in ["MGET n long", "MGET n expired"] {
+        let mut world = World::new(view(1, 1));
+        let (client, other) = (world.connect(), world.connect());
+        let long = format!("SET long {}", "x".repeat(20_000));
+        world.ask(&other, &pipeline(&["SET n 0", &long, "SET expired x PX 1"]));
+        world.clock.unix_ms.set(world.clock.unix_ms.get() + 5);
+        world.holds = true;
+        let sent = [&[repeated, "GET n", repeated][..], &["GET n"; 40]].concat();
+        client.send(&pipeline(&sent));
+        let read = counters_read(&mut world, &client, &other);
+        assert!(read.len() == sent.len() && read.is_sorted(), "{repeated}: {read:?}");
+    }
+}
+
+/// The first read went through the log and the second one was a query, which the core answered sooner.
+#[test]
+fn a_query_does_not_follow_a_read_that_is_still_in_the_log() {
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    world.ask(&client, &pipeline(&["GET other", "SET other 1"]));
+    world.holds = true;
+    let queries = world.queries;
+    for sent in [&["GET k", "GET k"][..], &["GET k"]] {
+        client.send(&pipeline(sent));
+        world.run();
+    }
+    while world.serve_one() {}
+    assert_eq!((reads_in_log(&world.log), world.queries), (2, queries));
+    world.holds = false;
+    assert_eq!(world.received_by(&client), b"$-1\r\n".repeat(3));
+}
+
+#[test]
+fn reads_after_one_that_the_log_refused_are_repeated_too() {
+    let mut world = World::new(view(1, 1));
+    let (client, other) = (world.connect(), world.connect());
+    world.holds = true;
+    client.send(&pipeline(&["SET n 0", "GET n", "GET n"]));
+    world.run();
+    assert!(world.serve_one());
+    world.refuses_proposals = Some(ProposeError::Overloaded("x"));
+    assert!(world.serve_one());
+    world.refuses_proposals = None;
+    assert!(world.serve_one());
+    other.send(&command("INCR n"));
+    let read = counters_read(&mut world, &client, &other);
+    assert!(read.len() == 2 && read.is_sorted() && read[1] > 0, "{read:?}");
 }
 
 #[test]

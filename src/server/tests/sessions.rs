@@ -97,7 +97,7 @@ fn the_request_that_is_waited_for_longest_is_always_done() {
 
 #[test]
 fn what_makes_no_sense_is_refused_before_it_enters_a_log() {
-    let mut world = World::new(view(1, 1));
+    let mut world = World::new(view(2, 1));
     let client = world.connect();
     let id = open(&mut world, &client, "k");
     let entries = world.log.len();
@@ -184,4 +184,25 @@ fn the_keys_of_a_wrapped_command_are_found() {
     let help = ask(&mut world, &client, "SESSION HELP");
     assert!(help.contains("KEEPALIVE (2 or more arguments)"), "{help}");
     assert!(world.ask(&client, &request(&[b"COMMAND", b"DOCS", b"once"])).contains("summary"));
+}
+
+/// A restored cluster repeats the log indexes of the original, which used to be the ids.
+#[test]
+fn ids_do_not_follow_the_log_once_all_nodes_support_owners() {
+    let first_id = |protocol, random| {
+        let mut world = World::new(view(1, 1));
+        change_view(&world.core, |view| {
+            view.members.iter_mut().for_each(|m| m.protocol = protocol)
+        });
+        world.clock.random.set(random);
+        let client = world.connect();
+        let id = open(&mut world, &client, "k");
+        assert_eq!(
+            ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR k")),
+            "*2\r\n:1\r\n:0\r\n"
+        );
+        id
+    };
+    assert_eq!(first_id(Some(6), 1), "0-1");
+    assert_ne!(first_id(Some(7), 1), first_id(Some(7), 2));
 }

@@ -7,6 +7,7 @@ use coracle_engine::{NodeId, ProposeError, ShardId, Term};
 
 use super::world::{TestClient, World, command, view};
 use crate::server::kv::op::{Encoder, Fence, Head, Op, Payload, Steps, Write};
+use crate::server::limits::QUEUED_BYTES_PER_CORE_MAX;
 
 fn pipeline(lines: &[&str]) -> Vec<u8> {
     lines.iter().flat_map(|line| command(line)).collect()
@@ -63,7 +64,7 @@ fn a_transaction_that_only_reads_is_a_query() {
 
 #[test]
 fn what_is_refused_before_exec_has_nothing_done() {
-    let mut world = World::new(view(1, 1));
+    let mut world = World::new(view(2, 1));
     let client = world.connect();
     let abort = "-EXECABORT Transaction discarded because of previous errors.\r\n";
     for (line, error) in [
@@ -95,9 +96,12 @@ fn commands_about_transactions_in_the_wrong_place_get_the_errors_of_redis() {
     assert_eq!(ask(&mut world, &client, &["EXEC"]), "-ERR EXEC without MULTI\r\n");
     assert_eq!(ask(&mut world, &client, &["DISCARD"]), "-ERR DISCARD without MULTI\r\n");
     assert_eq!(
-        ask(&mut world, &client, &["MULTI", "MULTI", "WATCH k", "SET k v", "EXEC"]),
-        "+OK\r\n-ERR MULTI calls can not be nested\r\n-ERR WATCH inside MULTI is not allowed\r\n\
-         +QUEUED\r\n*1\r\n+OK\r\n"
+        ask(&mut world, &client, &["MULTI", "MULTI", "SET k v", "EXEC"]),
+        "+OK\r\n-ERR MULTI calls can not be nested\r\n+QUEUED\r\n*1\r\n+OK\r\n"
+    );
+    assert_eq!(
+        ask(&mut world, &client, &["MULTI", "WATCH k", "SET k w", "EXEC"]),
+        "+OK\r\n-ERR WATCH inside MULTI is not allowed\r\n+QUEUED\r\n*-1\r\n"
     );
     assert_eq!(
         ask(&mut world, &client, &["MULTI", "SET k w", "DISCARD", "GET k"]),
@@ -157,6 +161,113 @@ fn a_write_that_was_under_way_when_a_key_was_watched_is_seen() {
     world.holds = false;
     world.run();
     assert_eq!(client.received(), "+OK\r\n$6\r\ntheirs\r\n");
+}
+
+#[test]
+fn flushall_is_noticed_at_every_step_of_watch() {
+    for steps in 0..3 {
+        let mut world = World::new(view(1, 1));
+        let (client, other) = (world.connect(), world.connect());
+        ask(&mut world, &other, &["SET k there"]);
+        world.holds = true;
+        ask(&mut world, &client, &["WATCH k"]);
+        for _ in 0..steps {
+            assert!(world.serve_one());
+            world.run();
+        }
+        ask(&mut world, &other, &["FLUSHALL"]);
+        world.holds = false;
+        let reply = ask(&mut world, &client, &["MULTI", "SET k mine", "EXEC"]);
+        // In the first case, the key is gone before WATCH looks at it.
+        assert_eq!(reply.ends_with("*-1\r\n"), steps > 0, "{steps}: {reply}");
+    }
+}
+
+#[test]
+fn exec_fails_after_a_watch_that_failed() {
+    let mut world = World::new(view(2, 1));
+    let client = world.connect();
+    let transaction = ["MULTI", "SET a 1", "EXEC"];
+    let check = |world: &mut World, why: &str| {
+        assert_eq!(ask(world, &client, &["WATCH a"]), "+OK\r\n");
+        assert!(ask(world, &client, &transaction).ends_with("*-1\r\n"), "{why}");
+        assert!(ask(world, &client, &transaction).ends_with("*1\r\n+OK\r\n"), "{why}");
+    };
+    for lines in [&["WATCH"][..], &["WATCH a b"], &["WATCH a", "WATCH b"]] {
+        assert!(ask(&mut world, &client, lines).contains('-'));
+        check(&mut world, &lines.join(", "));
+    }
+    world.refuses_proposals = Some(ProposeError::Overloaded("x"));
+    assert!(ask(&mut world, &client, &["WATCH a"]).starts_with("-TRYAGAIN"));
+    world.refuses_proposals = None;
+    check(&mut world, "overloaded");
+    change_view(&world.core, |view| view.leaders[1] = (Term(2), Some(NodeId(2))));
+    assert!(ask(&mut world, &client, &["WATCH a"]).starts_with("-MOVED"));
+    change_view(&world.core, |view| view.leaders[1] = (Term(3), Some(NodeId(1))));
+    check(&mut world, "moved");
+    ask(&mut world, &client, &["WATCH", "UNWATCH"]);
+    assert!(ask(&mut world, &client, &transaction).ends_with("*1\r\n+OK\r\n"));
+}
+
+/// With the former quadratic cost, this took minutes.
+#[test]
+fn many_keys_can_be_watched_up_to_the_limit_of_the_core() {
+    let mut world = World::new(view(1, 1));
+    let (client, other) = (world.connect(), world.connect());
+    let watch = format!("WATCH{}", (0..250_000).map(|n| format!(" {n:07}")).collect::<String>());
+    for _ in 0..2 {
+        assert_eq!(ask(&mut world, &client, &[&watch]), "+OK\r\n");
+    }
+    assert!(ask(&mut world, &other, &[&watch]).starts_with("-TRYAGAIN"));
+    ask(&mut world, &other, &["SET 0249999 v"]);
+    assert!(ask(&mut world, &client, &["MULTI", "EXEC"]).ends_with("*-1\r\n"));
+}
+
+#[test]
+fn queued_commands_are_limited_per_core_and_freed_when_one_is_refused() {
+    let mut world = World::new(view(1, 1));
+    let large = format!("SET k {}", "v".repeat(1 << 20));
+    let clients: Vec<_> = (0..QUEUED_BYTES_PER_CORE_MAX >> 20).map(|_| world.connect()).collect();
+    let mut queue = |client: &TestClient, lines: &[&str]| ask(&mut world, client, lines);
+    let (last, others) = clients.split_last().unwrap();
+    for client in others {
+        assert_eq!(queue(client, &["MULTI", &large]), "+OK\r\n+QUEUED\r\n");
+    }
+    assert!(queue(last, &["MULTI", &large, "DISCARD"]).contains("-TRYAGAIN"));
+    assert!(queue(&others[0], &[&large]).starts_with("-ERR the commands of the transaction"));
+    assert_eq!(queue(&others[0], &[&large, &large]), "+QUEUED\r\n+QUEUED\r\n");
+    assert_eq!(queue(last, &["MULTI", &large]), "+OK\r\n+QUEUED\r\n");
+    assert!(queue(&others[0], &["EXEC"]).starts_with("-EXECABORT"));
+    assert!(queue(&others[0], &[&["MULTI"][..], &["COMMAND"; 9]].concat()).contains("at most 8"));
+}
+
+#[test]
+fn commands_of_the_connection_run_only_if_the_transaction_is_applied() {
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    let transaction = ["MULTI", "CLIENT SETNAME new", "SET k v", "EXEC", "CLIENT GETNAME"];
+    ask(&mut world, &client, &["WATCH k"]);
+    world.term = Term(2);
+    assert!(ask(&mut world, &client, &transaction).ends_with("*-1\r\n$-1\r\n"));
+    world.refuses_proposals = Some(ProposeError::Overloaded("x"));
+    assert!(ask(&mut world, &client, &transaction).ends_with("try again later\r\n$-1\r\n"));
+    world.refuses_proposals = None;
+    let reply = ask(&mut world, &client, &transaction);
+    assert!(reply.ends_with("*2\r\n+OK\r\n+OK\r\n$3\r\nnew\r\n"), "{reply}");
+}
+
+#[test]
+fn with_one_shard_keys_may_have_different_slots() {
+    let mut world = World::new(view(1, 1));
+    let client = world.connect();
+    let sent = ["MSET a 1 b 2", "RENAME b c", "WATCH a c", "MULTI", "INCR a", "MGET a b c", "EXEC"];
+    let reply = ask(&mut world, &client, &sent);
+    assert!(reply.ends_with("*2\r\n:2\r\n*3\r\n$1\r\n2\r\n$-1\r\n$1\r\n2\r\n"), "{reply}");
+    for (key, count) in [("b", 0), ("c", 1)] {
+        let line = format!("CLUSTER COUNTKEYSINSLOT {}", crate::server::slot_of(key.as_bytes()));
+        assert_eq!(ask(&mut world, &client, &[&line]), format!(":{count}\r\n"));
+    }
+    assert_eq!(ask(&mut world, &client, &["DEL a b c"]), ":2\r\n");
 }
 
 #[test]

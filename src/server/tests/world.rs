@@ -185,7 +185,7 @@ pub(super) struct Clock {
     now: Cell<Duration>,
     pub(super) unix_ms: Cell<u64>,
     sleepers: RefCell<Vec<Waker>>,
-    random: Cell<u64>,
+    pub(super) random: Cell<u64>,
 }
 
 impl Env for TestEnv {

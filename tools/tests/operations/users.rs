@@ -202,3 +202,30 @@ fn passwords_show_nowhere() {
         "./password\n"
     );
 }
+
+#[test]
+fn a_session_belongs_to_the_user_who_opened_it() {
+    let site = protected(1, "");
+    let (mut alice, mut bob) = (site.connect(1), site.connect(1));
+    talk(&mut alice, &[("AUTH s3cret", "OK")]);
+    until_has("OK", || say(&mut alice, "SET k private"));
+    for name in ["alice", "bob"] {
+        talk(&mut alice, &[(&format!("ACL SETUSER {name} on >pw ~* +@all"), "OK")]);
+    }
+    talk(&mut alice, &[("AUTH alice pw", "OK")]);
+    let opened = say(&mut alice, "SESSION OPEN k");
+    let id = opened.split_whitespace().nth(1).unwrap();
+    let once = format!("ONCE {id} 1 1 GETSET k second");
+    talk(&mut alice, &[(&once, "private")]);
+    talk(
+        &mut bob,
+        &[
+            ("AUTH bob pw", "OK"),
+            (&once, "NOSESSION"),
+            (&format!("SESSION KEEPALIVE k {id} 5"), "NOSESSION"),
+            (&format!("SESSION CLOSE k {id}"), "NOSESSION"),
+            ("AUTH alice pw", "OK"),
+            (&once, "private"),
+        ],
+    );
+}
