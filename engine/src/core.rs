@@ -317,6 +317,7 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::Tick) => self.on_tick(),
                 Some(Event::ColdRead(read)) => self.on_cold_read(*read),
+                Some(Event::SnapshotProgress(shard)) => self.resume_applying(*shard),
                 Some(Event::SnapshotTaken(taken)) => self.on_snapshot_taken(&taken),
                 Some(Event::SnapshotPulled(pulled)) => self.on_snapshot_pulled(*pulled),
                 Some(Event::SnapshotRestored(restored)) => self.on_snapshot_restored(*restored),

@@ -455,7 +455,7 @@ impl Replica {
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         let began = (self.applied.next() < last).then(&now);
         let mut count = 0_u64;
-        while self.applied < last {
+        while self.applied < last && !self.machine.is_snapshot_behind() {
             if count.is_multiple_of(PREFETCHED as u64) && share >= PREFETCH_SHARE_MIN {
                 self.prefetch_entries(last);
             }
@@ -475,7 +475,8 @@ impl Replica {
         self.answer_reads(counters);
         self.answer_fresh(counters);
         sometimes!(entries_left_over, self.applied < commit);
-        self.applied < commit && !self.lacks_next()
+        // A snapshot that is behind reports its progress, which brings the next turn.
+        self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
     /// Tells the state machine what comes next, if that is more than one entry.
@@ -564,7 +565,11 @@ impl Replica {
         let scratch = &mut *self.scratch.borrow_mut();
         if entry.kind == EntryKind::Normal {
             let apply = Apply { shard: self.id, index, term, payload: &entry.payload };
-            if self.machine.apply(apply, scratch).is_err() {
+            let applied = match self.waiting.front() {
+                Some(first) if first.position.index <= index => self.machine.apply(apply, scratch),
+                _ => self.machine.apply_unanswered(apply, scratch),
+            };
+            if applied.is_err() {
                 scratch.clear();
                 return false;
             }

@@ -84,6 +84,15 @@ pub trait SnapshotStream {
     /// # Errors
     /// Any [`SnapshotError`] ends the snapshot; the stream is then dropped.
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError>;
+
+    /// Returns whether the stream holds so much old state that writes should wait for it.
+    ///
+    /// While this is `true`, the replica applies no entries, and the snapshot is written without a rate limit. This
+    /// lets a snapshot finish in bounded memory under any write load. It is called before each entry, so it must be
+    /// cheap. A stream that wraps another one should forward the call. The default is `false`.
+    fn is_behind(&self) -> bool {
+        false
+    }
 }
 
 /// Nothing uses this: see [`StateMachine::fold`].
@@ -190,6 +199,12 @@ pub trait StateMachine: 'static {
     /// at the call). On replicas that have nobody to answer, the reply is dropped.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
 
+    /// Applies an entry whose reply is dropped, as on a follower or during replay. It must change the state exactly as
+    /// [`StateMachine::apply`] does, but may skip building the reply. The default calls `apply`.
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        self.apply(entry, scratch);
+    }
+
     /// Answers a read and appends the answer to `reply` (empty at the call). Changes nothing.
     fn query(&self, request: &Bytes, reply: &mut BytesMut);
 
@@ -269,6 +284,10 @@ pub trait StateMachine: 'static {
 impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         (**self).apply(entry, reply);
+    }
+
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        (**self).apply_unanswered(entry, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

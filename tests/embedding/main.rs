@@ -15,6 +15,7 @@ mod job_queue;
 #[allow(dead_code, reason = "its `main`")]
 mod large_state;
 
+mod backpressure;
 mod client;
 mod examples;
 mod guide;

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
+use crate::ShardId;
 use crate::limits::Limits;
 use crate::log::fetcher::ColdRead;
 use crate::on_demand::give_back;
@@ -25,6 +26,8 @@ pub(crate) enum Event {
     Tick,
     /// Entries were read back from the log.
     ColdRead(Box<ColdRead>),
+    /// A snapshot that held up the entries of its shard has made progress.
+    SnapshotProgress(Box<ShardId>),
     /// A snapshot of an own shard is durable, or was given up.
     SnapshotTaken(Box<Taken>),
     /// A leader's snapshot is durable here, or could not be had.

@@ -114,7 +114,10 @@ impl<E: Env> Core<E> {
                         (self.snapshots.store.clone(), self.snapshots.writes.clone());
                     scheduler::start(
                         &self.env,
-                        self.events.report(Event::SnapshotTaken),
+                        scheduler::Reports {
+                            progress: self.events.report(Event::SnapshotProgress),
+                            done: self.events.report(Event::SnapshotTaken),
+                        },
                         store,
                         id,
                         configuration,
@@ -149,9 +152,19 @@ impl<E: Env> Core<E> {
         }
     }
 
+    /// Gives a turn to a replica whose committed entries may have waited for its snapshot.
+    pub(crate) fn resume_applying(&mut self, shard: ShardId) {
+        if let Some(at) = self.position_of(shard)
+            && self.shards[at].applied() < self.shards[at].raft.commit()
+        {
+            self.touch(at);
+        }
+    }
+
     pub(crate) fn on_snapshot_taken(&mut self, taken: &Taken) {
         self.snapshots.scheduler.end(taken, self.env.now());
         let SnapshotId { shard, index, term } = taken.id;
+        self.resume_applying(shard);
         if let (Err(TakeError::Stopped(_)), Some(at)) = (&taken.result, self.position_of(shard)) {
             self.touch(at); // it halts at the end of this turn
         }

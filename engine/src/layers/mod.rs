@@ -332,4 +332,8 @@ impl<R: Records> SnapshotStream for Stream<R> {
             None => self.inner.fill(chunk),
         }
     }
+
+    fn is_behind(&self) -> bool {
+        self.inner.is_behind()
+    }
 }

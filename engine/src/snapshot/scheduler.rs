@@ -188,10 +188,17 @@ impl SnapshotScheduler {
     }
 }
 
+/// Where the task that writes a snapshot reports to.
+pub(crate) struct Reports {
+    /// A snapshot that held up the entries of its shard has made progress.
+    pub(crate) progress: Report<ShardId>,
+    pub(crate) done: Report<Taken>,
+}
+
 /// Starts the task that writes one snapshot.
 pub(crate) fn start<E: Env>(
     env: &E,
-    done: Report<Taken>,
+    Reports { progress, done }: Reports,
     store: SnapshotStore<E::Disk>,
     id: SnapshotId,
     configuration: Configuration,
@@ -200,7 +207,8 @@ pub(crate) fn start<E: Env>(
 ) {
     let env_of_task = env.clone();
     env.spawn(async move {
-        let result = write(&env_of_task, &store, id, configuration, stream, &budget).await;
+        let result =
+            write(&env_of_task, &store, id, configuration, stream, &budget, &progress).await;
         done.send(Taken { id, result });
     });
 }
@@ -212,12 +220,17 @@ async fn write<E: Env>(
     configuration: Configuration,
     mut stream: MachineStream,
     budget: &TransferBudget,
+    progress: &Report<ShardId>,
 ) -> Result<Rc<Manifest>, TakeError> {
     let mut writer = store.create(id).await?;
     loop {
         let mut buf = writer.buffer();
         let mut sink = ChunkSink::new(&mut buf);
+        let is_behind = stream.is_behind();
         let filled = stream.fill(&mut sink);
+        if is_behind {
+            progress.send(id.shard);
+        }
         let len = sink.len();
         let filled = filled.map_err(TakeError::from).and_then(|filled| Ok(filled?));
         let more = match filled {
@@ -228,7 +241,10 @@ async fn write<E: Env>(
             }
         };
         if len > 0 {
-            budget.take(env, len).await;
+            // The rate limit protects writes, but now it would delay them.
+            if !is_behind {
+                budget.take(env, len).await;
+            }
             writer.put(buf, len).await?;
         }
         if !more {

@@ -13,7 +13,7 @@
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
@@ -67,11 +67,14 @@ pub(crate) struct Machine(Rc<Inner>);
 struct Inner {
     stopped: OnceCell<Stopped>,
     code: RefCell<Box<dyn StateMachine>>,
+    /// The snapshot in progress.
+    stream: RefCell<Weak<RefCell<Box<dyn SnapshotStream>>>>,
 }
 
 impl Machine {
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
-        Self(Rc::new(Inner { stopped: OnceCell::new(), code: RefCell::new(machine) }))
+        let stream = RefCell::default();
+        Self(Rc::new(Inner { stopped: OnceCell::new(), code: RefCell::new(machine), stream }))
     }
 
     /// Why it is stopped, if it is.
@@ -103,6 +106,15 @@ impl Machine {
         self.call(doing, || self.0.code.borrow_mut().apply(entry, reply))
     }
 
+    pub(crate) fn apply_unanswered(
+        &self,
+        entry: Apply<'_>,
+        scratch: &mut BytesMut,
+    ) -> Result<(), Stopped> {
+        let doing = || format!("applied entry {} of term {}", entry.index, entry.term);
+        self.call(doing, || self.0.code.borrow_mut().apply_unanswered(entry, scratch))
+    }
+
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Stopped> {
         let doing = || "answered a query".to_owned();
         self.call(doing, || self.0.code.borrow().query(request, reply))
@@ -132,7 +144,17 @@ impl Machine {
     pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
         let doing = || "began a snapshot".to_owned();
         let stream = self.call(doing, || self.0.code.borrow_mut().snapshot())?;
-        Ok(stream.map(|stream| MachineStream { machine: self.clone(), stream }))
+        Ok(stream.map(|stream| {
+            let stream = Rc::new(RefCell::new(stream));
+            self.0.stream.replace(Rc::downgrade(&stream));
+            MachineStream { machine: self.clone(), stream }
+        }))
+    }
+
+    /// Returns whether entries have to wait for the snapshot in progress.
+    pub(crate) fn is_snapshot_behind(&self) -> bool {
+        let Some(stream) = self.0.stream.borrow().upgrade() else { return false };
+        self.call(|| "wrote a snapshot".to_owned(), || stream.borrow().is_behind()).unwrap_or(false)
     }
 
     pub(crate) fn has_hook(&self) -> bool {
@@ -166,17 +188,22 @@ pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
 /// A snapshot on its way out of a state machine.
 pub(crate) struct MachineStream {
     machine: Machine,
-    stream: Box<dyn SnapshotStream>,
+    stream: Rc<RefCell<Box<dyn SnapshotStream>>>,
 }
 
 impl MachineStream {
+    /// Returns whether entries have to wait for this snapshot.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.machine.is_snapshot_behind()
+    }
+
     /// The next chunk. Once the machine has panicked, wherever, what the stream would show is not to be trusted either.
     pub(crate) fn fill(
         &mut self,
         chunk: &mut ChunkSink<'_>,
     ) -> Result<Result<bool, SnapshotError>, Stopped> {
         let doing = || "wrote a snapshot".to_owned();
-        self.machine.call(doing, || self.stream.fill(chunk))
+        self.machine.call(doing, || self.stream.borrow_mut().fill(chunk))
     }
 }
 
