@@ -1,5 +1,6 @@
 //! `CLIENT`: the connections of a core, as clients see them and end them.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -134,7 +135,7 @@ impl<E: Env> Session<E> {
     }
 
     pub(super) fn client_list(&mut self, args: Args<'_>) -> Answered {
-        let all = |ids: Option<Vec<u64>>, normal: bool, session: &Self| {
+        let all = |ids: Option<BTreeSet<u64>>, normal: bool, session: &Self| {
             let clients = session.server.clients.borrow();
             let wanted = |client: &&Rc<Client>| {
                 normal && ids.as_ref().is_none_or(|ids| ids.contains(&client.id))

@@ -54,12 +54,13 @@ pub const REPLY_SHORT_BYTES_MAX: usize = 16 << 10;
 /// answer. One more command is taken in below it, and one long reply is built on top when its turn has come.
 pub const REPLIES_WAITING_BYTES_MAX: usize = 16 << 20;
 
-/// Replies of one transaction. Steps that would go beyond it are not done, on all replicas alike: entries in logs
-/// rely on this number, and it never changes.
+/// Replies of one transaction. Entries in logs rely on this number, so it never changes.
 pub const TRANSACTION_REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of long values that the steps of one transaction may move by changing a part of them: some 30 ms. Like
-/// [`TRANSACTION_REPLY_BYTES_MAX`], it never changes.
+/// Bytes of values that one transaction may copy or fill with zeros: four of the longest values. It never changes.
+pub const TRANSACTION_COPIED_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes of values that the steps of a legacy transaction may edit before the rest is skipped. It never changes.
 pub const TRANSACTION_MOVED_BYTES_MAX: usize = 256 << 20;
 
 /// Bytes that the commands of a transaction take while they are queued; no more fit a log entry.
@@ -174,6 +175,18 @@ pub const EXPIRED_PER_TICK_MAX: usize = 2048;
 /// Largest `COUNT` of one `SCAN` step that is honoured; larger ones take several steps.
 pub const SCAN_COUNT_MAX: usize = 10_000;
 
+/// Bytes of keys after which a `SCAN` step leaves a shard, whatever its `COUNT`.
+pub const SCAN_BYTES_MAX: usize = 1 << 20;
+
+/// Longest glob pattern in a command. Matching takes one step per byte of a key for every 64 bytes of the pattern.
+pub const PATTERN_BYTES_MAX: usize = 1024;
+
+/// Names or patterns in one `COMMAND INFO`, `COMMAND DOCS` or `CONFIG GET`: more than Redis has commands or settings.
+pub const NAMES_MAX: usize = 512;
+
+/// Bytes of those names together.
+pub const NAMES_BYTES_MAX: usize = 16 << 10;
+
 /// Shards that a command about all keys asks at the same time, each for a short reply.
 pub const SHARDS_ASKED_MAX: usize = 256;
 
@@ -215,13 +228,14 @@ pub const SNAPSHOT_ITEMS_PER_CHUNK_MAX: usize = 2048;
 /// of what it may take.
 pub const SNAPSHOT_ASIDE_SOFT_PARTS: u64 = 20;
 
-/// A snapshot is given up when what changes meanwhile takes more than this part of the state.
+/// Writes wait for a snapshot when the old values that it holds take more than this part of the state.
 pub const SNAPSHOT_ASIDE_HARD_PARTS: u64 = 10;
 
 /// What changes during a snapshot may take at least this much before it is shown out of turn, and twice that
-/// before the snapshot is given up: a few of the largest values, however small the state.
+/// before writes wait: a few of the largest values, however small the state.
 pub const SNAPSHOT_ASIDE_BYTES_MIN: usize = 4 << 20;
 
+const _: () = assert!(SCAN_SHARDS_MAX * (SCAN_BYTES_MAX + 2 * BULK_BYTES_MAX) <= REPLY_BYTES_MAX);
 const _: () = assert!(SNAPSHOT_ASIDE_HARD_PARTS < SNAPSHOT_ASIDE_SOFT_PARTS);
 const _: () = assert!(2 * BULK_BYTES_MAX <= SNAPSHOT_ASIDE_BYTES_MIN);
 const _: () = assert!(BULK_BYTES_MAX <= PAYLOAD_BYTES_MAX);

@@ -13,7 +13,7 @@ use coracle_engine::layers::register::Register;
 use coracle_engine::session::Sessions;
 use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
 
-use super::kv::Kv;
+use super::kv::{Kv, Replies, op};
 
 /// A query of its own: how many sessions there are, and how many keys reads have found and not found, as three `u64`.
 pub(super) const COUNTS: &[u8] = &[0xe0];
@@ -46,6 +46,15 @@ impl KvSessions {
 impl StateMachine for KvSessions {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.0.apply(entry, reply);
+    }
+
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        // Sessions store the replies to their requests, so every replica has to build those.
+        if op::is_plain(entry.payload) {
+            self.0.machine().machine().machine().set_replies(Replies::Dropped);
+        }
+        self.0.apply(entry, scratch);
+        self.0.machine().machine().machine().set_replies(Replies::Wanted);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

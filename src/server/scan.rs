@@ -22,8 +22,8 @@ use coracle_engine::{QueryError, ShardId};
 
 use super::commands::ScanRequest;
 use super::fan::Asking;
-use super::kv::ScanPage;
 use super::kv::op::Read;
+use super::kv::{ScanPage, check_pattern};
 use super::limits::{LEADERS_PAUSE, SCAN_MOVED_MAX, SCAN_SHARDS_MAX};
 use super::refusal;
 
@@ -97,6 +97,7 @@ impl Cursor {
 impl<E: Env> Asking<'_, E> {
     /// `SCAN`.
     pub(super) async fn scan(&self, request: &ScanRequest) -> Result<Bytes, Bytes> {
+        check_pattern(&request.pattern).map_err(refusal::error)?;
         // A core that has just started could not say which shards are its own.
         while self.server.is_finding_leaders() {
             self.server.env.sleep(LEADERS_PAUSE).await;

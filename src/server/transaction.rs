@@ -22,7 +22,7 @@ use super::kv::op::{Fence, Steps};
 use super::limits::{REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
 use super::resp::{Args, OwnedArgs, Writer};
 use super::session::{Kind, Session, Step};
-use super::upgrade::new_entries_allowed;
+use super::upgrade::{encode_transaction, new_entries_allowed};
 
 /// What a command that is kept as it came counts for besides its bytes.
 const LOCAL_COST_BYTES: usize = 64;
@@ -261,7 +261,9 @@ impl<E: Env> Session<E> {
         self.encoder.set_short(!writes);
         let (payload, kind) = match writes {
             true => {
-                let payload = self.encoder.exec(fence, &steps);
+                let (view, limit) =
+                    (self.server.core.view(), self.server.settings.value_bytes_max.get());
+                let payload = encode_transaction(&mut self.encoder, &view, fence, &steps, limit)?;
                 self.server.watches.touch(place.shard, &payload);
                 (payload, Kind::Write { sets_expiry: transaction.sets_expiry })
             }

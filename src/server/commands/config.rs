@@ -83,6 +83,9 @@ fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
 
 /// `CONFIG GET` of patterns.
 pub(in crate::server) fn get(patterns: Args<'_>, settings: &Settings, out: &mut Writer<'_>) {
+    if let Err(refusal) = super::introspect::check_names(patterns) {
+        return out.error(refusal);
+    }
     let matches = |name: &str| {
         patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
     };

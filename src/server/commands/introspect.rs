@@ -2,7 +2,8 @@
 
 use super::tips::tips;
 use super::{CommandError, Handler, Spec, all, find, is, quoted};
-use crate::server::kv::glob_matches;
+use crate::server::kv::{check_pattern, glob_matches};
+use crate::server::limits::{NAMES_BYTES_MAX, NAMES_MAX};
 use crate::server::resp::{Args, Writer};
 
 fn words(text: &'static str) -> Vec<&'static str> {
@@ -15,8 +16,23 @@ fn names(out: &mut Writer<'_>, text: &'static str) {
     words.into_iter().for_each(|word| out.simple(word));
 }
 
+/// Checks the size of a list of names or patterns, each of which costs far more to answer than to send.
+///
+/// # Errors
+/// The error reply.
+pub(super) fn check_names(names: Args<'_>) -> Result<(), &'static str> {
+    let bytes = || names.iter().map(<[u8]>::len).sum::<usize>();
+    match names.len() <= NAMES_MAX && bytes() <= NAMES_BYTES_MAX {
+        true => Ok(()),
+        false => Err("ERR too many names: ask for at most 512 at a time, with 16 KiB in total"),
+    }
+}
+
 /// `COMMAND` and `COMMAND INFO`: all commands, or those named; null for an unknown one.
 pub fn info(asked: Args<'_>, out: &mut Writer<'_>) {
+    if let Err(refusal) = check_names(asked) {
+        return out.error(refusal);
+    }
     if asked.is_empty() {
         out.array(all().len());
         all().iter().for_each(|spec| one_info(spec, out));
@@ -91,6 +107,9 @@ fn key_specification(spec: &Spec, out: &mut Writer<'_>) {
 
 /// `COMMAND DOCS`: all commands, or those named that exist.
 pub fn docs(asked: Args<'_>, out: &mut Writer<'_>) {
+    if let Err(refusal) = check_names(asked) {
+        return out.error(refusal);
+    }
     let chosen: Vec<&Spec> = if asked.is_empty() {
         all().iter().collect()
     } else {
@@ -169,6 +188,11 @@ impl ListFilter {
 
 /// `COMMAND LIST`: names of commands and subcommands.
 pub fn list(filter: &ListFilter, out: &mut Writer<'_>) {
+    if let ListFilter::Pattern(pattern) = filter
+        && let Err(refusal) = check_pattern(pattern)
+    {
+        return out.error(refusal);
+    }
     let names_of = |spec: &'static Spec| {
         let subcommands = spec.subcommands().iter();
         let names =

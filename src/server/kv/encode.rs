@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::op::code::*;
 use super::op::{
-    Expiry, FLAG_RESP3, FLAG_SHORT, FLAG_STALE, Fence, Fields, HEAD_BYTES, Head, Read, VERSION,
-    Write,
+    Expiry, FLAG_RESP3, FLAG_SHORT, FLAG_STALE, Fence, Fields, HEAD_BYTES, Head, Read, Step,
+    VERSION, Write,
 };
 use crate::server::resp::Protocol;
 
@@ -247,9 +247,18 @@ impl Encoder {
         self.list(FIRSTDEADLINE, None, keys)
     }
 
-    /// A transaction: all steps or, unless the fence is open, nothing.
+    /// Encodes a legacy transaction, which skips the steps that exceed a limit. Needs peer protocol 6.
     pub fn exec(&mut self, fence: Fence, steps: &Steps) -> Bytes {
-        let out = self.begin(EXEC, steps.encoded.len());
+        self.transaction(EXEC, fence, steps)
+    }
+
+    /// Encodes a transaction that runs completely or not at all. Needs peer protocol 7.
+    pub fn exec_atomic(&mut self, fence: Fence, steps: &Steps) -> Bytes {
+        self.transaction(EXECATOMIC, fence, steps)
+    }
+
+    fn transaction(&mut self, code: u8, fence: Fence, steps: &Steps) -> Bytes {
+        let out = self.begin(code, steps.encoded.len());
         out.put_u64_le(fence.term);
         out.put_u64_le(fence.until_ms);
         steps.put(out);
@@ -333,6 +342,11 @@ impl Steps {
             }
         }
         all
+    }
+
+    pub(super) fn decoded(&self) -> impl Iterator<Item = Step<'_>> {
+        let mut fields = Fields(&self.encoded);
+        std::iter::from_fn(move || fields.bytes()).filter_map(Step::decode)
     }
 
     fn put(&self, out: &mut BytesMut) {

@@ -1,6 +1,90 @@
 //! Glob patterns of `KEYS` and `SCAN`: `*`, `?`, `[abc]`, `[^a-z]`, `\` before any character.
 
-/// Whether `text` matches `pattern`. Takes at most pattern times text steps, whatever the pattern.
+use crate::server::limits::PATTERN_BYTES_MAX;
+
+/// Checks the length of a client's pattern.
+///
+/// # Errors
+/// The error reply.
+pub(in crate::server) fn check(pattern: &[u8]) -> Result<(), &'static str> {
+    match pattern.len() {
+        ..=PATTERN_BYTES_MAX => Ok(()),
+        _ => Err("ERR the pattern is longer than 1024 bytes"),
+    }
+}
+
+const WORDS_MAX: usize = PATTERN_BYTES_MAX / 64 + 1;
+
+/// A pattern that is compiled to match many keys, each in one pass without backtracking.
+///
+/// This is the shift-and algorithm. Bit `n` of the state is set if the text so far can match the first `n` elements of
+/// the pattern. An element matches one byte; stars lie between elements.
+#[derive(Debug)]
+pub(super) struct Pattern {
+    elements: usize,
+    /// Length of a state.
+    words: usize,
+    /// For each byte, the elements that match it.
+    accepts: Vec<u64>,
+    /// The elements that follow a star.
+    stars: [u64; WORDS_MAX],
+}
+
+impl Pattern {
+    /// Compiles a pattern.
+    ///
+    /// # Errors
+    /// As [`check`].
+    pub(super) fn new(pattern: &[u8]) -> Result<Self, &'static str> {
+        check(pattern)?;
+        let words = pattern.len() / 64 + 1;
+        let (mut accepts, mut stars) = (vec![0; 256 * words], [0; WORDS_MAX]);
+        let (mut p, mut elements) = (0, 0);
+        while let Some(&first) = pattern.get(p) {
+            let (word, bit) = (elements / 64, 1 << (elements % 64));
+            let candidates = match first {
+                b'*' => {
+                    stars[word] |= bit;
+                    p += 1;
+                    continue;
+                }
+                b'?' | b'[' | b'\\' => 0..=u8::MAX,
+                literal => literal..=literal,
+            };
+            for byte in candidates.filter(|byte| one(pattern, p, *byte).is_some()) {
+                accepts[usize::from(byte) * words + word] |= bit;
+            }
+            p = element(pattern, p, 0).1;
+            elements += 1;
+        }
+        Ok(Self { elements, words, accepts, stars })
+    }
+
+    pub(super) fn matches(&self, text: &[u8]) -> bool {
+        let (last, end) = (self.elements / 64, 1 << (self.elements % 64));
+        let mut state = [0; WORDS_MAX];
+        state[0] = 1;
+        for &byte in text {
+            if state[last] & self.stars[last] & end != 0 {
+                return true;
+            }
+            let accepts = &self.accepts[usize::from(byte) * self.words..][..self.words];
+            let (mut carry, mut alive) = (0, 0);
+            for ((word, accepts), stars) in state.iter_mut().zip(accepts).zip(&self.stars) {
+                let advancing = *word & accepts;
+                *word = advancing << 1 | carry | *word & stars;
+                carry = advancing >> 63;
+                alive |= *word;
+            }
+            if alive == 0 {
+                return false;
+            }
+        }
+        state[last] & end != 0
+    }
+}
+
+/// Returns whether `text` matches `pattern`, in up to pattern times text steps. Use [`Pattern`] if clients choose both.
 pub(in crate::server) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
     // Where to go on after a mismatch: behind the last star, one more byte of text swallowed.
@@ -36,15 +120,21 @@ pub(in crate::server) fn matches(pattern: &[u8], text: &[u8]) -> bool {
 
 /// If the element of the pattern at `p` matches `byte`, where the next element starts.
 pub(super) fn one(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
+    let (is_match, next) = element(pattern, p, byte);
+    is_match.then_some(next)
+}
+
+/// Returns whether the element at `p` matches `byte`, and where the next element starts.
+fn element(pattern: &[u8], p: usize, byte: u8) -> (bool, usize) {
     match pattern[p] {
-        b'?' => Some(p + 1),
+        b'?' => (true, p + 1),
         b'[' => class(pattern, p + 1, byte),
-        b'\\' if p + 1 < pattern.len() => (pattern[p + 1] == byte).then_some(p + 2),
-        literal => (literal == byte).then_some(p + 1),
+        b'\\' if p + 1 < pattern.len() => (pattern[p + 1] == byte, p + 2),
+        literal => (literal == byte, p + 1),
     }
 }
 
-fn class(pattern: &[u8], mut p: usize, byte: u8) -> Option<usize> {
+fn class(pattern: &[u8], mut p: usize, byte: u8) -> (bool, usize) {
     let negated = pattern.get(p) == Some(&b'^');
     p += usize::from(negated);
     let mut found = false;
@@ -70,5 +160,5 @@ fn class(pattern: &[u8], mut p: usize, byte: u8) -> Option<usize> {
             }
         }
     }
-    (found != negated).then_some(p)
+    (found != negated, p)
 }

@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 
 use super::record::Record;
-use super::shadow::Shadow;
+use super::shadow::{Shadow, Touch};
 use super::table::{self, INDEX_BYTES, Table};
 use crate::server::cluster::slot_of;
 
@@ -149,33 +149,49 @@ impl Keyspace {
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
         let hash = self.records.hash(key);
         if let Some(position) = self.records.find(hash, key) {
-            return self.change(position, |record| record.set(value, deadline_ms));
+            return self.change(position, Touch::Value, |record| record.set(value, deadline_ms));
         }
-        let record = Record::new(hash, key, value, deadline_ms);
-        *self.slots.get_mut(slot_of(key)) += 1;
+        self.push(Record::new(hash, key, value, deadline_ms));
+    }
+
+    /// Gives a key the value and deadline of `source`. A long value is shared, not copied.
+    pub(super) fn put_copy(&mut self, key: &[u8], source: &Record) {
+        self.put_record(source.with_key(self.records.hash(key), key));
+    }
+
+    /// Adds a record, or replaces the one with its key. Its hash must come from [`Keyspace::table`].
+    pub(super) fn put_record(&mut self, new: Record) {
+        match self.records.find(new.hash, new.key()) {
+            Some(position) => self.change(position, Touch::Value, |record| *record = new),
+            None => self.push(new),
+        }
+    }
+
+    fn push(&mut self, record: Record) {
+        *self.slots.get_mut(slot_of(record.key())) += 1;
         self.bytes += record.bytes() as u64;
         self.memory_bytes += record.memory_bytes() as u64;
+        self.move_deadline(record.key(), None, record.deadline_ms());
         self.records.push(record);
-        self.move_deadline(key, None, deadline_ms);
     }
 
     /// Changes a key's deadline; the key must be there.
     pub(super) fn set_deadline(&mut self, key: &[u8], deadline_ms: Option<u64>) {
         if let Some(position) = self.find(key) {
-            self.change(position, |record| record.set_deadline(deadline_ms));
+            self.change(position, Touch::Deadline, |record| record.set_deadline(deadline_ms));
         }
     }
 
     /// Changes a key's value where it lies; the key must be there.
     pub(super) fn change_value(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<u8>)) {
         if let Some(position) = self.find(key) {
-            self.change(position, |record| record.change(change));
+            self.change(position, Touch::Value, |record| record.change(change));
         }
     }
 
-    fn change(&mut self, position: usize, change: impl FnOnce(&mut Record)) {
+    fn change(&mut self, position: usize, touch: Touch, change: impl FnOnce(&mut Record)) {
         let Some(record) = self.records.get_mut(position) else { return };
-        Shadow::keep(&mut self.shadow, position, record);
+        Shadow::keep(&mut self.shadow, position, record, touch);
         let old_ms = record.deadline_ms();
         self.bytes -= record.bytes() as u64;
         self.memory_bytes -= record.memory_bytes() as u64;
@@ -195,7 +211,7 @@ impl Keyspace {
         // The record itself goes, and the last one moves.
         for changed in [position, self.records.len() - 1] {
             if let Some(record) = self.records.get(changed) {
-                Shadow::keep(&mut self.shadow, changed, record);
+                Shadow::keep(&mut self.shadow, changed, record, Touch::Value);
             }
         }
         let record = self.records.swap_remove(position)?;
@@ -231,16 +247,18 @@ impl Keyspace {
 
     /// Removes all keys.
     pub(super) fn clear(&mut self) {
+        let memory_bytes = self.memory_bytes;
         let (records, expired) = (std::mem::take(&mut self.records), self.expired);
         let mut shadow = self.shadow.take();
         if let Some(shadow) = &mut shadow {
-            shadow.keep_all(records);
+            shadow.keep_all(records, memory_bytes);
         }
         let lookups = self.lookups.clone();
         *self = Self { expired, lookups, shadow, ..Self::default() };
     }
 
-    /// About how much memory keys and values take.
+    /// Returns about how much memory keys and values take. A shared value counts once per key, because an edit
+    /// unshares it.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.memory_bytes + (self.records.len() * INDEX_BYTES) as u64
     }
@@ -253,6 +271,12 @@ impl Keyspace {
     /// The shadow of the snapshot under way, and the keys as they are now.
     pub(super) fn shadow(&mut self) -> Option<(&mut Shadow, &Table)> {
         Some((self.shadow.as_mut()?, &self.records))
+    }
+
+    /// Returns whether the snapshot `serial` holds so much memory that writes should wait for it.
+    pub(super) fn is_snapshot_behind(&self, serial: u64) -> bool {
+        let shadow = self.shadow.as_ref().filter(|shadow| shadow.serial() == serial);
+        shadow.is_some_and(|shadow| shadow.is_behind(self.memory_bytes()))
     }
 
     /// Drops the shadow of a snapshot that has ended.

@@ -17,6 +17,7 @@
 //! # Payloads
 //! See [`op`] for the format of entries and queries. Replies are RESP, ready to be sent.
 
+mod cost;
 mod encode;
 mod expiry;
 mod float;
@@ -30,41 +31,51 @@ mod record;
 mod shadow;
 mod snapshot;
 mod table;
+mod transaction;
 mod write;
 
 #[cfg(test)]
 mod snapshot_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transaction_tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 use self::keyspace::Keyspace;
-use self::op::{Fence, List, Op, Payload, Step, Write};
+use self::op::{Op, Payload, Write};
 use self::shadow::Bounds;
 use self::snapshot::{Manner, Stream};
-use super::limits::{
-    EXPIRED_PER_ENTRY_MAX, EXPIRED_PER_TICK_MAX, SNAPSHOT_ITEMS_PER_CHUNK_MAX,
-    TRANSACTION_MOVED_BYTES_MAX, TRANSACTION_REPLY_BYTES_MAX,
-};
+use super::limits::{EXPIRED_PER_ENTRY_MAX, EXPIRED_PER_TICK_MAX, SNAPSHOT_ITEMS_PER_CHUNK_MAX};
 use super::resp::Writer;
 
 pub use self::expiry::ExpiryReport;
 pub use self::float::Summand;
-pub(super) use self::glob::matches as glob_matches;
+pub(super) use self::glob::{check as check_pattern, matches as glob_matches};
 pub(super) use self::longest::{longest_value, note_growth, note_value};
 pub(super) use self::prefetch::prefetch;
 pub use self::read::{FirstDeadline, GLOB_ANY, ScanPage, long_reply_bytes};
 pub use self::snapshot::Item;
 pub(super) use self::snapshot::Loading;
+pub(super) use self::transaction::fits_legacy;
 
 /// The whole answer of a query that can only be given after the log time has moved to the reader's
 /// clock. Every other answer is longer.
 pub const TIME_MUST_ADVANCE: &[u8] = &[1];
+
+/// Whether a client waits for the replies to entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Replies {
+    #[default]
+    Wanted,
+    /// Reads are skipped and values are left out, so a short entry does not cost a long reply.
+    Dropped,
+}
 
 /// What entries change.
 #[derive(Debug, Default)]
@@ -80,6 +91,7 @@ pub struct Kv {
     /// Shared with the snapshot under way, which looks at it between two entries.
     state: Rc<RefCell<State>>,
     loading: Option<Box<Loading>>,
+    replies: Cell<Replies>,
 }
 
 impl Kv {
@@ -100,6 +112,11 @@ impl Kv {
     pub fn log_time_ms(&self) -> u64 {
         self.state.borrow().log_time_ms
     }
+
+    /// Sets whether the next entries need replies.
+    pub(super) fn set_replies(&self, replies: Replies) {
+        self.replies.set(replies);
+    }
 }
 
 impl State {
@@ -108,7 +125,13 @@ impl State {
         self.keys.remove_due(self.log_time_ms, removals_max);
     }
 
-    fn apply_payload(&mut self, payload: &[u8], term: Term, reply: &mut BytesMut) {
+    fn apply_payload(
+        &mut self,
+        payload: &[u8],
+        term: Term,
+        replies: Replies,
+        reply: &mut BytesMut,
+    ) {
         let Some(Payload { head, short: false, op }) = Payload::decode(payload) else {
             // Every replica refuses it alike: the bytes are the same.
             Writer::new(reply, Default::default()).error("ERR malformed log entry");
@@ -120,61 +143,34 @@ impl State {
         };
         self.advance(head.now_ms, removals_max);
         let mut out = Writer::new(reply, head.protocol);
+        let (keys, now_ms) = (&mut self.keys, self.log_time_ms);
         match op {
             Op::Tick => out.ok(),
-            Op::Write(Write::Exec { fence, steps }) => self.exec(term, fence, steps, &mut out),
-            Op::Write(write) => write::execute(&mut self.keys, self.log_time_ms, write, &mut out),
-            Op::Read(read) => {
-                let moment = read::Moment::at_log_time(self.log_time_ms);
-                read::execute(&self.keys, moment, read, &mut out);
-            }
-        }
-    }
-}
-
-impl State {
-    /// Does a transaction, or nothing if its fence does not hold.
-    fn exec(&mut self, term: Term, fence: Fence, steps: List<'_>, out: &mut Writer<'_>) {
-        let now_ms = self.log_time_ms;
-        if (fence.term != 0 && fence.term != term.0) || now_ms >= fence.until_ms {
-            return out.null_array();
-        }
-        let (start, mut moved_bytes) = (out.written(), 0);
-        out.array(steps.len());
-        for step in steps.iter().filter_map(Step::decode) {
-            if let Step::Write(write) = &step {
-                moved_bytes += write::moved_bytes(&self.keys, now_ms, write);
-            }
-            if moved_bytes > TRANSACTION_MOVED_BYTES_MAX {
-                out.error(TRANSACTION_TOO_LONG);
-                continue;
-            }
-            let bytes = out.written() - start + read::reply_bytes_max(&self.keys, now_ms, &step);
-            if bytes > TRANSACTION_REPLY_BYTES_MAX {
-                out.error(TRANSACTION_TOO_LARGE);
-                continue;
-            }
-            match step {
-                Step::Write(write) => write::execute(&mut self.keys, now_ms, write, out),
-                Step::Read(read) => {
-                    read::execute(&self.keys, read::Moment::at_log_time(now_ms), read, out);
+            Op::Write(Write::Exec { fence, steps }) => {
+                if (fence.term != 0 && fence.term != term.0) || now_ms >= fence.until_ms {
+                    out.null_array();
+                } else if op::is_atomic_exec(payload) {
+                    transaction::apply_atomic(keys, now_ms, steps, replies, &mut out);
+                } else {
+                    transaction::apply_legacy(keys, now_ms, steps, &mut out);
                 }
-                Step::Reply(reply) => out.raw(reply),
+            }
+            Op::Write(write) => write::execute(keys, now_ms, write, replies, &mut out),
+            Op::Read(_) if replies == Replies::Dropped => {}
+            Op::Read(read) => {
+                read::execute(keys, read::Moment::at_log_time(now_ms), read, &mut out);
             }
         }
     }
 }
-
-/// The reply to a step of a transaction that is not done, because it would hold up other shards.
-const TRANSACTION_TOO_LONG: &str =
-    "ERR not done: the transaction changes parts of too many long values, make smaller ones";
-
-/// The reply to a step of a transaction that is not done, because its own reply would be too long.
-const TRANSACTION_TOO_LARGE: &str = "ERR not done: the replies of the transaction would take more than 16 MiB, ask for less at a time";
 
 impl StateMachine for Kv {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.state.borrow_mut().apply_payload(entry.payload, entry.term, reply);
+        self.state.borrow_mut().apply_payload(entry.payload, entry.term, self.replies.get(), reply);
+    }
+
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        self.state.borrow_mut().apply_payload(entry.payload, entry.term, Replies::Dropped, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

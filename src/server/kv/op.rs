@@ -6,7 +6,7 @@
 //! bytes   = length as LEB128 | that many bytes         number = u64 or i64 LE
 //! list    = count as LEB128 | that many bytes fields
 //!
-//! transaction = head | 16 | term number | until number | list of steps
+//! transaction = head | 20, or 16 for a legacy one | term number | until number | list of steps
 //! step        = opcode u8 | fields, as in a payload, or 17 | a reply that is known already
 //! ```
 //! A payload is valid if and only if the version is known, the opcode is known, all its fields are
@@ -188,7 +188,7 @@ impl<'a> Step<'a> {
         let mut fields = Fields(step);
         let step = match fields.u8()? {
             REPLY => return Some(Self::Reply(fields.0)),
-            FLUSH | EXEC => return None,
+            FLUSH | EXEC | EXECATOMIC => return None,
             code if code < GET => Self::Write(decode_write(code, &mut fields)?),
             code if code <= TYPE || code == REFUSE => Self::Read(decode_read(code, &mut fields)?),
             _ => return None,
@@ -339,7 +339,7 @@ pub(super) mod code {
     opcodes! {
         TICK = 1, SET = 2, GETDEL = 3, GETEX = 4, MSET = 5, APPEND = 6, SETRANGE = 7, INCRBY = 8,
         INCRBYFLOAT = 9, DEL = 10, EXPIRE = 11, PERSIST = 12, RENAME = 13, COPY = 14, FLUSH = 15,
-        EXEC = 16, REPLY = 17, APPENDUPTO = 18, SETRANGEUPTO = 19,
+        EXEC = 16, REPLY = 17, APPENDUPTO = 18, SETRANGEUPTO = 19, EXECATOMIC = 20,
         GET = 64, MGET = 65, STRLEN = 66, GETRANGE = 67, EXISTS = 68, TTL = 69, TYPE = 70, KEYS = 71,
         SCAN = 72, RANDOMKEY = 73, SIZE = 74, COUNTINSLOT = 75, KEYSINSLOT = 76, EXPIRING = 77,
         EACH = 78, FIRSTDEADLINE = 79, INSPECT = 80, REFUSE = 81,
@@ -441,6 +441,17 @@ impl<'a> Payload<'a> {
     }
 }
 
+/// Returns whether a valid payload is a transaction from [`Encoder::exec_atomic`].
+#[must_use]
+pub fn is_atomic_exec(payload: &[u8]) -> bool {
+    payload.get(HEAD_BYTES) == Some(&EXECATOMIC)
+}
+
+/// Returns whether an entry is addressed to the key-value machine itself, and not to a layer around it.
+pub(in crate::server) fn is_plain(payload: &[u8]) -> bool {
+    payload.first().is_some_and(|flags| flags >> 4 == VERSION)
+}
+
 fn decode_write<'a>(code: u8, fields: &mut Fields<'a>) -> Option<Write<'a>> {
     Some(match code {
         SET => {
@@ -495,7 +506,7 @@ fn decode_write<'a>(code: u8, fields: &mut Fields<'a>) -> Option<Write<'a>> {
         },
         COPY => Write::Copy { replace: fields.flag()?, from: fields.bytes()?, to: fields.bytes()? },
         FLUSH => Write::Flush,
-        EXEC => {
+        EXEC | EXECATOMIC => {
             let fence = Fence { term: fields.u64()?, until_ms: fields.u64()? };
             Write::Exec { fence, steps: steps(fields, |_| true)? }
         }

@@ -3,13 +3,15 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::expiry::ExpiryReport;
-use super::glob;
+use super::glob::Pattern;
 use super::keyspace::Keyspace;
 use super::op::{Head, Inspect, List, Read, SetReply, Step, TtlForm, Write};
 use super::record::Record;
 use super::table::INDEX_BYTES;
 use crate::server::cluster::slot_of;
-use crate::server::limits::{REPLY_BYTES_MAX, REPLY_SHORT_BYTES_MAX, SCAN_COUNT_MAX};
+use crate::server::limits::{
+    REPLY_BYTES_MAX, REPLY_SHORT_BYTES_MAX, SCAN_BYTES_MAX, SCAN_COUNT_MAX,
+};
 use crate::server::resp::{Writer, parse_i64};
 
 /// The pattern that matches everything.
@@ -140,10 +142,16 @@ fn answer(
         Read::Type { key } => {
             out.simple(if moment.live(keys, key)?.is_some() { "string" } else { "none" });
         }
-        Read::Keys { pattern } => all_keys(keys, moment, pattern, out)?,
+        Read::Keys { pattern } => match Pattern::new(pattern) {
+            Ok(pattern) => all_keys(keys, moment, &pattern, out)?,
+            Err(refusal) => out.error(refusal),
+        },
         Read::Scan { below, count, pattern } => {
             moment.settled(keys)?;
-            scan(keys, moment, below, count, pattern, out);
+            match Pattern::new(pattern) {
+                Ok(pattern) => scan(keys, moment, below, count, &pattern, out),
+                Err(refusal) => out.error(refusal),
+            }
         }
         Read::RandomKey { random } => {
             moment.settled(keys)?;
@@ -251,7 +259,7 @@ fn inspect(item: &Record, what: Inspect, out: &mut Writer<'_>) {
     }
 }
 
-/// The most that the reply to a step takes in the present state.
+/// The most that the reply to a step takes in the present state. Legacy transactions in logs depend on this number.
 pub(super) fn reply_bytes_max(keys: &Keyspace, at_ms: u64, step: &Step<'_>) -> usize {
     let value = |key: &[u8]| keys.live(key, at_ms).map_or(0, |item| item.value().len());
     let bytes = match step {
@@ -349,7 +357,7 @@ fn ttl(item: &Record, form: TtlForm, now_ms: u64) -> i64 {
 fn all_keys(
     keys: &Keyspace,
     moment: Moment,
-    pattern: &[u8],
+    pattern: &Pattern,
     out: &mut Writer<'_>,
 ) -> Result<(), Postponed> {
     moment.settled(keys)?;
@@ -357,7 +365,7 @@ fn all_keys(
         keys.iter()
             .filter(|item| !item.is_due(moment.now_ms))
             .map(Record::key)
-            .filter(|key| pattern == GLOB_ANY || glob::matches(pattern, key))
+            .filter(|key| pattern.matches(key))
     };
     let (count, bytes) =
         found().fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.len() + 16));
@@ -398,18 +406,20 @@ fn scan(
     moment: Moment,
     below: u64,
     count: u64,
-    pattern: &[u8],
+    pattern: &Pattern,
     out: &mut Writer<'_>,
 ) {
     let top = usize::try_from(below).unwrap_or(usize::MAX).min(keys.len());
     let steps = usize::try_from(count).unwrap_or(usize::MAX).clamp(1, SCAN_COUNT_MAX);
-    let bottom = top.saturating_sub(steps);
+    let (mut bottom, mut examined_bytes) = (top, 0);
     let mut found = BytesMut::new();
     let mut number = 0_u64;
-    for position in (bottom..top).rev() {
-        let Some(item) = keys.at(position) else { continue };
+    while bottom > top.saturating_sub(steps) && examined_bytes < SCAN_BYTES_MAX {
+        bottom -= 1;
+        let Some(item) = keys.at(bottom) else { continue };
         let key = item.key();
-        if !item.is_due(moment.now_ms) && (pattern == GLOB_ANY || glob::matches(pattern, key)) {
+        examined_bytes += key.len();
+        if !item.is_due(moment.now_ms) && pattern.matches(key) {
             Writer::new(&mut found, out.protocol()).bulk(key);
             number += 1;
         }
@@ -439,6 +449,9 @@ fn keys_in_slot(keys: &Keyspace, moment: Moment, slot: u16, count: u64, out: &mu
         .map(Record::key)
         .take(wanted)
         .collect();
+    if found.iter().map(|key| key.len() + BULK_FRAME_BYTES).sum::<usize>() > REPLY_BYTES_MAX {
+        return out.error(TOO_LARGE);
+    }
     out.array(found.len());
     found.into_iter().for_each(|key| out.bulk(key));
 }

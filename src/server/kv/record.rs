@@ -1,7 +1,10 @@
 //! A key with its value and deadline, in as little memory as they need.
 //!
 //! A value of up to [`SHORT_BYTES_MAX`] lies in one allocation with its key, and is copied whenever it changes its
-//! length; a longer one grows in place.
+//! length. A longer one is reference counted, so that other keys and a snapshot in progress can share it. It is edited
+//! in place, after one copy if it is shared.
+
+use std::sync::Arc;
 
 use super::longest::{SHORT_BYTES_MAX, note_value};
 
@@ -34,24 +37,47 @@ enum Body {
 #[derive(Clone, Debug)]
 struct Long {
     key: Box<[u8]>,
-    value: Vec<u8>,
+    /// Not an `Rc`, because another thread frees the records of a flushed shard.
+    value: Arc<Vec<u8>>,
     deadline_ms: Option<u64>,
 }
 
 impl Record {
     pub(super) fn new(hash: u32, key: &[u8], value: &[u8], deadline_ms: Option<u64>) -> Self {
-        let head = u32::try_from(key.len()).expect("keys come out of payloads");
         if value.len() > SHORT_BYTES_MAX {
-            note_value(value.len());
-            let long = Long { key: key.into(), value: value.to_vec(), deadline_ms };
-            return Self { body: Body::Long(Box::new(long)), head, hash };
+            return Self::sharing(hash, key, Arc::new(value.to_vec()), deadline_ms);
         }
+        let head = u32::try_from(key.len()).expect("keys come out of payloads");
         let (deadline, flag) = match deadline_ms {
             None => (&[][..], 0),
             Some(deadline) => (&deadline.to_le_bytes()[..], EXPIRES),
         };
         let bytes = [key, value, deadline].concat().into_boxed_slice();
         Self { body: Body::Short(bytes), head: head | flag, hash }
+    }
+
+    /// Creates a record for a value that is longer than [`SHORT_BYTES_MAX`], without copying it.
+    pub(super) fn sharing(
+        hash: u32,
+        key: &[u8],
+        value: Arc<Vec<u8>>,
+        deadline_ms: Option<u64>,
+    ) -> Self {
+        let head = u32::try_from(key.len()).expect("keys come out of payloads");
+        note_value(value.len());
+        Self {
+            body: Body::Long(Box::new(Long { key: key.into(), value, deadline_ms })),
+            head,
+            hash,
+        }
+    }
+
+    /// Returns a record with the same value and deadline for another key.
+    pub(super) fn with_key(&self, hash: u32, key: &[u8]) -> Self {
+        match &self.body {
+            Body::Short(_) => Self::new(hash, key, self.value(), self.deadline_ms()),
+            Body::Long(long) => Self::sharing(hash, key, long.value.clone(), long.deadline_ms),
+        }
     }
 
     fn key_bytes(&self) -> usize {
@@ -104,6 +130,11 @@ impl Record {
             if let Some(new) = deadline_ms {
                 deadline.copy_from_slice(&new.to_le_bytes());
             }
+        } else if let Body::Long(long) = &mut self.body
+            && value.len() > SHORT_BYTES_MAX
+        {
+            note_value(value.len());
+            (long.value, long.deadline_ms) = (Arc::new(value.to_vec()), deadline_ms);
         } else {
             *self = Self::new(self.hash, self.key(), value, deadline_ms);
         }
@@ -129,7 +160,7 @@ impl Record {
     /// Changes its value, a long one where it lies.
     pub(super) fn change(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
         if let Body::Long(long) = &mut self.body {
-            change(&mut long.value);
+            change(Arc::make_mut(&mut long.value));
             return note_value(long.value.len());
         }
         let mut value = self.value().to_vec();
@@ -143,14 +174,24 @@ impl Record {
         self.key().len() + self.value().len()
     }
 
-    /// About how much memory it takes.
+    /// Returns the part of [`Record::memory_bytes`] that a clone shares with this record.
+    pub(super) fn shared_bytes(&self) -> usize {
+        match &self.body {
+            Body::Short(_) => 0,
+            Body::Long(long) => {
+                // Two reference counts and the vector, then its buffer.
+                size_of::<([usize; 2], Vec<u8>)>() + long.value.capacity() + 2 * ALLOCATION_BYTES
+            }
+        }
+    }
+
+    /// Returns about how much memory it takes. A shared value counts in full.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match &self.body {
                 Body::Short(bytes) => bytes.len() + ALLOCATION_BYTES,
                 Body::Long(long) => {
-                    let own = size_of::<Long>() + long.key.len() + long.value.capacity();
-                    own + 3 * ALLOCATION_BYTES
+                    size_of::<Long>() + long.key.len() + 2 * ALLOCATION_BYTES + self.shared_bytes()
                 }
             }
     }

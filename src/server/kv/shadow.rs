@@ -14,11 +14,12 @@
 //! concerns the snapshot.
 //!
 //! # Memory
-//! A record that changes is copied, with an entry of a map. That is little while the snapshot is written faster than keys change. When more
-//! than [`Bounds::soft`] is aside, the snapshot shows that first, out of turn. When more than [`Bounds::hard`]
-//! is, the shadow closes itself and the snapshot fails.
+//! A record that changes is cloned; a long value is shared with the clone until it is replaced or edited. When more than
+//! [`Bounds::soft`] is aside, the snapshot writes those records first, out of turn. When more than [`Bounds::hard`] is,
+//! the snapshot is **behind**, and the engine applies no entries until it has caught up. The limit is therefore exceeded
+//! by one entry at most. Each position is written exactly once, so a snapshot finishes under any load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::longest::longest_value;
 use super::record::Record;
@@ -28,17 +29,14 @@ use crate::server::limits::{
 };
 
 /// What a record that is aside takes in memory besides its own: an entry of a B-tree that is two thirds full.
-const ASIDE_MEMORY_BYTES: usize = size_of::<(usize, Record)>() * 3 / 2;
-
-/// What a position that is ahead takes in memory.
-const AHEAD_MEMORY_BYTES: usize = size_of::<usize>() * 2;
+const ASIDE_MEMORY_BYTES: usize = size_of::<(usize, Aside)>() * 3 / 2;
 
 /// How much memory may be used beside the state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     /// Beyond so many bytes, what is aside is shown first.
     pub(super) soft: usize,
-    /// Beyond so many bytes the snapshot is given up.
+    /// Beyond so many bytes, writes wait for the snapshot.
     pub(super) hard: usize,
 }
 
@@ -53,8 +51,43 @@ impl Bounds {
     }
 }
 
-fn aside_bytes(record: &Record) -> usize {
-    ASIDE_MEMORY_BYTES + record.memory_bytes() - size_of::<Record>()
+/// The part of a record that is about to change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Touch {
+    /// Only the deadline: the value stays at its position.
+    Deadline,
+    /// The value changes, is removed, or moves to a position where it is no longer tracked.
+    Value,
+}
+
+/// A record as it was when the snapshot began.
+#[derive(Debug)]
+struct Aside {
+    record: Record,
+    /// The record at the same position of the vector still has this value, which then costs no extra memory.
+    shares_value: bool,
+}
+
+impl Aside {
+    fn bytes(&self) -> usize {
+        let shared = if self.shares_value { self.record.shared_bytes() } else { 0 };
+        ASIDE_MEMORY_BYTES + self.record.memory_bytes() - size_of::<Record>() - shared
+    }
+}
+
+/// A set of positions, one bit each. It grows on demand.
+#[derive(Debug, Default)]
+struct Positions(Vec<u64>);
+
+impl Positions {
+    fn contains(&self, position: usize) -> bool {
+        self.0.get(position / 64).is_some_and(|word| word >> (position % 64) & 1 == 1)
+    }
+
+    fn insert(&mut self, position: usize) {
+        self.0.resize(self.0.len().max(position / 64 + 1), 0);
+        self.0[position / 64] |= 1 << (position % 64);
+    }
 }
 
 /// What the cursor finds next.
@@ -74,10 +107,12 @@ pub(super) struct Shadow {
     serial: u64,
     cursor: usize,
     end: usize,
-    aside: BTreeMap<usize, Record>,
-    ahead: BTreeSet<usize>,
-    /// What `aside` and `ahead` take in memory.
+    aside: BTreeMap<usize, Aside>,
+    ahead: Positions,
+    /// Memory that `aside` takes.
     bytes: usize,
+    /// Memory that the keys took when the snapshot began.
+    initial_bytes: u64,
     bounds: Bounds,
     cleared: Option<Cleared>,
 }
@@ -88,13 +123,32 @@ struct Cleared {
     records: Records,
     /// Position of the next of `records`; it may be below the cursor.
     position: usize,
+    /// Memory that `records` takes.
+    bytes: u64,
+}
+
+impl Cleared {
+    fn next(&mut self) -> Option<Record> {
+        self.position += 1;
+        self.records.next().inspect(|record| self.bytes -= record.memory_bytes() as u64)
+    }
 }
 
 impl Shadow {
-    /// For a snapshot of the first `end` positions. `serial` tells it from others.
-    pub(super) fn new(serial: u64, end: usize, bounds: Bounds) -> Self {
-        let (aside, ahead) = (BTreeMap::new(), BTreeSet::new());
-        Self { serial, cursor: 0, end, aside, ahead, bytes: 0, bounds, cleared: None }
+    /// For a snapshot of the first `end` positions, which take `initial_bytes` of memory. `serial` tells it from others.
+    pub(super) fn new(serial: u64, end: usize, initial_bytes: u64, bounds: Bounds) -> Self {
+        let (aside, ahead) = (BTreeMap::new(), Positions::default());
+        Self {
+            serial,
+            cursor: 0,
+            end,
+            aside,
+            ahead,
+            bytes: 0,
+            initial_bytes,
+            bounds,
+            cleared: None,
+        }
     }
 
     pub(super) fn serial(&self) -> u64 {
@@ -103,30 +157,50 @@ impl Shadow {
 
     /// What lies at `position` will change, or be gone.
     #[inline]
-    pub(super) fn keep(shadow: &mut Option<Box<Self>>, position: usize, record: &Record) {
-        let Some(open) = shadow else { return };
-        if open.wants(position) {
-            open.bytes += aside_bytes(record);
-            open.aside.insert(position, record.clone());
-            if open.bytes > open.bounds.hard {
-                *shadow = None;
-            }
+    pub(super) fn keep(
+        shadow: &mut Option<Box<Self>>,
+        position: usize,
+        record: &Record,
+        touch: Touch,
+    ) {
+        if let Some(open) = shadow
+            && open.wants(position)
+        {
+            open.set_aside(position, record, touch);
         }
     }
 
-    /// All keys were removed; `records` is what they were.
-    pub(super) fn keep_all(&mut self, records: Table) {
+    fn set_aside(&mut self, position: usize, record: &Record, touch: Touch) {
+        let aside = self.aside.entry(position).or_insert_with(|| {
+            let aside = Aside { record: record.clone(), shares_value: true };
+            self.bytes += aside.bytes();
+            aside
+        });
+        if touch == Touch::Value && std::mem::take(&mut aside.shares_value) {
+            self.bytes += aside.record.shared_bytes();
+        }
+    }
+
+    /// All keys were removed; `records` is what they were, and they take `bytes` of memory.
+    pub(super) fn keep_all(&mut self, records: Table, bytes: u64) {
         if self.cleared.is_none() {
-            self.cleared = Some(Cleared { records: records.into_records(), position: 0 });
+            self.cleared = Some(Cleared { records: records.into_records(), position: 0, bytes });
         }
     }
 
-    /// Whether what lies at `position` is still to be shown and nowhere but there.
+    /// Returns whether a position of the vector is still to be written.
     fn wants(&self, position: usize) -> bool {
         (self.cursor..self.end).contains(&position)
             && self.cleared.is_none()
-            && !self.aside.contains_key(&position)
-            && !self.ahead.contains(&position)
+            && !self.ahead.contains(position)
+    }
+
+    /// Returns whether writes should wait for the snapshot, when the keys take `live_bytes` of memory. Memory that the
+    /// keys have freed since the snapshot began, as by `FLUSHALL`, is available to it.
+    pub(super) fn is_behind(&self, live_bytes: u64) -> bool {
+        let held = self.bytes as u64 + self.cleared.as_ref().map_or(0, |cleared| cleared.bytes);
+        let freed = self.initial_bytes.saturating_sub(live_bytes);
+        held.saturating_sub(freed) > self.bounds.hard as u64
     }
 
     /// Whether so much is aside that it should be shown out of turn.
@@ -136,11 +210,10 @@ impl Shadow {
 
     /// Takes out a record to be shown out of turn, and its position: the one whose turn would come last.
     pub(super) fn take_ahead(&mut self) -> Option<(usize, Record)> {
-        let (position, record) = self.aside.pop_last()?;
-        self.bytes -= aside_bytes(&record);
-        self.bytes += AHEAD_MEMORY_BYTES;
+        let (position, aside) = self.aside.pop_last()?;
+        self.bytes -= aside.bytes();
         self.ahead.insert(position);
-        Some((position, record))
+        Some((position, aside.record))
     }
 
     /// What comes next in its turn. `records` is the vector as it is now.
@@ -153,29 +226,20 @@ impl Shadow {
             && cleared.position < at
         {
             // It was shown before the vector was cleared. One at a time: there may be many.
-            cleared.records.next();
-            cleared.position += 1;
+            cleared.next();
             return Next::Nothing;
         }
-        let cleared = match &mut self.cleared {
-            None => None,
-            Some(cleared) => {
-                cleared.position += 1;
-                cleared.records.next()
-            }
-        };
-        if self.ahead.first() == Some(&at) {
-            self.ahead.pop_first();
-            self.bytes -= AHEAD_MEMORY_BYTES;
+        let cleared = self.cleared.as_mut().and_then(Cleared::next);
+        if self.ahead.contains(at) {
             self.cursor += 1;
             return Next::Nothing;
         }
         if self.aside.first_key_value().is_some_and(|(position, _)| *position == at)
-            && let Some((_, record)) = self.aside.pop_first()
+            && let Some((_, aside)) = self.aside.pop_first()
         {
-            self.bytes -= aside_bytes(&record);
+            self.bytes -= aside.bytes();
             self.cursor += 1;
-            return Next::Taken(record);
+            return Next::Taken(aside.record);
         }
         if let Some(record) = cleared {
             self.cursor += 1;

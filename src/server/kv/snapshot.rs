@@ -19,10 +19,13 @@
 //! right. Equal states (keys, values, deadlines, positions, log time) give equal images, byte
 //! for byte, as long as nothing is ahead of its turn; an image in which something is gives the same state when
 //! it is restored.
+//!
+//! A value that several keys share is written once for each. Restoring shares equal long values again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use coracle_engine::snapshot::ChunkSink;
@@ -30,6 +33,7 @@ use coracle_engine::{Restore, SnapshotError, SnapshotStream};
 
 use super::State;
 use super::keyspace::Keyspace;
+use super::longest::SHORT_BYTES_MAX;
 use super::record::Record;
 use super::shadow::{Bounds, Next, Shadow};
 use crate::server::limits::LONG_VALUE_BYTES_MAX;
@@ -90,7 +94,8 @@ impl Stream {
         let mut state = shared.borrow_mut();
         state.snapshots_begun += 1;
         let (serial, keys) = (state.snapshots_begun, state.keys.len());
-        state.keys.open_shadow(Shadow::new(serial, keys, manner.bounds));
+        let shadow = Shadow::new(serial, keys, state.keys.memory_bytes(), manner.bounds);
+        state.keys.open_shadow(shadow);
         Self {
             state: shared.clone(),
             serial,
@@ -110,7 +115,7 @@ impl Stream {
         let shadow = state.keys.shadow().filter(|(shadow, _)| shadow.serial() == self.serial);
         let Some((shadow, records)) = shadow else {
             return Err(SnapshotError::Abandoned(
-                "another one was begun, or too much changed while it was written".to_owned(),
+                "another snapshot was begun, or the state was replaced".to_owned(),
             ));
         };
         for _ in 0..self.items_per_chunk_max {
@@ -173,6 +178,10 @@ impl SnapshotStream for Stream {
             self.phase = Phase::Done;
         }
         Ok(self.phase != Phase::Done)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.state.borrow().keys.is_snapshot_behind(self.serial)
     }
 }
 
@@ -277,7 +286,9 @@ pub(in crate::server) struct Loading {
     begun: Option<(u64, u64)>,
     keys: Keyspace,
     /// Items ahead of their turn, by position: none below the keys that are there.
-    ahead: BTreeMap<u64, Item>,
+    ahead: BTreeMap<u64, Record>,
+    /// The long values so far, by length and checksum.
+    values: BTreeMap<(usize, u32), Arc<Vec<u8>>>,
     /// The item whose value may go on in the next record.
     open: Option<Item>,
     /// If items are passed on instead of kept: their number so far, and those that were not taken yet.
@@ -365,29 +376,46 @@ impl Loading {
             return Ok(());
         }
         let keys = self.begun.map_or(0, |(_, keys)| keys);
-        match item.position {
-            None => self.insert(item)?,
+        let (position, record) = (item.position, self.record(item));
+        match position {
+            None => self.insert(record)?,
             Some(position) if position < self.keys.len() as u64 || position >= keys => {
                 return Err(damaged(format_args!("an item is ahead of its turn at {position}")));
             }
             Some(position) => {
-                if self.ahead.insert(position, item).is_some() {
+                if self.ahead.insert(position, record).is_some() {
                     return Err(damaged(format_args!("two items are at {position}")));
                 }
             }
         }
         while let Some((position, _)) = self.ahead.first_key_value()
             && *position == self.keys.len() as u64
-            && let Some((_, item)) = self.ahead.pop_first()
+            && let Some((_, record)) = self.ahead.pop_first()
         {
-            self.insert(item)?;
+            self.insert(record)?;
         }
         Ok(())
     }
 
-    fn insert(&mut self, item: Item) -> Result<(), SnapshotError> {
+    /// Turns an item into a record. Equal long values are shared, so that copies take no more memory than they did
+    /// before the snapshot.
+    fn record(&mut self, item: Item) -> Record {
+        let Item { key, mut value, deadline_ms, .. } = item;
+        let hash = self.keys.table().hash(&key);
+        if value.len() <= SHORT_BYTES_MAX {
+            return Record::new(hash, &key, &value, deadline_ms);
+        }
+        let known = self.values.entry((value.len(), crc32fast::hash(&value))).or_default();
+        if **known != value {
+            value.shrink_to_fit();
+            *known = Arc::new(value);
+        }
+        Record::sharing(hash, &key, known.clone(), deadline_ms)
+    }
+
+    fn insert(&mut self, record: Record) -> Result<(), SnapshotError> {
         let before = self.keys.len();
-        self.keys.put(&item.key, &item.value, item.deadline_ms);
+        self.keys.put_record(record);
         if self.keys.len() == before {
             return Err(damaged("a key is there twice"));
         }

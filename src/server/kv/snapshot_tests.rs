@@ -78,7 +78,7 @@ fn any_expiry() -> impl Strategy<Value = Expiry> {
 fn any_step() -> impl Strategy<Value = Step> {
     let n = || 0_u8..40;
     prop_oneof![
-        12 => (n(), 0_u16..300, any_expiry()).prop_map(|(n, bytes, e)| Step::Set(n, bytes, e)),
+        12 => (n(), prop_oneof![4 => 0_u16..300, 1 => 1000_u16..1100], any_expiry()).prop_map(|(n, bytes, e)| Step::Set(n, bytes, e)),
         6 => (n(), n()).prop_map(|(n, other)| Step::Del(n, other)),
         2 => (n(), any::<u8>()).prop_map(|(n, bytes)| Step::Append(n, bytes)),
         1 => (n(), any::<u8>()).prop_map(|(n, offset)| Step::SetRange(n, offset)),
@@ -219,17 +219,14 @@ proptest! {
     }
 
     #[test]
-    fn with_too_little_memory_it_is_given_up_or_right(
+    fn it_is_right_even_if_nothing_waits_for_it(
         before in steps(100),
         during in steps(100),
         (soft, hard) in (0_usize..1000, 500_usize..4000),
     ) {
         let manner = Manner { bounds: Bounds { soft, hard }, items_per_chunk_max: 3 };
         let outcome = run(&before, &during, manner, 200);
-        match outcome.chunks {
-            Ok(chunks) => prop_assert_eq!(Shard::restored(chunks).image(), outcome.before),
-            Err(error) => prop_assert!(matches!(error, SnapshotError::Abandoned(_)), "{}", error),
-        }
+        prop_assert_eq!(Shard::restored(outcome.chunks.unwrap()).image(), outcome.before);
     }
 
     #[test]
@@ -335,19 +332,54 @@ fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
     assert_ne!(chunks.concat(), image, "some were ahead of their turn");
     assert_eq!(Shard::restored(chunks).image(), image);
 
-    let mut slow = Slow::begin(&shard.kv, manner, 4096);
-    let refused = (0..200).find(|n| {
-        shard.apply(&set(199 - n, 302));
-        n % 50 == 49 && slow.fill().is_err()
-    });
-    assert!(refused.is_some(), "nothing was filled in time");
-    assert!(shard.kv.state.borrow_mut().keys.shadow().is_none());
-
     let dropped = Slow::begin(&shard.kv, manner, 4096);
     shard.apply(&set(3, 10));
     assert!(shard.kv.state.borrow_mut().keys.shadow().is_some());
     drop(dropped);
     assert!(shard.kv.state.borrow_mut().keys.shadow().is_none());
+}
+
+/// Applies `load` to 200 values of 3,000 bytes during a snapshot, which is filled only when it is behind. Returns how
+/// many entries were applied before it first was.
+fn entries_until_behind(load: impl IntoIterator<Item = Step>) -> Option<usize> {
+    let mut shard = Shard::default();
+    (0..200).for_each(|n| drop(shard.apply(&set(n, 3000))));
+    let image = shard.image();
+    let manner = Manner { bounds: Bounds { soft: 30_000, hard: 60_000 }, items_per_chunk_max: 8 };
+    let (mut slow, mut first) = (Slow::begin(&shard.kv, manner, 4096), None);
+    for (at, step) in load.into_iter().enumerate() {
+        // Catching up takes a bounded number of chunks: the limit is exceeded by one entry at most.
+        for fills in 0.. {
+            if !slow.stream.is_behind() {
+                break;
+            }
+            assert!(fills < 3, "still behind before entry {at}");
+            first.get_or_insert(at);
+            slow.fill().unwrap();
+        }
+        shard.apply(&step);
+    }
+    assert_eq!(Shard::restored(slow.finish().unwrap()).image(), image);
+    first
+}
+
+#[test]
+fn writes_wait_when_old_values_reach_the_bound_and_the_snapshot_finishes() {
+    let keys = || (0..200).rev().cycle().take(1000);
+    assert_eq!(entries_until_behind(keys().map(|n| set(n, 3000))), Some(19));
+    assert_eq!(entries_until_behind(keys().map(|n| Step::SetRange(n, 0))), Some(19));
+    // The value counts once it is no longer shared.
+    let renew_and_set = |n| [Step::Expire(n, Expiry::After(9000)), set(n, 3000)];
+    assert_eq!(entries_until_behind(keys().flat_map(renew_and_set)), Some(38));
+    let refill = [Step::Flush].into_iter().chain(keys().map(|n| set(n, 3000)));
+    assert_eq!(entries_until_behind(refill), Some(21));
+}
+
+#[test]
+fn old_values_that_take_no_extra_memory_hold_up_no_writes() {
+    assert_eq!(entries_until_behind((0..200).map(|n| Step::Expire(n, Expiry::After(9000)))), None);
+    assert_eq!(entries_until_behind((0..200).rev().map(|n| Step::Del(n, n))), None);
+    assert_eq!(entries_until_behind([Step::Flush, set(0, 3000), set(1, 3000)]), None);
 }
 
 #[test]

@@ -74,6 +74,24 @@ proptest! {
         text in proptest::collection::vec(prop::sample::select(b"ab[]\\".to_vec()), 0..8),
     ) {
         prop_assert_eq!(glob_matches(&pattern, &text), slow_match(&pattern, &text));
+        prop_assert_eq!(glob::Pattern::new(&pattern).unwrap().matches(&text), slow_match(&pattern, &text));
+    }
+
+    #[test]
+    fn compiled_globs_of_several_words_agree_with_the_plain_matcher(
+        parts in proptest::collection::vec(
+            prop::sample::select(vec![("a", "a"), ("?", "b"), ("*", "ab"), ("*", ""), ("[^a]", "b"), ("\\*", "*")]),
+            0..250,
+        ),
+        removed in any::<prop::sample::Index>(),
+    ) {
+        let (pattern, mut text): (String, String) = parts.into_iter().unzip();
+        let compiled = glob::Pattern::new(pattern.as_bytes()).unwrap();
+        prop_assert!(compiled.matches(text.as_bytes()));
+        if !text.is_empty() {
+            text.remove(removed.index(text.len()));
+        }
+        prop_assert_eq!(compiled.matches(text.as_bytes()), glob_matches(pattern.as_bytes(), text.as_bytes()));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Changes of one shard. Everything here is deterministic: it sees the keys, the entry and the log
 //! time, and nothing else.
 
+use super::Replies;
 use super::float::Extended;
 use super::keyspace::Keyspace;
 use super::op::{Expiry, List, SetIf, SetReply, Write, expire_if};
@@ -17,8 +18,14 @@ const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-
 const NO_KEY: &str = "ERR no such key";
 
 /// Applies a change and writes its reply.
-pub(super) fn execute(keys: &mut Keyspace, now_ms: u64, write: Write<'_>, out: &mut Writer<'_>) {
-    let mut change = Change { keys, now_ms };
+pub(super) fn execute(
+    keys: &mut Keyspace,
+    now_ms: u64,
+    write: Write<'_>,
+    replies: Replies,
+    out: &mut Writer<'_>,
+) {
+    let mut change = Change { keys, now_ms, replies };
     match write {
         Write::Set { key, value, expiry, when, reply } => {
             change.set(key, value, expiry, (when, reply), out);
@@ -77,7 +84,7 @@ pub(super) fn execute(keys: &mut Keyspace, now_ms: u64, write: Write<'_>, out: &
     }
 }
 
-/// Bytes that a change may have to move although its entry does not have them.
+/// Returns the bytes that a legacy transaction charges for a change.
 pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> usize {
     let length = |key| keys.live(key, now_ms).map_or(0, |item| item.value().len());
     match write {
@@ -95,13 +102,14 @@ pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> us
 }
 
 /// The length that an entry allows for a value. None allows more than all versions take.
-fn up_to(bytes_max: u64) -> usize {
+pub(super) fn up_to(bytes_max: u64) -> usize {
     usize::try_from(bytes_max).map_or(LONG_VALUE_BYTES_MAX, |max| max.min(LONG_VALUE_BYTES_MAX))
 }
 
 struct Change<'k> {
     keys: &'k mut Keyspace,
     now_ms: u64,
+    replies: Replies,
 }
 
 impl Change<'_> {
@@ -110,6 +118,9 @@ impl Change<'_> {
     }
 
     fn reply_value(&self, key: &[u8], out: &mut Writer<'_>) {
+        if self.replies == Replies::Dropped {
+            return;
+        }
         match self.live(key) {
             Some(item) => out.bulk(item.value()),
             None => out.null(),
@@ -281,7 +292,7 @@ impl Change<'_> {
         if from != to
             && let Some(item) = self.keys.remove(from)
         {
-            self.keys.put(to, item.value(), item.deadline_ms());
+            self.keys.put_copy(to, &item);
         }
         if only_if_absent { out.integer(1) } else { out.ok() }
     }
@@ -291,7 +302,7 @@ impl Change<'_> {
         if !replace && self.live(to).is_some() {
             return false;
         }
-        self.keys.put(to, item.value(), item.deadline_ms());
+        self.keys.put_copy(to, &item);
         true
     }
 }

@@ -212,22 +212,6 @@ fn a_transaction_whose_outcome_is_unknown_says_so() {
 }
 
 #[test]
-fn replies_beyond_the_bound_are_errors_and_their_steps_are_not_done() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
-    world.ask(&client, &command(&format!("SET k {}", "v".repeat(1 << 20))));
-    let mut sent = vec!["MULTI"];
-    sent.extend(["GET k"; 20]);
-    sent.extend(["GETDEL k", "SET {k}x 1", "EXEC"]);
-    client.send(&pipeline(&sent));
-    let replies = String::from_utf8(world.received_by(&client)).unwrap();
-    assert_eq!(replies.matches("$1048576\r\n").count(), 15);
-    assert_eq!(replies.matches("-ERR not done: the replies of the transaction").count(), 6);
-    assert!(replies.ends_with("+OK\r\n"));
-    assert_eq!(ask(&mut world, &client, &["STRLEN k"]), ":1048576\r\n");
-}
-
-#[test]
 fn the_format_of_transactions_stays() {
     let mut encoder = Encoder::default();
     encoder.set_head(Head { protocol: Default::default(), stale: false, now_ms: 5 });

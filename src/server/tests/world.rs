@@ -306,7 +306,7 @@ pub(super) fn view(shards: u32, cores: u16) -> ClusterView {
         peer_host: format!("10.0.0.{id}"),
         peer_port: 8000,
         cores: Some(cores),
-        protocol: Some(6),
+        protocol: Some(7),
         up: true,
     };
     let members: Vec<MemberView> = (1..=3).map(member).collect();

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use coracle::server::kv::op::{
     Encoder, Expiry, Fence, Head, Inspect, List, Op, Payload, Read, SetIf, SetReply, Step, Steps,
-    Write,
+    Write, is_atomic_exec,
 };
 use coracle::server::resp::Protocol;
 
@@ -47,7 +47,7 @@ fn run(data: &[u8]) {
         if let Some(decoded) = &decoded {
             shard.tick(decoded.head.now_ms);
             replica.tick(decoded.head.now_ms);
-            round_trip(decoded);
+            round_trip(decoded, is_atomic_exec(&payload));
         }
         let before = shard.image();
         let answer = shard.query(&payload);
@@ -83,14 +83,14 @@ fn run(data: &[u8]) {
 }
 
 /// Encodes what was decoded. Lengths can be written in several ways, so bytes may change once, not twice.
-fn round_trip(decoded: &Payload<'_>) {
-    let once = encode(decoded);
+fn round_trip(decoded: &Payload<'_>, is_atomic: bool) {
+    let once = encode(decoded, is_atomic);
     let again = Payload::decode(&once).expect("what was encoded can be decoded");
-    assert_eq!(encode(&again), once, "and is the same");
+    assert_eq!(encode(&again, is_atomic), once, "and is the same");
     assert_eq!(again.head, decoded.head);
 }
 
-fn encode(payload: &Payload<'_>) -> Bytes {
+fn encode(payload: &Payload<'_>, is_atomic: bool) -> Bytes {
     let mut encoder = Encoder::default();
     encoder.set_head(payload.head);
     encoder.set_short(payload.short);
@@ -108,6 +108,9 @@ fn encode(payload: &Payload<'_>) -> Bytes {
         Op::Write(Write::Del { keys }) => encoder.del(items(keys.iter())),
         Op::Write(Write::MSet { pairs, only_if_all_absent }) => {
             encoder.mset(only_if_all_absent, items(pairs.iter()))
+        }
+        Op::Write(Write::Exec { fence, steps }) if is_atomic => {
+            encoder.exec_atomic(fence, &all(steps))
         }
         Op::Write(Write::Exec { fence, steps }) => encoder.exec(fence, &all(steps)),
         Op::Write(write) => encoder.write(&write),
@@ -178,6 +181,7 @@ fn seeds() -> Vec<Seed> {
     changes.push(&encoder.write(&Write::IncrBy { key, delta: 1 }));
     read.push(encoder.each(&reads));
     written.push(encoder.exec(Fence::OPEN, &changes));
+    written.push(encoder.exec_atomic(Fence::OPEN, &changes));
     written.push(encoder.exec(Fence { term: 1, until_ms: now_ms + 5000 }, &changes));
     changes.push_reply(b"+PONG\r\n");
     written.push(encoder.exec(Fence { term: 2, until_ms: now_ms }, &changes));
