@@ -28,7 +28,7 @@ const HUGE_SUM_BYTES: u64 = 5 << 10;
 /// Printing thousands of digits is slow. It is charged like copying this many bytes.
 const HUGE_SUM_COPIED_BYTES: u64 = 128 << 10;
 
-/// What is known about the value of a key at some step.
+/// Bounds on the value of a key at some step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bound {
     /// The value is at most this long.
