@@ -4,6 +4,7 @@
 //! DIR/coracle.toml    whose data this is; written once
 //! DIR/cluster.toml    which cluster the node belongs to
 //! DIR/members.toml    where the members of the cluster are reached, as last known
+//! DIR/layers.toml     which layers the state machines of the shards have
 //! DIR/*.copy          the second copies of these files
 //! DIR/LOCK            locked by the process that uses the directory
 //! DIR/core-000/       log of core 0

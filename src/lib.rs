@@ -56,6 +56,7 @@ mod credentials;
 #[doc(hidden)]
 pub mod data_dir;
 mod executor;
+mod layer_record;
 pub mod limits;
 mod local_cluster;
 #[cfg(feature = "server")]
@@ -92,6 +93,7 @@ pub use coracle_engine::core::{
 };
 pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
 pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
+pub use coracle_engine::layers::Layer;
 pub use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 pub use coracle_engine::members::{MemberRecord, Waiting};
 pub use coracle_engine::raft::quorum::VoteResult;
@@ -114,7 +116,7 @@ pub use credentials::{CredentialsError, Secret};
 pub use data_dir::DataDirError;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
-pub use panics::abort_on_panic;
+pub use panics::{abort_on_panic, silence_request_panics};
 pub use runtime::preflight::{KernelVersion, PreflightError};
 pub use runtime::{ResolveError, RuntimeError};
 pub use session::{SessionClient, SessionError};

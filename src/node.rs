@@ -7,24 +7,27 @@
 //!
 //! [`NodeHandle`] is the way in from any thread and any runtime.
 
+use std::error::Error as StdError;
 use std::io;
 use std::net::TcpListener as AdminListener;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::mpsc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::core::{
-    ClusterEvent, ClusterEvents, Committed, Consistency, Core, CoreConfig, CoreHandle, CoreMetrics,
-    CoreStatus, DetectorFactory, DrainReport, FailureDetector, Mailbox, MemberStatus,
-    MembershipQueue, OpenError, Pending, Position, RemoteCore, Setting, SettingError, ShardStatus,
+    CheckedOpenError, ClusterEvent, ClusterEvents, Committed, Consistency, Core, CoreConfig,
+    CoreHandle, CoreLayers, CoreMetrics, CoreStatus, DetectorFactory, DrainReport, FailureDetector,
+    Mailbox, MemberStatus, MembershipQueue, OpenError, Pending, Position, RemoteCore, Setting,
+    SettingError, ShardStatus,
 };
 use coracle_engine::env::Env;
 use coracle_engine::identity::ClusterUuid;
+use coracle_engine::layers::{Layer, LayerMap};
 use coracle_engine::limits::{Limits, SUBSCRIBERS_MAX};
 use coracle_engine::members::Waiting;
 use coracle_engine::raft::LeaseConfig;
@@ -39,6 +42,7 @@ use crate::admin::{self, AdminOptions};
 use crate::client::{Client, ClientBuilder};
 use crate::credentials::CredentialsError;
 use crate::data_dir::{DataDir, DataDirError, random_u128};
+use crate::layer_record;
 use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS, FOUND_AFTER};
 use crate::members::{self, MembershipHandle, MembershipThread};
 use crate::monitor::Monitor;
@@ -54,6 +58,9 @@ use crate::{
 
 /// Makes the state machine of a shard. Called once for each shard, on its core's thread.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
+
+/// A factory of state machines that can fail, with the text of its error.
+type TryFactory = Arc<dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + Send + Sync>;
 
 /// What a service is given on each core.
 pub struct ServiceContext {
@@ -105,7 +112,8 @@ pub enum StartError {
     /// The host name of a member could not be resolved.
     #[error(transparent)]
     Resolve(#[from] runtime::ResolveError),
-    /// A core's thread or its runtime could not be started.
+    /// A core's thread or its runtime could not be started, the factory of state machines failed, or a state machine has
+    /// other [layers](Layer) than its shard.
     #[error("cannot start core {core}: {reason}")]
     Core {
         /// Which core.
@@ -159,6 +167,14 @@ fn way_out(error: &OpenError) -> &'static str {
     }
 }
 
+/// Returns the text of an error, followed by those of its sources that it does not include.
+fn with_sources(error: &(dyn StdError + 'static)) -> String {
+    let sources = std::iter::successors(error.source(), |&error| error.source());
+    sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
+        if text.contains(&source) { text } else { format!("{text}: {source}") }
+    })
+}
+
 fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
     // Said here because it would be found later, and blamed on those ports.
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
@@ -186,7 +202,7 @@ fn published(config: &Config, given: &str, listener: &AdminListener) -> Option<S
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     config: Config,
-    machines: MachineFactory,
+    machines: TryFactory,
     service: Option<ServiceFactory>,
     admin: Option<String>,
     admin_options: AdminOptions,
@@ -280,6 +296,7 @@ impl NodeBuilder {
         let shared = Arc::new(CoreStart {
             listen: listen_hosts(&config)?,
             core_config: core_config(&config, &keeper, news.clone(), mailboxes)?,
+            recorded: layer_record::read(data_dir.path())?,
             cpus,
             config,
             data_dir,
@@ -342,7 +359,9 @@ struct CoreStart {
     core_config: CoreConfig,
     cpus: Option<Vec<usize>>,
     data_dir: Arc<DataDir>,
-    machines: MachineFactory,
+    machines: TryFactory,
+    /// The recorded layers, and whether both copies of the file have them.
+    recorded: (LayerMap, bool),
     service: Option<Service>,
     detectors: Option<DetectorFactory>,
     security: Security,
@@ -367,13 +386,28 @@ pub struct Node {
 
 impl Node {
     /// Describes a node of `config` whose shards have the state machines that `machines` makes.
+    ///
+    /// The [layers](Layer) that `machines` constructs are recorded in the data directory. A later start with other layers
+    /// fails, unless it only adds `over_old_log` forms.
     pub fn builder(
         config: Config,
         machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
     ) -> NodeBuilder {
+        Self::try_builder(config, move |shard| Ok(machines(shard)))
+    }
+
+    /// Describes a node like [`Node::builder`], with a factory that can fail. [`NodeBuilder::start`] then returns
+    /// [`StartError::Core`] with the text of the error and its sources.
+    pub fn try_builder(
+        config: Config,
+        machines: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, Box<dyn StdError + Send + Sync>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> NodeBuilder {
         NodeBuilder {
             config,
-            machines: Arc::new(machines),
+            machines: Arc::new(move |shard| machines(shard).map_err(|error| with_sources(&*error))),
             service: None,
             admin: None,
             admin_options: AdminOptions::default(),
@@ -429,6 +463,8 @@ struct HandleInner {
     news: MembershipQueue,
     client: ClientBuilder,
     core_dirs: Vec<PathBuf>,
+    /// Set when the cores have made their state machines.
+    layers: OnceLock<LayerMap>,
     /// How many subscriptions there are.
     subscribers: Arc<()>,
 }
@@ -463,6 +499,12 @@ impl NodeHandle {
         self.0.shards
     }
 
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if there is no such shard.
+    #[must_use]
+    pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
+        self.0.layers.get()?.get(shard)
+    }
+
     /// Shortest time without a leader before an election.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
@@ -480,7 +522,8 @@ impl NodeHandle {
     ///
     /// # Errors
     /// [`ProposeError`]: `NotLeader` says where to try, `Overloaded` is said at once when a limit is
-    /// reached, `OutcomeUnknown` when leadership was lost with the proposal in flight.
+    /// reached, `OutcomeUnknown` when leadership was lost with the proposal in flight. A payload that the shard's
+    /// sessions or timers cannot read ends with a [rejection](ProposeError::rejection).
     pub fn propose(
         &self,
         shard: ShardId,
@@ -844,6 +887,7 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
         core_dirs: (0..shared.config.cores)
             .map(|core| shared.data_dir.core_dir(CoreId(core)))
             .collect(),
+        layers: OnceLock::new(),
         id: shared.config.id,
         cluster_id: shared.config.cluster_id.clone(),
         shards: shared.config.shards,
@@ -874,16 +918,48 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
         node.threads.push(thread);
     }
     drop(ready);
+    // Dropped before `node`, which waits for the cores.
+    let mut opened = Vec::new();
+    let mut failure = None;
     for _ in 0..shared.config.cores {
         match started.recv() {
-            Ok(result) => result?,
+            Ok(Ok(core)) => opened.push(core),
+            Ok(Err(error)) => drop(failure.get_or_insert(error)),
             Err(mpsc::RecvError) => {
                 let reason = "its thread ended before it was ready".to_owned();
-                return Err(StartError::Core { core: CoreId(0), reason });
+                failure.get_or_insert(StartError::Core { core: CoreId(0), reason });
             }
         }
     }
+    failure.map_or(Ok(()), Err)?;
+    let layers = record_layers(shared, opened)?;
+    node.handle.0.layers.get_or_init(|| layers);
     Ok(node)
+}
+
+/// A core that has read its log.
+struct OpenedCore {
+    layers: CoreLayers,
+    /// Lets the core run, if it waits for its layers to be recorded.
+    recorded: oneshot::Sender<()>,
+}
+
+/// Records the layers of all cores, and returns them. This comes after all cores have accepted their data: a core with
+/// empty shards accepts any layers.
+fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap, StartError> {
+    let merge = |part: fn(&CoreLayers) -> &LayerMap| {
+        let runs = cores.iter().flat_map(|core| part(&core.layers).runs().iter().cloned());
+        LayerMap::new(runs).expect("each shard is on one core")
+    };
+    let (record, current) = (merge(|layers| &layers.record), merge(|layers| &layers.current));
+    let (old, is_whole) = &shared.recorded;
+    if record != *old || !is_whole {
+        layer_record::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
+    }
+    for core in cores {
+        let _ = core.recorded.send(());
+    }
+    Ok(current)
 }
 
 /// The life of a core on its thread.
@@ -891,15 +967,19 @@ async fn run_core(
     shared: Arc<CoreStart>,
     core: CoreId,
     env: GlommioEnv,
-    ready: mpsc::Sender<Result<(), StartError>>,
+    ready: mpsc::Sender<Result<OpenedCore, StartError>>,
 ) {
-    let (opened, service) = match open_core(&shared, core, &env).await {
+    let (opened, layers, service) = match open_core(&shared, core, &env).await {
         Ok(opened) => opened,
         Err(error) => return drop(ready.send(Err(error))),
     };
     drop(shared);
-    let _ = ready.send(Ok(()));
+    let (is_changed, (recorded, may_run)) = (layers.is_changed, oneshot::channel());
+    let _ = ready.send(Ok(OpenedCore { layers, recorded }));
     drop(ready);
+    if is_changed && may_run.await.is_err() {
+        return opened.close().await;
+    }
     // A task of its own: the core's loop turns far more often than the service has to look.
     let service_ended = service.map(|service| {
         let (ended, service_ended) = oneshot::channel();
@@ -935,7 +1015,7 @@ async fn open_core(
     shared: &CoreStart,
     core: CoreId,
     env: &GlommioEnv,
-) -> Result<(Core<GlommioEnv>, Option<LocalFuture>), StartError> {
+) -> Result<(Core<GlommioEnv>, CoreLayers, Option<LocalFuture>), StartError> {
     let config = &shared.config;
     let dir: PathBuf = shared.data_dir.core_dir(core);
     let disk = open_disk(&dir, config.sync_method).await.map_err(|error| StartError::Core {
@@ -962,14 +1042,19 @@ async fn open_core(
         )),
     };
     let peers = env.with_tls(tls.peers, tls.connector);
-    let mut opened = Core::open(peers, disk, core_config, &*shared.machines).await?;
+    let opened =
+        Core::open_checked(peers, disk, core_config, &*shared.machines, &shared.recorded.0);
+    let (mut opened, layers) = opened.await.map_err(|error| match error {
+        CheckedOpenError::Open(error) => StartError::Open(error),
+        error => StartError::Core { core, reason: error.to_string() },
+    })?;
     if let Some(detectors) = &shared.detectors {
         opened.detect_failures_with(detectors.clone());
     }
     let service = listener.map(|(service, listener)| {
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })
     });
-    Ok((opened, service))
+    Ok((opened, layers, service))
 }
 
 /// The addresses at which the node listens for clients and for peers.

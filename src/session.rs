@@ -10,7 +10,7 @@ use coracle_engine::session::{
 };
 use thiserror::Error;
 
-use crate::{NodeHandle, ProposeError, ShardId};
+use crate::{Layer, NodeHandle, ProposeError, ShardId};
 
 /// Why a request of a session has no answer.
 #[derive(Debug, Error)]
@@ -26,7 +26,7 @@ pub enum SessionError {
         /// How the last one ended.
         last: ProposeError,
     },
-    /// No copy of it is in the log, nor can be.
+    /// No copy of it was applied, nor can be.
     #[error(transparent)]
     Refused(ProposeError),
     /// No session was opened.
@@ -124,6 +124,11 @@ where
         pause: P,
     ) -> Result<Self, SessionError> {
         assert!(!nodes.is_empty(), "a session client needs a node to talk to");
+        let lacks_sessions = |layers: &[Layer]| !layers.iter().any(|layer| layer.is_sessions());
+        if nodes.iter().filter_map(|node| node.layers(shard)).any(lacks_sessions) {
+            let why = Malformed("the shard has no sessions: wrap its state machine in `Sessions`");
+            return Err(OpenError::from(why).into());
+        }
         let way = Way { nodes, shard, attempts_max, pause, leader: AtomicUsize::new(0) };
         let reply = way.propose(None, &ClientSession::open(), || {}).await?;
         Ok(Self { way, session: Mutex::new(ClientSession::opened(&reply)?) })
@@ -248,6 +253,9 @@ where
                 }
                 Err(error) => error,
             };
+            if error.rejection().is_some() {
+                return Err(SessionError::Refused(error));
+            }
             attempts += 1;
             let mut hint = None;
             match &error {

@@ -306,6 +306,7 @@ impl Successor {
         let path = &self.node.path;
         let fail = |what| move |source| DataDirError::Io { path: path.clone(), what, source };
         members::write(path, &self.node.identity, &self.node.knowledge)?;
+        crate::layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         like(path, &self.model).map_err(fail("give its files to the owner of the old ones"))?;
         Ok(self.node)

@@ -33,6 +33,7 @@ pub(crate) mod event_queue;
 pub(crate) mod hooks;
 pub(crate) mod leader_balancer;
 pub(crate) mod log_maintenance;
+pub(crate) mod machines;
 pub(crate) mod membership;
 pub(crate) mod metrics;
 pub(crate) mod observe;
@@ -56,13 +57,14 @@ pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStat
 pub use crate::client::trace::{Span, Trace};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};
-pub use crate::state_machine::machine::{contain_panic, is_panic_contained};
+pub use crate::state_machine::machine::{contain_panic, is_panic_contained, is_request_panic};
 pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
 #[allow(deprecated)]
 pub use crate::transport::membership_queue::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
 pub use crate::transport::view::{ClusterView, MemberView, Replicas};
 pub use crate::transport::view::{MemberStatus, MemberUpdate};
+pub use machines::{CheckedOpenError, CoreLayers, TryMachine};
 pub use observe::{CoreView, Observer, Queues, ShardView};
 pub use open::{CoreConfig, OpenError};
 

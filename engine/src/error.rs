@@ -49,7 +49,9 @@ pub enum ProposeError {
     StorageFailed(String),
     /// The replica here takes no part any more, and no other leader is known: its state machine has panicked or refuses
     /// its snapshot, or what it has stored can't be trusted.
-    #[error("the replica of shard {shard} on this node has stopped: {reason}")]
+    ///
+    /// Also reports that only this request failed, while the replica keeps serving: see [`ProposeError::rejection`].
+    #[error("{}", stopped(.shard, .reason))]
     Stopped {
         /// The shard asked for.
         shard: ShardId,
@@ -91,7 +93,9 @@ pub enum QueryError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The replica here takes no part any more, and no other leader is known.
-    #[error("the replica of shard {shard} on this node has stopped: {reason}")]
+    ///
+    /// Also reports that only this query failed, while the replica keeps serving: see [`QueryError::rejection`].
+    #[error("{}", stopped(.shard, .reason))]
     Stopped {
         /// The shard asked for.
         shard: ShardId,
@@ -315,17 +319,32 @@ pub enum TransferError {
     UnknownShard(ShardId),
 }
 
+/// Starts the `reason` of a rejected request. Programs match the error enums exhaustively, so they cannot get a variant.
+const REJECTED: &str = "rejected: ";
+
 impl ProposeError {
+    pub(crate) fn rejected(shard: ShardId, why: &str) -> Self {
+        Self::Stopped { shard, reason: format!("{REJECTED}{why}"), in_log: false }
+    }
+
+    /// Returns the reason if the state machine rejected this request: a layer dropped the payload as malformed, or
+    /// [`read`](crate::StateMachine::read) panicked. The request had no effect, and repeating it does not help.
+    #[must_use]
+    pub fn rejection(&self) -> Option<&str> {
+        let Self::Stopped { reason, .. } = self else { return None };
+        reason.strip_prefix(REJECTED)
+    }
+
     /// Whether the proposal may be sent again without the risk that it is applied twice, and may succeed then: later, or at
     /// another node.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
+            Self::Stopped { in_log: false, .. } => self.rejection().is_none(),
             Self::NotLeader { .. }
             | Self::Overloaded(_)
             | Self::NoSpace
             | Self::StorageFailed(_)
-            | Self::Stopped { in_log: false, .. }
             | Self::ShuttingDown => true,
             Self::OutcomeUnknown { .. }
             | Self::Stopped { in_log: true, .. }
@@ -343,10 +362,21 @@ impl ProposeError {
 }
 
 impl QueryError {
+    pub(crate) fn rejected(shard: ShardId, why: &str) -> Self {
+        Self::Stopped { shard, reason: format!("{REJECTED}{why}") }
+    }
+
+    /// Returns the reason if the state machine panicked on this query. The replica keeps serving other requests.
+    #[must_use]
+    pub fn rejection(&self) -> Option<&str> {
+        let Self::Stopped { reason, .. } = self else { return None };
+        reason.strip_prefix(REJECTED)
+    }
+
     /// Whether the same query may succeed later, or at another node. It changes nothing, so it may always be repeated.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        !matches!(self, Self::UnknownShard(_))
+        !matches!(self, Self::UnknownShard(_)) && self.rejection().is_none()
     }
 }
 
@@ -368,6 +398,13 @@ impl ReconfigureError {
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown { .. })
+    }
+}
+
+fn stopped(shard: &ShardId, reason: &str) -> String {
+    match reason.strip_prefix(REJECTED) {
+        Some(why) => format!("shard {shard} rejected the request: {why}"),
+        None => format!("the replica of shard {shard} on this node has stopped: {reason}"),
     }
 }
 

@@ -38,6 +38,21 @@ pub const REMOTE_QUERIES_MAX: usize = 64;
 /// Largest reply that is sent to a remote client.
 pub const REMOTE_REPLY_BYTES_MAX: usize = 16 << 20;
 
+/// Time that a starting node waits for the other members to report their layers.
+pub const LAYER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Entries from which the layers of a shard without a record are inferred.
+pub const LAYER_SAMPLE_ENTRIES: usize = 256;
+
+/// Bytes of a core's log that are read to find those entries.
+pub const LAYER_SAMPLE_BYTES: usize = 64 << 20;
+
+/// Chunks of a snapshot in which layers are looked for.
+pub const LAYER_SAMPLE_CHUNKS: usize = 16;
+
+/// Bytes that are kept of the text of a panic that failed one request. The text may quote the whole request.
+pub const PANIC_TEXT_BYTES_MAX: usize = 400;
+
 /// Time after which a remote client that takes no responses is disconnected.
 pub const REMOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -39,7 +39,7 @@ use crate::raft::{
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::hook::HookState;
 use crate::replica::transfers::Transfers;
-use crate::state_machine::machine::{Machine, MachineStream, Stopped, take_reply};
+use crate::state_machine::machine::{Machine, MachineStream, Stopped, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
 use crate::{
     Apply, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotError,
@@ -560,7 +560,7 @@ impl Replica {
                 None => return false,
             },
         };
-        let term = entry.term;
+        let (term, payload) = (entry.term, &entry.payload);
         let scratch = &mut *self.scratch.borrow_mut();
         if entry.kind == EntryKind::Normal {
             let apply = Apply { shard: self.id, index, term, payload: &entry.payload };
@@ -576,19 +576,33 @@ impl Replica {
                 answer.send(Err(self.not_leader()));
                 continue;
             }
-            if let Answer::Rider(payload, _) = &answer
-                && self.machine.read(payload, scratch).is_err()
-            {
-                // The core halts this replica at the end of the turn, and refuses all requests that wait.
-                scratch.clear();
-                answer.send(Err(ProposeError::OutcomeUnknown { shard: self.id }));
-                continue;
-            }
-            answer.send(Ok(Committed { term, index, reply: take_reply(scratch) }));
+            let reply = self.reply_to(payload, answer.rider(), scratch);
+            answer.send(reply.map(|reply| Committed { term, index, reply }));
         }
         scratch.clear();
         self.applied = index;
         true
+    }
+
+    /// Takes the reply to the entry that was just applied out of `scratch`, or answers a read that came with that entry.
+    #[inline]
+    fn reply_to(
+        &self,
+        applied: &Bytes,
+        read: Option<&Bytes>,
+        scratch: &mut BytesMut,
+    ) -> Result<Bytes, ProposeError> {
+        let shard = self.id;
+        let error = match read.map_or(Ok(()), |payload| self.machine.read(payload, scratch)) {
+            Ok(()) => match self.machine.dropped(read.unwrap_or(applied), scratch) {
+                None => return Ok(take_reply(scratch)),
+                Some(why) => ProposeError::rejected(shard, why),
+            },
+            Err(Unanswered::Panicked(why)) => ProposeError::rejected(shard, &why),
+            Err(Unanswered::Stopped(_)) => ProposeError::OutcomeUnknown { shard },
+        };
+        scratch.clear();
+        Err(error)
     }
 
     fn take_cold(&mut self, index: LogIndex) -> Option<Entry> {
@@ -656,16 +670,19 @@ impl Replica {
         }
     }
 
-    /// Asks the state machine. If that is stopped, whoever asks is told why.
+    /// Asks the state machine.
     fn ask(&mut self, payload: &Bytes) -> Result<Bytes, QueryError> {
         let scratch = &mut *self.scratch.borrow_mut();
-        match self.machine.query(payload, scratch) {
-            Ok(()) => Ok(take_reply(scratch)),
-            Err(stopped) => {
-                scratch.clear();
-                Err(QueryError::Stopped { shard: self.id, reason: stopped.to_string() })
+        let Err(error) = self.machine.query(payload, scratch) else {
+            return Ok(take_reply(scratch));
+        };
+        scratch.clear();
+        Err(match error {
+            Unanswered::Panicked(why) => QueryError::rejected(self.id, &why),
+            Unanswered::Stopped(stopped) => {
+                QueryError::Stopped { shard: self.id, reason: stopped.to_string() }
             }
-        }
+        })
     }
 
     /// Bounds how long proposals of a lost leadership wait for their outcome. Whoever leads again

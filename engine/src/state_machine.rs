@@ -109,7 +109,13 @@ pub trait Fold: SnapshotStream {
 /// replica; time, randomness and configuration come in through the payload. It must not block. It should not panic
 /// either, whatever the payload.
 ///
-/// # When a machine refuses or panics
+/// # Panics while serving a request
+/// A panic in [`query`](Self::query) or [`read`](Self::read) fails that request only, with a
+/// [rejection](crate::QueryError::rejection). A panic in [`frees_space`](Self::frees_space) counts as `false`, and one in
+/// [`prefetch`](Self::prefetch) is ignored. The replica keeps serving, so these methods must not change replicated state
+/// through a `Cell` or `RefCell`.
+///
+/// # When a machine refuses a snapshot or panics elsewhere
 /// Its shard stops on that node, and nothing else: other shards, other nodes and the process go on. The log of the
 /// program, [`ShardStatus::halted`](crate::core::ShardStatus::halted) and the errors of requests tell why, with the
 /// entry's index and term. Nothing is removed or marked on the disk, so a program with a mended machine goes on from
@@ -195,7 +201,7 @@ pub trait StateMachine: 'static {
 
     /// Answers an entry that would change nothing as `apply` would if it came next, without the entry. Asked for reads
     /// [in order](crate::core::CoreHandle::read_in_order_here) only. As a [query](StateMachine::query) unless
-    /// implemented.
+    /// implemented. A read in order that has no proposal to go with becomes an entry, and goes to `apply` instead.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
         self.query(payload, reply);
     }

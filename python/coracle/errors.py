@@ -11,3 +11,7 @@ class Unavailable(CoracleError):
 
 class OutcomeUnknown(CoracleError):
     """The proposal may or may not be applied. Read before you repeat it."""
+
+
+class Rejected(CoracleError):
+    """`query` raised an exception, or `sessions` is not as on the nodes. Repeating the call does not help."""

@@ -7,6 +7,7 @@ import json
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
+from typing import Literal
 
 from . import _native
 from .client import Client
@@ -15,7 +16,7 @@ from .client import Client
 class StateMachine(ABC):
     """The state of one shard. One thread of the node calls its methods; they must not block.
 
-    An exception in `apply` or `query` stops the replica, so report bad input in the reply.
+    An exception in `apply` stops the replica, so report bad input in the reply. One in `query` fails that query only.
     """
 
     @abstractmethod
@@ -52,14 +53,17 @@ class Node:
         id: int,
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
-        sessions: bool = True,
+        sessions: bool | Literal["over_old_log"] = True,
         **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
 
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
-        `sessions` must be the same on all nodes and at every start.
+        `sessions` must be the same on all nodes and at every start, except that `"over_old_log"` adds sessions to data
+        that was written without them. An exception in `machine` reaches the caller.
         """
+        if isinstance(sessions, str) and sessions != "over_old_log":
+            raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
 
         def checked(shard: int) -> StateMachine:
             made = machine(shard)
@@ -72,8 +76,8 @@ class Node:
 
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        self._node = _native.Node(toml, checked, sessions)
-        self._sessions = sessions
+        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log")
+        self._sessions = bool(sessions)
         atexit.register(self.stop)
 
     @property

@@ -18,7 +18,11 @@ use machine::PythonMachine;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
+pyo3::import_exception!(coracle.errors, Rejected);
 pyo3::import_exception!(coracle.errors, Unavailable);
+
+/// The first bytes of session entries.
+const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
 
 fn raise(error: ClientError) -> PyErr {
     let text = error.to_string();
@@ -26,6 +30,7 @@ fn raise(error: ClientError) -> PyErr {
         ClientError::Address(_)
         | ClientError::TooLarge { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
+        ClientError::Rejected(_) | ClientError::NoSessions(_) => Rejected::new_err(text),
         _ if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
         _ if error.is_retryable() => Unavailable::new_err(text),
         _ => CoracleError::new_err(text),
@@ -40,6 +45,20 @@ fn duration(seconds: f64) -> PyResult<Duration> {
 fn connect(builder: ClientBuilder, timeout: f64) -> PyResult<Call> {
     let pending = builder.timeout(duration(timeout)?).connect();
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
+}
+
+/// Proposes a plain payload that sessions would mistake for an entry of their own.
+async fn propose_unless_sessions(
+    client: coracle::Client,
+    shard: ShardId,
+    payload: Vec<u8>,
+) -> PyResult<Value> {
+    let layers = client.layers(shard).await.map_err(raise)?.unwrap_or_default();
+    if layers.iter().any(|layer| layer.is_sessions()) {
+        let text = format!("shard {shard} has sessions: connect with `sessions=True`");
+        return Err(Rejected::new_err(text));
+    }
+    Ok(Value::Bytes(client.propose(shard, payload).await.map_err(raise)?.reply.into()))
 }
 
 #[pyclass(frozen)]
@@ -64,6 +83,9 @@ impl Client {
 
     fn propose(&self, shard: u32, payload: &[u8], once: bool) -> Call {
         let (shard, payload) = (ShardId(shard), payload.to_vec());
+        if !once && payload.first().is_some_and(|byte| SESSION_BYTES.contains(byte)) {
+            return Call::new(propose_unless_sessions(self.0.clone(), shard, payload));
+        }
         if !once {
             let pending = self.0.propose(shard, payload);
             return Call::new(async {
@@ -111,6 +133,7 @@ impl Node {
         config: &str,
         factory: &Bound<'_, PyAny>,
         sessions: bool,
+        over_old_log: bool,
     ) -> PyResult<Self> {
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
@@ -123,7 +146,11 @@ impl Node {
         let mut builder = coracle::Node::builder(config, move |shard| {
             let machine =
                 PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
-            if sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
+            match (sessions, over_old_log) {
+                (false, _) => Box::new(machine),
+                (true, false) => Box::new(Sessions::new(machine)),
+                (true, true) => Box::new(Sessions::over_old_log(machine)),
+            }
         });
         if let Some(admin) = admin {
             builder = builder.admin(admin);

@@ -1,10 +1,15 @@
 //! A Python object as the state machine of a shard.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::{Apply, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine};
 use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
+
+/// Exceptions that `query` has raised in this process.
+static FAILED_QUERIES: AtomicU64 = AtomicU64::new(0);
 
 pub(crate) struct PythonMachine {
     object: Py<PyAny>,
@@ -16,13 +21,16 @@ impl PythonMachine {
         Self { object, buffer: SnapshotBuffer::default() }
     }
 
-    /// An exception may have left the state half changed, so it stops the replica as a panic does.
-    fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut) {
+    /// An exception becomes a panic, which stops the replica in `apply` and fails one request in `query`. Its traceback is
+    /// printed if `prints` returns true.
+    fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut, prints: fn() -> bool) {
         Python::attach(|py| {
             match self.object.bind(py).call_method1(method, (argument,)).and_then(bytes) {
                 Ok(bytes) => reply.extend_from_slice(&bytes),
                 Err(error) => {
-                    error.display(py);
+                    if prints() {
+                        error.display(py);
+                    }
                     std::panic::resume_unwind(Box::new(format!("{method}() failed with {error}")));
                 }
             }
@@ -36,11 +44,12 @@ fn bytes(object: Bound<'_, PyAny>) -> PyResult<PyBackedBytes> {
 
 impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.answer("apply", entry.payload, reply);
+        self.answer("apply", entry.payload, reply, || true);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.answer("query", request, reply);
+        let prints = || (FAILED_QUERIES.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two();
+        self.answer("query", request, reply, prints);
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

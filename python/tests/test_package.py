@@ -67,6 +67,39 @@ def test_an_exception_stops_its_shard_only(alone: dict[str, Any]) -> None:
             node.snapshot(1)
 
 
+def test_an_exception_in_a_query_fails_that_query_only(
+    alone: dict[str, Any], capfd: pytest.CaptureFixture[str]
+) -> None:
+    class Fragile(Counter):
+        def query(self, request: bytes) -> bytes:
+            raise KeyError(request)
+
+    with coracle.Node(Fragile, **alone) as node:
+        client = node.client(timeout=60)
+        for _ in range(200):
+            with pytest.raises(coracle.Rejected, match="KeyError"):
+                client.query(0, b"missing")
+        assert client.propose(0, b"") == b"1"
+    assert 0 < capfd.readouterr().err.count("KeyError") <= 16
+
+
+def test_sessions_must_fit_the_data_and_the_nodes(alone: dict[str, Any], tmp_path: Path) -> None:
+    with coracle.Node(Counter, sessions=False, **alone) as node:
+        with pytest.raises(coracle.Rejected, match="no sessions"):
+            coracle.Client.connect(node.address, timeout=60).propose(0, b"")
+        assert node.client(timeout=60).propose(0, b"") == b"1"
+        assert node.client(timeout=60).propose(1, b"\xe1") == b"1"
+    with pytest.raises(coracle.CoracleError, match="over_old_log"):
+        coracle.Node(Counter, **alone)
+    with coracle.Node(Counter, sessions="over_old_log", **alone) as node:
+        assert node.client(timeout=60).propose(0, b"") == b"2"
+    with coracle.Node(Counter, **{**alone, "data_dir": tmp_path / "new"}) as node:
+        client = coracle.Client.connect(node.address, timeout=60, sessions=False)
+        for payload in (b"+1", b"\xe1"):
+            with pytest.raises(coracle.Rejected, match="sessions=True"):
+                client.propose(0, payload)
+
+
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl makes the certificate")
 def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
     request = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=node"
@@ -85,6 +118,8 @@ def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPat
         coracle.Node(Counter, shrads=4, **alone)
     with pytest.raises(TypeError, match="not a subclass"):
         coracle.Node(str, **alone)
+    with pytest.raises(ZeroDivisionError):
+        coracle.Node(lambda shard: Counter(1 // shard), **alone)
     with pytest.raises(TypeError, match="no restore"):
         coracle.Node(type("Half", (Counter,), {"restore": coracle.StateMachine.restore}), **alone)
     with pytest.raises(ValueError, match="HOST:PORT"):

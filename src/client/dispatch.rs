@@ -59,6 +59,7 @@ async fn work(shard: Rc<Shard>, _working: mpsc::Sender<()>) {
             Kind::ProposeOnce(answer) => {
                 drop(answer.send(sessions.propose(route, &payload, deadline).await));
             }
+            Kind::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
             Kind::Query(consistency, answer) => {
                 drop(answer.send(route.query(payload, consistency, deadline).await));
             }

@@ -47,9 +47,14 @@ pub enum ClientError {
         /// Number of shards of the cluster.
         shards: u32,
     },
-    /// The state machine has received the opening of a session as an ordinary payload.
+    /// The state machine has no sessions. On a node of an older version, it has received the opening of a session as an
+    /// ordinary payload.
     #[error("shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose`")]
     NoSessions(ShardId),
+    /// The state machine panicked on this query, or the payload is not in the format of the shard's sessions or timers.
+    /// The shard keeps serving, and repeating the request does not help.
+    #[error("{0}")]
+    Rejected(String),
 }
 
 impl ClientError {

@@ -195,6 +195,15 @@ impl Client {
         self.submit(shard, request.into(), |answer| Kind::Query(consistency, answer))
     }
 
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the node that answers is too old
+    /// to report them.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::Layer>>, ClientError> {
+        self.submit(shard, Bytes::new(), Kind::Layers)
+    }
+
     fn submit<T>(
         &self,
         shard: ShardId,
@@ -249,6 +258,7 @@ enum Kind {
     Propose(Reply<Committed>),
     ProposeOnce(Reply<Answer>),
     Query(Consistency, Reply<Bytes>),
+    Layers(Reply<Option<Vec<crate::Layer>>>),
 }
 
 /// Room in the queue, held until the request is finished.

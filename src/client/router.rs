@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
-use coracle_engine::identity::{self, ClusterIdentity, Comparison};
+use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::members::MemberTable;
 use coracle_engine::wire::client::{Cause, Description, Request, Response};
 use coracle_engine::{CoreId, NodeId, ShardId};
@@ -181,6 +181,19 @@ impl Route {
         self.router.identity.get().is_some_and(|identity| identity.settled)
     }
 
+    /// The cluster that the client talks to. It can change as long as it is provisional.
+    pub(super) fn cluster(&self) -> Option<ClusterUuid> {
+        self.router.identity.get().map(|identity| identity.uuid)
+    }
+
+    pub(super) async fn layers(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
+        let response = self.call(None, &self.leader, &Request::Describe, deadline).await?;
+        Ok(response.layers().and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
+    }
+
     pub(super) fn unavailable(&self) -> ClientError {
         let failure = self.failure.borrow().clone();
         ClientError::Unavailable(
@@ -193,7 +206,18 @@ impl Route {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<Committed, ClientError> {
-        match self.call(&self.leader, &Request::Propose(self.shard, payload), deadline).await? {
+        self.propose_to(None, payload, deadline).await
+    }
+
+    /// Proposes a payload that must not reach another cluster than `cluster`, if one is given.
+    pub(super) async fn propose_to(
+        &self,
+        cluster: Option<ClusterUuid>,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Committed, ClientError> {
+        let request = Request::Propose(self.shard, payload);
+        match self.call(cluster, &self.leader, &request, deadline).await? {
             Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
         }
@@ -212,7 +236,7 @@ impl Route {
             }
             Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
         };
-        match self.call(target, &request, deadline).await? {
+        match self.call(None, target, &request, deadline).await? {
             Response::Answer(reply) => Ok(reply),
             _ => Err(ClientError::Unavailable(MISMATCH.into())),
         }
@@ -220,6 +244,7 @@ impl Route {
 
     async fn call(
         &self,
+        cluster: Option<ClusterUuid>,
         target: &Target,
         request: &Request,
         deadline: Instant,
@@ -229,9 +254,15 @@ impl Route {
             let node = target.node.get();
             let response = match before(deadline, self.connection(target, node)).await {
                 None => return Err(self.unavailable()),
+                Some(Ok(_)) if cluster.is_some() && cluster != self.cluster() => {
+                    return Err(ClientError::Unavailable("the cluster has a new identity".into()));
+                }
                 Some(Ok(connection)) => connection.call(request, deadline).await,
                 Some(Err(text)) => Response::Failed { cause: Cause::Elsewhere, leader: None, text },
             };
+            if let Some(text) = response.rejection() {
+                return Err(ClientError::Rejected(text.to_owned()));
+            }
             let Response::Failed { cause, leader, text } = response else {
                 self.failure.take();
                 return Ok(response);

@@ -2,12 +2,15 @@
 //!
 //! A session admits a window of requests, so the pool opens another one when all windows are full. A request stays in its
 //! session once a copy of it may be in the log, because only that session can recognise the duplicate.
+//!
+//! A session belongs to the cluster in which it was opened. Another cluster may give the same id to another client.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use coracle_engine::identity::ClusterUuid;
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::session::{Answer, ClientSession, RequestError, RequestId};
 use futures_util::future::join_all;
@@ -23,7 +26,7 @@ type Session = Rc<RefCell<ClientSession>>;
 
 #[derive(Default)]
 pub(super) struct SessionPool {
-    sessions: RefCell<Vec<Session>>,
+    sessions: RefCell<Vec<(Option<ClusterUuid>, Session)>>,
     /// Held while a session is opened, so that a burst does not open one for each request.
     opening: Mutex<()>,
 }
@@ -53,51 +56,62 @@ impl SessionPool {
         payload: &[u8],
         deadline: Instant,
     ) -> Result<Request, ClientError> {
-        if let Some(request) = self.try_begin(payload) {
+        if let Some(request) = self.try_begin(route, payload) {
             return Ok(request);
         }
         let opening = before(deadline, self.opening.lock()).await;
         let _opening = opening.ok_or_else(|| route.unavailable())?;
         loop {
-            if let Some(request) = self.try_begin(payload) {
+            if let Some(request) = self.try_begin(route, payload) {
                 return Ok(request);
             }
-            let reply = match route.propose(ClientSession::open(), deadline).await {
+            let layers = route.layers(deadline).await?;
+            if layers.is_some_and(|layers| !layers.iter().any(|layer| layer.is_sessions())) {
+                return Err(ClientError::NoSessions(route.shard()));
+            }
+            let cluster = route.cluster();
+            let reply = match route.propose_to(cluster, ClientSession::open(), deadline).await {
+                Err(_) if cluster != route.cluster() => continue,
                 // If a session was opened all the same, it expires.
                 Err(error) if error.outcome_is_unknown() => continue,
                 opened => opened?.reply,
             };
             let session = ClientSession::opened(&reply)
                 .map_err(|_| ClientError::NoSessions(route.shard()))?;
-            self.sessions.borrow_mut().push(Rc::new(RefCell::new(session)));
+            self.sessions.borrow_mut().push((cluster, Rc::new(RefCell::new(session))));
         }
     }
 
-    fn try_begin(&self, payload: &[u8]) -> Option<Request> {
+    fn try_begin(&self, route: &Route, payload: &[u8]) -> Option<Request> {
         let mut sessions = self.sessions.borrow_mut();
-        sessions.retain(|session| !session.borrow().is_expired());
-        sessions.iter().find_map(|session| {
+        sessions.retain(|(cluster, session)| {
+            *cluster == route.cluster() && !session.borrow().is_expired()
+        });
+        sessions.iter().find_map(|(cluster, session)| {
             let (id, entry) = session.borrow_mut().begin(payload).ok()?;
-            Some(Request { session: session.clone(), id, entry })
+            Some(Request { cluster: *cluster, session: session.clone(), id, entry })
         })
     }
 
     /// Frees the sessions on the shard. Those that it misses expire.
     pub(super) async fn close(&self, route: &Route, deadline: Instant) {
-        let entries = self.sessions.take().into_iter().map(|session| session.borrow().close());
-        join_all(entries.map(|entry| route.propose(entry, deadline))).await;
+        let close = |(cluster, session): (_, Session)| {
+            route.propose_to(cluster, session.borrow().close(), deadline)
+        };
+        join_all(self.sessions.take().into_iter().map(close)).await;
     }
 }
 
 /// A request in a session. Dropping it frees its place in the window.
 struct Request {
+    cluster: Option<ClusterUuid>,
     session: Session,
     id: RequestId,
     entry: Bytes,
 }
 
 impl Request {
-    /// Sends it until it is answered. `None` if its session has expired and it was certainly not applied.
+    /// Sends it until it is answered. `None` if its session is gone and it was certainly not applied.
     async fn finish(
         mut self,
         route: &Route,
@@ -106,7 +120,7 @@ impl Request {
         let unknown = |error: &dyn ToString| ClientError::OutcomeUnknown(error.to_string().into());
         let (mut may_be_applied, mut backoff) = (false, Backoff::default());
         loop {
-            match route.propose(self.entry.clone(), deadline).await {
+            match route.propose_to(self.cluster, self.entry.clone(), deadline).await {
                 Ok(committed) => {
                     let mut session = self.session.borrow_mut();
                     match session.answered(self.id, &committed.reply) {
@@ -127,6 +141,9 @@ impl Request {
                 // This copy was refused, which says nothing about the earlier one.
                 Err(error) if may_be_applied && error.is_retryable() => {
                     return Err(unknown(&error));
+                }
+                Err(ClientError::Unavailable(_)) if self.cluster != route.cluster() => {
+                    return Ok(None);
                 }
                 Err(error) => return Err(error),
             }

@@ -12,6 +12,7 @@ use super::settings::Settings;
 const SLOT_DOWN: &str = "CLUSTERDOWN Hash slot not served";
 /// Why is told to operators: the text of a panic may have what was stored.
 const STOPPED: &str = "CLUSTERDOWN The replica of this slot has stopped, see the log of the node";
+const REJECTED: &str = "ERR internal error: the command failed, see the log of the node";
 /// Clients ask another node then. An empty list would make them believe that nobody serves any slot.
 pub(super) const FINDING_LEADERS: &str =
     "CLUSTERDOWN The node has just started and does not know yet who serves the slots";
@@ -79,6 +80,7 @@ pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> 
             "UNKNOWN outcome unknown: the replica has stopped while the write was under way, see the log of the node; \
              the write may or may not take effect",
         ),
+        ProposeError::Stopped { .. } if why.rejection().is_some() => error(REJECTED),
         ProposeError::Stopped { .. } => error(STOPPED),
         ProposeError::ShuttingDown => error(STOPPING),
         ProposeError::UnknownShard(_) => error(SLOT_DOWN),
@@ -105,6 +107,7 @@ pub(super) fn of_query(view: &ClusterView, slot: u16, why: &QueryError) -> Bytes
             not_leader(view, slot, *shard, *leader)
         }
         QueryError::Overloaded(limit) => overloaded(limit),
+        QueryError::Stopped { .. } if why.rejection().is_some() => error(REJECTED),
         QueryError::Stopped { .. } => error(STOPPED),
         QueryError::ShuttingDown => error(STOPPING),
         QueryError::UnknownShard(_) => error(SLOT_DOWN),

@@ -184,32 +184,37 @@ fn the_queue_of_a_client_is_bounded() {
 /// A node that answers proposals by a script, where `None` closes the connection, and is overloaded after that. The
 /// receiver gets the payloads.
 fn scripted(script: Vec<Option<Response>>) -> (Client, mpsc::Receiver<Bytes>) {
+    scripted_as(script, |_| ClusterIdentity::founded(ClusterUuid::from_random(1)))
+}
+
+/// The same, with an identity that depends on the number of the connection.
+fn scripted_as(
+    script: Vec<Option<Response>>,
+    identity: fn(usize) -> ClusterIdentity,
+) -> (Client, mpsc::Receiver<Bytes>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let identity = ClusterIdentity {
-        uuid: ClusterUuid::from_random(1),
-        phase: ClusterPhase::Formed,
-        settled: true,
-    };
     let records =
         vec![MemberRecord::new(NodeId(1), ("127.0.0.1", 1), ("127.0.0.1", address.port()))];
-    let description = Response::Description(Box::new(Description {
-        node: NodeId(1),
-        core: CoreId(0),
-        cores: 1,
-        shards: 1,
-        election_timeout: SOON,
-        members: MemberList { identity: Some(identity), records },
-    }));
+    let description = move |connection| {
+        Response::Description(Box::new(Description {
+            node: NodeId(1),
+            core: CoreId(0),
+            cores: 1,
+            shards: 1,
+            election_timeout: SOON,
+            members: MemberList { identity: Some(identity(connection)), records: records.clone() },
+        }))
+    };
     let (seen, payloads) = mpsc::channel();
     let mut script = script.into_iter();
     std::thread::spawn(move || {
-        'accept: for mut stream in listener.incoming().flatten() {
+        'accept: for (connection, mut stream) in listener.incoming().flatten().enumerate() {
             let (mut received, mut buffer) = (BytesMut::new(), [0; 1024]);
             while let Ok(count @ 1..) = stream.read(&mut buffer) {
                 received.put_slice(&buffer[..count]);
                 while let Some((id, request)) = Request::decode(&mut received).unwrap() {
-                    let mut response = Some(description.clone());
+                    let mut response = Some(description(connection));
                     if let Request::Propose(_, payload) = request {
                         drop(seen.send(payload));
                         response = script.next().unwrap_or(failed(Cause::Overloaded));
@@ -238,14 +243,33 @@ fn a_plain_proposal_is_repeated_only_after_refusals() {
     assert_eq!(payloads.try_iter().count(), 3);
 }
 
-#[test]
-fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
+/// The response to the opening of session 1.
+fn opened() -> Option<Response> {
     let mut opened = BytesMut::new();
     let entry =
         Apply { shard: SHARD, index: LogIndex(1), term: Term(1), payload: &Entry::Open.encode() };
     counter::machine(SHARD).apply(entry, &mut opened);
-    let opened = Response::Committed(Term(1), LogIndex(1), opened.freeze());
-    let (client, payloads) = scripted(vec![Some(opened), None, failed(Cause::NoSpace)]);
+    Some(Response::Committed(Term(1), LogIndex(1), opened.freeze()))
+}
+
+/// A client accepts a new identity as long as the one that it knows is provisional.
+#[test]
+fn sessions_are_not_carried_over_to_a_cluster_with_a_new_identity() {
+    let (client, payloads) =
+        scripted_as(vec![opened(), None, failed(Cause::NoSpace)], |connection| {
+            let uuid = ClusterUuid::from_random(connection.min(1) as u128);
+            ClusterIdentity { uuid, phase: ClusterPhase::Formed, settled: connection > 0 }
+        });
+    let error = client.propose_once(SHARD, "x").wait().unwrap_err();
+    assert!(error.outcome_is_unknown(), "{error}");
+    assert_eq!(payloads.try_iter().count(), 2, "the request was not repeated");
+    assert_eq!(client.propose_once(SHARD, "y").wait(), Err(ClientError::NoSpace));
+    assert_eq!(payloads.try_iter().collect::<Vec<_>>(), [Entry::Open.encode()]);
+}
+
+#[test]
+fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
+    let (client, payloads) = scripted(vec![opened(), None, failed(Cause::NoSpace)]);
     let error = client.propose_once(SHARD, "x").wait().unwrap_err();
     assert!(error.outcome_is_unknown(), "{error}");
     let copies: Vec<_> = payloads.try_iter().skip(1).collect();

@@ -52,8 +52,7 @@ impl StateMachine for Journal {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        assert!(request != "stone" || self.program.digests_stones, "can't answer a stone");
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
         reply.put_slice(&self.lines);
     }
 
@@ -271,11 +270,9 @@ fn a_replica_that_stops_gives_up_leadership_and_answers_nothing() {
         }
         (leader == Some(id)).then_some(())
     });
-    // A query stops it as well as an entry: what it has may be half changed.
-    let refused = block_on(third.query(SHARD, "stone", Consistency::Stale)).unwrap_err();
-    let QueryError::Stopped { reason, .. } = refused else { panic!("{refused}") };
-    assert!(reason.contains("can't answer a stone"), "{reason}");
-    assert_eq!(halted(&third, SHARD), Some(reason));
+    propose(&running, SHARD, "stone");
+    let reason = until("it stops", || halted(&third, SHARD));
+    assert!(reason.contains("can't digest a stone"), "{reason}");
     propose(&running, SHARD, "after");
     assert_eq!(read(&running, SHARD), "before\nafter\n");
     let consistencies =

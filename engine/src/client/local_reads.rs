@@ -36,7 +36,7 @@ impl LocalReads {
         let open = replicas.get(shard.0 as usize)?.as_ref().filter(|open| now < open.until)?;
         let scratch = &mut *self.scratch.borrow_mut();
         if open.machine.query(request, scratch).is_err() {
-            // The core has to know that its code panicked: it hears of it with the query that follows.
+            // The caller falls back to an ordinary query, which reports the error.
             scratch.clear();
             return None;
         }
@@ -119,8 +119,8 @@ mod tests {
         assert_eq!(ask("b", second), Some("b".into()));
         assert_eq!(reads.take_answered(), 2);
         assert_eq!(ask("stone", second), None);
-        assert_eq!(ask("b", second), None, "a machine that has panicked is asked nothing more");
+        assert_eq!(ask("b", second), Some("b".into()), "nothing is left of the failed read");
         reads.close_all();
-        assert_eq!((ask("b", second), reads.take_answered()), (None, 0));
+        assert_eq!((ask("b", second), reads.take_answered()), (None, 1));
     }
 }

@@ -18,9 +18,10 @@ use futures_util::{FutureExt, StreamExt};
 use crate::client::command::{Committed, Consistency};
 use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
+use crate::layers::LayerMap;
 use crate::limits::{
-    RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE, REMOTE_QUERIES_MAX,
-    REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_WRITE_TIMEOUT,
+    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
+    REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_WRITE_TIMEOUT,
 };
 use crate::pending::CorePending;
 use crate::transport::manager::ServeClients;
@@ -33,6 +34,8 @@ pub(crate) struct ClientService {
     core: CoreHandle,
     cores: u16,
     election_timeout: Duration,
+    /// The encoded layers of the core's shards, if they are known.
+    layers: Option<Bytes>,
     connections: Cell<usize>,
 }
 
@@ -61,8 +64,14 @@ impl<E: Env> ServeClients<E> for ClientService {
 }
 
 impl ClientService {
-    pub(crate) fn new(core: CoreHandle, cores: u16, election_timeout: Duration) -> Rc<Self> {
-        Rc::new(Self { core, cores, election_timeout, connections: Cell::new(0) })
+    pub(crate) fn new(
+        core: CoreHandle,
+        cores: u16,
+        election_timeout: Duration,
+        layers: Option<&LayerMap>,
+    ) -> Rc<Self> {
+        let layers = layers.map(LayerMap::encode);
+        Rc::new(Self { core, cores, election_timeout, layers, connections: Cell::new(0) })
     }
 
     async fn exchange<E: Env>(
@@ -73,7 +82,7 @@ impl ClientService {
         mut received: BytesMut,
     ) -> io::Result<()> {
         let mut chunks = pin!(receive(reader));
-        let (mut window, mut out) = (Window::default(), BytesMut::new());
+        let (mut window, mut out) = (Window::new(self.core.view().node), BytesMut::new());
         let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
         loop {
             while has_room(&out) && window.respond(&mut out).now_or_never().is_some() {}
@@ -101,7 +110,11 @@ impl ClientService {
     fn submit(&self, id: u64, request: Request, window: &mut Window, out: &mut BytesMut) {
         let (shard, payload, consistency) = match request {
             Request::Describe => {
-                return Response::Description(Box::new(self.describe())).encode(id, out);
+                let response = match &self.layers {
+                    Some(layers) if id != 0 => Response::Answer(layers.clone()),
+                    _ => Response::Description(Box::new(self.describe())),
+                };
+                return response.encode(id, out);
             }
             Request::Propose(shard, payload) => {
                 return window.proposals.push(Call(id, self.core.propose_here(shard, payload)));
@@ -129,6 +142,27 @@ impl ClientService {
     }
 }
 
+/// Asks the core at `address` for the layers of its shards. Returns `None` if it is down, slow or of an older version.
+pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<LayerMap> {
+    let ask = async {
+        let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
+        let mut buffer = BytesMut::new();
+        Request::Describe.encode(1, &mut buffer);
+        send(env, &mut writer, &mut buffer).await.ok()?;
+        loop {
+            buffer.reserve(RECEIVE_CHUNK_BYTES);
+            reader.read(&mut buffer).await.ok().filter(|bytes| *bytes > 0)?;
+            if let Some((_, response)) = Response::decode(&mut buffer).ok()? {
+                return response.layers();
+            }
+        }
+    };
+    match select(pin!(ask), pin!(env.sleep(LAYER_QUERY_TIMEOUT))).await {
+        Either::Left((layers, _)) => layers,
+        Either::Right(_) => None,
+    }
+}
+
 /// The bytes of a connection. Unlike a read, a wait for the next item can be dropped without losing any.
 fn receive(reader: impl StreamReader) -> impl Stream<Item = io::Result<BytesMut>> {
     stream::try_unfold((reader, BytesMut::new()), async |(mut reader, mut buffer)| {
@@ -152,13 +186,17 @@ async fn send<E: Env>(
 }
 
 /// The requests of a connection that are in the core.
-#[derive(Default)]
 struct Window {
+    node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
 }
 
 impl Window {
+    fn new(node: NodeId) -> Self {
+        Self { node, proposals: FuturesUnordered::new(), queries: FuturesUnordered::new() }
+    }
+
     fn is_full(&self) -> bool {
         self.proposals.len() >= REMOTE_REQUESTS_MAX || self.queries.len() >= REMOTE_QUERIES_MAX
     }
@@ -167,10 +205,10 @@ impl Window {
     async fn respond(&mut self, out: &mut BytesMut) {
         let next = std::future::poll_fn(|cx| {
             if let Poll::Ready(Some((id, outcome))) = self.proposals.poll_next_unpin(cx) {
-                return Poll::Ready((id, of_proposal(outcome)));
+                return Poll::Ready((id, of_proposal(outcome, self.node)));
             }
             match ready!(self.queries.poll_next_unpin(cx)) {
-                Some((id, outcome)) => Poll::Ready((id, of_query(outcome))),
+                Some((id, outcome)) => Poll::Ready((id, of_query(outcome, self.node))),
                 None => Poll::Pending,
             }
         });
@@ -197,9 +235,13 @@ impl<T, E> Future for Call<T, E> {
     }
 }
 
-fn of_proposal(outcome: Result<Committed, ProposeError>) -> Response {
+fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {
     match outcome {
         Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
+        // An older client reports this at once, with the text.
+        Err(error) if error.rejection().is_some() => {
+            failed(Cause::OutcomeUnknown, Some(node), &error)
+        }
         Err(error) if error.outcome_is_unknown() => failed(Cause::OutcomeUnknown, None, &error),
         Err(error @ ProposeError::NotLeader { leader, .. }) => {
             failed(Cause::Elsewhere, leader, &error)
@@ -210,9 +252,11 @@ fn of_proposal(outcome: Result<Committed, ProposeError>) -> Response {
     }
 }
 
-fn of_query(outcome: Result<Bytes, QueryError>) -> Response {
+fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
     match outcome {
         Ok(reply) => Response::Answer(reply),
+        // An older client repeats the query here, with pauses, and reports the text at its timeout.
+        Err(error) if error.rejection().is_some() => failed(Cause::Overloaded, Some(node), &error),
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),
         ) => failed(Cause::Elsewhere, leader, &error),

@@ -133,10 +133,7 @@ impl<E: Env> Core<E> {
             return drop(answer.send(Err(error)));
         }
         match consistency {
-            Consistency::Stale => {
-                self.shards[at].query_stale(&payload, answer);
-                self.touch_stopped(at);
-            }
+            Consistency::Stale => self.shards[at].query_stale(&payload, answer),
             Consistency::Linearizable | Consistency::Bounded { .. } if self.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }
@@ -149,7 +146,6 @@ impl<E: Env> Core<E> {
                 if self.shards[at].query_bounded(payload, staleness, now, answer) {
                     self.touch(at);
                 }
-                self.touch_stopped(at);
             }
         }
     }

@@ -22,6 +22,7 @@ use crate::core::stall_detector::StallDetector;
 use crate::core::{Core, silence_max};
 use crate::env::Env;
 use crate::identity::{ClusterIdentity, Phase};
+use crate::layers::LayerMap;
 use crate::limits::{Limits, SNAPSHOT_BURST_BYTES, SNAPSHOT_WRITE_BYTES_PER_S};
 use crate::log::Storage;
 use crate::log::config::TierConfig;
@@ -180,12 +181,26 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>,
     ) -> Result<Self, OpenError> {
+        let machines = |shard| Ok::<_, OpenError>(Machine::new(machines(shard)));
+        let mut core = Self::open_log(env, disk, config, &machines, None).await?;
+        core.finish_open().await;
+        Ok(core)
+    }
+
+    /// Restores the snapshots and brings up the replicas. Applies no entry yet.
+    pub(super) async fn open_log<F: From<OpenError>>(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        machines: &dyn Fn(ShardId) -> Result<Machine, F>,
+        layers: Option<&LayerMap>,
+    ) -> Result<Self, F> {
         let (core, limits) = (config.core, config.limits);
         // Taken first, so that whoever wrote to a core that could not start gets an answer.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(core.0)].clone());
         let flaw = limits.flaw(config.wal.group_bytes_max());
         if let Some(flaw) = flaw.or_else(|| config.tiers.flaw(&config.wal)) {
-            return Err(OpenError::Limits { core, flaw });
+            return Err(OpenError::Limits { core, flaw }.into());
         }
         let log_id = config.wal.log_id;
         let (store, inventory) = SnapshotStore::open(disk.clone(), log_id)
@@ -230,7 +245,7 @@ impl<E: Env> Core<E> {
         // Before the log is held against them: what a state machine refuses changes nothing of the log.
         let mut restored = BTreeMap::new();
         for id in &hosted {
-            let found = restore(&env, &store, *id, machines).await;
+            let found = restore(&env, &store, *id, machines(*id)?).await;
             let found = found.map_err(|source| OpenError::Snapshots { core, source })?;
             if let Restored::Refused { .. } = found {
                 replay.leave(*id);
@@ -299,7 +314,7 @@ impl<E: Env> Core<E> {
                 ) => {
                     tracing::error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
                     unreadable.insert(id, snapshot.id);
-                    (new_machine(machines, id), None)
+                    (machines(id)?, None)
                 }
             };
             let whole = snapshot.as_ref().map(|newest| newest.id);
@@ -335,7 +350,7 @@ impl<E: Env> Core<E> {
         let service =
             SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default());
         let handle = CoreHandle::new(commands.clone());
-        let clients = ClientService::new(handle, config.cores, config.election_timeout);
+        let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
         manager.start(&env, listener, Some(service), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
             manager.join(&env, address);
@@ -413,12 +428,16 @@ impl<E: Env> Core<E> {
             }
         }
         core.note_all_replicas();
-        core.apply_old().await;
-        // Before anything is accepted: how much room there is.
-        core.maintain_log(core.env.now());
-        // What bringing them up has left to be stored. Those whose state machine has panicked halt after that.
-        (0..core.shards.len()).for_each(|at| core.touch(at));
         Ok(core)
+    }
+
+    /// Applies the entries that are known to be committed.
+    pub(super) async fn finish_open(&mut self) {
+        self.apply_old().await;
+        // Before anything is accepted: how much room there is.
+        self.maintain_log(self.env.now());
+        // What bringing them up has left to be stored. Those whose state machine has panicked halt after that.
+        (0..self.shards.len()).for_each(|at| self.touch(at));
     }
 }
 
@@ -475,15 +494,14 @@ impl Found {
     }
 }
 
-/// Makes the state machine of a shard, and gives it the newest snapshot, if there is one. An error that says nothing about
+/// Gives the state machine of a shard the newest snapshot, if there is one. An error that says nothing about
 /// the snapshot, and has lasted, is a reason not to start: nothing may be concluded from it.
 async fn restore<E: Env>(
     env: &E,
     store: &SnapshotStore<E::Disk>,
     shard: ShardId,
-    machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>,
+    machine: Machine,
 ) -> Result<Restored, snapshot::OpenError> {
-    let machine = new_machine(machines, shard);
     let Some(snapshot) = store.newest(shard) else { return Ok(Restored::Whole(machine, None)) };
     Ok(match installer::restore(env, store, &snapshot, &machine).await {
         Ok(()) => Restored::Whole(machine, Some(snapshot)),
@@ -568,10 +586,6 @@ fn judge(
             Found::Damaged { hard_state: unusable.hard_state, reason: unusable.error.to_string() }
         }
     }
-}
-
-fn new_machine(machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>, shard: ShardId) -> Machine {
-    Machine::new(machines(shard))
 }
 
 fn first_view(config: &CoreConfig) -> ClusterView {

@@ -176,7 +176,8 @@ pub fn accept_peers<E: Env>(
         leaders: Vec::new(),
     };
     let silence_max = Duration::from_secs(1);
-    let clients = ClientService::new(CoreHandle::detached(view.clone()), hello.cores, silence_max);
+    let clients =
+        ClientService::new(CoreHandle::detached(view.clone()), hello.cores, silence_max, None);
     let limits = Limits::default();
     let endpoint = Endpoint {
         cluster: Rc::new(Cluster::new(view, hello.identity)),

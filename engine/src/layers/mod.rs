@@ -9,10 +9,13 @@
 //! A record may go over several chunks; the checksum is of all records. What the records are, the outer machine knows
 //! (`Records`, `Parse`).
 
+pub(crate) mod detect;
 pub(crate) mod fields;
 pub mod long;
+mod map;
 pub mod register;
 pub mod session;
+pub(crate) mod stack;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod timers;
@@ -26,6 +29,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::layers::varint::Taken;
 use crate::state_machine::ChunkSink;
 use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+
+pub use map::{LayerMap, LayerRun};
+pub use stack::Layer;
 
 const CRC_BYTES: usize = 4;
 
@@ -237,7 +243,9 @@ impl<P: Parse> Layers<P> {
     /// With `takes_bare`, a snapshot without an image of the outer machine belongs to the inner one, and such are taken
     /// as long as the outer one has no state: others that know nothing of it can read them.
     pub(crate) fn new(takes_bare: bool) -> Self {
-        Self { takes_bare, restoring: Restoring::No, restorations: Rc::default() }
+        let restorations = Rc::default();
+        stack::register(P::MAGIC, takes_bare, &restorations);
+        Self { takes_bare, restoring: Restoring::No, restorations }
     }
 
     /// See [`Layers::new`].

@@ -118,6 +118,37 @@ fn reads_in_order_see_what_was_proposed_before_them_and_nothing_later() {
     assert_eq!(in_one_turn("??+?"), ("0011".to_owned(), 2), "the first has nothing to go with");
 }
 
+#[test]
+fn a_read_in_order_that_panics_fails_alone() {
+    struct Fragile;
+    impl StateMachine for Fragile {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+            reply.extend_from_slice(request);
+            assert!(request != "stone", "no such key");
+        }
+    }
+    let mut shard = shard(&[OWN], Vec::new());
+    shard.machine = Machine::new(Box::new(Fragile));
+    shard.step(Event::Tick { now: Duration::from_secs(2) });
+    (0..2).for_each(|_| store(&mut shard));
+    let (answer, written) = oneshot::channel();
+    shard.propose(Bytes::new(), None, answer.into());
+    let reads = ["stone", "bread"].map(|payload| {
+        let (answer, outcome) = oneshot::channel();
+        shard.read_in_order(payload.into(), answer.into());
+        outcome
+    });
+    let mut counters = CoreCounters::default();
+    shard.submit(Duration::ZERO, &mut counters);
+    store(&mut shard);
+    apply(&mut shard, &mut counters);
+    let [failed, answered] = reads.map(|read| read.now_or_never().unwrap().unwrap());
+    assert!(failed.unwrap_err().rejection().unwrap().contains("no such key"));
+    assert_eq!(answered.unwrap().reply, "bread");
+    assert!(written.now_or_never().unwrap().unwrap().is_ok() && shard.has_state());
+}
+
 /// Entries that another leader had cut away, and in whose place nothing came: once this replica
 /// led again, their proposals waited for ever.
 #[test]

@@ -5,6 +5,9 @@
 //! a border at which panics end: the machine is *stopped* from then on, none of its code runs any more, and the core
 //! halts the replica at the end of the turn ([`Core::halt_stopped`]).
 //!
+//! The exception is a call that serves one request through `&self`. It cannot have changed the state, so its panic fails
+//! that request only.
+//!
 //! A panic outside of such a call is a bug of Coracle, and nobody knows what it leaves behind: it is not caught. A
 //! program that wants to end at once then, as the server does, has a panic hook that asks [`is_panic_contained`].
 //!
@@ -19,12 +22,23 @@ use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::limits::REPLY_SCRATCH_BYTES;
+use crate::layers::{Layer, stack};
+use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES};
 use crate::state_machine::ChunkSink;
 use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
+    static IN_REQUEST: Cell<bool> = const { Cell::new(false) };
+    /// Panics that failed a request on this core.
+    static REQUEST_PANICS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns true if a panic on this thread would now fail one request only. The core logs such panics at a limited rate,
+/// so a panic hook may skip them.
+#[must_use]
+pub fn is_request_panic() -> bool {
+    IN_REQUEST.get()
 }
 
 /// Whether a panic on this thread would now be caught by [`contain_panic`]. For panic hooks.
@@ -44,7 +58,10 @@ pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     CONTAINED.set(before);
     result.map_err(|panic| {
         let text = text_of(&*panic);
-        std::mem::forget(panic); // it is not ours either, and might panic when it is dropped
+        // It is not ours either, and might panic when it is dropped.
+        if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
+            std::mem::forget(again);
+        }
         text
     })
 }
@@ -60,6 +77,15 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
 #[error("{0}")]
 pub(crate) struct Stopped(Rc<str>);
 
+/// Why a state machine did not answer a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Unanswered {
+    /// It had stopped before.
+    Stopped(Stopped),
+    /// It panicked on this request, and keeps serving.
+    Panicked(String),
+}
+
 /// A state machine, shared with the tasks that restore it or write its snapshot.
 #[derive(Clone)]
 pub(crate) struct Machine(Rc<Inner>);
@@ -67,11 +93,28 @@ pub(crate) struct Machine(Rc<Inner>);
 struct Inner {
     stopped: OnceCell<Stopped>,
     code: RefCell<Box<dyn StateMachine>>,
+    layers: Box<[Layer]>,
 }
 
 impl Machine {
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
-        Self(Rc::new(Inner { stopped: OnceCell::new(), code: RefCell::new(machine) }))
+        Self::with_layers(machine, Vec::new())
+    }
+
+    pub(crate) fn with_layers(machine: Box<dyn StateMachine>, layers: Vec<Layer>) -> Self {
+        let code = RefCell::new(machine);
+        Self(Rc::new(Inner { stopped: OnceCell::new(), code, layers: layers.into() }))
+    }
+
+    /// Returns its layers, outermost first.
+    pub(crate) fn layers(&self) -> &[Layer] {
+        &self.0.layers
+    }
+
+    /// Returns the reason if `reply` says that a layer dropped `payload`.
+    #[inline]
+    pub(crate) fn dropped(&self, payload: &[u8], reply: &[u8]) -> Option<&'static str> {
+        stack::dropped_by(&self.0.layers, payload, reply).map(stack::why_dropped)
     }
 
     /// Why it is stopped, if it is.
@@ -103,25 +146,36 @@ impl Machine {
         self.call(doing, || self.0.code.borrow_mut().apply(entry, reply))
     }
 
-    pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Stopped> {
-        let doing = || "answered a query".to_owned();
-        self.call(doing, || self.0.code.borrow().query(request, reply))
+    /// Runs `method` of the machine for one request. A panic does not stop the machine.
+    fn serve<T>(
+        &self,
+        method: &'static str,
+        code: impl FnOnce(&dyn StateMachine) -> T,
+    ) -> Result<T, Unanswered> {
+        if let Some(stopped) = self.0.stopped.get() {
+            return Err(Unanswered::Stopped(stopped.clone()));
+        }
+        let before = IN_REQUEST.replace(true);
+        let result = contain_panic(|| code(&**self.0.code.borrow()));
+        IN_REQUEST.set(before);
+        result.map_err(|text| request_panicked(method, &text))
     }
 
-    pub(crate) fn read(&self, payload: &Bytes, reply: &mut BytesMut) -> Result<(), Stopped> {
-        let doing = || "answered a read".to_owned();
-        self.call(doing, || self.0.code.borrow().read(payload, reply))
+    pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
+        self.serve("query", |machine| machine.query(request, reply))
+    }
+
+    pub(crate) fn read(&self, payload: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {
+        self.serve("read", |machine| machine.read(payload, reply))
     }
 
     pub(crate) fn frees_space(&self, payload: &Bytes) -> bool {
-        let doing = || "was asked whether a proposal gives space back".to_owned();
-        self.call(doing, || self.0.code.borrow().frees_space(payload)).unwrap_or(false)
+        self.serve("frees_space", |machine| machine.frees_space(payload)).unwrap_or(false)
     }
 
     pub(crate) fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        let doing = || "looked at what comes next".to_owned();
-        // Whoever asks next is told if it is stopped.
-        let _ = self.call(doing, || self.0.code.borrow().prefetch(payloads));
+        // Only a hint: the requests are served without it.
+        let _ = self.serve("prefetch", |machine| machine.prefetch(payloads));
     }
 
     pub(crate) fn restore(&self, part: Restore<'_>) -> Result<Result<(), SnapshotError>, Stopped> {
@@ -152,6 +206,22 @@ impl Machine {
         let doing = || "was asked for what its hook wants".to_owned();
         self.call(doing, || self.0.code.borrow().hook().map(ask)).ok().flatten()
     }
+}
+
+/// Describes a panic for the client, and logs the 1st, 2nd, 4th, 8th ... of this core.
+#[cold]
+fn request_panicked(method: &str, text: &str) -> Unanswered {
+    let end = (0..=PANIC_TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end));
+    let why = format!("the state machine failed in `{method}`: {}", &text[..end.unwrap_or(0)]);
+    let count = REQUEST_PANICS.get() + 1;
+    REQUEST_PANICS.set(count);
+    if count.is_power_of_two() {
+        tracing::warn!(
+            count,
+            "{why}; the replica keeps serving, and this is logged whenever the count doubles"
+        );
+    }
+    Unanswered::Panicked(why)
 }
 
 /// Takes a reply out of the buffer that state machines write into, and leaves that empty, with room for the next.
@@ -198,10 +268,33 @@ mod tests {
             assert!(entry.payload.is_empty(), "can't digest {:?}", entry.payload);
         }
 
-        fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) {
             self.0.set(self.0.get() + 1);
+            assert!(request.is_empty(), "{} {}", is_request_panic(), "ü".repeat(1000));
             reply.extend_from_slice(b"fine");
         }
+
+        fn frees_space(&self, _: &Bytes) -> bool {
+            std::panic::panic_any(7)
+        }
+
+        fn prefetch(&self, _: &mut dyn Iterator<Item = &Bytes>) {
+            panic!("no prefetching")
+        }
+    }
+
+    #[test]
+    fn a_panic_while_serving_a_request_fails_that_request_only() {
+        let machine = Machine::new(Box::<Fragile>::default());
+        let (mut reply, stone) = (BytesMut::new(), Bytes::from("stone"));
+        for result in [machine.query(&stone, &mut reply), machine.read(&stone, &mut reply)] {
+            let Err(Unanswered::Panicked(why)) = result else { panic!("{result:?}") };
+            assert!(why.contains("true üü") && why.len() < PANIC_TEXT_BYTES_MAX + 50, "{why}");
+        }
+        assert!(!machine.frees_space(&stone));
+        machine.prefetch(&mut std::iter::once(&stone));
+        assert!(!is_request_panic() && machine.stopped().is_none());
+        assert_eq!(machine.query(&Bytes::new(), &mut reply), Ok(()));
     }
 
     #[test]
@@ -219,7 +312,7 @@ mod tests {
         assert!(text.contains("applied entry 17 of term 3: can't digest b\"stone\""), "{text}");
         assert_eq!(machine.stopped(), Some(&*text));
 
-        assert_eq!(machine.query(&nothing, &mut reply), Err(stopped.clone()));
+        assert_eq!(machine.query(&nothing, &mut reply), Err(Unanswered::Stopped(stopped.clone())));
         assert_eq!(machine.apply(entry(&nothing), &mut reply), Err(stopped.clone()));
         assert_eq!(machine.restore(Restore::Begin).unwrap_err(), stopped);
         assert!(machine.snapshot().is_err() && !machine.has_hook());

@@ -390,7 +390,7 @@ impl ConnectionManager {
         self.connections.borrow().keys().any(|peer| peer.node == node)
     }
 
-    fn address(&self, member: NodeId, core: CoreId) -> Option<String> {
+    pub(crate) fn address(&self, member: NodeId, core: CoreId) -> Option<String> {
         let view = self.endpoint.cluster.view.borrow();
         let member = view.member(member)?;
         let port = member.peer_port.checked_add(core.0)?;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
+use crate::layers::LayerMap;
 use crate::limits::{PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX};
 use crate::transport::members::MemberList;
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
@@ -40,7 +41,9 @@ mod kind {
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Asks for a [`Description`]. Clients repeat it as their heartbeat.
+    /// With id 0, asks for a [`Description`]. Clients repeat it as their heartbeat.
+    ///
+    /// With any other id, asks for the layers of the core's shards: see [`Response::layers`].
     Describe,
     /// Proposes a payload to a shard.
     Propose(ShardId, Bytes),
@@ -63,7 +66,7 @@ pub enum Response {
     Failed {
         /// The cause, for programs.
         cause: Cause,
-        /// The leader of the shard, if it is known to be another node.
+        /// The leader of the shard, if it is known to be another node. See also [`Response::rejection`].
         leader: Option<NodeId>,
         /// The cause, for people.
         text: String,
@@ -167,6 +170,30 @@ impl Request {
 }
 
 impl Response {
+    /// Returns the reason if the state machine rejected the request, so that repeating it does not help.
+    ///
+    /// Older clients close the connection on an unknown cause. A rejection is therefore sent as a cause that they handle
+    /// safely, with the answering node as `leader`, a field that these causes do not use otherwise.
+    #[must_use]
+    pub fn rejection(&self) -> Option<&str> {
+        match self {
+            Self::Failed {
+                cause: Cause::Overloaded | Cause::OutcomeUnknown,
+                leader: Some(_),
+                text,
+            } => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Reads the response to a [`Request::Describe`] whose id is not 0. Returns `None` for an older node, which sends a
+    /// [`Description`] instead.
+    #[must_use]
+    pub fn layers(&self) -> Option<LayerMap> {
+        let Self::Answer(map) = self else { return None };
+        LayerMap::decode(map)
+    }
+
     /// Appends this response to `out`. Its reply must not exceed [`REMOTE_REPLY_BYTES_MAX`].
     pub fn encode(&self, id: u64, out: &mut BytesMut) {
         put_message(id, out, |out| match self {

@@ -1,0 +1,287 @@
+//! Makes the state machines of a core at its start, and checks that their layers fit the data.
+//!
+//! | a shard | is compared with |
+//! |---|---|
+//! | has recorded layers | the record, before the log is opened |
+//! | has none: it is new, or from an earlier version | its snapshot, or else its first entries; then the other members that answer |
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use coracle_wal::limits::READS_IN_FLIGHT_MAX;
+use futures_util::future::join_all;
+use thiserror::Error;
+
+use crate::client::remote::ask_for_layers;
+use crate::core::{Core, CoreConfig, OpenError};
+use crate::env::Env;
+use crate::layers::detect::{self, Mismatch};
+use crate::layers::{Layer, LayerMap, stack};
+use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
+use crate::log::fetcher;
+use crate::raft::{Entry, EntryKind};
+use crate::state_machine::machine::{Machine, contain_panic};
+use crate::{Apply, CoreId, LogIndex, ShardId, StateMachine};
+
+/// Makes the state machine of a shard, or says why it cannot.
+pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
+
+/// Why [`Core::open_checked`] failed. The stored entries and snapshots are unchanged.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum CheckedOpenError {
+    /// As from [`Core::open`].
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The factory returned an error or panicked.
+    #[error("the state machine of shard {shard} could not be made: {reason}")]
+    Factory {
+        /// The shard.
+        shard: ShardId,
+        /// The text of the error or panic.
+        reason: String,
+    },
+    /// A state machine has layers with which it would misread its shard.
+    #[error(
+        "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the same order. To add \
+         sessions or timers to a shard that has data, use `Sessions::over_old_log` or `Timers::over_old_log` (in \
+         Python, `sessions=\"over_old_log\"`). Layers cannot be removed: copy the data to a new cluster instead",
+        stack::describe(.layers)
+    )]
+    Layers {
+        /// The shard.
+        shard: ShardId,
+        /// The layers of its state machine, outermost first.
+        layers: Vec<Layer>,
+        /// What they contradict.
+        evidence: String,
+    },
+}
+
+/// The layers of the shards of a core.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CoreLayers {
+    /// The layers of its state machines.
+    pub current: LayerMap,
+    /// The layers to record. A shard that refused its snapshot keeps its old record, or stays without one.
+    pub record: LayerMap,
+    /// The record has changed, and must be durable before the core runs.
+    pub is_changed: bool,
+}
+
+impl<E: Env> Core<E> {
+    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the state machines against
+    /// the `recorded` ones. The core reports the layers to clients, and fails proposals that a layer drops.
+    ///
+    /// # Errors
+    /// [`CheckedOpenError`].
+    pub async fn open_checked(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        factory: &TryMachine<'_>,
+        recorded: &LayerMap,
+    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
+        let is_hosted =
+            |id: &ShardId| CoreId::hosting(*id, config.shards, config.cores) == config.core;
+        let (mut made, mut current) = (BTreeMap::new(), LayerMap::default());
+        let mut unrecorded = BTreeMap::new();
+        for shard in (0..config.shards).map(ShardId).filter(is_hosted) {
+            let machine = make(factory, shard)?;
+            let layers = machine.layers();
+            match recorded.get(shard) {
+                Some(old) if !stack::can_replace(old, layers) => {
+                    let evidence = format!("its data was written with {}", stack::describe(old));
+                    return Err(mismatch(shard, layers, evidence));
+                }
+                Some(_) => {}
+                None => drop(unrecorded.insert(shard, layers.to_vec())),
+            }
+            current.push(shard.0..=shard.0, layers);
+            made.insert(shard, machine);
+        }
+
+        let hosted: Vec<ShardId> = made.keys().copied().collect();
+        let made = RefCell::new(made);
+        // A shard needs a second machine if its snapshot turns out to be unreadable.
+        let machines =
+            |shard| made.borrow_mut().remove(&shard).map_or_else(|| make(factory, shard), Ok);
+        let mut core = Self::open_log(env, disk, config, &machines, Some(&current)).await?;
+        let checks = async {
+            core.check_data(&unrecorded, factory).await?;
+            // The peer port is open by now, so of two nodes that start together at least one sees the other.
+            core.check_members(&unrecorded).await
+        };
+        if let Err(error) = checks.await {
+            core.close().await;
+            return Err(error);
+        }
+        core.finish_open().await;
+
+        let (mut record, mut is_changed) = (LayerMap::default(), false);
+        for shard in hosted {
+            let source = if core.refused.contains(&shard) { recorded } else { &current };
+            if let Some(layers) = source.get(shard) {
+                record.push(shard.0..=shard.0, layers);
+                is_changed |= recorded.get(shard) != Some(layers);
+            }
+        }
+        Ok((core, CoreLayers { current, record, is_changed }))
+    }
+
+    /// Closes a core that has not run.
+    pub async fn close(self) {
+        self.commands.stop.cancel();
+        self.commands.refuse_all();
+        self.manager.close();
+        self.storage.wal().close().await;
+    }
+
+    /// Looks for evidence that shards without a record were written with other layers.
+    async fn check_data(
+        &self,
+        unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
+        factory: &TryMachine<'_>,
+    ) -> Result<(), CheckedOpenError> {
+        let mut without_snapshot = Vec::new();
+        for (&shard, layers) in unrecorded {
+            let Some(found) = self.layers_in_snapshot(shard).await else {
+                without_snapshot.push(shard);
+                continue;
+            };
+            if let Some(layer) = detect::in_snapshot(layers, &found) {
+                return Err(mismatch(shard, layers, uses("snapshot", layer)));
+            }
+            // A wrapper may put chunks of its own first, so a missing layer counts only if the machine agrees.
+            let missing = layers.iter().find(|layer| layer.is_strict() && !found.contains(layer));
+            if let Some(layer) = missing.filter(|_| self.refused.contains(&shard)) {
+                let evidence = format!("its snapshot was written without {layer}");
+                return Err(mismatch(shard, layers, evidence));
+            }
+        }
+        for (shard, entries) in self.first_entries(without_snapshot).await {
+            let layers = &unrecorded[&shard];
+            let payloads = entries.iter().map(|entry| (entry.index, entry.payload.clone()));
+            let evidence = match detect::in_log(layers, payloads.collect()) {
+                Some(Mismatch::Uses(layer)) => uses("log", layer),
+                Some(Mismatch::Lacks(layer, index))
+                    if is_dropped(factory, shard, &entries, index) =>
+                {
+                    format!("its log was written without {layer}")
+                }
+                _ => continue,
+            };
+            return Err(mismatch(shard, layers, evidence));
+        }
+        Ok(())
+    }
+
+    /// Compares shards without a record with the members that answer. Only core 0 does, with core 0 of the others: those two
+    /// share shards whatever the numbers of cores are.
+    async fn check_members(
+        &self,
+        unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
+    ) -> Result<(), CheckedOpenError> {
+        let (env, config) = (&self.env, &self.config);
+        if config.core != CoreId(0) || unrecorded.is_empty() {
+            return Ok(());
+        }
+        let others = config.members.iter().filter(|member| member.id != config.node);
+        let others = others.filter_map(|member| self.manager.address(member.id, CoreId(0)));
+        let addresses: Vec<String> = others.chain(config.join.clone()).collect();
+        let answers = join_all(addresses.iter().map(|address| ask_for_layers(env, address))).await;
+        for (address, map) in addresses.iter().zip(answers) {
+            let Some(map) = map else { continue };
+            for (&shard, layers) in unrecorded {
+                if let Some(theirs) =
+                    map.get(shard).filter(|theirs| !stack::can_replace(theirs, layers))
+                {
+                    let evidence =
+                        format!("the member at {address} has {}", stack::describe(theirs));
+                    return Err(mismatch(shard, layers, evidence));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the layers that the newest snapshot of a shard starts with, or `None` without a readable snapshot.
+    async fn layers_in_snapshot(&self, shard: ShardId) -> Option<Vec<Layer>> {
+        let store = &self.snapshots.store;
+        let mut chunks = store.reader(store.newest(shard)?.id).await.ok()?.sequential(0);
+        let mut found = Vec::new();
+        for _ in 0..LAYER_SAMPLE_CHUNKS {
+            let Some(piece) = chunks.next().await else { break };
+            found.extend(Layer::of_magic(piece.ok()?.bytes()));
+            if found.is_empty() {
+                break;
+            }
+        }
+        Some(found)
+    }
+
+    /// Reads the first entries of these shards in one bounded pass over the log.
+    async fn first_entries(&self, shards: Vec<ShardId>) -> BTreeMap<ShardId, Vec<Entry>> {
+        let index = self.storage.index();
+        let mut samples: BTreeMap<_, _> = shards.into_iter().map(|id| (id, Vec::new())).collect();
+        let starts = samples.keys().filter_map(|shard| index.shard(*shard)?.runs.oldest());
+        let Some(from) = starts.min() else { return samples };
+        let end = self.storage.wal().durable();
+        let mut reader = self.storage.wal().reader(from).ahead(READS_IN_FLIGHT_MAX);
+        let mut bytes = 0;
+        while let Ok(Some(batch)) = reader.next().await {
+            for record in batch.records() {
+                bytes += record.payload.len();
+                let shard = ShardId(record.stream);
+                if let Some(sample) = samples.get_mut(&shard)
+                    && sample.len() < LAYER_SAMPLE_ENTRIES
+                    && let Some(entry) = fetcher::entry_of(&record, batch.position)
+                    && entry.kind == EntryKind::Normal
+                    && index.shard(shard).is_some_and(|log| log.is_live(entry.index, entry.term))
+                    && sample.last().is_none_or(|last: &Entry| last.index < entry.index)
+                {
+                    // A slice would keep the whole read buffer alive.
+                    sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
+                }
+            }
+            if batch.next >= end || bytes >= LAYER_SAMPLE_BYTES {
+                break;
+            }
+            self.env.yield_now().await;
+        }
+        samples
+    }
+}
+
+fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {
+    let (made, layers) = stack::observe(|| contain_panic(|| factory(shard)));
+    match made.unwrap_or_else(|text| Err(format!("the factory panicked: {text}"))) {
+        Ok(machine) => Ok(Machine::with_layers(machine, layers)),
+        Err(reason) => Err(CheckedOpenError::Factory { shard, reason }),
+    }
+}
+
+/// Confirms on a spare machine that the entry at `last` is dropped. It may not be: a wrapper can translate payloads before
+/// the layer sees them. Without a spare machine, the evidence of the log stands.
+fn is_dropped(factory: &TryMachine<'_>, shard: ShardId, entries: &[Entry], last: LogIndex) -> bool {
+    let Ok(machine) = make(factory, shard) else { return true };
+    let mut is_dropped = true;
+    for Entry { index, term, payload, .. } in entries.iter().take_while(|entry| entry.index <= last)
+    {
+        let mut reply = BytesMut::new();
+        let applied =
+            machine.apply(Apply { shard, index: *index, term: *term, payload }, &mut reply);
+        is_dropped = applied.is_err() || machine.dropped(payload, &reply).is_some();
+    }
+    is_dropped
+}
+
+fn uses(data: &str, layer: Layer) -> String {
+    format!("its {data} was written with {layer} in a place where the machine has none")
+}
+
+fn mismatch(shard: ShardId, layers: &[Layer], evidence: String) -> CheckedOpenError {
+    CheckedOpenError::Layers { shard, layers: layers.to_vec(), evidence }
+}

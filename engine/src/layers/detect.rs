@@ -1,0 +1,160 @@
+//! Infers from stored data that it was written with other layers. Used for shards whose layers were never recorded.
+//!
+//! An application's payloads can look like those of a layer, so only clear evidence counts.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::LogIndex;
+use crate::layers::{Layer, session, timers};
+
+/// Evidence against a stack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mismatch {
+    /// The data uses this layer, and the stack does not have it there.
+    Uses(Layer),
+    /// The stack has this strict layer, and the data is not in its format from this entry on.
+    Lacks(Layer, LogIndex),
+}
+
+/// Compares `stack` with the layers that a snapshot starts with. Returns the first one that it does not have there.
+pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
+    let mut stack = stack.iter();
+    found.iter().copied().find(|found| !stack.any(|layer| layer.kind() == *found))
+}
+
+/// Compares `stack` with the first entries of a log.
+pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Option<Mismatch> {
+    for &layer in stack {
+        let Peeled { inner, foreign, is_used } = peel(layer, &entries);
+        // Earlier versions stored the payloads that a strict layer drops, so some of them are no evidence.
+        if layer.is_strict()
+            && foreign.len() * 2 > entries.len()
+            && !(is_used && foreign[0] != entries[0].0)
+        {
+            return Some(Mismatch::Lacks(layer, foreign[0]));
+        }
+        entries = inner;
+    }
+    let mut kinds = [Layer::Sessions, Layer::Timers].into_iter();
+    kinds.find(|layer| peel(*layer, &entries).is_used).map(Mismatch::Uses)
+}
+
+/// What a layer makes of some entries.
+#[derive(Default)]
+struct Peeled {
+    /// The payloads that it passes to the machine inside.
+    inner: Vec<(LogIndex, Bytes)>,
+    /// The entries that are not in its format.
+    foreign: Vec<LogIndex>,
+    /// An entry names a session or timer by the index of the entry that created it, which does not happen by chance.
+    is_used: bool,
+}
+
+/// What an entry means to a layer.
+enum Meaning {
+    Payload(Bytes),
+    Creates,
+    Refers(u64, Option<Bytes>),
+    Other,
+    Foreign,
+}
+
+fn peel(layer: Layer, entries: &[(LogIndex, Bytes)]) -> Peeled {
+    let (mut peeled, mut created) = (Peeled::default(), BTreeSet::new());
+    for (index, payload) in entries {
+        let inner = match meaning(layer, payload) {
+            Meaning::Payload(inner) => Some(inner),
+            Meaning::Creates => {
+                created.insert(index.0);
+                None
+            }
+            Meaning::Refers(id, inner) => {
+                peeled.is_used |= created.contains(&id);
+                inner
+            }
+            Meaning::Other => None,
+            Meaning::Foreign => {
+                peeled.foreign.push(*index);
+                (!layer.is_strict()).then(|| payload.clone())
+            }
+        };
+        peeled.inner.extend(inner.map(|inner| (*index, inner)));
+    }
+    peeled
+}
+
+fn meaning(layer: Layer, payload: &Bytes) -> Meaning {
+    use session::Entry as S;
+    use timers::Entry as T;
+    match layer.kind() {
+        Layer::Sessions => match S::decode(payload) {
+            Ok(S::Plain(inner)) => Meaning::Payload(inner),
+            Ok(S::Open) => Meaning::Creates,
+            Ok(S::Request { session, payload, .. } | S::RequestInTurn { session, payload, .. }) => {
+                Meaning::Refers(session.0, Some(payload))
+            }
+            Ok(_) => Meaning::Other,
+            Err(_) => Meaning::Foreign,
+        },
+        Layer::Timers => match T::decode(payload) {
+            Ok(T::Plain(inner)) => Meaning::Payload(inner),
+            Ok(T::Set { .. }) => Meaning::Creates,
+            Ok(T::Fire { timer, .. } | T::Cancel { timer }) => Meaning::Refers(timer.0, None),
+            Ok(T::Configure(_)) => Meaning::Other,
+            Err(_) => Meaning::Foreign,
+        },
+        Layer::LongEntries if super::long::place_of(payload).is_some() => Meaning::Other,
+        Layer::Register if super::register::Content::of_entry(payload).is_some() => Meaning::Other,
+        _ => Meaning::Foreign,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Layer::{Sessions, SessionsOverOldLog, Timers, TimersOverOldLog};
+    use super::Mismatch::{Lacks, Uses};
+    use super::*;
+
+    const OPEN: &[u8] = b"\xe1";
+    /// A request of the session that entry 1 opened.
+    const REQUEST: &[u8] = b"\xe2\x01\x01\x00x";
+
+    fn check(stack: &[Layer], payloads: &[&'static [u8]]) -> Option<Mismatch> {
+        let entries = (1..).map(LogIndex).zip(payloads.iter().copied().map(Bytes::from_static));
+        in_log(stack, entries.collect())
+    }
+
+    #[test]
+    fn a_plain_log_needs_the_over_old_log_forms() {
+        let plain: &[&[u8]] = &[b"\xe0 by chance", b"a", b"b"];
+        assert_eq!(check(&[Sessions], plain), Some(Lacks(Sessions, LogIndex(2))));
+        assert_eq!(check(&[SessionsOverOldLog, TimersOverOldLog], plain), None);
+        assert_eq!(check(&[], plain), None);
+        assert_eq!(check(&[Sessions], &[]), None);
+        assert_eq!(
+            check(&[], &["один".as_bytes(), "три".as_bytes()]),
+            None,
+            "these decode as timers"
+        );
+    }
+
+    #[test]
+    fn a_log_with_sessions_needs_them_and_may_have_dropped_payloads() {
+        assert_eq!(check(&[], &[OPEN, REQUEST]), Some(Uses(Sessions)));
+        assert_eq!(check(&[Sessions], &[OPEN, REQUEST, b"a", b"b", b"c"]), None);
+        assert_eq!(check(&[Sessions, Timers], &[OPEN, REQUEST]), Some(Lacks(Timers, LogIndex(2))));
+    }
+
+    #[test]
+    fn order_matters() {
+        let nested: &[&[u8]] = &[b"\xe0\xd1\x05x", b"\xe0\xd3\x01\x06"];
+        assert_eq!(check(&[Sessions, Timers], nested), None);
+        assert_eq!(check(&[Sessions], nested), Some(Uses(Timers)));
+        assert_eq!(check(&[TimersOverOldLog, Sessions], nested), Some(Uses(Timers)));
+        assert_eq!(in_snapshot(&[Sessions, TimersOverOldLog], &[Sessions, Timers]), None);
+        assert_eq!(in_snapshot(&[Timers, Sessions], &[Sessions, Timers]), Some(Timers));
+        assert_eq!(in_snapshot(&[], &[Sessions]), Some(Sessions));
+    }
+}

@@ -1,0 +1,287 @@
+//! [`Layer`]: which layers a state machine has, and which changes to them are safe.
+//!
+//! A *stack* is a slice of layers, outermost first. Layers register themselves when they are constructed, and `observe`
+//! collects them while the factory runs. A method of `StateMachine` could not do this: an application's wrapper that does
+//! not forward it would hide the layers inside.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::rc::{Rc, Weak};
+use std::str::FromStr;
+
+use bytes::Bytes;
+
+use crate::layers::session::SessionReply;
+use crate::layers::timers::TimerReply;
+use crate::layers::{session, timers};
+
+/// No reply of sessions or timers starts with a lower byte.
+const REPLY_BYTE_MIN: u8 = 0xd0;
+
+/// A built-in layer around a state machine. The numbers and the names are stored and sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[repr(u8)]
+pub enum Layer {
+    /// `Sessions::new`.
+    Sessions = 1,
+    /// `Sessions::over_old_log`.
+    SessionsOverOldLog = 2,
+    /// `Timers::new`.
+    Timers = 3,
+    /// `Timers::over_old_log`.
+    TimersOverOldLog = 4,
+    /// `LongEntries::new`.
+    LongEntries = 5,
+    /// `Register::new`.
+    Register = 6,
+}
+
+impl Layer {
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Sessions,
+        Self::SessionsOverOldLog,
+        Self::Timers,
+        Self::TimersOverOldLog,
+        Self::LongEntries,
+        Self::Register,
+    ];
+
+    /// Returns true for both forms of sessions.
+    #[must_use]
+    pub fn is_sessions(self) -> bool {
+        self.kind() == Self::Sessions
+    }
+
+    /// Returns the layer without the distinction between `new` and `over_old_log`.
+    pub(crate) fn kind(self) -> Self {
+        match self {
+            Self::SessionsOverOldLog => Self::Sessions,
+            Self::TimersOverOldLog => Self::Timers,
+            other => other,
+        }
+    }
+
+    /// Returns true if the layer drops entries that are not in its format, instead of passing them on.
+    pub(crate) fn is_strict(self) -> bool {
+        matches!(self, Self::Sessions | Self::Timers)
+    }
+
+    /// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a version.
+    pub(crate) fn of_magic(bytes: &[u8]) -> Option<Self> {
+        match bytes.first_chunk::<4>().filter(|magic| magic[3].is_ascii_digit())? {
+            [b'C', b'S', b'E', _] => Some(Self::Sessions),
+            [b'C', b'T', b'I', _] => Some(Self::Timers),
+            [b'C', b'L', b'E', _] => Some(Self::LongEntries),
+            [b'C', b'R', b'G', _] => Some(Self::Register),
+            _ => None,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Sessions => "sessions",
+            Self::SessionsOverOldLog => "sessions-over-old-log",
+            Self::Timers => "timers",
+            Self::TimersOverOldLog => "timers-over-old-log",
+            Self::LongEntries => "long-entries",
+            Self::Register => "register",
+        }
+    }
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Layer {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::ALL.into_iter().find(|layer| layer.name() == name).ok_or("unknown layer")
+    }
+}
+
+/// Names a stack in a message.
+pub(crate) fn describe(stack: &[Layer]) -> String {
+    if stack.is_empty() {
+        return "no layers".to_owned();
+    }
+    let names: Vec<_> = stack.iter().map(|layer| layer.name()).collect();
+    format!("the layers [{}]", names.join(", "))
+}
+
+/// Returns true if a machine with `new` reads all that one with `old` has written, with the same result: `new` only adds
+/// layers that pass other entries on.
+pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
+    let mut old = old.iter().peekable();
+    new.iter().all(|layer| old.next_if_eq(&layer).is_some() || !layer.is_strict())
+        && old.next().is_none()
+}
+
+/// Returns the layer that dropped `payload` as malformed, if `reply` says so.
+#[inline]
+pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Option<Layer> {
+    // Such a reply has one byte for each layer that the payload reached.
+    if reply.len() > stack.len() || reply.last().is_none_or(|last| *last < REPLY_BYTE_MIN) {
+        return None;
+    }
+    find_dropping_layer(stack, payload, &Bytes::copy_from_slice(reply))
+}
+
+fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {
+    let mut reply = whole.clone();
+    for &layer in stack {
+        // A layer that passes entries on does not frame their replies. Only the outermost payload is known here.
+        let is_outermost = reply.len() == whole.len();
+        let frames = |is_own: bool| layer.is_strict() || (is_outermost && is_own);
+        match layer.kind() {
+            Layer::Sessions if frames(session::Entry::is_one(payload)) => {
+                match SessionReply::decode(&reply).ok()? {
+                    SessionReply::Malformed => return Some(layer),
+                    SessionReply::Applied(inner) | SessionReply::Duplicate(inner) => reply = inner,
+                    _ => return None,
+                }
+            }
+            Layer::Timers if frames(timers::Entry::is_one(payload)) => {
+                match TimerReply::decode(&reply).ok()? {
+                    TimerReply::Malformed => return Some(layer),
+                    TimerReply::Applied(inner) => reply = inner,
+                    _ => return None,
+                }
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Explains to a client why `layer` dropped its proposal.
+pub(crate) fn why_dropped(layer: Layer) -> &'static str {
+    match layer {
+        Layer::Sessions => {
+            "the shard has sessions, and the payload is not a session entry, so it was not applied; use \
+             `propose_once` (in Python, `sessions=True`) or `sessions::Entry::Plain`"
+        }
+        Layer::Timers => {
+            "the shard has timers, and the payload is not a timer entry, so it was not applied; wrap it in \
+             `timers::Entry::Plain`"
+        }
+        _ => {
+            "the payload was not applied, because its first byte is reserved for sessions (0xE0 to 0xEF) or \
+             timers (0xD0 to 0xDF) in this shard"
+        }
+    }
+}
+
+/// A layer that was constructed, and a reference that tells whether it still exists.
+type Constructed = (Layer, Weak<Cell<u64>>);
+
+thread_local! {
+    /// `Some` while [`observe`] runs.
+    static CONSTRUCTED: RefCell<Option<Vec<Constructed>>> = const { RefCell::new(None) };
+}
+
+/// Registers a new layer, which owns `alive`.
+pub(super) fn register(magic: &[u8], passes_on: bool, alive: &Rc<Cell<u64>>) {
+    let layer = match Layer::of_magic(magic) {
+        Some(Layer::Sessions) if passes_on => Layer::SessionsOverOldLog,
+        Some(Layer::Timers) if passes_on => Layer::TimersOverOldLog,
+        Some(layer) => layer,
+        None => return,
+    };
+    CONSTRUCTED.with_borrow_mut(|all| {
+        if let Some(all) = all {
+            all.push((layer, Rc::downgrade(alive)));
+        }
+    });
+}
+
+/// Runs `factory`, which must not panic, and returns the stack of the machine that it made.
+pub(crate) fn observe<T>(factory: impl FnOnce() -> T) -> (T, Vec<Layer>) {
+    CONSTRUCTED.set(Some(Vec::new()));
+    let made = factory();
+    // A layer is constructed after the machine inside it.
+    let all = CONSTRUCTED.take().unwrap_or_default().into_iter().rev();
+    (made, all.filter(|(_, alive)| alive.strong_count() > 0).map(|(layer, _)| layer).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::Layer::{SessionsOverOldLog, TimersOverOldLog};
+    use super::*;
+    use crate::layers::long::LongEntries;
+    use crate::layers::register::Register;
+    use crate::layers::session::Sessions;
+    use crate::layers::timers::Timers;
+    use crate::{Apply, LogIndex, ShardId, StateMachine, Term};
+
+    /// Replies with the payload minus its first byte.
+    struct Tail;
+
+    impl StateMachine for Tail {
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+            reply.extend_from_slice(&entry.payload[1..]);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    #[test]
+    fn the_stack_has_the_layers_that_the_factory_keeps_outermost_first() {
+        let (_machine, stack) = observe(|| {
+            drop(Timers::new(Tail));
+            Register::new(LongEntries::new(Sessions::new(Timers::over_old_log(Tail))))
+        });
+        assert_eq!(stack, [Layer::Register, Layer::LongEntries, Layer::Sessions, TimersOverOldLog]);
+        assert_eq!(observe(|| Tail).1, []);
+    }
+
+    #[test]
+    fn only_layers_that_pass_entries_on_can_be_added() {
+        let (sessions, timers) = (Layer::Sessions, Layer::Timers);
+        let cases: [(&[Layer], &[Layer], bool); 9] = [
+            (&[sessions, timers], &[sessions, timers], true),
+            (&[], &[Layer::Register, SessionsOverOldLog], true),
+            (&[sessions], &[sessions, TimersOverOldLog], true),
+            (&[], &[sessions], false),
+            (&[sessions], &[], false),
+            (&[sessions], &[SessionsOverOldLog], false),
+            (&[SessionsOverOldLog], &[sessions], false),
+            (&[sessions, timers], &[timers, sessions], false),
+            (
+                &[SessionsOverOldLog, TimersOverOldLog],
+                &[TimersOverOldLog, SessionsOverOldLog],
+                false,
+            ),
+        ];
+        for (old, new, expected) in cases {
+            assert_eq!(can_replace(old, new), expected, "{old:?} to {new:?}");
+        }
+    }
+
+    fn dropped<M: StateMachine>(make: fn() -> M, payload: &'static [u8]) -> Option<Layer> {
+        let (mut machine, stack) = observe(make);
+        let (payload, mut reply) = (&Bytes::from_static(payload), BytesMut::new());
+        let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
+        machine.apply(entry, &mut reply);
+        dropped_by(&stack, payload, &reply)
+    }
+
+    #[test]
+    fn a_dropped_payload_is_told_from_a_reply_that_looks_the_same() {
+        let both = || Sessions::new(Timers::new(Tail));
+        assert_eq!(dropped(both, b"plain"), Some(Layer::Sessions));
+        assert_eq!(dropped(both, b"\xe0plain"), Some(Layer::Timers));
+        assert_eq!(dropped(both, b"\xe0\xd0x\xd8"), None);
+        let lenient = || Register::new(Sessions::over_old_log(Tail));
+        assert_eq!(dropped(lenient, b"\xefx"), Some(SessionsOverOldLog));
+        assert_eq!(dropped(lenient, b"x\xe9"), None);
+        assert_eq!(dropped(lenient, b"\xe0x\xe9"), None);
+        assert_eq!(dropped(|| Tail, b"x\xe9"), None);
+    }
+}

@@ -1,0 +1,142 @@
+//! `layers.toml` in a data directory: the layers that each shard was last started with.
+//!
+//! ```toml
+//! format = 1
+//!
+//! [[shards]]
+//! first = 0
+//! last = 15
+//! layers = ["sessions", "timers"]
+//! ```
+//! Layers are listed outermost first. The file is sealed and kept twice (`sealed.rs`). All of this blocks.
+
+use std::io;
+use std::path::Path;
+
+use coracle_engine::layers::{Layer, LayerMap};
+use serde::{Deserialize, Serialize};
+
+use crate::DataDirError;
+use crate::sealed::{self, Identity, Seal, Unusable};
+
+const FILE: &str = "layers.toml";
+const FORMAT: u32 = 1;
+/// Enough for the largest number of shards, each with layers of its own.
+const BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    #[serde(default)]
+    shards: Vec<Run>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Run {
+    first: u32,
+    last: u32,
+    layers: Vec<String>,
+}
+
+/// Reads the record in `dir`, and whether both copies have it. A missing or damaged record is empty, so that the layers
+/// are checked against the data.
+pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
+    match sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body)) {
+        Ok(Some(found)) => match found.value {
+            Ok(map) => Ok((map, found.whole)),
+            Err(found) => Err(DataDirError::Newer { path: dir.to_owned(), found }),
+        },
+        Ok(None) => Ok((LayerMap::default(), false)),
+        Err(Unusable::Io { path, source }) => {
+            Err(DataDirError::Io { path, what: "read it", source })
+        }
+        Err(Unusable::Damaged { path, reason }) => {
+            tracing::warn!("{} is damaged ({reason}) and will be written again", path.display());
+            Ok((LayerMap::default(), false))
+        }
+    }
+}
+
+/// Replaces the record in `dir`, durably. A full disk is not an error: the node must start so that data can be deleted.
+pub(crate) fn write(dir: &Path, owner: &Identity, map: &LayerMap) -> Result<(), DataDirError> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let seal = Seal { owner: owner.clone(), voters: None, cluster: None };
+    match render(map).and_then(|text| sealed::write(dir, FILE, &seal, &text)) {
+        Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+            tracing::warn!("{FILE} will be written at the next start: {error}");
+            Ok(())
+        }
+        written => written.map_err(|source| DataDirError::Io {
+            path: dir.to_owned(),
+            what: "record the layers of its shards",
+            source,
+        }),
+    }
+}
+
+/// Copies the record in `from`, if there is one, to the new directory `to`.
+pub(crate) fn copy(from: &Path, to: &Path, owner: &Identity) -> Result<(), DataDirError> {
+    match read(from) {
+        Ok((map, _)) if !map.runs().is_empty() => write(to, owner, &map),
+        // An unreadable record must not prevent a recovery.
+        _ => Ok(()),
+    }
+}
+
+/// Returns the map in `text`, or its format if that is a newer one.
+fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
+    #[derive(Deserialize)]
+    struct Format {
+        format: u32,
+    }
+    let describe = |error: toml::de::Error| error.message().to_owned();
+    let Format { format } = toml::from_str(text).map_err(describe)?;
+    if format > FORMAT {
+        return Ok(Err(format));
+    }
+    let record: Record = toml::from_str(text).map_err(describe)?;
+    let runs = record.shards.into_iter().map(|run| {
+        let layers = run.layers.iter().map(|name| name.parse::<Layer>());
+        Ok((run.first..=run.last, layers.collect::<Result<_, _>>()?))
+    });
+    let map = LayerMap::new(runs.collect::<Result<Vec<_>, &str>>()?);
+    Ok(Ok(map.ok_or("its ranges of shards overlap or are empty")?))
+}
+
+fn render(map: &LayerMap) -> io::Result<String> {
+    let shards = map.runs().iter().map(|(shards, layers)| Run {
+        first: *shards.start(),
+        last: *shards.end(),
+        layers: layers.iter().map(Layer::to_string).collect(),
+    });
+    toml::to_string(&Record { format: FORMAT, shards: shards.collect() }).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    const GOLDEN: &str = r#"format = 1
+
+[[shards]]
+first = 0
+last = 2
+layers = ["register", "long-entries", "sessions-over-old-log", "timers-over-old-log"]
+
+[[shards]]
+first = 3
+last = 3
+layers = ["sessions", "timers"]
+"#;
+
+    #[test]
+    fn the_format_is_stable() {
+        let map = parse(GOLDEN).unwrap().unwrap();
+        assert_eq!(map.get(crate::ShardId(3)).unwrap(), [Layer::Sessions, Layer::Timers]);
+        assert_eq!(render(&map).unwrap(), GOLDEN);
+        assert_eq!(parse("format = 2\nshards = 1"), Ok(Err(2)));
+        assert!(parse(&GOLDEN.replace("first = 3", "first = 2")).is_err());
+    }
+}

@@ -1,0 +1,246 @@
+//! Mistakes of embedders: queries that panic, factories that fail, and layers that do not fit the data or the client.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::sessions::Entry;
+use coracle::stored_node::{StoredNode, random_cluster_uuid};
+use coracle::{
+    Apply, Client, ClientError, Config, Consistency, Layer, LocalClusterConfig, Node, Restore,
+    SessionClient, Sessions, ShardId, SnapshotError, SnapshotStream, StateMachine, Timers,
+};
+use futures_executor::block_on;
+use tempfile::TempDir;
+
+use crate::client::{Fixture, SHARD, plain};
+use crate::counter::{Counter, machine as with_sessions};
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+type Factory = fn(ShardId) -> Box<dyn StateMachine>;
+
+fn migrated(_: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Sessions::over_old_log(Counter::default()))
+}
+
+/// An application's wrapper, which knows nothing of layers. It skips the first `N` bytes of each payload.
+struct Wrapper<const N: usize>(Box<dyn StateMachine>);
+
+impl<const N: usize> StateMachine for Wrapper<N> {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.0.apply(Apply { payload: &entry.payload.slice(N..), ..entry }, reply);
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+        self.0.query(request, reply);
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.0.restore(part)
+    }
+}
+
+fn wrapped(shard: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Wrapper::<0>(with_sessions(shard)))
+}
+
+/// The configurations of a cluster whose nodes have two cores, with one shard each.
+fn configs(nodes: u16) -> (Vec<Config>, (Ports, TempDir)) {
+    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+    let data_dir = dir.path().into();
+    let mut all =
+        LocalClusterConfig { nodes, cores: 2, shards: 2, port: ports.base, data_dir }.nodes();
+    all.iter_mut().for_each(|config| config.segment_mib = 16);
+    (all, (ports, dir))
+}
+
+fn start(config: &Config, factory: Factory) -> (Node, Client) {
+    let node = Node::builder(config.clone(), factory).start().unwrap();
+    let client = node.handle().client().timeout(SOON).connect().wait().unwrap();
+    (node, client)
+}
+
+#[track_caller]
+fn assert_refused(config: &Config, factory: Factory, why: &str) {
+    let error = Node::builder(config.clone(), factory).start().err().unwrap().to_string();
+    assert!(error.contains(why) && error.contains("over_old_log"), "{error}");
+}
+
+fn total(client: &Client) -> u64 {
+    client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64()
+}
+
+/// Makes a data directory look like that of an earlier release.
+fn remove_record(dir: &Path) {
+    for name in ["layers.toml", "layers.copy"] {
+        std::fs::remove_file(dir.join(name)).unwrap();
+    }
+}
+
+#[test]
+fn a_query_that_panics_fails_once_and_alone() {
+    static PANICS: AtomicU64 = AtomicU64::new(0);
+    struct Fragile;
+    impl StateMachine for Fragile {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+        fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+            reply.put_slice(b"answer");
+            if !request.is_empty() {
+                PANICS.fetch_add(1, Ordering::Relaxed);
+                panic!("no such key");
+            }
+        }
+    }
+    let Fixture { client, cluster, .. } = &Fixture::start(1, |_| Box::new(Fragile));
+    let bounded = |staleness| Consistency::Bounded { staleness };
+    let all =
+        [Consistency::Linearizable, bounded(Duration::ZERO), bounded(SOON), Consistency::Stale];
+    for consistency in all {
+        let error = client.query(SHARD, "key", consistency).wait().unwrap_err();
+        assert!(
+            matches!(&error, ClientError::Rejected(why) if why.contains("no such key")),
+            "{error}"
+        );
+        assert!(!error.is_retryable());
+        let error = cluster.handles()[0].query(SHARD, "key", consistency).wait().unwrap_err();
+        assert!(error.rejection().unwrap().contains("no such key") && !error.is_retryable());
+        assert_eq!(client.query(SHARD, "", consistency).wait().unwrap(), "answer");
+        client.propose(SHARD, "").wait().unwrap();
+    }
+    assert_eq!(PANICS.load(Ordering::Relaxed), 8, "no query was repeated");
+}
+
+#[test]
+fn a_start_reports_why_the_factory_failed() {
+    let (configs, _place) = configs(1);
+    let failing = Node::try_builder(configs[0].clone(), |shard| match shard {
+        SHARD => Ok(with_sessions(shard)),
+        _ => Err("the database is locked".into()),
+    });
+    let error = failing.start().err().unwrap().to_string();
+    assert!(error.contains("shard 1 could not be made: the database is locked"), "{error}");
+    let panicking = Node::builder(configs[0].clone(), |_| panic!("the database is gone"));
+    let error = panicking.start().err().unwrap().to_string();
+    assert!(error.contains("the factory panicked: the database is gone"), "{error}");
+    start(&configs[0], plain); // the failed starts have recorded nothing
+}
+
+#[test]
+fn other_layers_are_refused_and_over_old_log_migrates() {
+    let (configs, _place) = configs(1);
+    let config = &configs[0];
+    let (node, client) = start(config, plain);
+    client.propose(SHARD, "+1").wait().unwrap();
+    node.stop();
+    assert_refused(config, with_sessions, "[sessions], but its data was written with no layers");
+    assert_refused(config, wrapped, "[sessions], but its data was written with no layers");
+
+    let (node, client) = start(config, migrated);
+    client.propose_once(SHARD, "+1").wait().unwrap();
+    assert_eq!(total(&client), 2);
+    node.stop();
+    assert_refused(config, plain, "written with the layers [sessions-over-old-log]");
+
+    // The first step of `coraclectl recover`.
+    let (old, new) = (StoredNode::read(&config.data_dir).unwrap(), tempfile::tempdir().unwrap());
+    old.begin_successor(new.path(), random_cluster_uuid().unwrap()).unwrap().finish().unwrap();
+    let mut recovered = config.clone();
+    recovered.data_dir = new.path().into();
+    assert_refused(&recovered, plain, "written with the layers [sessions-over-old-log]");
+}
+
+#[test]
+fn without_a_record_the_log_or_the_snapshot_decides() {
+    for (has_sessions, source) in
+        [(false, "log"), (false, "snapshot"), (true, "log"), (true, "snapshot")]
+    {
+        let (configs, _place) = configs(1);
+        let config = &configs[0];
+        let (right, wrong, with): (Factory, Factory, _) = match has_sessions {
+            true => (wrapped, plain, "with"),
+            false => (plain, wrapped, "without"),
+        };
+        let (node, client) = start(config, right);
+        match has_sessions {
+            true => drop(client.propose_once(SHARD, "+1").wait().unwrap()),
+            false => drop(client.propose(SHARD, "+1").wait().unwrap()),
+        }
+        if source == "snapshot" {
+            node.handle().snapshot(SHARD).wait().unwrap();
+        }
+        node.stop();
+        remove_record(&config.data_dir);
+        // The other core has an empty shard, for which the wrong layers must not be recorded.
+        assert_refused(config, wrong, &format!("its {source} was written {with} sessions"));
+        let (_node, client) = start(config, right);
+        assert_eq!(total(&client), 1);
+    }
+}
+
+#[test]
+fn a_wrapper_that_translates_payloads_is_not_refused() {
+    let (configs, _place) = configs(1);
+    let translating: Factory = |shard| Box::new(Wrapper::<1>(with_sessions(shard)));
+    let (node, client) = start(&configs[0], translating);
+    let payload = [&b"!"[..], &Entry::Plain("+1".into()).encode()].concat();
+    client.propose(SHARD, payload).wait().unwrap();
+    node.stop();
+    remove_record(&configs[0].data_dir);
+    let (_node, client) = start(&configs[0], translating);
+    assert_eq!(total(&client), 1);
+}
+
+#[test]
+fn a_new_node_with_other_layers_than_a_member_is_refused() {
+    let (configs, _place) = configs(2);
+    let _first = Node::builder(configs[0].clone(), with_sessions).start().unwrap();
+    // A member that is slow to answer is not waited for.
+    wait::until("a refusal", SOON, || match Node::builder(configs[1].clone(), plain).start() {
+        Err(error) if error.to_string().contains("has the layers [sessions]") => Ok(()),
+        other => {
+            let error = other.err();
+            std::fs::remove_dir_all(&configs[1].data_dir).unwrap();
+            Err(format!("{error:?}"))
+        }
+    });
+    let (_second, client) = start(&configs[1], wrapped);
+    client.propose_once(SHARD, "+1").wait().unwrap();
+}
+
+#[test]
+fn a_payload_that_a_layer_drops_is_not_acknowledged() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, |shard| match shard {
+        SHARD => wrapped(shard),
+        _ => Box::new(Sessions::new(Timers::new(Counter::default()))),
+    });
+    let error = client.propose(SHARD, "+1").wait().unwrap_err();
+    assert!(
+        matches!(&error, ClientError::Rejected(why) if why.contains("propose_once")),
+        "{error}"
+    );
+    let error = cluster.handles()[0].propose(SHARD, "+1").wait().unwrap_err();
+    assert!(error.rejection().is_some() && !error.is_retryable() && !error.outcome_is_unknown());
+    client.propose_once(SHARD, "+1").wait().unwrap();
+    assert_eq!(total(client), 1);
+
+    let last = ShardId(5);
+    assert_eq!(client.layers(last).wait(), Ok(Some(vec![Layer::Sessions, Layer::Timers])));
+    let error = client.propose_once(last, "+1").wait().unwrap_err();
+    assert!(matches!(&error, ClientError::Rejected(why) if why.contains("has timers")), "{error}");
+}
+
+#[test]
+fn a_session_request_does_not_reach_a_machine_without_sessions() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    assert_eq!(client.propose_once(SHARD, "+1").wait(), Err(ClientError::NoSessions(SHARD)));
+    let opened = block_on(SessionClient::open(cluster.handles(), SHARD, 1, |_| async {}));
+    assert!(opened.err().unwrap().to_string().contains("has no sessions"));
+    assert_eq!(total(client), 0);
+}
