@@ -10,6 +10,7 @@ use coracle_engine::core::{is_panic_contained, is_request_panic};
 /// The server does so. Without it, a panic in Coracle's own code ends the core on whose thread it happens, and the
 /// node's other cores go on; [`Node::stop`](crate::Node::stop) tells of it. Either way, nothing is acknowledged that rests
 /// on what the panic has left behind. To be called once, at the start of a program: it wraps the panic hook that is set.
+///
 /// It includes [`silence_request_panics`].
 pub fn abort_on_panic() {
     silence_request_panics();

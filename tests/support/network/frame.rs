@@ -15,13 +15,16 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, String> {
     if bytes.len() < HEADER_BYTES {
         return Ok(None);
     }
-    if bytes[..2] != [0xC0, 0xAC] {
-        return Err(format!("it begins with {:02x?}", &bytes[..2]));
-    }
+    let length_at = match bytes[..2] {
+        [0xC0, 0xAC] => 12,
+        // A new node asks the others for their layers with a message of the client protocol.
+        [0xC0, 0xAF] => 4,
+        _ => return Err(format!("it begins with {:02x?}", &bytes[..2])),
+    };
     if crc32fast::hash(&bytes[..20]) != number(bytes, 20) {
         return Err("its header does not match its checksum".to_owned());
     }
-    let end = HEADER_BYTES + number(bytes, 12) as usize;
+    let end = HEADER_BYTES + number(bytes, length_at) as usize;
     if bytes.len() < end {
         return Ok(None);
     }
@@ -34,7 +37,7 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, String> {
 
 /// Whether a frame carries a message of a shard.
 pub fn is_message(frame: &[u8]) -> bool {
-    frame.get(3).is_some_and(|kind| *kind >= FIRST_MESSAGE)
+    frame.starts_with(&[0xC0, 0xAC]) && frame.get(3).is_some_and(|kind| *kind >= FIRST_MESSAGE)
 }
 
 fn number(bytes: &[u8], place: usize) -> u32 {
