@@ -80,7 +80,7 @@ def test_an_exception_in_a_query_fails_that_query_only(
             with pytest.raises(coracle.Rejected, match="KeyError"):
                 client.query(0, b"missing")
         assert client.propose(0, b"") == b"1"
-    assert 0 < capfd.readouterr().err.count("KeyError") <= 16
+    assert 0 < capfd.readouterr().err.count("KeyError:") <= 16
 
 
 def test_sessions_must_fit_the_data_and_the_nodes(alone: dict[str, Any], tmp_path: Path) -> None:
