@@ -13,6 +13,7 @@ pub mod env;
 mod error;
 pub mod hook;
 pub mod identity;
+mod layer;
 pub mod layers;
 pub mod limits;
 pub mod log;

@@ -27,6 +27,7 @@ use futures_channel::oneshot;
 use crate::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::layers::stack;
 use crate::limits::{
     COMMIT_HINT_BYTES, ENTRIES_PER_LOOK, ENTRY_COST_BYTES, Limits, PREFETCH_SHARE_MIN, PREFETCHED,
     RIDER_BYTES_MAX,
@@ -594,10 +595,12 @@ impl Replica {
     ) -> Result<Bytes, ProposeError> {
         let shard = self.id;
         let error = match read.map_or(Ok(()), |payload| self.machine.read(payload, scratch)) {
-            Ok(()) => match self.machine.dropped(read.unwrap_or(applied), scratch) {
-                None => return Ok(take_reply(scratch)),
-                Some(why) => ProposeError::rejected(shard, why),
-            },
+            Ok(()) => {
+                match stack::dropped_by(self.machine.layers(), read.unwrap_or(applied), scratch) {
+                    None => return Ok(take_reply(scratch)),
+                    Some(layer) => ProposeError::rejected(shard, stack::why_dropped(layer)),
+                }
+            }
             Err(Unanswered::Panicked(why)) => ProposeError::rejected(shard, &why),
             Err(Unanswered::Stopped(_)) => ProposeError::OutcomeUnknown { shard },
         };

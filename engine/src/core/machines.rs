@@ -3,7 +3,7 @@
 //! | a shard | is compared with |
 //! |---|---|
 //! | has recorded layers | the record, before the log is opened |
-//! | has none: it is new, or from an earlier version | its snapshot, or else its first entries; then the other members that answer |
+//! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that answer |
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -54,7 +54,7 @@ pub enum CheckedOpenError {
         shard: ShardId,
         /// The layers of its state machine, outermost first.
         layers: Vec<Layer>,
-        /// What they contradict.
+        /// The record, data or member that contradicts them.
         evidence: String,
     },
 }
@@ -273,7 +273,8 @@ fn is_dropped(factory: &TryMachine<'_>, shard: ShardId, entries: &[Entry], last:
         let mut reply = BytesMut::new();
         let applied =
             machine.apply(Apply { shard, index: *index, term: *term, payload }, &mut reply);
-        is_dropped = applied.is_err() || machine.dropped(payload, &reply).is_some();
+        is_dropped =
+            applied.is_err() || stack::dropped_by(machine.layers(), payload, &reply).is_some();
     }
     is_dropped
 }

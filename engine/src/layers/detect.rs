@@ -41,7 +41,7 @@ pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Op
     kinds.find(|layer| peel(*layer, &entries).is_used).map(Mismatch::Uses)
 }
 
-/// What a layer makes of some entries.
+/// The result of passing entries through a layer.
 #[derive(Default)]
 struct Peeled {
     /// The payloads that it passes to the machine inside.
@@ -52,7 +52,7 @@ struct Peeled {
     is_used: bool,
 }
 
-/// What an entry means to a layer.
+/// The meaning of an entry to a layer.
 enum Meaning {
     Payload(Bytes),
     Creates,

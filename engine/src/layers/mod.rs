@@ -30,8 +30,8 @@ use crate::layers::varint::Taken;
 use crate::state_machine::ChunkSink;
 use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
 
+pub use crate::layer::Layer;
 pub use map::{LayerMap, LayerRun};
-pub use stack::Layer;
 
 const CRC_BYTES: usize = 4;
 

@@ -1,108 +1,20 @@
-//! [`Layer`]: which layers a state machine has, and which changes to them are safe.
+//! Which layers a state machine has, and which changes to them are safe.
 //!
 //! A *stack* is a slice of layers, outermost first. Layers register themselves when they are constructed, and `observe`
 //! collects them while the factory runs. A method of `StateMachine` could not do this: an application's wrapper that does
 //! not forward it would hide the layers inside.
 
 use std::cell::{Cell, RefCell};
-use std::fmt;
 use std::rc::{Rc, Weak};
-use std::str::FromStr;
 
 use bytes::Bytes;
 
 use crate::layers::session::SessionReply;
 use crate::layers::timers::TimerReply;
-use crate::layers::{session, timers};
+use crate::layers::{Layer, session, timers};
 
 /// No reply of sessions or timers starts with a lower byte.
 const REPLY_BYTE_MIN: u8 = 0xd0;
-
-/// A built-in layer around a state machine. The numbers and the names are stored and sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[repr(u8)]
-pub enum Layer {
-    /// `Sessions::new`.
-    Sessions = 1,
-    /// `Sessions::over_old_log`.
-    SessionsOverOldLog = 2,
-    /// `Timers::new`.
-    Timers = 3,
-    /// `Timers::over_old_log`.
-    TimersOverOldLog = 4,
-    /// `LongEntries::new`.
-    LongEntries = 5,
-    /// `Register::new`.
-    Register = 6,
-}
-
-impl Layer {
-    pub(crate) const ALL: [Self; 6] = [
-        Self::Sessions,
-        Self::SessionsOverOldLog,
-        Self::Timers,
-        Self::TimersOverOldLog,
-        Self::LongEntries,
-        Self::Register,
-    ];
-
-    /// Returns true for both forms of sessions.
-    #[must_use]
-    pub fn is_sessions(self) -> bool {
-        self.kind() == Self::Sessions
-    }
-
-    /// Returns the layer without the distinction between `new` and `over_old_log`.
-    pub(crate) fn kind(self) -> Self {
-        match self {
-            Self::SessionsOverOldLog => Self::Sessions,
-            Self::TimersOverOldLog => Self::Timers,
-            other => other,
-        }
-    }
-
-    /// Returns true if the layer drops entries that are not in its format, instead of passing them on.
-    pub(crate) fn is_strict(self) -> bool {
-        matches!(self, Self::Sessions | Self::Timers)
-    }
-
-    /// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a version.
-    pub(crate) fn of_magic(bytes: &[u8]) -> Option<Self> {
-        match bytes.first_chunk::<4>().filter(|magic| magic[3].is_ascii_digit())? {
-            [b'C', b'S', b'E', _] => Some(Self::Sessions),
-            [b'C', b'T', b'I', _] => Some(Self::Timers),
-            [b'C', b'L', b'E', _] => Some(Self::LongEntries),
-            [b'C', b'R', b'G', _] => Some(Self::Register),
-            _ => None,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Sessions => "sessions",
-            Self::SessionsOverOldLog => "sessions-over-old-log",
-            Self::Timers => "timers",
-            Self::TimersOverOldLog => "timers-over-old-log",
-            Self::LongEntries => "long-entries",
-            Self::Register => "register",
-        }
-    }
-}
-
-impl fmt::Display for Layer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for Layer {
-    type Err = &'static str;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        Self::ALL.into_iter().find(|layer| layer.name() == name).ok_or("unknown layer")
-    }
-}
 
 /// Names a stack in a message.
 pub(crate) fn describe(stack: &[Layer]) -> String {

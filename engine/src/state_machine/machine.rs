@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::{Layer, stack};
+use crate::layer::Layer;
 use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES};
 use crate::state_machine::ChunkSink;
 use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
@@ -109,12 +109,6 @@ impl Machine {
     /// Returns its layers, outermost first.
     pub(crate) fn layers(&self) -> &[Layer] {
         &self.0.layers
-    }
-
-    /// Returns the reason if `reply` says that a layer dropped `payload`.
-    #[inline]
-    pub(crate) fn dropped(&self, payload: &[u8], reply: &[u8]) -> Option<&'static str> {
-        stack::dropped_by(&self.0.layers, payload, reply).map(stack::why_dropped)
     }
 
     /// Why it is stopped, if it is.
