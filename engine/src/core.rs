@@ -32,6 +32,7 @@ pub(crate) mod drain;
 pub(crate) mod event_queue;
 pub(crate) mod hooks;
 pub(crate) mod leader_balancer;
+pub(crate) mod leader_hints;
 pub(crate) mod log_maintenance;
 pub(crate) mod membership;
 pub(crate) mod metrics;
@@ -84,6 +85,7 @@ use crate::core::decommission::Decommission;
 use crate::core::drain::Drain;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::leader_balancer::LeaderBalancer;
+use crate::core::leader_hints::LeaderHints;
 use crate::core::metrics::Meter;
 use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
@@ -134,6 +136,7 @@ pub struct Core<E: Env> {
     pub(crate) resting_entries: u64,
     pub(crate) connections: Connections,
     pub(crate) liveness: Liveness,
+    pub(crate) leader_hints: LeaderHints,
     /// Replaces the configured kind of failure detector.
     pub(crate) detectors: Option<DetectorFactory>,
     pub(crate) hooks: Hooks,
@@ -335,6 +338,7 @@ impl<E: Env> Core<E> {
         self.maintain_log(now);
         self.restore_again(now);
         self.watch_peers(now);
+        self.exchange_leader_hints(now);
         self.tick_shards(now);
         self.call_hooks(now);
         self.watch_log(now);

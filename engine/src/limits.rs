@@ -263,6 +263,20 @@ pub const DETECTOR_PULSES_MISSED_MIN: u32 = 2;
 /// less than that.
 pub const PULSES_UNLIKE_MAX: u32 = 3;
 
+/// Query intervals for which a leader that was learned through a peer stays valid: two answers may be lost or late.
+pub const LEADER_HINT_QUERIES: u32 = 3;
+
+/// Shards in one leader report: as many as a cluster can have, in a frame of 192 KiB.
+pub const REPORTED_LEADERS_MAX: usize = 16_384;
+
+/// Election timeouts that a replica may take to store and apply a committed entry before it counts as behind. Longer than
+/// the stalls of a busy disk, so that readiness does not flap.
+pub const BEHIND_TIMEOUTS: u32 = 4;
+
+/// Heartbeats after which a follower that knows no commit index of its leader asks for it. Usually an append or the
+/// request to quiesce comes first.
+pub const COMMIT_QUERY_HEARTBEATS: u8 = 6;
+
 /// Election timeouts that a read with a bound on staleness waits at most: a change of leaders takes less, mostly.
 pub const BOUNDED_READ_TIMEOUTS: u32 = 2;
 

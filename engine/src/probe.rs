@@ -191,6 +191,12 @@ declare_probes! {
     damaged_found_leader,
     /// A damaged snapshot was removed, so that one of the same index can take its place.
     snapshot_rotten_given_up,
+    /// A follower that had installed a snapshot got the log, although there was a newer snapshot.
+    log_preferred_after_snapshot,
+    /// A replica without a leader learned of one through a peer.
+    leader_learned_through_peer,
+    /// A follower that got only heartbeats asked for its leader's commit index.
+    commit_index_requested,
     /// A replica could not read what it had to apply next.
     damaged_while_running,
     /// A damaged replica ignored its leader until what it had applied was in a snapshot.

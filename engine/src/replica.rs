@@ -38,6 +38,7 @@ use crate::raft::{
 };
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::hook::HookState;
+use crate::replica::lag::Lag;
 use crate::replica::transfers::Transfers;
 use crate::state_machine::machine::{Machine, MachineStream, Stopped, take_reply};
 use crate::transport::liveness::Sleepers;
@@ -152,6 +153,7 @@ pub(crate) struct Replica {
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
+    lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: VecDeque<Entry>,
     /// Such a read is under way.
@@ -205,6 +207,7 @@ impl Replica {
             unhinted: 0,
             machine,
             applied,
+            lag: Lag::default(),
             cold: VecDeque::new(),
             cold_reading: false,
             restoring: false,
@@ -831,6 +834,7 @@ mod bounded;
 mod bounded_reads;
 mod halt;
 pub(crate) mod hook;
+mod lag;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;

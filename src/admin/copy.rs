@@ -1,19 +1,21 @@
 //! Sends a new snapshot of a shard over the admin port, for backups.
 
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
 use std::time::Instant;
 
+use coracle_engine::core::RemoteCore;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 
 use super::answer::{Administered, snapshot_failure, within};
 use super::protocol::{Answer, Failure, FailureKind};
-use crate::{QueryError, ShardId};
+use crate::{CoreId, QueryError, ShardId};
 
 /// The open files of a snapshot. They stay readable when the core deletes them.
 pub(super) struct SnapshotCopy {
     manifest: Manifest,
     chunks: File,
+    core: RemoteCore,
 }
 
 impl Administered {
@@ -38,16 +40,36 @@ impl Administered {
             return Err(again("an older one was under way".to_owned()));
         }
         // A confirmed leader has applied an entry of its own term. After a change of leaders there are no such files.
-        let [manifest, chunks] = SnapshotId { shard, index, term: confirmed.term }.file_names();
+        let id = SnapshotId { shard, index, term: confirmed.term };
+        let [manifest, chunks] = id.file_names();
+        let cores = self.handle.cores();
+        let core = CoreId::hosting(shard, self.handle.shards(), cores.len() as u16);
+        let core = &cores[usize::from(core.0)];
+        let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);
         let dir = self.handle.dir_of(shard);
         let open = || -> io::Result<SnapshotCopy> {
             let chunks = File::open(dir.join(chunks))?;
             let mut bytes = std::fs::read(dir.join(manifest))?;
-            bytes.truncate(Manifest::encoded_bytes(&bytes).map_err(io::Error::other)?);
-            let (manifest, _) = Manifest::decode(&bytes).map_err(io::Error::other)?;
-            Ok(SnapshotCopy { manifest, chunks })
+            bytes.truncate(Manifest::encoded_bytes(&bytes).map_err(invalid)?);
+            let (manifest, _) = Manifest::decode(&bytes).map_err(invalid)?;
+            Ok(SnapshotCopy { manifest, chunks, core: core.clone() })
         };
-        open().map_err(|error| again(error.to_string()))
+        open()
+            .inspect_err(|error| report_if_damaged(core, id, error))
+            .map_err(|error| again(error.to_string()))
+    }
+}
+
+/// Has the core replace a snapshot whose files are damaged, so that the next attempt succeeds.
+fn report_if_damaged(core: &RemoteCore, id: SnapshotId, error: &io::Error) {
+    let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+        || coracle_wal::is_unreadable(error);
+    if is_damage {
+        tracing::error!("{id} is damaged and will be replaced: {error}");
+    }
+    // Files are also missing when the core no longer has the snapshot. It ignores the report then.
+    if is_damage || error.kind() == ErrorKind::NotFound {
+        core.report_damaged_snapshot(id);
     }
 }
 
@@ -65,7 +87,14 @@ impl SnapshotCopy {
         for (offset, chunk) in self.manifest.offsets().zip(&self.manifest.chunks) {
             bytes.resize(chunk.bytes as usize, 0);
             self.chunks.seek(SeekFrom::Start(offset))?;
-            self.chunks.read_exact(&mut bytes)?;
+            let report = |error: &io::Error| report_if_damaged(&self.core, self.manifest.id, error);
+            self.chunks.read_exact(&mut bytes).inspect_err(report)?;
+            if crc32fast::hash(&bytes) != chunk.checksum {
+                let text = format!("the chunk at byte {offset} has a wrong checksum");
+                let error = io::Error::new(ErrorKind::InvalidData, text);
+                report(&error);
+                return Err(error);
+            }
             out.write_all(&bytes)?;
         }
         out.flush()

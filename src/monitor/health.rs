@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use super::sample::{Sample, led_by};
-use crate::CoreMetrics;
+use super::sample::{Sample, behind, led_by};
+use crate::{CoreMetrics, MemberRecord};
 
 /// Share of its limit from which the disk of a core is worth a warning.
 const DISK_WARNING_PERCENT: u64 = 85;
@@ -26,40 +26,81 @@ pub(super) struct Problem {
     advice: &'static str,
 }
 
+/// The facts that decide whether a node's replicas do their part in their shards.
+#[derive(Clone, Copy, Debug, Default)]
+struct Participation {
+    is_removed: bool,
+    leaderless: u64,
+    recovering: u64,
+    behind: u64,
+    stopped: u64,
+}
+
+impl Participation {
+    fn of(sample: &Sample) -> Self {
+        let sum = |count: fn(&CoreMetrics) -> u64| sample.cores().map(count).sum();
+        Self {
+            is_removed: sample.is_removed,
+            leaderless: sum(|core| led_by(core, None)),
+            recovering: sum(|core| core.counters.shards_returning),
+            behind: sum(behind),
+            stopped: sum(|core| core.counters.shards_halted),
+        }
+    }
+
+    /// Returns the reasons why the node is not ready, that is, why it is not safe to stop another node.
+    fn problems(self) -> Vec<Problem> {
+        let problem = |text, advice| Problem { severity: Severity::NotReady, text, advice };
+        if self.is_removed {
+            let text = "This node was removed from the cluster.".to_owned();
+            return vec![problem(text, "Stop it, or add it again with coraclectl add.")];
+        }
+        let counts = [
+            (
+                self.leaderless,
+                "Shards without a leader",
+                "An election takes about a second. If this stays, start the nodes that are down and check the network.",
+            ),
+            (
+                self.recovering,
+                "Replicas that are catching up",
+                "They do not vote yet. Wait before you stop another node.",
+            ),
+            (self.behind, "Replicas that are behind", "Wait before you stop another node."),
+            (self.stopped, "Replicas that have stopped", "coraclectl status gives the reason."),
+        ];
+        let found = counts.into_iter().filter(|(count, ..)| *count > 0);
+        found.map(|(count, text, advice)| problem(format!("{text}: {count}."), advice)).collect()
+    }
+}
+
 /// The most severe problems come first.
 pub(super) fn problems(sample: &Sample) -> Vec<Problem> {
     let cores = sample.answers.iter().enumerate();
     let mut found: Vec<_> =
         cores.filter_map(|(number, core)| of_core(number, core.as_ref())).collect();
-    let mut report = |severity, text, advice| found.push(Problem { severity, text, advice });
     if let Some(waiting) = &sample.waiting {
-        report(Severity::NotReady, format!("No cluster yet: {waiting}"), "");
+        let text = format!("No cluster yet: {waiting}");
+        found.push(Problem { severity: Severity::NotReady, text, advice: "" });
         return found;
     }
-    let mut count = |severity, text, advice, count: fn(&CoreMetrics) -> u64| {
-        if let count @ 1.. = sample.cores().map(count).sum::<u64>() {
-            report(severity, format!("{text}: {count}."), advice);
-        }
-    };
-    let advice = "An election takes about a second. If this stays, start the nodes that are down.";
-    count(Severity::NotReady, "Shards without a leader", advice, |core| led_by(core, None));
-    let advice = "They do not vote yet. Wait before you stop another node.";
-    count(Severity::NotReady, "Replicas that are catching up", advice, |core| {
-        core.counters.shards_returning
-    });
-    let advice = "coraclectl status gives the reason.";
-    count(Severity::Warning, "Replicas that have stopped", advice, |core| {
-        core.counters.shards_halted
-    });
-    for down in sample.members.iter().filter(|member| !member.up).map(|member| &member.record) {
-        report(
-            Severity::Warning,
-            format!(
-                "Node {} is down or unreachable at {}:{}.",
-                down.id, down.peer_host, down.peer_port
-            ),
-            "Start it or check the network. If it is lost, use coraclectl replace.",
-        );
+    found.extend(Participation::of(sample).problems());
+    for member in &sample.members {
+        let MemberRecord { id, peer_host, peer_port, .. } = &member.record;
+        let (text, advice) = if sample.cores().any(|core| core.failed_links.contains(id)) {
+            (
+                format!("The link to node {id} at {peer_host}:{peer_port} is down."),
+                "Other nodes reach it. Check the network and firewall between the two nodes.",
+            )
+        } else if !member.up {
+            (
+                format!("Node {id} is down or unreachable at {peer_host}:{peer_port}."),
+                "Start it or check the network. If it is lost, use coraclectl replace.",
+            )
+        } else {
+            continue;
+        };
+        found.push(Problem { severity: Severity::Warning, text, advice });
     }
     found.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     found
@@ -90,4 +131,37 @@ fn of_core(number: usize, core: Option<&CoreMetrics>) -> Option<Problem> {
         Some(_) => return None,
     };
     Some(Problem { severity, text: format!("Core {number} {text}."), advice })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_ready_only_if_all_its_replicas_take_part() {
+        let well = Participation::default();
+        let cases: [(Participation, &[&str]); 7] = [
+            (well, &[]),
+            (Participation { leaderless: 2, ..well }, &["Shards without a leader: 2."]),
+            (Participation { recovering: 1, ..well }, &["Replicas that are catching up: 1."]),
+            (Participation { behind: 3, ..well }, &["Replicas that are behind: 3."]),
+            (
+                Participation { behind: 1, stopped: 1, ..well },
+                &["Replicas that are behind: 1.", "Replicas that have stopped: 1."],
+            ),
+            (
+                Participation { is_removed: true, ..well },
+                &["This node was removed from the cluster."],
+            ),
+            (
+                Participation { is_removed: true, leaderless: 4, ..well },
+                &["This node was removed from the cluster."],
+            ),
+        ];
+        for (node, expected) in cases {
+            let problems = node.problems();
+            assert!(problems.iter().all(|problem| problem.severity == Severity::NotReady));
+            assert_eq!(Vec::from_iter(problems.iter().map(|it| &*it.text)), expected, "{node:?}");
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::fmt::{Arguments, Display, Write as _};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::sample::{LATENCIES, Reading, Sample, led_by};
+use super::sample::{LATENCIES, Reading, Sample, behind, led_by};
 use crate::{Histogram, NodeHandle, ShardMetrics};
 
 pub(super) const TYPE: &str = "text/plain; version=0.0.4";
@@ -28,6 +28,7 @@ const BY_CORE: &[Reading<u64>] = &[
     ("requests_queued", "Requests that the core has not taken yet.", |core| core.requests_queued),
     ("log_backlog_bytes", "Bytes appended and not durable yet.", |core| core.log_backlog_bytes),
     ("peer_backlog_bytes", "Bytes that wait to be sent to peers.", |core| core.peer_backlog_bytes),
+    ("peer_links_failed", "Nodes that only other nodes can reach.", |core| core.failed_links.len() as u64),
     ("log_memory_bytes", "Bytes of log entries in memory.", |core| core.counters.log_memory_bytes),
     ("disk_used_bytes", "Bytes of log and snapshots.", |core| core.counters.disk_bytes),
     ("disk_limit_bytes", "Bytes that they may take; 0 if unknown.", |core| core.disk_limit_bytes),
@@ -37,6 +38,7 @@ const BY_CORE: &[Reading<u64>] = &[
     ("replicas", "Running replicas.", |core| core.shards.len() as u64),
     ("replicas_active", "Replicas that are not quiescent.", |core| core.counters.shards_awake),
     ("replicas_leaderless", "Replicas that know no leader.", |core| led_by(core, None)),
+    ("replicas_behind", "Replicas that have not caught up with their leader.", behind),
     ("replicas_recovering", "Replicas that do not vote yet.", |core| core.counters.shards_returning),
     ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
 ];

@@ -15,6 +15,7 @@ pub(super) struct Sample {
     /// By the number of the core; `None` for one that has not answered.
     pub(super) answers: Vec<Option<CoreMetrics>>,
     pub(super) members: Vec<MemberStatus>,
+    pub(super) is_removed: bool,
     pub(super) waiting: Option<Waiting>,
 }
 
@@ -25,15 +26,15 @@ impl Sample {
         let cores: Vec<_> =
             node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
         let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));
+        let answers = cores.into_iter().map(|answer| answer().flatten()).collect();
+        let (removed, members): (Vec<_>, Vec<_>) =
+            members().into_iter().flatten().partition(|member| member.record.removed);
         Self {
             taken,
             node: node.id(),
-            answers: cores.into_iter().map(|answer| answer().flatten()).collect(),
-            members: members()
-                .into_iter()
-                .flatten()
-                .filter(|member| !member.record.removed)
-                .collect(),
+            answers,
+            members,
+            is_removed: removed.iter().any(|member| member.record.id == node.id()),
             waiting: waiting().flatten(),
         }
     }
@@ -57,6 +58,11 @@ fn ask<T>(question: impl Future<Output = T>, deadline: Instant) -> impl FnOnce()
 /// The number of replicas of a core that have this leader.
 pub(super) fn led_by(core: &CoreMetrics, leader: Option<NodeId>) -> u64 {
     core.shards.iter().filter(|shard| shard.leader == leader).count() as u64
+}
+
+/// The number of replicas of a core that have a leader and have not caught up with it.
+pub(super) fn behind(core: &CoreMetrics) -> u64 {
+    core.shards.iter().filter(|shard| shard.leader.is_some() && !shard.is_caught_up).count() as u64
 }
 
 /// Name, description, and the way to read a value.

@@ -10,6 +10,7 @@ mod support;
 
 mod addresses;
 mod blocked_log;
+mod catch_up;
 mod clients;
 mod clients_restart;
 mod crash;

@@ -13,7 +13,7 @@ use crate::support::wait::{self, SOON};
 
 const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/monitoring/alerts.yml");
 
-fn port(cluster: &Cluster, id: u64) -> u16 {
+pub fn port(cluster: &Cluster, id: u64) -> u16 {
     cluster.admin_address(id).port() + 1
 }
 
@@ -31,7 +31,7 @@ fn start() -> Cluster {
 
 /// Waits for a page with this status and this text in it.
 #[track_caller]
-fn page(port: u16, path: &str, status: u16, text: &str) -> String {
+pub fn page(port: u16, path: &str, status: u16, text: &str) -> String {
     wait::until(&format!("{status} with {text:?} from {path}"), 2 * SOON, || {
         let (found, body) = http::request(port, &format!("GET {path}"), "")?;
         if found == status && body.contains(text) {

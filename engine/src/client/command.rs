@@ -14,6 +14,7 @@ use crate::client::trace::Trace;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::pending::Pending;
 use crate::raft::membership::{NodeSet, Reconfiguration};
+use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
     LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
@@ -91,6 +92,8 @@ pub(crate) enum Command {
     },
     /// A snapshot of the shard's state is wanted, as of now or later; its index is the answer.
     Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, SnapshotRequestError>> },
+    /// The files of a snapshot were found damaged.
+    SnapshotDamaged(SnapshotId),
     /// Leadership is to go to this node, or to anybody; who leads is the answer.
     Transfer { shard: ShardId, to: Option<NodeId>, answer: TransferAnswer },
     // Of the whole core.
@@ -157,6 +160,7 @@ impl Command {
             Self::CoreStatus(_)
             | Self::Metrics { .. }
             | Self::Trace { .. }
+            | Self::SnapshotDamaged(_)
             | Self::Members(_)
             | Self::Subscribe(_)
             | Self::Set { .. }

@@ -23,6 +23,7 @@ use crate::client::trace::Trace;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
 use crate::pending::Pending;
 use crate::raft::membership::Reconfiguration;
+use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
     LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
@@ -236,6 +237,12 @@ impl RemoteCore {
             Ok(()) => pending,
             Err(_) => Pending::ready(Err(SnapshotRequestError::Overloaded(FULL))),
         }
+    }
+
+    /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new one. The report is
+    /// dropped if the mailbox is full.
+    pub fn report_damaged_snapshot(&self, id: SnapshotId) {
+        drop(self.0.post(Command::SnapshotDamaged(id)));
     }
 
     /// Like [`CoreHandle::transfer_leadership`](crate::core::CoreHandle::transfer_leadership).

@@ -106,6 +106,8 @@ pub struct CoreMetrics {
     pub disk_is_stalled: bool,
     /// The log has failed.
     pub log_has_failed: bool,
+    /// The nodes that this core cannot reach although other nodes can.
+    pub failed_links: Vec<NodeId>,
     /// The shards that have a running replica here.
     pub shards: Vec<ShardMetrics>,
 }
@@ -122,6 +124,8 @@ pub struct ShardMetrics {
     pub leader: Option<NodeId>,
     /// Entries in its log that are not applied yet.
     pub unapplied: u64,
+    /// Whether it has a leader, and stores and applies entries about as fast as the shard commits them.
+    pub is_caught_up: bool,
     /// Bytes of its entries on disk, if sizes were asked for.
     pub log_bytes: Option<u64>,
     /// Bytes of its newest snapshot, if sizes were asked for.

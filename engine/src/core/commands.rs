@@ -16,6 +16,7 @@ impl<E: Env> Core<E> {
                 self.on_propose(shard, payload, accepted, answer.into());
             }
             Command::Snapshot { shard, answer } => self.on_snapshot_request(shard, answer),
+            Command::SnapshotDamaged(id) => self.on_snapshot_damaged(id),
             Command::Reconfigure { shard, change, answer } => {
                 let error = match self.position_of(shard) {
                     Some(_) if self.failed => ProposeError::StorageFailed(self.failure_text()),

@@ -191,15 +191,12 @@ impl<E: Env> Core<E> {
         let never = self.snapshots.scheduler.is_unsupported(id) || shard.halted().is_some();
         let possible = !busy && self.snapshots.scheduler.is_possible(id, now);
         let keep = self.config.tiers.keep_log_time;
-        let followers = shard.raft.followers().filter(|follower| follower.matched < snapshot);
+        let followers = shard.raft.followers().filter(|it| it.matched < snapshot && !it.snapshot);
         let slow = followers.map(|follower| Pin {
             index: follower.matched.next(),
             until: follower.contact.saturating_add(keep),
         });
-        let offered = shard
-            .raft
-            .offered()
-            .map(|(_, index)| Pin { index: index.next(), until: now.saturating_add(keep) });
+        let offered = shard.raft.catching_up().map(|(_, index)| Pin::catching_up(index));
         let least = 2 * BLOCK_BYTES as u64; // a chunk and the manifest
         let next_bytes =
             self.snapshots.store.newest_disk_bytes(id).max(least).saturating_add(grown);

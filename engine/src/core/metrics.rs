@@ -74,6 +74,7 @@ impl Meter {
 impl<E: Env> Core<E> {
     pub(crate) fn metrics(&self, with_sizes: bool) -> CoreMetrics {
         let (meter, queues) = (&self.meter, self.look(None).queues);
+        let now = self.env.now();
         let runs_here = |replica: &&Replica| {
             replica.halted().is_none() && replica.raft.configuration().is_member(self.config.node)
         };
@@ -88,6 +89,7 @@ impl<E: Env> Core<E> {
                 term,
                 leader,
                 unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
+                is_caught_up: replica.is_caught_up(now),
                 log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
                 snapshot_bytes: with_sizes.then(snapshot),
             }
@@ -113,6 +115,7 @@ impl<E: Env> Core<E> {
             disk_is_full: self.is_log_full() || self.maintenance.refuses(),
             disk_is_stalled: self.stall.is_stalled(),
             log_has_failed: self.failed,
+            failed_links: self.leader_hints.failed_links(),
             shards: self.shards.iter().filter(runs_here).map(of_shard).collect(),
         }
     }

@@ -88,11 +88,16 @@ impl<E: Env> Core<E> {
     }
 
     /// Whether a follower that lacks everything from `first` on should rather have the newest snapshot: one
-    /// that has lost its data, or whose part of the log is larger than the state by far.
+    /// that has lost its data, or whose part of the log is larger than the state by far. A follower that has just
+    /// installed a snapshot continues from the log: under steady writes, the next snapshot would be as outdated on arrival.
     pub(crate) fn is_snapshot_cheaper(&self, at: usize, to: NodeId, first: LogIndex) -> bool {
         let shard = &self.shards[at];
         let Some(newest) = self.snapshots.store.newest(shard.id) else { return false };
         if newest.id.index < first || shard.raft.snapshot().is_none() {
+            return false;
+        }
+        if shard.raft.catching_up().any(|(node, _)| node == to) {
+            sometimes!(log_preferred_after_snapshot);
             return false;
         }
         let mut followers = shard.raft.followers();
@@ -239,6 +244,13 @@ impl<E: Env> Core<E> {
     /// Gives up a shard's log up to `index`, which its newest snapshot covers.
     pub(crate) fn compact(&mut self, at: usize, index: LogIndex) {
         let shard = &mut self.shards[at];
+        for (node, _) in shard.raft.catching_up().filter(|(_, first)| *first <= index) {
+            tracing::warn!(
+                shard = %shard.id,
+                "cannot keep the log that node {node} needs to catch up, so it will get another snapshot; if this \
+                 repeats, raise log_disk_mib or transfer_mib_per_s"
+            );
+        }
         let Some(base) = shard.raft.compact_to(index) else { return };
         shard.ready.base = Some(base);
         self.touch(at);

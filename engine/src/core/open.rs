@@ -336,7 +336,7 @@ impl<E: Env> Core<E> {
             SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default());
         let handle = CoreHandle::new(commands.clone());
         let clients = ClientService::new(handle, config.cores, config.election_timeout);
-        manager.start(&env, listener, Some(service), clients);
+        manager.start(&env, listener, Some(service.clone()), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
             manager.join(&env, address);
         }
@@ -351,6 +351,7 @@ impl<E: Env> Core<E> {
             store,
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
+            service,
             unreadable,
             rotten: BTreeMap::new(),
             transfers,
@@ -389,6 +390,7 @@ impl<E: Env> Core<E> {
             touched: Vec::new(),
             connections: BTreeMap::new(),
             liveness,
+            leader_hints: Default::default(),
             hooks: Hooks::default(),
             counters: CoreCounters::default(),
             recovery,

@@ -28,6 +28,10 @@ impl<E: Env> Core<E> {
         let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else {
             return self.note_leader_elsewhere(connection, shard, &message);
         };
+        // Also from messages that are dropped: a replica with a full disk falls behind.
+        if let Some(request) = self.shards[at].observe_leader(&message) {
+            self.send(at, connection.peer.node, request);
+        }
         if self.failed || !self.can_take(&message) {
             self.counters.messages_dropped += 1;
             return;
@@ -73,7 +77,9 @@ impl<E: Env> Core<E> {
             return connection.close();
         }
         self.send_book(&connection);
-        self.connections.insert(peer, connection);
+        if self.connections.insert(peer, connection).is_some() {
+            self.forget_lag_behind(peer);
+        }
         let (interval, timeout) = (self.config.heartbeat_interval, self.config.election_timeout);
         let detector = match &self.detectors {
             Some(make) => make(peer.node, self.env.now()),
@@ -93,9 +99,21 @@ impl<E: Env> Core<E> {
         self.connections.remove(&peer);
         self.liveness.end_watch(peer);
         self.note_member_up(peer.node);
+        self.forget_lag_behind(peer);
         let heard = connection.heard_at.get();
         self.step_shards_of(peer, |node| raft::Event::PeerSuspected { node, heard });
         self.step_shards_of(peer, |node| raft::Event::PeerUnreachable { node });
+    }
+
+    /// Resets the lag of the replicas that follow a leader on `peer`, after messages from it may have been lost.
+    fn forget_lag_behind(&mut self, peer: PeerCore) {
+        let view = self.cluster.view.borrow();
+        for shard in &mut self.shards {
+            let is_there = view.core_of(peer.node, shard.id) == Some(peer.core);
+            if is_there && shard.raft.leader() == Some(peer.node) {
+                shard.forget_lag();
+            }
+        }
     }
 
     pub(crate) fn note_member_up(&mut self, node: NodeId) {

@@ -77,6 +77,7 @@ impl<E: Env> Core<E> {
             shard.step(raft::Event::Tick { now });
             shard.give_up_on_lost(now, 2 * self.config.election_timeout);
             shard.refuse_late_reads(now);
+            shard.track_lag(now);
             self.touch(at);
             let shard = &mut self.shards[at];
             shard.ticking = shard.raft.needs_ticks() || shard.is_busy();
@@ -207,7 +208,7 @@ impl<E: Env> Core<E> {
 
     pub(crate) fn publish_leadership(&mut self, at: usize) {
         let shard = self.shards[at].id;
-        let (term, leader) = self.shards[at].leadership();
+        let (term, leader) = self.leader_hints.complete(shard, self.shards[at].leadership());
         self.note_leader(shard, term, leader);
     }
 
@@ -215,7 +216,9 @@ impl<E: Env> Core<E> {
     pub(crate) fn disown_shards(&mut self) {
         for at in 0..self.shards.len() {
             let (shard, (term, _)) = (self.shards[at].id, self.shards[at].leadership());
-            self.note_leader(shard, term, None);
+            // A hint may have moved the view to a later term.
+            let (shown, _) = self.cluster.view.borrow().leaders[shard.0 as usize];
+            self.note_leader(shard, term.max(shown), None);
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::snapshot::installer::{self, Pulled, Puller, RestoreError, Restored, S
 use crate::snapshot::scheduler::{self, SnapshotScheduler, TakeError, Taken};
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::transfer::pull::PullError;
+use crate::snapshot::transfer::serve::SnapshotService;
 use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, WriteError};
 use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
 
@@ -27,10 +28,10 @@ pub(crate) struct Snapshots<D: Disk> {
     pub(crate) store: SnapshotStore<D>,
     pub(crate) scheduler: SnapshotScheduler,
     pub(crate) installer: SnapshotInstaller,
+    pub(crate) service: Rc<SnapshotService<D>>,
     /// Snapshots that could not be restored at start. Each is given up when its shard goes on without it.
     pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
-    /// Snapshots of which a chunk could not be read for a follower, and whether they were given up: others have
-    /// to take their place.
+    /// Snapshots that turned out damaged and are not replaced yet, and whether they were discarded.
     pub(crate) rotten: BTreeMap<SnapshotId, bool>,
     /// What all transfers of this core take their bandwidth from.
     pub(crate) transfers: Rc<TransferBudget>,
@@ -164,7 +165,6 @@ impl<E: Env> Core<E> {
                 if let Some(at) = self.position_of(shard) {
                     let configuration = manifest.configuration.clone();
                     self.step(at, raft::Event::Snapshot { index, term, configuration });
-                    self.withdraw_rotten(at);
                     self.snapshots.rotten.remove(&taken.id);
                 }
                 self.remove_older_snapshots(shard);
@@ -190,20 +190,35 @@ impl<E: Env> Core<E> {
         });
     }
 
-    /// Has new snapshots take the place of those that followers can't be given, because a chunk is damaged. The
-    /// state is whole. One of the same index can be taken only when the damaged one is gone.
+    /// A reader outside of this core has found a snapshot damaged.
+    pub(crate) fn on_snapshot_damaged(&mut self, id: SnapshotId) {
+        if self.snapshots.store.manifest(id).is_some() && !self.failed {
+            self.snapshots.store.note_rot(id);
+            self.replace_rotten();
+        }
+    }
+
+    /// Replaces damaged snapshots with new ones of the state, which is intact. If nothing was applied since, the new
+    /// snapshot has the same file names, so the damaged one is discarded and unpinned first.
     pub(crate) fn replace_rotten(&mut self) {
-        let found = self.snapshots.store.take_rotten().into_iter().map(|id| (id, false));
-        let rotten: Vec<_> =
-            std::mem::take(&mut self.snapshots.rotten).into_iter().chain(found).collect();
+        let mut rotten = std::mem::take(&mut self.snapshots.rotten);
+        for id in self.snapshots.store.take_rotten() {
+            rotten.entry(id).or_insert(false);
+        }
         for (id, given_up) in rotten {
             let Some(at) = self.position_of(id.shard) else { continue };
-            let newest = self.snapshots.store.newest(id.shard).map(|manifest| manifest.id);
-            let replaced = newest.is_some_and(|new| new != id && new.index >= id.index);
-            if replaced || self.shards[at].halted().is_some() || self.shards[at].raft.is_damaged() {
+            if self.shards[at].halted().is_some() || self.shards[at].raft.is_damaged() {
                 continue;
             }
-            let discards = !given_up && self.shards[at].applied() <= id.index;
+            self.snapshots.service.release(id);
+            let newest = self.snapshots.store.newest(id.shard).map(|manifest| manifest.id);
+            if newest.is_some_and(|new| new != id && new.index >= id.index) {
+                self.withdraw_offers_of(at, id);
+                self.remove_older_snapshots(id.shard);
+                continue;
+            }
+            let is_current = self.shards[at].applied() <= id.index;
+            let discards = !given_up && is_current;
             if discards {
                 sometimes!(snapshot_rotten_given_up);
                 let store = self.snapshots.store.clone();
@@ -212,7 +227,7 @@ impl<E: Env> Core<E> {
                         tracing::warn!("{id} could not be removed: {error}");
                     }
                 });
-            } else if !given_up || newest != Some(id) {
+            } else if !is_current || !self.snapshots.store.holds(id) {
                 self.snapshots.scheduler.want(id.shard, self.env.now());
             }
             self.snapshots.rotten.insert(id, given_up || discards);
@@ -234,15 +249,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Followers that were offered a snapshot which is damaged are offered the one that took its place.
-    fn withdraw_rotten(&mut self, at: usize) {
-        let shard = self.shards[at].id;
-        let is_rotten =
-            |index| self.snapshots.rotten.keys().any(|id| (id.shard, id.index) == (shard, index));
-        let raft = &self.shards[at].raft;
-        let offered = raft.offered().filter(|(_, index)| is_rotten(*index));
+    /// Withdraws the offers of a snapshot, so that those followers are offered the newest one.
+    fn withdraw_offers_of(&mut self, at: usize, id: SnapshotId) {
+        let offered = self.shards[at].raft.offered().filter(|(_, index)| *index == id.index);
         for node in offered.map(|(node, _)| node).collect::<Vec<_>>() {
             self.shards[at].raft.withdraw_offer(node);
+            self.touch(at); // the end of the turn unpins the files
         }
     }
 
@@ -275,7 +287,8 @@ impl<E: Env> Core<E> {
         let pins = &mut self.snapshots.offered;
         let before = pins.len();
         pins.retain(|(shard, node), pin| {
-            *shard != id || offered.contains(&(*node, pin.id().index))
+            let is_discarded = || self.snapshots.store.manifest(pin.id()).is_none();
+            *shard != id || offered.contains(&(*node, pin.id().index)) && !is_discarded()
         });
         if raft.is_offer_awaited() {
             self.snapshots.scheduler.want(id, self.env.now());

@@ -13,6 +13,9 @@
 //! | Snapshot | above 2 | 3/4 | snapshots | gets snapshots; is rewritten if it is at most 1/2 of it, or at most 1/2 of the log is alive |
 //! | Refuse | | 1 | snapshots | the same; the caller refuses proposals and entries |
 //!
+//! While a follower [catches up](Pin::catching_up) from a snapshot, the first ratio raises the level to Compact at most.
+//! So only the budget takes the log away from such a follower.
+//!
 //! Above the budget there is a reserve for what goes on at the last level: votes, truncation, bases, and
 //! what is written again. The largest snapshot that may be taken next counts as if it were there: what lets go of the
 //! log must find room itself.
@@ -70,6 +73,14 @@ pub struct Pin {
     pub until: Duration,
 }
 
+impl Pin {
+    /// Creates a pin for a follower that catches up from a snapshot. It holds for as long as the disk budget allows.
+    #[must_use]
+    pub fn catching_up(index: LogIndex) -> Self {
+        Self { index, until: Duration::MAX }
+    }
+}
+
 /// What a replica can say of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardState {
@@ -106,6 +117,11 @@ impl ShardStates {
     pub fn get(&self, shard: ShardId) -> Option<&ShardState> {
         let at = self.0.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
         Some(&self.0[at].1)
+    }
+
+    /// Returns whether any shard has a follower that catches up from a snapshot.
+    fn is_any_catching_up(&self) -> bool {
+        self.0.iter().flat_map(|(_, state)| &state.pins).any(|pin| pin.until == Duration::MAX)
     }
 
     /// What the next snapshot may take, whichever it is, and what one of `running` may take that has `written` bytes:
@@ -475,9 +491,10 @@ impl<'a> Situation<'a> {
         let snapshots = self.snapshot_bytes.saturating_add(self.next_snapshot_bytes);
         let used = log.saturating_add(snapshots);
         let budget = self.budget.bytes;
+        let is_too_long = log > 2 * target && !self.shards.is_any_catching_up();
         if used >= budget {
             Pressure::Refuse
-        } else if log > 2 * target || used >= budget / 4 * 3 {
+        } else if is_too_long || used >= budget / 4 * 3 {
             Pressure::Snapshot
         } else if log > target {
             Pressure::Compact

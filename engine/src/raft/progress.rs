@@ -90,6 +90,8 @@ pub(super) struct Progress {
     pub(super) goal: Option<LogIndex>,
     pub(super) readmitting: Option<Readmitting>,
     pub(super) fetching: Fetching,
+    /// It has installed the offered snapshot, and has not yet been sent all the entries after it.
+    pub(super) follows_snapshot: bool,
     /// The newest round of reads it has confirmed.
     pub(super) round: u64,
     /// The newest round of heartbeats in answer to which it keeps quiet; see `lease.rs`.
@@ -120,6 +122,7 @@ const NOTHING: Progress = Progress {
     goal: None,
     readmitting: None,
     fetching: Fetching::Idle,
+    follows_snapshot: false,
     round: 0,
     quiet_round: 0,
     asleep: false,
@@ -221,6 +224,7 @@ impl Progress {
         self.inflight.messages.clear();
         self.inflight.bytes = 0;
         self.fetching = Fetching::Idle;
+        self.follows_snapshot = false;
         self.state = State::Snapshot { offer };
     }
 
@@ -230,6 +234,7 @@ impl Progress {
         (self.matched, self.counted) = (LogIndex(0), LogIndex(0));
         self.returning = Some(incarnation);
         self.goal = None;
+        self.follows_snapshot = false;
         if !matches!(self.state, State::Snapshot { .. }) {
             self.next = self.next.min(last_index);
             self.probe_again();
@@ -250,7 +255,8 @@ impl Progress {
                 self.next = self.next.max(self.matched.next());
                 self.free_inflight(config);
             }
-            State::Snapshot { .. } if self.matched >= base => {
+            State::Snapshot { offer } if self.matched >= base => {
+                self.follows_snapshot = offer.is_some_and(|(index, _)| self.matched >= index);
                 self.state = State::Replicate;
                 self.next = self.matched.next();
             }

@@ -13,6 +13,9 @@
 //! beyond it when it has no space; then the follower is offered the newest one when it is done, or
 //! at once after [`Raft::withdraw_offer`]. A follower that is silent for several election timeouts pins nothing.
 //!
+//! After the snapshot, the follower must get the rest from the log, or it would never catch up under steady writes. So it
+//! stays [catching up](Raft::catching_up) until it has been sent the whole log, or falls silent.
+//!
 //! An old snapshot is a poor offer: behind it comes a long log. So the owner may hold offers back
 //! ([`Raft::hold_offers`]) while it takes a new one, which goes to whoever waits as soon as it is durable.
 //!
@@ -94,6 +97,18 @@ impl Raft {
         })
     }
 
+    /// Returns the followers that fetch a snapshot or the entries after it, each with the first entry that it needs. The
+    /// owner should keep the log from there on, and should not prefer another snapshot for them. Followers whose entries
+    /// are gone already are left out.
+    pub fn catching_up(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        let leads = self.role == Role::Leader;
+        let installed =
+            self.peers.iter().filter(move |peer| leads && peer.progress.follows_snapshot);
+        let all = self.offered().chain(installed.map(|peer| (peer.id, peer.progress.matched)));
+        let kept = all.filter(|(_, index)| *index >= self.log.base_index());
+        kept.map(|(node, index)| (node, index.next()))
+    }
+
     /// The owner does not have the snapshot any more that it offers `node`: the next offer is of the
     /// newest one.
     pub fn withdraw_offer(&mut self, node: NodeId) {
@@ -169,13 +184,15 @@ impl Raft {
         }
     }
 
-    /// With each periodic heartbeat. Whoever is silent for long pins no snapshot.
+    /// With each periodic heartbeat. A follower that is silent for long pins neither a snapshot nor the log.
     pub(super) fn repeat_offer(&mut self, place: usize, ready: &mut Ready) {
         let progress = &mut self.peers[place].progress;
+        let silence_max = self.config.election_timeout * OFFER_SILENCE_TIMEOUTS;
+        let is_heard = self.now < progress.contact + silence_max;
+        progress.follows_snapshot &= is_heard && progress.next <= self.log.last_index();
         match progress.state {
             State::Snapshot { offer: Some(_) } => {
-                let patience = self.config.election_timeout * OFFER_SILENCE_TIMEOUTS;
-                if self.now < progress.contact + patience {
+                if is_heard {
                     self.send_offer(place, ready);
                 } else {
                     sometimes!(snapshot_unpinned);

@@ -179,6 +179,11 @@ impl<D: Disk> SnapshotStore<D> {
         state.held.get(&id).filter(|held| !held.discarded).map(|held| held.manifest.clone())
     }
 
+    /// Returns whether the store has this snapshot, including one that was discarded and is still pinned.
+    pub(crate) fn holds(&self, id: SnapshotId) -> bool {
+        self.0.state.borrow().held.contains_key(&id)
+    }
+
     /// Notes that a chunk of this snapshot was found damaged when it was read for somebody else.
     pub fn note_rot(&self, id: SnapshotId) {
         self.0.state.borrow_mut().rotten.insert(id);

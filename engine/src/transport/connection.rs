@@ -8,6 +8,7 @@
 //! peer connects.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -24,7 +25,10 @@ use crate::raft::Message;
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
-use crate::transport::wire::{CANDIDACY_SINCE, Frame, FrameDecoder, NodeHeartbeat, OutBuf};
+use crate::transport::wire::{
+    AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, LEADERS_SINCE, LeaderReport,
+    NodeHeartbeat, OutBuf,
+};
 use crate::{CoreId, NodeId, ShardId};
 
 /// One core of one peer.
@@ -68,6 +72,19 @@ pub(crate) struct Endpoint {
     pub(crate) limits: Rc<Limits>,
 }
 
+/// The leader queries and reports that the loop has not seen yet: at most one of each per member.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderInbox {
+    pub(crate) queries: BTreeSet<NodeId>,
+    pub(crate) reports: BTreeMap<NodeId, LeaderReport>,
+}
+
+impl LeaderInbox {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queries.is_empty() && self.reports.is_empty()
+    }
+}
+
 /// An established connection.
 pub(crate) struct PeerConnection {
     pub(crate) peer: PeerCore,
@@ -89,6 +106,7 @@ pub(crate) struct PeerConnection {
     /// The log of the program has told of that.
     told_of_space: Cell<bool>,
     pub(crate) frames_in: Cell<u64>,
+    pub(crate) leader_inbox: RefCell<LeaderInbox>,
 }
 
 impl fmt::Debug for PeerConnection {
@@ -119,6 +137,7 @@ impl PeerConnection {
             lacks_space: Cell::new(false),
             told_of_space: Cell::new(false),
             frames_in: Cell::new(0),
+            leader_inbox: RefCell::default(),
         }
     }
 
@@ -159,6 +178,27 @@ impl PeerConnection {
             tracing::error!(peer = %self.peer, "the address book was not sent: {error}");
         }
         true
+    }
+
+    /// Asks the peer which shards `node` leads.
+    pub(crate) fn send_leader_query(&self, node: NodeId) {
+        self.send_leader_frame(|out| out.push_leader_query(node));
+    }
+
+    /// Answers a leader query.
+    pub(crate) fn send_leader_report(&self, report: &LeaderReport) {
+        self.send_leader_frame(|out| out.push_leader_report(report));
+    }
+
+    /// Queues a frame if the peer understands it and there is room. Queries are repeated, so a loss does no harm.
+    fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) {
+        if self.protocol >= LEADERS_SINCE
+            && !self.is_closed()
+            && !self.is_full()
+            && let Err(error) = push(&mut self.out.borrow_mut())
+        {
+            tracing::error!(peer = %self.peer, "leader query or report not sent: {error}");
+        }
     }
 
     /// Gives back the memory of a buffer that was long and is empty now.
@@ -245,7 +285,7 @@ async fn receive<E: Env>(
     let mut decoder = FrameDecoder::new();
     loop {
         loop {
-            match decoder.decode(&mut buf) {
+            match decoder.decode_any(&mut buf) {
                 Ok(Some(frame)) => {
                     connection.frames_in.set(connection.frames_in.get() + 1);
                     if let Some(reason) = accept(own, connection, frame).await {
@@ -275,7 +315,27 @@ async fn receive<E: Env>(
     }
 }
 
-async fn accept(own: &Endpoint, connection: &Rc<PeerConnection>, frame: Frame) -> Option<String> {
+async fn accept(
+    own: &Endpoint,
+    connection: &Rc<PeerConnection>,
+    frame: AnyFrame,
+) -> Option<String> {
+    let is_member = |node| own.cluster.view.borrow().member(node).is_some();
+    let frame = match frame {
+        AnyFrame::Basic(frame) => frame,
+        AnyFrame::LeaderQuery(node) => {
+            if is_member(node) {
+                connection.leader_inbox.borrow_mut().queries.insert(node);
+            }
+            return None;
+        }
+        AnyFrame::LeaderReport(report) => {
+            if is_member(report.node) {
+                connection.leader_inbox.borrow_mut().reports.insert(report.node, report);
+            }
+            return None;
+        }
+    };
     match frame {
         Frame::Raft { shard, message } => {
             // While too many are queued this waits, and TCP holds the peer back.

@@ -239,15 +239,6 @@ impl ConnectionManager {
         self.connections.borrow().values().for_each(|connection| connection.close());
     }
 
-    /// Whether this core and `core` of a node with `cores` cores have a shard in common.
-    fn shares_shards(&self, core: CoreId, cores: u16) -> bool {
-        let shards = self.own.shards;
-        (0..shards).map(ShardId).any(|shard| {
-            CoreId::hosting(shard, shards, cores) == core
-                && CoreId::hosting(shard, shards, self.own.cores) == self.own.core
-        })
-    }
-
     /// Why `hello` is not welcome, if it is not.
     fn refusal(
         &self,

@@ -352,6 +352,47 @@ fn offers_that_are_held_back_are_of_the_next_snapshot() {
     assert_eq!(raft.offered().collect::<Vec<_>>(), [(NodeId(3), LogIndex(5))]);
 }
 
+#[test]
+fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent() {
+    let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
+    elect(&mut raft);
+    tell(&mut raft, 2, accepted(3, 5));
+    let (index, term) = (LogIndex(3), Term(2));
+    step(&mut raft, Event::Snapshot { index, term, configuration: configuration() });
+    raft.compact_to(index).unwrap();
+    raft.evict_to(LogIndex(5));
+    let (prev_index, hint_index, hint_term) = (LogIndex(4), LogIndex(0), Term(0));
+    let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
+    let reply = AppendReply { term: Term(3), outcome, standing: VotingStatus::Member };
+    tell(&mut raft, 3, Message::AppendReply(reply));
+    let needs = |raft: &Raft| raft.catching_up().collect::<Vec<_>>();
+    let beats = |raft: &mut Raft, count: u64| {
+        for beat in 1..=count {
+            tell(raft, 2, accepted(3, 5));
+            step(raft, Event::Tick { now: Duration::from_millis(10_000 + 100 * beat) });
+        }
+        assert_eq!(raft.role(), Role::Leader);
+    };
+    assert_eq!(needs(&raft), [(NodeId(3), LogIndex(4))], "it fetches the snapshot");
+    tell(&mut raft, 3, accepted(3, 3));
+    beats(&mut raft, 2);
+    assert_eq!(needs(&raft), [(NodeId(3), LogIndex(4))], "it waits for entries from the disk");
+
+    let mut silent = raft.clone();
+    beats(&mut silent, 100);
+    assert_eq!(needs(&silent), []);
+
+    let mut outrun = raft.clone();
+    let (index, term) = (LogIndex(5), Term(3));
+    step(&mut outrun, Event::Snapshot { index, term, configuration: configuration() });
+    outrun.compact_to(index).unwrap();
+    assert_eq!(needs(&outrun), []);
+
+    tell(&mut raft, 3, accepted(3, 5));
+    beats(&mut raft, 4);
+    assert_eq!(needs(&raft), []);
+}
+
 /// If nothing comes of the snapshot that was to be taken, the old one is offered with the next heartbeat.
 #[test]
 fn offers_that_are_no_longer_held_back_are_of_the_newest_snapshot() {

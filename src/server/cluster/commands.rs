@@ -88,7 +88,8 @@ fn shard_node(node: &ClusterNode, role: &str, out: &mut Writer<'_>) {
     out.text("replication-offset");
     out.integer(0);
     out.text("health");
-    out.text(if node.up { "online" } else { "failed" });
+    // Clients may reach a leader that this node cannot reach, and they avoid nodes that have failed.
+    out.text(if node.up || !node.ranges.is_empty() { "online" } else { "failed" });
 }
 
 fn nodes(topology: &Topology) -> String {

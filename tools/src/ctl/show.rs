@@ -165,10 +165,32 @@ fn absent(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().filter_map(line).collect()
 }
 
+/// Pairs of nodes that both answer, and of which at least one has no connection to the other.
+fn failed_links(cluster: &Cluster) -> Vec<String> {
+    let heard = |id: &NodeId| {
+        let heard = cluster.nodes.get(id)?.heard.as_ref().ok()?;
+        heard.status.waits_for.is_none().then_some(heard)
+    };
+    let mut pairs = BTreeSet::new();
+    for id in cluster.nodes.keys() {
+        let members = heard(id).into_iter().flat_map(|heard| &heard.members);
+        let down = members.filter(|it| !it.up && !it.removed).map(|member| NodeId(member.id));
+        let running = down.filter(|other| heard(other).is_some());
+        pairs.extend(running.map(|other| (other.min(*id), other.max(*id))));
+    }
+    let line = |(a, b)| {
+        format!(
+            "nodes {a} and {b} are up, but not connected to each other: if this stays, check the network between them"
+        )
+    };
+    pairs.into_iter().map(line).collect()
+}
+
 /// What somebody should look into, a line for each.
 #[must_use]
 pub fn problems(cluster: &Cluster) -> Vec<String> {
     let mut lines = absent(cluster);
+    lines.extend(failed_links(cluster));
     for (id, node) in &cluster.nodes {
         let Ok(heard) = &node.heard else { continue };
         for core in &heard.status.cores {

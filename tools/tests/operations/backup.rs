@@ -6,6 +6,7 @@ use std::thread;
 use crate::assert_has;
 use crate::site::{Site, say, until_has, words};
 use crate::support::client::{Client, Effect};
+use crate::support::snapshots::damage;
 use crate::support::wait::{self, SOON};
 
 /// Keys of one tag. The write number `n` goes to key `n % RING`, so at any moment they hold the last `RING` numbers.
@@ -110,6 +111,24 @@ fn a_restore_that_cannot_be_right_writes_nothing() {
     std::fs::remove_file(site.path("copy/backup.json")).unwrap();
     refused("not a finished backup");
     assert_eq!(say(&mut site.log_in(1, "pw"), "DBSIZE"), "0");
+}
+
+#[test]
+fn a_backup_replaces_a_damaged_snapshot() {
+    let site = Site::with(1, "--shards 1");
+    ask(&mut site.client(), "SET a 1");
+    site.ctl("backup whole").unwrap();
+    for (kind, position) in [("chunks", 3), ("manifest", 30)] {
+        let files = std::fs::read_dir(site.path("node-1/core-000")).unwrap();
+        let mut files = files.map(|file| file.unwrap().path());
+        damage(
+            &files.find(|file| file.extension().is_some_and(|it| it == kind)).unwrap(),
+            position,
+        );
+        assert_has(site.ctl(&format!("backup {kind}")).unwrap(), "1 key");
+        assert_has(site.ctl(&format!("restore {kind} --check")).unwrap(), "whole");
+    }
+    site.wait_for_log(1, "is damaged and will be replaced");
 }
 
 #[test]

@@ -230,6 +230,23 @@ fn a_follower_is_waited_for_until_its_time_is_over() {
 }
 
 #[test]
+fn a_follower_that_catches_up_keeps_the_log_until_the_budget_is_short() {
+    let mut world = World::new(budget(64), 5);
+    let base = |world: &World| world.index.shard(ShardId(0)).unwrap().base().0;
+    replica(&mut world, 0).state.pins = vec![Pin::catching_up(LogIndex(10))];
+    while world.used() < 47 * SEGMENT {
+        world.propose(ShardId(0), 4, 8000);
+        world.turn();
+        assert!(base(&world) < LogIndex(10), "at {} bytes", world.used());
+    }
+    for _ in 0..1000 {
+        assert!(world.propose(ShardId(0), 4, 8000), "the pin never stops writes");
+        world.turn();
+    }
+    assert!(base(&world) > LogIndex(10) && world.highest <= 50 * SEGMENT, "{}", world.highest);
+}
+
+#[test]
 fn what_is_kept_behind_a_snapshot_is_about_as_much_as_is_asked_for() {
     let mut world = World::new(budget(64), 5);
     world.budget.keep_log_bytes = 2 * SEGMENT;

@@ -382,6 +382,11 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
+    /// Stops keeping a snapshot for pullers that may come back.
+    pub(crate) fn release(&self, id: SnapshotId) {
+        self.lingering.borrow_mut().retain(|_, (pin, _)| pin.id() != id);
+    }
+
     /// Removes what was kept of a shard and is outdated.
     async fn remove_older(&self, shard: ShardId) {
         if let Err(error) = self.store.remove_older(shard).await {

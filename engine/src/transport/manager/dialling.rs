@@ -1,5 +1,7 @@
 //! How a core reaches the other nodes: it introduces itself at their core 0, and dials their cores if that is its task.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::pin::pin;
 use std::rc::Rc;
@@ -14,10 +16,14 @@ use crate::transport::manager::bell::{Bell, Heard};
 use crate::transport::manager::{
     ConnectionManager, DialError, Peer, Purpose, read_book, say_hello,
 };
-use crate::{CoreId, NodeId};
+use crate::{CoreId, NodeId, ShardId};
 
-/// Learns a member's core count from its core 0, and starts to dial its cores if that is ours to do. Core 0 introduces
-/// itself again whenever there is no connection, or the two nodes have not said yet that they belong to the same cluster.
+/// The cores of one member that have a [`dial`] task.
+type Dialled = Rc<RefCell<BTreeSet<CoreId>>>;
+
+/// Learns a member's core count from its core 0, and dials its cores if that is ours to do. The count changes when the
+/// member is replaced by another machine. Core 0 also introduces itself while the two nodes have not said yet that they
+/// belong to the same cluster.
 pub(crate) async fn introduce<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
@@ -26,11 +32,16 @@ pub(crate) async fn introduce<E: Env>(
 ) {
     let (mut pause, mut reported) = (Pause::at(&manager, member), String::new());
     let (dials, first) = (manager.own.node < member, manager.own.core == CoreId(0));
-    let mut dialling = false;
+    // Core 0 of a node that does not dial must announce itself to a member that may have lost its disk. The other cores of
+    // a node that dials must ask for the core count, because the cores that they dial may no longer exist.
+    let is_cut_off = || {
+        first != dials && !manager.has_link(member) && !shared_cores(&manager, member).is_empty()
+    };
+    let is_settled =
+        || cores_of(&manager, member).is_some() && (!first || peer.agrees.get()) && !is_cut_off();
+    let dialled = Dialled::default();
     while !manager.is_stopping() && !peer.gone.get() {
-        let known = manager.endpoint.cluster.view.borrow().member(member).and_then(|m| m.cores);
-        let unheard = !dials && !manager.has_link(member);
-        if known.is_none() || first && (!peer.agrees.get() || unheard) {
+        if !is_settled() {
             match meet(&env, &manager, member).await {
                 Ok(()) => reported.clear(),
                 Err(error) => {
@@ -38,19 +49,31 @@ pub(crate) async fn introduce<E: Env>(
                 }
             }
         }
-        let known = manager.endpoint.cluster.view.borrow().member(member).and_then(|m| m.cores);
-        if let Some(cores) = known.filter(|_| dials && !dialling) {
-            dialling = true;
-            for core in (0..cores).map(CoreId).filter(|core| manager.shares_shards(*core, cores)) {
-                env.spawn(dial(env.clone(), manager.clone(), (member, core), peer.clone()));
-            }
-        }
-        if known.is_some() && !first {
+        if !dials && !first && is_settled() {
             return;
         }
-        let content = known.is_some() && peer.agrees.get() && (dials || manager.has_link(member));
-        pause.wait(&env, &peer.meet, content).await;
+        for core in shared_cores(&manager, member).into_iter().filter(|_| dials) {
+            if dialled.borrow_mut().insert(core) {
+                let (peer, dialled) = (peer.clone(), dialled.clone());
+                env.spawn(dial(env.clone(), manager.clone(), (member, core), peer, dialled));
+            }
+        }
+        pause.wait(&env, &peer.meet, is_settled()).await;
     }
+}
+
+fn cores_of(manager: &ConnectionManager, member: NodeId) -> Option<u16> {
+    manager.endpoint.cluster.view.borrow().member(member)?.cores
+}
+
+/// Returns the cores of `member` that share shards with this core, by the member's latest core count.
+fn shared_cores(manager: &ConnectionManager, member: NodeId) -> BTreeSet<CoreId> {
+    let Some(cores) = cores_of(manager, member) else { return BTreeSet::new() };
+    let own = &manager.own;
+    // The inverse of `CoreId::hosting`: the shards of a core are a range.
+    let first_of = |core: u64| (core * u64::from(own.shards)).div_ceil(own.cores.into()) as u32;
+    let hosted = first_of(own.core.0.into())..first_of(u64::from(own.core.0) + 1);
+    hosted.map(|shard| CoreId::hosting(ShardId(shard), own.shards, cores)).collect()
 }
 
 /// Introduces this core, and takes the address book of a node that may know our cluster better.
@@ -72,21 +95,26 @@ async fn meet<E: Env>(
     Ok(())
 }
 
-/// Keeps one connection up for as long as the core runs and the other node is a member.
+/// Keeps one connection up for as long as the core runs, the other node is a member, and the two cores share shards.
 async fn dial<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
     (member, core): (NodeId, CoreId),
     peer: Rc<Peer>,
+    dialled: Dialled,
 ) {
     let (mut pause, mut reported) = (Pause::at(&manager, member), String::new());
-    while !manager.is_stopping() && !peer.gone.get() {
+    let is_needed = || shared_cores(&manager, member).contains(&core);
+    while !manager.is_stopping() && !peer.gone.get() && is_needed() {
         if manager.endpoint.cluster.identity.get().is_some() {
             match say_hello(&env, &manager, member, core, Purpose::PeerConnection).await {
                 Ok((hello, reader, writer, received)) => {
                     pause.begin_anew();
                     reported.clear();
-                    manager.run_link(&env, &hello, (reader, writer), received).await;
+                    peer.meet.ring(); // the greeting may have had another core count
+                    if is_needed() {
+                        manager.run_link(&env, &hello, (reader, writer), received).await;
+                    }
                 }
                 Err(error) => {
                     // It may have lost its disk, and does not know our cluster until we introduce ourselves again.
@@ -101,6 +129,7 @@ async fn dial<E: Env>(
             pause.wait(&env, &peer.dial, false).await;
         }
     }
+    dialled.borrow_mut().remove(&core);
 }
 
 /// Logs a failure once, not at each attempt.

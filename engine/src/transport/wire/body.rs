@@ -222,6 +222,8 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         | Kind::SnapshotHello
         | Kind::SnapshotHelloReply
         | Kind::Members
+        | Kind::LeaderQuery
+        | Kind::LeaderReport
         | Kind::NodeHeartbeat => return Ok(None),
         Kind::PreVote => {
             let (term, last_index, last_term) = decode_question(b)?;

@@ -2,17 +2,30 @@
 
 use bytes::BytesMut;
 
-use crate::ShardId;
 use crate::raft::Message;
 use crate::transport::members::MemberList;
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
+use crate::transport::wire::leaders::{self, LeaderReport};
 use crate::transport::wire::members;
 use crate::transport::wire::pulse::NodeHeartbeat;
+use crate::{NodeId, ShardId};
 
-/// A valid frame.
+/// A valid frame of any version of the protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnyFrame {
+    /// A frame of a type that all supported versions have.
+    Basic(Frame),
+    /// Asks which shards this node leads, because the sender cannot reach it.
+    LeaderQuery(NodeId),
+    /// The answer to a leader query.
+    LeaderReport(LeaderReport),
+}
+
+/// A valid frame of a type that all supported versions have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// The greeting of the side that connected.
@@ -63,13 +76,27 @@ impl FrameDecoder {
         Self::default()
     }
 
+    /// Like [`decode_any`](Self::decode_any), for the types that [`Frame`] can represent.
+    ///
+    /// # Errors
+    /// As for `decode_any`, and [`WireError::UnknownType`] for the other types.
+    pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
+        let unknown = |kind: Kind| Err(WireError::UnknownType(kind as u8));
+        match self.decode_any(received)? {
+            None => Ok(None),
+            Some(AnyFrame::Basic(frame)) => Ok(Some(frame)),
+            Some(AnyFrame::LeaderQuery(_)) => unknown(Kind::LeaderQuery),
+            Some(AnyFrame::LeaderReport(_)) => unknown(Kind::LeaderReport),
+        }
+    }
+
     /// Takes the next frame off the front of `received`; `None` if it is not there in full. Then
     /// receive more (at least [`missing`](Self::missing) bytes) and ask again.
     ///
     /// # Errors
     /// [`WireError`] when the stream is not a sequence of valid frames. Close the connection: what
     /// follows can't be trusted.
-    pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
+    pub fn decode_any(&mut self, received: &mut BytesMut) -> Result<Option<AnyFrame>, WireError> {
         let header = match self.header {
             Some(header) => header,
             None => match received.first_chunk() {
@@ -114,15 +141,22 @@ impl FrameDecoder {
     }
 }
 
-fn decode_body(version: u8, kind: Kind, shard: ShardId, body: BytesMut) -> Result<Frame, Problem> {
+fn decode_body(
+    version: u8,
+    kind: Kind,
+    shard: ShardId,
+    body: BytesMut,
+) -> Result<AnyFrame, Problem> {
     let body = body.freeze();
-    match kind {
+    let basic = match kind {
         Kind::Hello
         | Kind::HelloReply
         | Kind::Introduction
         | Kind::SnapshotHello
         | Kind::SnapshotHelloReply
         | Kind::Members
+        | Kind::LeaderQuery
+        | Kind::LeaderReport
         | Kind::NodeHeartbeat
             if shard != ShardId(0) =>
         {
@@ -137,9 +171,12 @@ fn decode_body(version: u8, kind: Kind, shard: ShardId, body: BytesMut) -> Resul
         }
         Kind::Members => members::decode(version, body).map(Frame::Members),
         Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(Frame::Pulse),
+        Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
+        Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),
         },
-    }
+    };
+    basic.map(AnyFrame::Basic)
 }

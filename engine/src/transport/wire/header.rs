@@ -3,6 +3,7 @@
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::transport::wire::error::WireError;
+use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 
 /// Bytes of the body of a pulse.
 const PULSE_BYTES: usize = 13;
@@ -31,6 +32,8 @@ pub(crate) enum Kind {
     NodeHeartbeat = 3,
     Introduction = 5,
     Members = 6,
+    LeaderQuery = 7,
+    LeaderReport = 8,
     PreVote = 16,
     PreVoteReply = 17,
     Vote = 18,
@@ -52,13 +55,15 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn from_number(number: u8) -> Option<Self> {
+    fn from_number(number: u8, version: u8) -> Option<Self> {
         Some(match number {
             1 => Self::Hello,
             2 => Self::HelloReply,
             3 => Self::NodeHeartbeat,
             5 => Self::Introduction,
             6 => Self::Members,
+            7 if version >= LEADERS_SINCE => Self::LeaderQuery,
+            8 if version >= LEADERS_SINCE => Self::LeaderReport,
             16 => Self::PreVote,
             17 => Self::PreVoteReply,
             18 => Self::Vote,
@@ -90,6 +95,8 @@ impl Kind {
             | Self::SnapshotHello
             | Self::SnapshotHelloReply => HELLO_BYTES_MAX,
             Self::Members => MEMBERS_BYTES_MAX,
+            Self::LeaderQuery => QUERY_BYTES,
+            Self::LeaderReport => REPORT_BYTES_MAX,
             Self::NodeHeartbeat => PULSE_BYTES,
             Self::Append => FRAME_BYTES_MAX - HEADER_BYTES,
             _ => 64,
@@ -138,7 +145,7 @@ impl Header {
         if !(VERSION_MIN..=VERSION).contains(&bytes[2]) {
             return Err(WireError::Version { found: bytes[2], expected: VERSION });
         }
-        let kind = Kind::from_number(bytes[3]).ok_or(WireError::UnknownType(bytes[3]))?;
+        let kind = Kind::from_number(bytes[3], bytes[2]).ok_or(WireError::UnknownType(bytes[3]))?;
         let flags = number_at(bytes, 4);
         if flags != 0 {
             return Err(WireError::Flags(flags));

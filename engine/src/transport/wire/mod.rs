@@ -27,16 +27,19 @@ mod decoder;
 mod error;
 mod header;
 mod hello;
+mod leaders;
 mod members;
 mod out;
 mod pulse;
 
 pub use crate::transport::members::MemberList;
 pub(crate) use body::CANDIDACY_SINCE;
-pub use decoder::{Frame, FrameDecoder};
+pub use decoder::{AnyFrame, Frame, FrameDecoder};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};
 pub use hello::{Hello, HelloReply, RefuseReason};
+pub(crate) use leaders::LEADERS_SINCE;
+pub use leaders::LeaderReport;
 pub use out::OutBuf;
 pub use pulse::NodeHeartbeat;
 #[allow(deprecated)]

@@ -2,7 +2,6 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::ShardId;
 use crate::identity::ClusterIdentity;
 use crate::limits::{GATHER_BYTES_MIN, OUT_BYTES_KEPT};
 use crate::raft::{Append, Message};
@@ -11,8 +10,10 @@ use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSION_MIN};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
+use crate::transport::wire::leaders::LeaderReport;
 use crate::transport::wire::members;
 use crate::transport::wire::pulse::NodeHeartbeat;
+use crate::{NodeId, ShardId};
 
 /// What one connection has to send, in order. Frames are encoded at the end; a payload of
 /// [`GATHER_BYTES_MIN`] bytes or more is not copied but referenced, as one element of a gather write.
@@ -144,6 +145,20 @@ impl OutBuf {
         let start = self.begin();
         members::encode(self.version, identity, records, &mut self.tail);
         self.finish(start, Kind::Members, ShardId(0))
+    }
+
+    /// Adds a request for the shards that `node` leads.
+    pub(crate) fn push_leader_query(&mut self, node: NodeId) -> Result<(), EncodeError> {
+        let start = self.begin();
+        self.tail.put_u64_le(node.0);
+        self.finish(start, Kind::LeaderQuery, ShardId(0))
+    }
+
+    /// Adds the answer to a leader query.
+    pub(crate) fn push_leader_report(&mut self, report: &LeaderReport) -> Result<(), EncodeError> {
+        let start = self.begin();
+        report.encode(&mut self.tail);
+        self.finish(start, Kind::LeaderReport, ShardId(0))
     }
 
     /// Adds a message of `shard`.

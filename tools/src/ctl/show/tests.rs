@@ -148,6 +148,24 @@ fn what_belongs_together_and_does_not_is_said() {
 }
 
 #[test]
+fn a_failed_link_is_reported_once_and_a_dead_node_is_no_failed_link() {
+    let mut cluster = cluster();
+    let down: Vec<_> = cluster
+        .nodes
+        .values()
+        .map(|node| MemberInfo { up: false, ..node.member.clone() })
+        .collect();
+    for (id, node) in &mut cluster.nodes {
+        if let Ok(heard) = &mut node.heard {
+            heard.members = down.iter().filter(|member| member.id != id.0).cloned().collect();
+        }
+    }
+    let mut lines = problems(&cluster);
+    lines.retain(|line| line.contains("not connected"));
+    assert!(matches!(&lines[..], [line] if line.starts_with("nodes 1 and 2 ")), "{lines:?}");
+}
+
+#[test]
 fn large_numbers_are_grouped() {
     let grouped = [0, 999, 1000, 1_234_567, u64::MAX].map(thousands);
     assert_eq!(grouped, ["0", "999", "1,000", "1,234,567", "18,446,744,073,709,551,615"]);

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
 use coracle_engine::limits::FRAME_BYTES_MAX;
 use coracle_engine::raft::{AppendOutcome, Message};
-use coracle_engine::wire::{Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError};
+use coracle_engine::wire::{AnyFrame, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError};
 
 use super::HostId;
 use crate::sim::world::ProcessId;
@@ -104,7 +104,12 @@ fn u32_at(bytes: &[u8], place: usize) -> u32 {
 
 /// One line about a frame, without payloads.
 pub(super) fn describe(bytes: &Bytes) -> String {
-    let (shard, message) = match decode(bytes) {
+    let decoded = match FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..])) {
+        Ok(Some(AnyFrame::Basic(frame))) => Ok(Some(frame)),
+        Ok(Some(other)) => return format!("{other:?}"),
+        other => other.map(|_| None),
+    };
+    let (shard, message) = match decoded {
         Ok(Some(Frame::Raft { shard, message })) => (shard, message),
         Ok(Some(Frame::Hello(hello))) => return format!("Hello core={}", hello.core),
         Ok(Some(Frame::Introduction(hello))) => return format!("Introduction core={}", hello.core),

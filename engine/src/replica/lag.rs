@@ -1,0 +1,181 @@
+//! Decides whether a replica has caught up with its shard.
+//!
+//! Under steady writes a replica is always a few entries behind, so lag is measured in time. The replica takes the newest
+//! commit index that it has heard of as its *goal*, and takes the next one when it has stored and applied that much.
+//!
+//! - It has caught up when it lacks nothing, or reaches a goal within an election timeout.
+//! - It is behind when a goal stays open for [`BEHIND_TIMEOUTS`] election timeouts, or it needs a snapshot. The gap between
+//!   the two limits keeps the result from flapping.
+//! - It is also behind after a start, and after it has lost contact with its leader, until it hears a commit index.
+//!
+//! The commit index in a heartbeat is capped at what the follower has, so it shows no lag. A follower that gets nothing but
+//! heartbeats asks the leader for a read index instead.
+
+use std::time::Duration;
+
+use crate::limits::{BEHIND_TIMEOUTS, COMMIT_QUERY_HEARTBEATS};
+use crate::raft::{Message, ReadIndex};
+use crate::replica::Replica;
+use crate::{LogIndex, Term};
+
+/// How far a replica is behind its shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lag {
+    /// The term in which `target` was announced; 0 if no target is known.
+    term: Term,
+    /// The highest index that the replica knows it needs.
+    target: LogIndex,
+    /// An earlier target that is not reached yet, and when it was set.
+    goal: Option<(LogIndex, Duration)>,
+    /// Heartbeats that arrived while no target was known.
+    heartbeats: u8,
+    is_caught_up: bool,
+}
+
+impl Lag {
+    /// Records that the leader of `term` has `index`. A new leader may have cut off what an earlier one announced.
+    fn announce(&mut self, term: Term, index: LogIndex) {
+        if term > self.term {
+            (self.term, self.target) = (term, index);
+            self.goal = self.goal.map(|(goal, since)| (goal.min(index), since));
+        } else {
+            self.target = self.target.max(index);
+        }
+    }
+
+    /// Returns the state at `now` of a replica that has stored and applied everything up to `reached`.
+    fn at(mut self, now: Duration, reached: LogIndex, election_timeout: Duration) -> Self {
+        if self.term == Term(0) {
+            return self;
+        }
+        if let Some((goal, since)) = self.goal {
+            let age = now.saturating_sub(since);
+            if reached < goal {
+                self.is_caught_up &= age <= election_timeout * BEHIND_TIMEOUTS;
+                return self;
+            }
+            self.is_caught_up |= age <= election_timeout;
+        }
+        self.goal = (reached < self.target).then_some((self.target, now));
+        self.is_caught_up |= self.goal.is_none();
+        self
+    }
+}
+
+impl Replica {
+    /// Learns from a message of the leader how far the shard is. Returns a request for the leader's commit index, if one is
+    /// needed.
+    pub(crate) fn observe_leader(&mut self, message: &Message) -> Option<Message> {
+        let term = self.raft.term();
+        let index = match message {
+            _ if message.term() < term => return None,
+            // The commit index of a new leader may be old, but it shows the end of its log.
+            Message::Append(m) if m.prev_index > self.raft.last_index() => {
+                m.commit.max(m.prev_index)
+            }
+            Message::Append(m) => m.commit,
+            Message::SnapshotOffer(m) => {
+                self.lag.is_caught_up &= m.index <= self.raft.last_index();
+                m.index
+            }
+            Message::Quiesce(m) => m.last,
+            Message::ReadIndexReply(m) => m.committed.index,
+            Message::Heartbeat(m) if m.term == term && self.lag.term == Term(0) => {
+                self.lag.heartbeats = (self.lag.heartbeats + 1) % COMMIT_QUERY_HEARTBEATS;
+                let standing = self.raft.standing().filter(|_| self.lag.heartbeats == 0)?;
+                sometimes!(commit_index_requested);
+                // Raft ignores the reply, because its own requests have other ids.
+                return Some(Message::ReadIndex(ReadIndex { term, id: 0, standing }));
+            }
+            _ => return None,
+        };
+        self.lag.announce(message.term(), index);
+        None
+    }
+
+    /// Forgets how far the shard is, because the replica may have missed messages of its leader.
+    pub(crate) fn forget_lag(&mut self) {
+        self.lag = Lag::default();
+    }
+
+    /// Updates the lag. Called every tick while the replica is active.
+    pub(crate) fn track_lag(&mut self, now: Duration) {
+        self.lag = self.lag_at(now);
+    }
+
+    /// Returns whether the replica keeps pace with its shard.
+    pub(crate) fn is_caught_up(&self, now: Duration) -> bool {
+        self.lag_at(now).is_caught_up
+    }
+
+    fn lag_at(&self, now: Duration) -> Lag {
+        if self.raft.leader().is_none() {
+            return Lag::default();
+        }
+        let mut lag = self.lag;
+        if let Some(start) = self.raft.term_start() {
+            lag.announce(self.raft.term(), self.raft.commit().max(start));
+        }
+        let reached = self.applied.min(self.raft.log().durable());
+        lag.at(now, reached, self.raft.config().election_timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Time in milliseconds, the announced index, the reached index, and whether the replica has caught up.
+    type Step = (u64, u64, u64, bool);
+
+    #[test]
+    fn caught_up_means_keeping_pace() {
+        let cases: [(&str, &[Step]); 6] = [
+            ("idle", &[(0, 7, 7, true), (3_600_000, 7, 7, true)]),
+            ("far behind", &[(0, 900, 5, false), (500, 900, 899, false), (9000, 900, 900, true)]),
+            (
+                "steady load, always a little behind",
+                &[(0, 10, 5, false), (50, 20, 15, true), (100, 30, 25, true), (150, 40, 26, true)],
+            ),
+            (
+                "a slow pass does not count, the quick one after it does",
+                &[(0, 900, 5, false), (3000, 1000, 900, false), (3500, 1020, 1000, true)],
+            ),
+            (
+                "a short stall changes nothing, a long one does",
+                &[
+                    (0, 7, 7, true),
+                    (50, 9, 7, true),
+                    (3000, 20, 9, true),
+                    (7001, 30, 19, false),
+                    (7050, 40, 20, false),
+                    (7100, 50, 40, true),
+                ],
+            ),
+            (
+                "a write after a long quiescence",
+                &[(0, 7, 7, true), (50, 8, 7, true), (3_600_000, 9, 8, true)],
+            ),
+        ];
+        for (name, steps) in cases {
+            let mut lag = Lag::default();
+            for &(ms, announced, reached, expected) in steps {
+                lag.announce(Term(1), LogIndex(announced));
+                lag = lag.at(Duration::from_millis(ms), LogIndex(reached), Duration::from_secs(1));
+                assert_eq!(lag.is_caught_up, expected, "{name}, at {ms} ms");
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_current_leader_says_how_far_the_shard_is() {
+        let at = |lag: Lag| lag.at(Duration::ZERO, LogIndex(8), Duration::from_secs(1));
+        let mut lag = at(Lag::default());
+        assert!(!lag.is_caught_up, "no leader was heard");
+        lag.announce(Term(1), LogIndex(10));
+        lag = at(lag);
+        assert!(!lag.is_caught_up);
+        lag.announce(Term(2), LogIndex(8));
+        assert!(at(lag).is_caught_up, "entries 9 and 10 were never committed");
+    }
+}

@@ -1,0 +1,190 @@
+//! Nodes that are new, replaced, far behind or partly cut off.
+
+use std::collections::BTreeMap;
+
+use crate::monitoring::{page, port};
+use crate::support::client::Outcome;
+use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
+use crate::support::confine::Confinement;
+use crate::support::http;
+use crate::support::network::rule::Rule;
+use crate::support::probe::{catches_up, writes_go_on};
+use crate::support::snapshots::{damage, manifests, save};
+use crate::support::wait::{self, SOON};
+
+/// Slow transfers, little log in memory, and snapshots by request only.
+const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 1 --snapshot-log-mib 1000000 --keep-log-mib 0 \
+                        --keep-log-s 0 --transfer-mib-per-s 1";
+
+/// Keys of 100 kB that make a snapshot of shard 0 take three seconds to send.
+const KEYS: u32 = 30;
+
+fn start_node(cluster: &mut Cluster, id: u64) {
+    cluster.configure(&format!("{SETTINGS} --metrics 127.0.0.1:{}", port(cluster, id)));
+    cluster.start_node(id);
+}
+
+fn wait_until_ready(cluster: &Cluster, id: u64) {
+    page(port(cluster, id), "/readyz", 200, "ok");
+}
+
+fn start(mut cluster: Cluster) -> Cluster {
+    (1..=NODES).for_each(|id| start_node(&mut cluster, id));
+    cluster.wait_ready();
+    (1..=NODES).for_each(|id| wait_until_ready(&cluster, id));
+    cluster
+}
+
+/// Writes large values to the first `keys` keys of shard 0.
+fn write(cluster: &Cluster, keys: u32) {
+    let (mut client, value) = (cluster.client(), "v".repeat(100_000));
+    for key in (0..keys).map(|nth| key_in_shard(&format!("large-{nth}"), 0)) {
+        wait::until("a write", SOON, || match client.set(&key, &value, SOON) {
+            Outcome::Done(_) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+}
+
+/// Has nodes 1 and 2 take snapshots, and returns the value that all shards have last been sent.
+fn save_both(cluster: &Cluster, mark: &str) -> String {
+    save(cluster, 1, &format!("{mark}-1"));
+    save(cluster, 2, &format!("{mark}-2"));
+    format!("{mark}-2")
+}
+
+/// Counts the lines in the log of a node that have `text` and are about shard 0.
+fn logged(cluster: &Cluster, id: u64, text: &str) -> usize {
+    let output = cluster.node(id).output();
+    output.lines().filter(|line| line.contains(text) && line.contains("shard=0")).count()
+}
+
+#[test]
+fn a_replacement_with_fewer_or_more_cores_gets_all_its_replicas() {
+    let cluster = Cluster::prepare();
+    let start = |id: u64, cores: u16| {
+        let mut arguments = cluster.arguments(id);
+        let at = arguments.iter().position(|word| word == "--cores").unwrap();
+        arguments[at + 1] = cores.to_string();
+        let more = format!("--segment-mib 16 --metrics 127.0.0.1:{}", port(&cluster, id));
+        arguments.extend(more.split(' ').map(str::to_owned));
+        cluster.spawn(&format!("node {id}"), &arguments, Confinement::default())
+    };
+    let mut nodes = BTreeMap::from_iter((1..=NODES).map(|id| (id, start(id, 2))));
+    (1..=NODES).for_each(|id| wait_until_ready(&cluster, id));
+    // The others dial node 3.
+    for cores in [1, 3] {
+        drop(nodes.remove(&3));
+        std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+        nodes.insert(3, start(3, cores));
+        wait_until_ready(&cluster, 3);
+    }
+}
+
+#[test]
+fn a_new_replica_continues_from_the_log_after_one_snapshot() {
+    let mut cluster = start(Cluster::prepare());
+    cluster.kill(3);
+    cluster.wipe(3);
+    write(&cluster, KEYS);
+    save_both(&cluster, "first");
+    start_node(&mut cluster, 3);
+    wait::until("the transfer to begin", SOON, || {
+        (logged(&cluster, 3, "installing a snapshot") > 0).then_some(()).ok_or_else(String::new)
+    });
+    // The snapshot is outdated when it arrives.
+    write(&cluster, KEYS / 2);
+    let last = save_both(&cluster, "second");
+    catches_up(&cluster, 3, &last);
+    assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
+}
+
+#[test]
+fn a_node_is_ready_only_when_it_has_caught_up() {
+    let mut cluster = start(Cluster::prepare());
+    cluster.kill(3);
+    (0..3).for_each(|_| write(&cluster, KEYS));
+    let last = save_both(&cluster, "missed");
+    start_node(&mut cluster, 3);
+    wait_until_ready(&cluster, 3);
+    assert_eq!(logged(&cluster, 3, "snapshot installed"), 1);
+    assert_eq!(cluster.replica_value(3, &key_in_shard("probe", 0)), Ok(Some(last)));
+}
+
+/// The leader has no entries for this node, and reads keep it from quiescing.
+#[test]
+fn a_node_that_missed_nothing_becomes_ready_under_reads() {
+    let mut cluster = Cluster::prepare();
+    let start = |cluster: &mut Cluster, id, priority| {
+        let metrics = port(cluster, id);
+        cluster.configure(&format!("--priority {priority} --metrics 127.0.0.1:{metrics}"));
+        cluster.start_node(id);
+    };
+    [(1, 1), (2, 0), (3, 0)]
+        .into_iter()
+        .for_each(|(id, priority)| start(&mut cluster, id, priority));
+    page(port(&cluster, 1), "/metrics", 200, &format!("coracle_leaders{{core=\"0\"}} {SHARDS}"));
+    writes_go_on(&cluster, "last");
+    catches_up(&cluster, 3, "last");
+    cluster.kill(3);
+    start(&mut cluster, 3, 0);
+    let (mut client, key) = (cluster.client(), key_in_shard("probe", 0));
+    wait::until("node 3 to be ready", SOON, || {
+        client.get(&key, SOON).unwrap();
+        let (status, body) = http::request(port(&cluster, 3), "GET /readyz", "")?;
+        (status == 200).then_some(()).ok_or(body)
+    });
+}
+
+#[test]
+fn a_damaged_snapshot_of_an_idle_shard_is_replaced_for_a_follower() {
+    let mut cluster = start(Cluster::prepare());
+    cluster.kill(3);
+    cluster.wipe(3);
+    write(&cluster, 3);
+    let last = save_both(&cluster, "saved");
+    // Now node 1, too, has snapshots of everything.
+    let before = manifests(&cluster, 1);
+    cluster.connect(1).command("BGSAVE").unwrap();
+    wait::until("a new snapshot", SOON, || {
+        (manifests(&cluster, 1)[&0] != before[&0]).then_some(()).ok_or_else(String::new)
+    });
+    for id in [1, 2] {
+        damage(&manifests(&cluster, id)[&0].chunks, 1000);
+    }
+    start_node(&mut cluster, 3);
+    catches_up(&cluster, 3, &last);
+    assert!(logged(&cluster, 3, "a snapshot was not installed") > 0, "the damage went unnoticed");
+}
+
+#[test]
+fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
+    let mut cluster = start(Cluster::prepare_proxied(1));
+    let key = key_in_shard("probe", 0);
+    let leader_at = |cluster: &Cluster, asked| {
+        wait::until("a leader", SOON, || cluster.leader_of(&key, asked).ok_or_else(String::new))
+    };
+    let leader = leader_at(&cluster, 1);
+    let (cut_off, third) = (leader % NODES + 1, (leader + 1) % NODES + 1);
+    cluster.network().impair(1, leader, cut_off, Rule::deaf());
+    cluster.network().impair(1, cut_off, leader, Rule::deaf());
+    // After a restart it does not even know how many cores the leader has.
+    cluster.kill(cut_off);
+    start_node(&mut cluster, cut_off);
+    let text = format!("The link to node {leader} at");
+    page(port(&cluster, cut_off), "/overview.json", 200, &text);
+    page(port(&cluster, leader), "/metrics", 200, "coracle_peer_links_failed{core=\"0\"} 1");
+    assert!(cluster.node(cut_off).output().contains(&format!("the link to node {leader} is down")));
+    for key in (0..SHARDS).map(|shard| key_in_shard("probe", shard)) {
+        wait::until("the same leader on all nodes", SOON, || {
+            let seen = [leader, cut_off, third].map(|asked| cluster.leader_of(&key, asked));
+            let agree = seen[0].is_some() && seen == [seen[0]; 3];
+            agree.then_some(()).ok_or_else(|| format!("{seen:?}"))
+        });
+    }
+    cluster.kill(third);
+    wait::until("the hint to expire", SOON, || match cluster.leader_of(&key, cut_off) {
+        None => Ok(()),
+        Some(leader) => Err(format!("node {leader} leads")),
+    });
+}
