@@ -39,6 +39,7 @@ use crate::raft::{
 };
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::hook::HookState;
+use crate::replica::lag::Lag;
 use crate::replica::transfers::Transfers;
 use crate::state_machine::machine::{Machine, MachineStream, Stopped, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
@@ -153,6 +154,7 @@ pub(crate) struct Replica {
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
+    lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: VecDeque<Entry>,
     /// Such a read is under way.
@@ -206,6 +208,7 @@ impl Replica {
             unhinted: 0,
             machine,
             applied,
+            lag: Lag::default(),
             cold: VecDeque::new(),
             cold_reading: false,
             restoring: false,
@@ -856,6 +859,7 @@ mod bounded;
 mod bounded_reads;
 mod halt;
 pub(crate) mod hook;
+mod lag;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;

@@ -351,7 +351,7 @@ impl<E: Env> Core<E> {
             SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default());
         let handle = CoreHandle::new(commands.clone());
         let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
-        manager.start(&env, listener, Some(service), clients);
+        manager.start(&env, listener, Some(service.clone()), clients);
         if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
             manager.join(&env, address);
         }
@@ -366,6 +366,7 @@ impl<E: Env> Core<E> {
             store,
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
+            service,
             unreadable,
             rotten: BTreeMap::new(),
             transfers,
@@ -404,6 +405,7 @@ impl<E: Env> Core<E> {
             touched: Vec::new(),
             connections: BTreeMap::new(),
             liveness,
+            leader_hints: Default::default(),
             hooks: Hooks::default(),
             counters: CoreCounters::default(),
             recovery,
