@@ -62,6 +62,7 @@ mod local_cluster;
 #[doc(hidden)]
 pub mod manual;
 mod members;
+pub mod memory;
 mod monitor;
 pub mod node;
 mod panics;
@@ -113,6 +114,7 @@ pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
 pub use credentials::{CredentialsError, Secret};
 pub use data_dir::DataDirError;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
+pub use memory::MemoryLimit;
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
 pub use panics::abort_on_panic;
 pub use runtime::preflight::{KernelVersion, PreflightError};

@@ -190,6 +190,7 @@ pub struct NodeBuilder {
     service: Option<ServiceFactory>,
     admin: Option<String>,
     admin_options: AdminOptions,
+    memory_limit: Option<crate::MemoryLimit>,
     detectors: Option<DetectorFactory>,
 }
 
@@ -204,6 +205,14 @@ impl NodeBuilder {
     /// Lets the admin port do more than its node.
     pub fn admin_options(mut self, options: AdminOptions) -> Self {
         self.admin_options = options;
+        self
+    }
+
+    /// Limits the memory of the node's state machines, which report their size with [`StateMachine::memory_bytes`]. Keep a
+    /// clone of `limit` to read the usage or to change the limit. [`default_limit`](crate::memory::default_limit) suggests
+    /// a value. Without this call, there is no limit.
+    pub fn memory_limit(mut self, limit: crate::MemoryLimit) -> Self {
+        self.memory_limit = Some(limit);
         self
     }
 
@@ -257,7 +266,8 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`] with what to do about it. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
-        let Self { config, machines, service, admin, admin_options, detectors } = self;
+        let Self { config, machines, service, admin, admin_options, memory_limit, detectors } =
+            self;
         let (security, client, service) = prepare(&config, service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
@@ -281,6 +291,7 @@ impl NodeBuilder {
             listen: listen_hosts(&config)?,
             core_config: core_config(&config, &keeper, news.clone(), mailboxes)?,
             cpus,
+            memory_limit,
             config,
             data_dir,
             machines,
@@ -341,6 +352,7 @@ struct CoreStart {
     /// Of core 0; the others differ in `core` and ports.
     core_config: CoreConfig,
     cpus: Option<Vec<usize>>,
+    memory_limit: Option<crate::MemoryLimit>,
     data_dir: Arc<DataDir>,
     machines: MachineFactory,
     service: Option<Service>,
@@ -377,6 +389,7 @@ impl Node {
             service: None,
             admin: None,
             admin_options: AdminOptions::default(),
+            memory_limit: None,
             detectors: None,
         }
     }
@@ -965,6 +978,9 @@ async fn open_core(
     let mut opened = Core::open(peers, disk, core_config, &*shared.machines).await?;
     if let Some(detectors) = &shared.detectors {
         opened.detect_failures_with(detectors.clone());
+    }
+    if let Some(limit) = &shared.memory_limit {
+        opened.limit_memory(limit.clone());
     }
     let service = listener.map(|(service, listener)| {
         service(ServiceContext { env: env.clone(), core: opened.handle(), listener })

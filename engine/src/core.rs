@@ -34,6 +34,7 @@ pub(crate) mod hooks;
 pub(crate) mod leader_balancer;
 pub(crate) mod log_maintenance;
 pub(crate) mod membership;
+pub(crate) mod memory_guard;
 pub(crate) mod metrics;
 pub(crate) mod observe;
 pub(crate) mod old_entries;
@@ -84,6 +85,7 @@ use crate::core::decommission::Decommission;
 use crate::core::drain::Drain;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::leader_balancer::LeaderBalancer;
+use crate::core::memory_guard::MemoryGuard;
 use crate::core::metrics::Meter;
 use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
@@ -118,6 +120,7 @@ pub struct Core<E: Env> {
     pub(crate) disk_share: DiskShare<E::Disk>,
     pub(crate) snapshots: Snapshots<E::Disk>,
     pub(crate) maintenance: LogMaintenance,
+    pub(crate) memory: MemoryGuard,
     /// The shards of this core, ordered by id.
     pub(crate) shards: Vec<Replica>,
     /// Shards of this core that could not be brought up, and why. They take no part.
@@ -366,6 +369,7 @@ impl<E: Env> Core<E> {
         let any_peer_full = self.is_any_peer_full();
         // After everything that this turn took in: reads by lease are as of now.
         let now = self.env.now();
+        self.collect_memory_rooms(now);
         let mut next = 0;
         // A message of a shard to itself can touch more shards (itself) while we go.
         while let Some(&at) = self.touched.get(next) {
@@ -377,7 +381,7 @@ impl<E: Env> Core<E> {
                 self.shards[at].refuse_incoming(&ProposeError::NoSpace, true, &mut self.counters);
             }
             let before = self.counters.proposals;
-            self.shards[at].submit(now, &mut self.counters);
+            self.submit_within_memory(at, now);
             self.meter.proposed(&self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
         }
@@ -396,6 +400,7 @@ impl<E: Env> Core<E> {
         let applied_at = self.apply_touched(done);
         for i in 0..done {
             let at = self.touched[i];
+            self.measure_memory(at);
             self.halt_stopped(at);
             self.meter.applied(&self.shards[at], applied_at, &self.commands.tracer);
         }
@@ -407,6 +412,7 @@ impl<E: Env> Core<E> {
             self.open_for_reads(self.touched[i]);
         }
         self.touched.drain(..done);
+        self.settle_memory(now);
     }
 
     /// Applies the committed entries of the first `done` touched shards, and returns the time after that.

@@ -316,6 +316,12 @@ pub enum TransferError {
 }
 
 impl ProposeError {
+    /// The proposal adds data, and a replica of the shard has reached its [memory limit](crate::MemoryLimit). The proposal
+    /// is not in the log. This is a kind of [`Overloaded`](Self::Overloaded), and can be used as a pattern.
+    pub const OUT_OF_MEMORY: Self = Self::Overloaded(
+        "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit",
+    );
+
     /// Whether the proposal may be sent again without the risk that it is applied twice, and may succeed then: later, or at
     /// another node.
     #[must_use]

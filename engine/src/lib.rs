@@ -16,6 +16,7 @@ pub mod identity;
 pub mod layers;
 pub mod limits;
 pub mod log;
+mod memory;
 mod on_demand;
 mod pending;
 pub mod raft;
@@ -33,6 +34,7 @@ pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
+pub use memory::MemoryLimit;
 pub use probe::probes;
 #[allow(deprecated)]
 pub use state_machine::Fold;

@@ -761,6 +761,24 @@ pub const SPARE_REMOVAL_PAUSE: Duration = Duration::from_secs(3);
 /// two. If one turn brings more than this, the rest waits for a segment.
 pub const RELIEF_BYTES: usize = 64 << 10;
 
+/// A node below its memory limit has room for one such part of the limit beyond it.
+pub(crate) const MEMORY_SLACK_PARTS: u64 = 16;
+
+/// Least room beyond the memory limit, unless the limit is even smaller. A proposal of the largest size fits.
+pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
+
+/// A single proposal may add this much even if its core's share of the room is smaller. The longest entry fits.
+pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;
+
+/// Election timeouts for which a silent node still counts as being over its memory limit: enough for a quick restart.
+pub(crate) const MEMORY_FULL_TIMEOUTS: u32 = 20;
+
+/// Shortest interval between retries of proposals that wait for memory, while no entries are applied.
+pub(crate) const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+/// Shortest interval between a core's warnings about the memory limit.
+pub(crate) const MEMORY_WARNING_PAUSE: Duration = Duration::from_secs(60);
+
 /// How long a shard's newest snapshot stays the newest while the disk is full and the shard goes on: each one writes the
 /// whole state, and the other shards have their turn meanwhile.
 pub const RELIEF_SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);

@@ -151,6 +151,8 @@ pub(crate) struct Replica {
     /// Cost of the entries stored since the commit index was stored last.
     unhinted: usize,
     machine: Machine,
+    /// The size that the state machine reported last.
+    memory_bytes: u64,
     applied: LogIndex,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: VecDeque<Entry>,
@@ -203,6 +205,7 @@ impl Replica {
             hook,
             halted: None,
             unhinted: 0,
+            memory_bytes: 0,
             machine,
             applied,
             cold: VecDeque::new(),
@@ -827,6 +830,7 @@ fn refuse(incoming: Incoming, error: ProposeError) {
     let _ = incoming.answer.send(Err(error));
 }
 
+mod admission;
 mod bounded;
 mod bounded_reads;
 mod halt;

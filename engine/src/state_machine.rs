@@ -212,6 +212,22 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns the approximate memory of the state in bytes, which counts towards the node's
+    /// [memory limit](crate::MemoryLimit). Called after each batch of entries, so keep a running total. The default is 0.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Returns an upper bound on the bytes that applying `payload` adds to [`memory_bytes`](Self::memory_bytes). A proposal
+    /// with a growth of 0 is accepted even above the memory limit.
+    ///
+    /// Called on the leader before the payload enters the log, possibly more than once, and only if a node has a limit.
+    /// Earlier proposals may not be applied yet. The default is 0 if the payload [frees space](Self::frees_space), and
+    /// otherwise its length, but at least 1.
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if self.frees_space(payload) { 0 } else { payload.len().max(1) as u64 }
+    }
+
     /// These entries are applied next, or these queries answered. A machine whose state is larger than the caches of a
     /// processor may touch what they are about, so that the processor fetches all of it at once instead of one after the
     /// other. Changes nothing. Does nothing unless implemented.
@@ -281,6 +297,14 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn frees_space(&self, payload: &Bytes) -> bool {
         (**self).frees_space(payload)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        (**self).memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        (**self).memory_growth(payload)
     }
 
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {

@@ -625,7 +625,7 @@ fn the_largest_address_book_fits_a_frame() {
     assert!(matches!(refused, Err(EncodeError::TooLong { kind: 6, .. })), "{refused:?}");
 }
 
-/// The formats are what `testdata/wire/v5.txt` and `v6.txt` say. A change of a file without a new version number cuts
+/// The formats are what the files in `testdata/wire` say. A change of a file without a new version number cuts
 /// off every node that runs the old program.
 #[test]
 fn the_formats_are_the_documented_ones() {
@@ -667,9 +667,16 @@ fn as_said_in(version: u8, frame: Frame) -> Frame {
 
 fn check_golden_file(version: u8) {
     let mut text = String::new();
+    let mut encoded = Vec::new();
     for (name, frame) in golden_frames() {
         let bytes = encode_in(version, std::slice::from_ref(&frame)).concat();
         assert_eq!(decode(&bytes, &[1000]).unwrap(), [as_said_in(version, frame)]);
+        encoded.push((name, bytes));
+    }
+    if version >= 7 {
+        encoded.push(("Pulse with memory room", heartbeat_with_room(version, Some(0x2122_2324))));
+    }
+    for (name, bytes) in encoded {
         writeln!(text, "{name}").unwrap();
         for (number, line) in bytes.chunks(16).enumerate() {
             let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -681,6 +688,26 @@ fn check_golden_file(version: u8) {
         std::fs::write(&path, &text).unwrap();
     }
     assert_eq!(text, std::fs::read_to_string(path).unwrap());
+}
+
+fn heartbeat_with_room(version: u8, room: Option<u64>) -> Vec<u8> {
+    let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+    out.push_heartbeat(&NodeHeartbeat::default(), room).unwrap();
+    out.take(&mut pieces);
+    pieces.concat()
+}
+
+#[test]
+fn heartbeats_carry_the_memory_room_from_version_7_on() {
+    for version in VERSION_MIN..=VERSION {
+        let mut decoder = FrameDecoder::new();
+        for room in [Some(0), Some(u64::MAX), None] {
+            let mut received = BytesMut::from(&heartbeat_with_room(version, room)[..]);
+            let frame = decoder.decode(&mut received).unwrap();
+            assert_eq!(frame, Some(Frame::Pulse(NodeHeartbeat::default())));
+            assert_eq!(decoder.memory_room(), room.filter(|_| version >= 7));
+        }
+    }
 }
 
 /// A term at the end of its range would overflow at the next election: one such message from a broken

@@ -26,6 +26,14 @@ class StateMachine(ABC):
     def query(self, request: bytes) -> bytes:
         """Answer a read without changing anything."""
 
+    def memory_bytes(self) -> int:
+        """Return the approximate size of the state, for `maxmemory`. It is called often, so keep a running total."""
+        return 0
+
+    def frees_space(self, payload: bytes) -> bool:
+        """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
+        return False
+
     def snapshot(self) -> bytes:
         """Return the whole state. Without this method the log grows for ever."""
         raise NotImplementedError
@@ -53,12 +61,14 @@ class Node:
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
         sessions: bool = True,
+        maxmemory: int = 0,
         **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
 
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
         `sessions` must be the same on all nodes and at every start.
+        With `maxmemory`, proposals that add data raise `Unavailable` once the state machines report that many bytes.
         """
 
         def checked(shard: int) -> StateMachine:
@@ -72,7 +82,7 @@ class Node:
 
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        self._node = _native.Node(toml, checked, sessions)
+        self._node = _native.Node(toml, checked, sessions, maxmemory)
         self._sessions = sessions
         atexit.register(self.stop)
 

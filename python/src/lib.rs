@@ -111,6 +111,7 @@ impl Node {
         config: &str,
         factory: &Bound<'_, PyAny>,
         sessions: bool,
+        maxmemory: u64,
     ) -> PyResult<Self> {
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
@@ -125,6 +126,9 @@ impl Node {
                 PythonMachine::new(Python::attach(|py| machines[shard.0 as usize].clone_ref(py)));
             if sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
         });
+        if maxmemory > 0 {
+            builder = builder.memory_limit(coracle::MemoryLimit::new(maxmemory));
+        }
         if let Some(admin) = admin {
             builder = builder.admin(admin);
         }

@@ -43,6 +43,21 @@ impl StateMachine for PythonMachine {
         self.answer("query", request, reply);
     }
 
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        Python::attach(|py| {
+            let answer = self.object.bind(py).call_method1("frees_space", (&payload[..],));
+            answer.and_then(|it| it.is_truthy()).inspect_err(|it| it.display(py)).unwrap_or(false)
+        })
+    }
+
+    /// After an exception the state counts as empty.
+    fn memory_bytes(&self) -> u64 {
+        Python::attach(|py| {
+            let answer = self.object.bind(py).call_method0("memory_bytes");
+            answer.and_then(|it| it.extract()).inspect_err(|it| it.display(py)).unwrap_or(0)
+        })
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Python::attach(|py| match self.object.bind(py).call_method0("snapshot").and_then(bytes) {
             Ok(bytes) => self.buffer.stream(bytes.to_vec()),

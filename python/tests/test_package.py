@@ -67,6 +67,32 @@ def test_an_exception_stops_its_shard_only(alone: dict[str, Any]) -> None:
             node.snapshot(1)
 
 
+def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) -> None:
+    class Buffer(coracle.StateMachine):
+        data = b""
+
+        def apply(self, payload: bytes) -> bytes:
+            self.data = self.data + payload if payload else b""
+            return b""
+
+        def query(self, request: bytes) -> bytes:
+            return self.data
+
+        def memory_bytes(self) -> int:
+            return len(self.data)
+
+        def frees_space(self, payload: bytes) -> bool:
+            return not payload
+
+    with coracle.Node(lambda shard: Buffer(), maxmemory=1000, **alone) as node:
+        client = node.client(timeout=60)
+        client.propose(0, bytes(1000))
+        with pytest.raises(coracle.Unavailable, match="out of memory"):
+            client.propose(1, b"x")
+        client.propose(0, b"")
+        client.propose(1, b"x")
+
+
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl makes the certificate")
 def test_nodes_and_clients_use_tls(alone: dict[str, Any], tmp_path: Path) -> None:
     request = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=node"

@@ -57,14 +57,19 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
         port: args.port,
         data_dir,
     };
+    let limits: Vec<_> = (0..args.nodes).map(|_| coracle::MemoryLimit::default()).collect();
     let cluster = LocalCluster::start_with(&config, |mut node| {
         if args.no_admin {
             node.admin = AdminAddress::Off;
         }
         node.metrics = args.metrics.clone().filter(|_| node.id.0 == 1);
         args.security.clone().apply(&mut node);
-        server::builder(node).admin_options(admin.clone())
+        // The nodes share the memory of this process.
+        let limit = limits[node.id.0 as usize - 1].clone();
+        limit.set_bytes(coracle::memory::default_limit(&node) / u64::from(args.nodes));
+        server::builder(node).admin_options(admin.clone()).memory_limit(limit)
     })?;
+    super::trim::start(limits)?;
     // The cluster goes on when the reader is gone (`| head`).
     let _ = write_welcome(&mut io::stdout().lock(), &config, temporary.is_some(), args.no_admin);
     if let Request::End(signal) = signals.wait()? {

@@ -1,5 +1,6 @@
 //! The command line: what it accepts, where the log goes, how a process is asked to stop.
 
+mod config_file;
 mod dev;
 mod lines;
 mod log;
@@ -8,6 +9,7 @@ mod restart;
 mod security;
 mod serve;
 mod signals;
+mod trim;
 
 use std::panic;
 use std::process::ExitCode;

@@ -7,13 +7,14 @@ use std::time::Instant;
 
 use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::config::{Config, FailureDetector, Member, Pin, host_port};
+use coracle::memory::{MemoryLimit, default_limit, parse_size};
 use coracle::server;
 use coracle::{Node, NodeId, SyncMethod};
 
 use super::notify::notify;
 use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
-use super::{restart, set};
+use super::{config_file, restart, set, trim};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -118,6 +119,10 @@ pub struct Args {
     /// Largest value that clients may store, 1 to 16; the same on all nodes [default: 1].
     #[arg(long, value_name = "MIB")]
     value_mib: Option<u64>,
+    /// Memory for the keys and values of this node, such as 500mb or 4gb. Above it, writes that add data are refused; 0 means
+    /// no limit [default: derived from the cgroup, resource limits and RAM].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    maxmemory: Option<u64>,
     /// Start although the log is damaged, without what was damaged.
     #[arg(long)]
     start_on_damage: bool,
@@ -198,15 +203,15 @@ fn parse_detector(text: &str) -> Result<FailureDetector, String> {
 }
 
 impl Args {
-    /// The file's settings, if there is one, with the flags in front of them.
-    fn into_config(self) -> Result<Config, Box<dyn Error>> {
-        let mut config = match &self.config {
+    /// The file's settings, if there is one, with the flags in front of them. Also returns `maxmemory`, if it is given.
+    fn into_config(self) -> Result<(Config, Option<u64>), Box<dyn Error>> {
+        let (mut config, maxmemory) = match &self.config {
             Some(path) => {
                 let file = path.display();
                 let text = std::fs::read_to_string(path).map_err(|e| format!("{file}: {e}"))?;
-                Config::from_toml(&text).map_err(|e| format!("{file}: {e}"))?
+                config_file::parse(&text).map_err(|e| format!("{file}: {e}"))?
             }
-            None => Config::new(NodeId(0), "", Vec::new()),
+            None => (Config::new(NodeId(0), "", Vec::new()), None),
         };
         set(&mut config.id, self.id.map(NodeId));
         set(&mut config.data_dir, self.data_dir);
@@ -251,23 +256,31 @@ impl Args {
         set(&mut config.client_timeout_s, self.client_timeout_s);
         set(&mut config.value_mib, self.value_mib);
         config.start_on_damage |= self.start_on_damage;
-        Ok(config)
+        Ok((config, self.maxmemory.or(maxmemory)))
     }
 }
 
 /// Runs a node until the process is told to stop. When the log of a core fails, the node starts again.
 pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
     let only_check = args.check;
-    let config = args.into_config()?;
+    let (config, maxmemory) = args.into_config()?;
+    let limit = MemoryLimit::new(maxmemory.unwrap_or_else(|| default_limit(&config)));
     if only_check {
         server::builder(config.clone()).check()?;
+        match maxmemory {
+            Some(bytes) => println!("maxmemory = {bytes}"),
+            None => println!("# maxmemory = {} (the default on this machine)", limit.bytes()),
+        }
         print!("{}", toml::to_string(&config)?);
         return Ok(());
     }
     let signals = StopSignals::watch()?;
     let began = Instant::now();
     let (id, cores) = (config.id, config.cores);
-    let node: Node = server::builder(config).admin_options(admin).start()?;
+    let node: Node =
+        server::builder(config).admin_options(admin).memory_limit(limit.clone()).start()?;
+    tracing::info!("maxmemory is {} bytes", limit.bytes());
+    trim::start(vec![limit])?;
     tracing::info!("node {id} serves on {cores} core(s)");
     restart::watch(node.handle(), signals.requester())?;
     signals.drain_from_now_on();

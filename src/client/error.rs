@@ -28,6 +28,11 @@ pub enum ClientError {
     /// The disk of the leader is full, or those of a majority are.
     #[error("no space: the shard refuses writes until its disks have room again")]
     NoSpace,
+    /// The proposal adds data, and a replica of the shard has reached its [memory limit](crate::MemoryLimit).
+    #[error(
+        "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit"
+    )]
+    OutOfMemory,
     /// The payload is too large.
     #[error("the payload has {bytes} bytes, at most {max} are allowed")]
     TooLarge {
@@ -56,7 +61,7 @@ impl ClientError {
     /// True if the same call may succeed later and cannot apply a proposal twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::Overloaded | Self::NoSpace)
+        matches!(self, Self::Unavailable(_) | Self::Overloaded | Self::NoSpace | Self::OutOfMemory)
     }
 
     /// True if the proposal may have been applied, or may still be.

@@ -236,6 +236,7 @@ impl Route {
                 self.failure.take();
                 return Ok(response);
             };
+            let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
             let text = format!("node {node}: {text}");
             self.failure.replace(Some(text.clone()));
             // Many requests fail together, and only the first one moves the target on.
@@ -245,6 +246,7 @@ impl Route {
                 target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
             }
             match cause {
+                Cause::NoSpace if is_out_of_memory => return Err(ClientError::OutOfMemory),
                 Cause::NoSpace => return Err(ClientError::NoSpace),
                 Cause::ReplyTooLarge => return Err(ClientError::ReplyTooLarge),
                 Cause::OutcomeUnknown if matches!(request, Request::Propose(..)) => {

@@ -123,7 +123,7 @@ impl Request {
                     may_be_applied = true;
                     self.session.borrow_mut().again(self.id);
                 }
-                Err(ClientError::NoSpace) if may_be_applied => {}
+                Err(ClientError::NoSpace | ClientError::OutOfMemory) if may_be_applied => {}
                 // This copy was refused, which says nothing about the earlier one.
                 Err(error) if may_be_applied && error.is_retryable() => {
                     return Err(unknown(&error));

@@ -71,6 +71,14 @@ impl StateMachine for KvSessions {
         self.0.frees_space(payload)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        self.0.memory_growth(payload)
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.0.snapshot()
     }

@@ -20,6 +20,7 @@
 //! | `UNKNOWN ...` | the write was under way when leadership was lost | look before repeating it; under `ONCE`: repeat it |
 //! | `UPGRADE ...` | a member could not apply the entry; nothing was done | upgrade all nodes |
 //! | `NOSPACE ...` | the disk is full; nothing was written | delete keys or make room; reads go on |
+//! | `OOM ...` | a replica has reached `maxmemory`; nothing was written | delete keys or raise the limit; reads go on |
 //! | `IOERR ...` | the core's log failed | mend the disk, restart the node |
 //!
 //! # Order

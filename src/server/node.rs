@@ -5,20 +5,25 @@ use std::net::SocketAddr;
 use super::acl::Directory;
 use super::limits::FILES_KEPT_PER_CORE;
 use super::{KvSessions, Server, ServerOptions};
+use crate::memory::{MemoryLimit, default_limit};
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::runtime::preflight::open_files_max;
 use crate::tls::TlsMode;
 use crate::{Config, CoreId, Node, StartError};
 
 /// Describes a node that serves Redis clients and has the admin port of its configuration; more can be asked of it before it is started.
+///
+/// The node has the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`] sets another.
 pub fn builder(config: Config) -> NodeBuilder {
     let admin = config.admin_address();
+    let limit = MemoryLimit::new(default_limit(&config));
     let node = Node::builder(config.clone(), |shard| Box::new(KvSessions::of(shard))).service_from(
         move |cluster| {
             let directory = Directory::start(&config, cluster)?;
             Ok(move |context| serve_core(context, config.clone(), directory.clone()))
         },
     );
+    let node = node.memory_limit(limit);
     match admin {
         Some(address) => node.admin(address),
         None => node,

@@ -61,6 +61,9 @@ fn not_leader(view: &ClusterView, slot: u16, shard: ShardId, leader: Option<Node
 pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> Bytes {
     match why {
         ProposeError::NotLeader { shard, leader } => not_leader(view, slot, *shard, *leader),
+        &ProposeError::OUT_OF_MEMORY => {
+            error("OOM command not allowed when used memory > 'maxmemory'.")
+        }
         ProposeError::Overloaded(limit) => overloaded(limit),
         ProposeError::TooLarge { bytes, max } => error(&format!(
             "ERR request too large: it takes {bytes} bytes in the log, at most {max} are allowed"

@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use coracle_engine::MemoryLimit;
+
 use super::limits::{
     BESIDE_LONG_VALUE_BYTES, BULK_BYTES_MAX, KEEP_ALIVE, REQUEST_BYTES_MAX, SLOW_ENTRIES, SLOW_MIN,
     TRANSACTION_BYTES_MAX,
@@ -23,10 +25,12 @@ pub(super) struct Settings {
     pub(super) slow_entries_max: Cell<u64>,
     /// Bytes of a value.
     pub(super) value_bytes_max: Cell<usize>,
+    /// `maxmemory`, which all cores of the node share. `None` if the node was started without a limit that could be set.
+    pub(super) memory: Option<MemoryLimit>,
 }
 
 impl Settings {
-    pub(super) fn new(clients_max: usize) -> Self {
+    pub(super) fn new(clients_max: usize, memory: Option<MemoryLimit>) -> Self {
         Self {
             clients_max: Cell::new(clients_max as u64),
             idle_max_s: Cell::new(0),
@@ -34,7 +38,13 @@ impl Settings {
             slow_min_us: Cell::new(SLOW_MIN.as_micros() as i64),
             slow_entries_max: Cell::new(SLOW_ENTRIES),
             value_bytes_max: Cell::new(BULK_BYTES_MAX),
+            memory,
         }
+    }
+
+    /// Returns the memory limit of the node, and the bytes that count towards it.
+    pub(super) fn memory_bytes(&self) -> (u64, u64) {
+        self.memory.as_ref().map_or((0, 0), |limit| (limit.bytes(), limit.used_bytes()))
     }
 
     /// Whether values may be longer than an entry of the log.

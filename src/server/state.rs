@@ -103,7 +103,7 @@ impl<E: Env> Shared<E> {
         directory: Directory,
     ) -> Self {
         let started = env.now();
-        let settings = Settings::new(options.clients_max);
+        let settings = Settings::new(options.clients_max, core.memory_limit());
         let run_id = [0; 3].map(|_| format!("{:016x}", env.random())).concat()[..40].to_owned();
         Self {
             env,

@@ -22,4 +22,5 @@ mod handle;
 mod machines;
 mod member_races;
 mod members;
+mod memory_limit;
 mod timers;

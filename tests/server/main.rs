@@ -21,6 +21,7 @@ mod faulty_disk;
 mod harness;
 mod hostile;
 mod many_starts;
+mod maxmemory;
 mod monitoring;
 mod pipelines;
 mod proxy;

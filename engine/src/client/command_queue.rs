@@ -124,6 +124,8 @@ pub(crate) struct CommandQueue {
     pub(crate) counters: Cell<CoreCounters>,
     /// What the operator allows; see [`Settings::replica_read_staleness`](super::settings::Settings).
     pub(crate) replica_read_staleness: Cell<Option<Duration>>,
+    /// The memory limit of the node, for services.
+    pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
     /// Set when the core begins to stop: requests are refused from then on.
     pub(crate) stop: Cancel,
 }
@@ -143,6 +145,7 @@ impl CommandQueue {
             tracer: Tracer::default(),
             counters: Cell::default(),
             replica_read_staleness: Cell::new(None),
+            memory_limit: RefCell::default(),
             stop: Cancel::default(),
         }
     }

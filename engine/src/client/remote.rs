@@ -204,6 +204,9 @@ fn of_proposal(outcome: Result<Committed, ProposeError>) -> Response {
         Err(error @ ProposeError::NotLeader { leader, .. }) => {
             failed(Cause::Elsewhere, leader, &error)
         }
+        Err(ProposeError::OUT_OF_MEMORY) => {
+            failed(Cause::NoSpace, None, &crate::transport::wire::client::OUT_OF_MEMORY_TEXT)
+        }
         Err(error @ ProposeError::Overloaded(_)) => failed(Cause::Overloaded, None, &error),
         Err(error @ ProposeError::NoSpace) => failed(Cause::NoSpace, None, &error),
         Err(error) => failed(Cause::Elsewhere, None, &error),

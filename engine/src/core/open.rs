@@ -398,6 +398,7 @@ impl<E: Env> Core<E> {
             decommission,
             failed: false,
             maintenance: LogMaintenance::new(disk_budget),
+            memory: Default::default(),
             drain: None,
             drained: false,
             stall: StallDetector::default(),

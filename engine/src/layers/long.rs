@@ -189,6 +189,18 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         !Part::is_one(payload) && self.machine.frees_space(payload)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.machine.memory_bytes()
+    }
+
+    /// Each part counts as the whole payload, so that the parts are admitted or refused alike.
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if !Part::is_one(payload) {
+            return self.machine.memory_growth(payload);
+        }
+        Part::decode(payload).map_or(0, |part| part.length as u64)
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.layers.snapshot(&self.gathered, GatheredRecords::new, &mut self.machine)
     }

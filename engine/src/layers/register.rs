@@ -122,6 +122,15 @@ impl<M: StateMachine> StateMachine for Register<M> {
         }
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.machine.memory_bytes()
+    }
+
+    /// The register holds one bounded value, and can always be changed.
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if payload.first() == Some(&MARK) { 0 } else { self.machine.memory_growth(payload) }
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.layers.snapshot(&self.content, ContentRecords::new, &mut self.machine)
     }

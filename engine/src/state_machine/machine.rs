@@ -118,6 +118,17 @@ impl Machine {
         self.call(doing, || self.0.code.borrow().frees_space(payload)).unwrap_or(false)
     }
 
+    pub(crate) fn memory_bytes(&self) -> Result<u64, Stopped> {
+        let doing = || "reported its size".to_owned();
+        self.call(doing, || self.0.code.borrow().memory_bytes())
+    }
+
+    /// A stopped machine gives the largest growth, so that the proposal that stopped it stays out of the log.
+    pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
+        let doing = || "estimated the growth of a proposal".to_owned();
+        self.call(doing, || self.0.code.borrow().memory_growth(payload)).unwrap_or(u64::MAX)
+    }
+
     pub(crate) fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         let doing = || "looked at what comes next".to_owned();
         // Whoever asks next is told if it is stopped.

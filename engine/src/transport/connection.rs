@@ -88,6 +88,8 @@ pub(crate) struct PeerConnection {
     pub(crate) lacks_space: Cell<bool>,
     /// The log of the program has told of that.
     told_of_space: Cell<bool>,
+    /// The memory room in a heartbeat that the loop has not seen yet. The inner `None` means that the peer has no limit.
+    pub(crate) memory_room: Cell<Option<Option<u64>>>,
     pub(crate) frames_in: Cell<u64>,
 }
 
@@ -118,6 +120,7 @@ impl PeerConnection {
             heartbeat: Cell::new(None),
             lacks_space: Cell::new(false),
             told_of_space: Cell::new(false),
+            memory_room: Cell::new(None),
             frames_in: Cell::new(0),
         }
     }
@@ -183,11 +186,11 @@ impl PeerConnection {
     }
 
     /// Lets the peer hear from this core. A peer that takes nothing has nothing more piled up for it.
-    pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat) {
+    pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
         if self.is_closed() || self.is_full() {
             return sometimes!(pulse_withheld);
         }
-        if let Err(error) = self.out.borrow_mut().push_pulse(heartbeat) {
+        if let Err(error) = self.out.borrow_mut().push_heartbeat(heartbeat, memory_room) {
             tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");
         }
         self.flush();
@@ -248,6 +251,9 @@ async fn receive<E: Env>(
             match decoder.decode(&mut buf) {
                 Ok(Some(frame)) => {
                     connection.frames_in.set(connection.frames_in.get() + 1);
+                    if let Frame::Pulse(_) = frame {
+                        connection.memory_room.set(Some(decoder.memory_room()));
+                    }
                     if let Some(reason) = accept(own, connection, frame).await {
                         return reason;
                     }
@@ -425,7 +431,7 @@ mod tests {
     fn a_peer_that_reads_nothing_is_sent_a_bounded_number_of_heartbeats() {
         let connection = connection();
         for _ in 0..=LINK_BUFFER_BYTES_MAX / crate::transport::wire::HEADER_BYTES + 1000 {
-            connection.send_heartbeat(&NodeHeartbeat::default());
+            connection.send_heartbeat(&NodeHeartbeat::default(), None);
         }
         assert!(
             connection.buffered()

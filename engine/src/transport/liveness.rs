@@ -32,6 +32,10 @@ pub(crate) struct Liveness {
     heartbeat_due: Duration,
     /// This core's log runs out of space.
     lacks_space: bool,
+    /// The room under this node's memory limit, if it has one.
+    memory_room: Option<u64>,
+    /// The room in the latest heartbeats.
+    memory_room_sent: Option<u64>,
     looked_at: Duration,
 }
 
@@ -96,6 +100,8 @@ impl Liveness {
             digests: BTreeMap::new(),
             heartbeat_due: now,
             lacks_space: false,
+            memory_room: None,
+            memory_room_sent: None,
             looked_at: now,
         }
     }
@@ -161,6 +167,18 @@ impl Liveness {
         changed
     }
 
+    /// Records the room under this node's memory limit. Returns whether heartbeats are due at once, because the room has
+    /// shrunk by more than an eighth since the last ones, or is no longer zero.
+    pub(crate) fn note_memory_room(&mut self, room: Option<u64>) -> bool {
+        self.memory_room = room;
+        let [sent, room] = [self.memory_room_sent, room].map(|room| room.unwrap_or(u64::MAX));
+        let is_urgent = room < sent - sent / 8 || (sent == 0 && room > 0);
+        if is_urgent {
+            self.heartbeat_due = Duration::ZERO;
+        }
+        is_urgent
+    }
+
     /// With each tick: lets the peers hear from this core, once in each `interval`.
     pub(crate) fn send_heartbeats(
         &mut self,
@@ -172,10 +190,11 @@ impl Liveness {
             return;
         }
         self.heartbeat_due = now + interval;
+        self.memory_room_sent = self.memory_room;
         for (peer, connection) in connections {
             let digest = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.there);
             let heartbeat = NodeHeartbeat { lacks_space: self.lacks_space, ..digest };
-            connection.send_heartbeat(&heartbeat);
+            connection.send_heartbeat(&heartbeat, self.memory_room);
         }
     }
 

@@ -1,6 +1,7 @@
 //! `CONFIG`: the settings that clients and operators of Redis ask for, as far as they mean something here.
 
 use super::{CommandError, quoted};
+use crate::memory::parse_size;
 use crate::server::kv::glob_matches;
 use crate::server::limits::{
     BULK_BYTES_MAX, CLIENTS_PER_CORE_LIMIT, LONG_VALUE_BYTES_MAX, SLOW_ENTRIES_MAX,
@@ -15,6 +16,8 @@ enum Change {
     No,
     /// A number within these bounds.
     Number { min: i64, max: i64, set: fn(&Settings, i64) },
+    /// A number of bytes, with an optional unit.
+    Size(fn(&Settings, i64)),
 }
 
 /// Names, values and changes, in the order of the names.
@@ -37,7 +40,16 @@ fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
                 set: |settings, clients| settings.clients_max.set(clients.unsigned_abs()),
             },
         ),
-        fixed("maxmemory", "0"),
+        match &settings.memory {
+            None => fixed("maxmemory", "0"),
+            Some(limit) => (
+                "maxmemory",
+                limit.bytes().to_string(),
+                Change::Size(|settings, bytes| {
+                    settings.memory.iter().for_each(|limit| limit.set_bytes(bytes.unsigned_abs()));
+                }),
+            ),
+        },
         fixed("maxmemory-policy", "noeviction"),
         (
             "proto-max-bulk-len",
@@ -119,6 +131,12 @@ pub(in crate::server) fn set(pairs: Args<'_>, settings: &Settings) -> Result<(),
             Change::No => {
                 let why = "it can't be changed here, see the options of `coracle serve`";
                 return Err(failed(why.to_owned()));
+            }
+            Change::Size(set) => {
+                let size = str::from_utf8(value).ok().and_then(|text| parse_size(text).ok());
+                let bytes = size.and_then(|bytes| i64::try_from(bytes).ok());
+                let invalid = || failed("argument must be a memory value".to_owned());
+                changes.push((*name, *set, bytes.ok_or_else(invalid)?));
             }
             Change::Number { min, max, set } => {
                 let number = parse_i64(value).ok_or_else(|| {

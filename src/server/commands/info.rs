@@ -76,6 +76,7 @@ fn lines<E: Env>(
     server: &Shared<E>,
     totals: &Totals,
 ) -> Vec<(&'static str, String)> {
+    let (maxmemory, node_dataset) = server.settings.memory_bytes();
     match section {
         "server" => about_server(server),
         "clients" => vec![
@@ -95,7 +96,9 @@ fn lines<E: Env>(
             ("reply_buffers_bytes", server.reply_bytes.get().to_string()),
             ("receive_buffers_bytes", server.read_bytes.get().to_string()),
             ("requests_under_way_bytes", server.payload_bytes.get().to_string()),
-            ("maxmemory", "0".to_owned()),
+            ("used_memory_node_dataset", node_dataset.to_string()),
+            ("maxmemory", maxmemory.to_string()),
+            ("maxmemory_human", human(maxmemory)),
             ("maxmemory_policy", "noeviction".to_owned()),
         ],
         "persistence" => about_persistence(server),

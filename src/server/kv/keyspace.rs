@@ -17,6 +17,9 @@ use super::shadow::Shadow;
 use super::table::{self, INDEX_BYTES, Table};
 use crate::server::cluster::slot_of;
 
+/// Memory of an entry in the index of deadlines besides its key: a slot in a half-full node, and an allocation.
+const DEADLINE_ENTRY_BYTES: usize = 64;
+
 #[derive(Debug, Default)]
 pub(super) struct Keyspace {
     records: Table,
@@ -207,11 +210,14 @@ impl Keyspace {
     }
 
     fn move_deadline(&mut self, key: &[u8], old_ms: Option<u64>, new_ms: Option<u64>) {
+        let entry_bytes = (DEADLINE_ENTRY_BYTES + key.len()) as u64;
         if let Some(old) = old_ms {
             self.deadlines.remove(&(old, key.into()));
+            self.memory_bytes -= entry_bytes;
         }
         if let Some(new) = new_ms {
             self.deadlines.insert((new, key.into()));
+            self.memory_bytes += entry_bytes;
         }
     }
 

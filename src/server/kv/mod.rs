@@ -21,6 +21,7 @@ mod encode;
 mod expiry;
 mod float;
 mod glob;
+mod growth;
 mod keyspace;
 mod longest;
 pub mod op;
@@ -215,6 +216,14 @@ impl StateMachine for Kv {
             Some(Payload { head, op: Op::Write(write), .. }) => write.frees_space(head.now_ms),
             _ => false,
         }
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.state.borrow().keys.memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        growth::of_payload(payload)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

@@ -117,8 +117,19 @@ impl Table {
             self.index = Vec::new();
         } else if last < self.index.len().saturating_sub(2) * PART_RECORDS / 2 {
             self.merge();
+        } else if self.index.len() <= 2 {
+            self.shrink(hash);
         }
         Some(removed)
+    }
+
+    /// Shrinks the hash table for `hash` if it is mostly empty. The last two tables are never merged.
+    fn shrink(&mut self, hash: u32) {
+        let (parts, pages) = (self.index.len(), &self.pages);
+        let part = &mut self.index[part_of(hash, parts)];
+        if part.capacity() > 8 * part.len().max(8) {
+            part.shrink_to(2 * part.len(), |at| spread(pages[*at].hash));
+        }
     }
 
     /// Takes the entry of the record at a position out of the index.
@@ -330,6 +341,17 @@ mod tests {
             assert_eq!(removed.key(), key.to_le_bytes());
         }
         assert!(table.index.is_empty() && table.pages.0.is_empty());
+    }
+
+    #[test]
+    fn the_index_shrinks_with_the_records() {
+        let mut table = Table::default();
+        (0..4 * PART_RECORDS as u64).for_each(|key| table.push(record(&table, key)));
+        while table.len() > 10 {
+            table.swap_remove(0);
+        }
+        assert!(table.index.iter().map(HashTable::capacity).sum::<usize>() < 256);
+        assert!(table.iter().all(|record| table.find(record.hash, record.key()).is_some()));
     }
 
     #[test]

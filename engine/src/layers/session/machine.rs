@@ -202,6 +202,25 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         }
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.machine.memory_bytes().saturating_add(self.table.kept_bytes())
+    }
+
+    /// Sessions have limits of their own, and clients need them to delete. A retry of an applied request gets its reply.
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if self.layers.takes_bare() && !Entry::is_one(payload) {
+            return self.machine.memory_growth(payload);
+        }
+        match Entry::decode(payload) {
+            Ok(Entry::Plain(payload)) => self.machine.memory_growth(&payload),
+            Ok(
+                Entry::Request { session, request, payload, .. }
+                | Entry::RequestInTurn { session, request, payload, .. },
+            ) if !self.table.has_applied(session, request) => self.machine.memory_growth(&payload),
+            _ => 0,
+        }
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.layers.snapshot(&self.table, SessionRecords::new, &mut self.machine)
     }

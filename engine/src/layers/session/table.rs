@@ -93,6 +93,16 @@ impl Table {
         self.sessions.len()
     }
 
+    /// Returns the bytes that the kept replies count for.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        self.kept_bytes
+    }
+
+    /// Returns whether a request was applied and is not acknowledged yet.
+    pub(crate) fn has_applied(&self, id: SessionId, request: RequestId) -> bool {
+        self.sessions.get(&id).is_some_and(|session| session.replies.contains_key(&request))
+    }
+
     /// The latest wall clock, and the clock of the sessions.
     pub(crate) fn clocks(&self) -> (u64, u64) {
         (self.wall_ms, self.clock_ms)

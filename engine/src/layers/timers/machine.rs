@@ -152,6 +152,22 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         }
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.machine.memory_bytes().saturating_add(self.table.bytes())
+    }
+
+    /// Timers that were accepted fire even above the limit.
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        if self.layers.takes_bare() && !Entry::is_one(payload) {
+            return self.machine.memory_growth(payload);
+        }
+        match Entry::decode(payload) {
+            Ok(Entry::Plain(payload)) => self.machine.memory_growth(&payload),
+            Ok(Entry::Set { .. }) => payload.len() as u64 + crate::limits::TIMER_COST_BYTES,
+            _ => 0,
+        }
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.layers.snapshot(&self.table, TimerRecords::new, &mut self.machine)
     }

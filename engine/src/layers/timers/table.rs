@@ -56,6 +56,11 @@ impl Table {
         Self { limits, ..Self::default() }
     }
 
+    /// Returns the bytes that the timers count for.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(crate) fn limits(&self) -> TimerLimits {
         self.limits
     }

@@ -87,6 +87,9 @@ pub struct Description {
     pub members: MemberList,
 }
 
+/// The text of a failure with [`Cause::NoSpace`] that is due to a memory limit. It is part of the format.
+pub const OUT_OF_MEMORY_TEXT: &str = "out of memory";
+
 /// The cause of a [`Response::Failed`]. The numbers are part of the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]

@@ -54,6 +54,8 @@ pub struct FrameDecoder {
     version: Option<u8>,
     /// Header of a frame whose body has not arrived in full.
     header: Option<Header>,
+    /// The memory room in the latest node heartbeat.
+    memory_room: Option<u64>,
 }
 
 impl FrameDecoder {
@@ -94,7 +96,7 @@ impl FrameDecoder {
             let found = header.body_checksum;
             return Err(WireError::BodyChecksum { kind: kind as u8, shard, found, computed });
         }
-        match decode_body(version, kind, shard, body) {
+        match decode_body(version, kind, shard, body, &mut self.memory_room) {
             Ok(frame) => Ok(Some(frame)),
             Err(Problem(problem)) => Err(WireError::Malformed { kind: kind as u8, shard, problem }),
         }
@@ -106,6 +108,13 @@ impl FrameDecoder {
         self.version
     }
 
+    /// Returns the bytes that the sender's memory limit has room for, according to the latest [`Frame::Pulse`]. `None` if
+    /// the sender has no limit.
+    #[must_use]
+    pub fn memory_room(&self) -> Option<u64> {
+        self.memory_room
+    }
+
     /// How many bytes are missing at least until the next frame is complete, given what is there.
     #[must_use]
     pub fn missing(&self, received: &BytesMut) -> usize {
@@ -114,7 +123,13 @@ impl FrameDecoder {
     }
 }
 
-fn decode_body(version: u8, kind: Kind, shard: ShardId, body: BytesMut) -> Result<Frame, Problem> {
+fn decode_body(
+    version: u8,
+    kind: Kind,
+    shard: ShardId,
+    body: BytesMut,
+    memory_room: &mut Option<u64>,
+) -> Result<Frame, Problem> {
     let body = body.freeze();
     match kind {
         Kind::Hello
@@ -136,7 +151,10 @@ fn decode_body(version: u8, kind: Kind, shard: ShardId, body: BytesMut) -> Resul
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }
         Kind::Members => members::decode(version, body).map(Frame::Members),
-        Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(Frame::Pulse),
+        Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
+            *memory_room = room;
+            Frame::Pulse(heartbeat)
+        }),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),

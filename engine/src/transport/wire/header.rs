@@ -4,8 +4,8 @@ use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::transport::wire::error::WireError;
 
-/// Bytes of the body of a pulse.
-const PULSE_BYTES: usize = 13;
+/// Largest body of a node heartbeat.
+const PULSE_BYTES: usize = 21;
 
 /// Bytes of a frame header.
 pub const HEADER_BYTES: usize = 24;

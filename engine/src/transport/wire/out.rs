@@ -115,10 +115,22 @@ impl OutBuf {
     /// Adds a sign of life.
     ///
     /// # Errors
-    /// [`EncodeError::TooLong`] never: all pulses are of one length.
+    /// [`EncodeError::TooLong`] never: heartbeats are short.
     pub fn push_pulse(&mut self, pulse: &NodeHeartbeat) -> Result<(), EncodeError> {
+        self.push_heartbeat(pulse, None)
+    }
+
+    /// Adds a node heartbeat with the bytes that the sender's memory limit has room for, if it has a limit.
+    ///
+    /// # Errors
+    /// As for [`OutBuf::push_pulse`].
+    pub fn push_heartbeat(
+        &mut self,
+        heartbeat: &NodeHeartbeat,
+        memory_room: Option<u64>,
+    ) -> Result<(), EncodeError> {
         let start = self.begin();
-        pulse.encode(self.version, &mut self.tail);
+        heartbeat.encode(self.version, memory_room, &mut self.tail);
         self.finish(start, Kind::NodeHeartbeat, ShardId(0))
     }
 

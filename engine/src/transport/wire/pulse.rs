@@ -6,6 +6,7 @@
 //! somebody sleeps who should not, or is awake and has nobody to listen to.
 //!
 //! It also says whether the sender's log runs out of space, so that leaders stop in time to send it what takes more.
+//! A node with a [memory limit](crate::MemoryLimit) adds the bytes that it still has room for.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,6 +19,9 @@ pub type Pulse = NodeHeartbeat;
 
 /// First version whose heartbeats say whether there is space.
 const SPACE_SINCE: u8 = 6;
+
+/// First version whose heartbeats may carry the memory room of the sender's node.
+const MEMORY_SINCE: u8 = 7;
 
 /// A digest of the replicas that sleep, and the state of the sender's log; see the head of the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,19 +47,25 @@ impl NodeHeartbeat {
         self.hash ^= hash(shard, term);
     }
 
-    pub(crate) fn encode(&self, version: u8, out: &mut BytesMut) {
+    pub(crate) fn encode(&self, version: u8, memory_room: Option<u64>, out: &mut BytesMut) {
         out.put_u32_le(self.count);
         out.put_u64_le(self.hash);
         if version >= SPACE_SINCE {
             out.put_u8(u8::from(self.lacks_space));
         }
+        if let Some(room) = memory_room.filter(|_| version >= MEMORY_SINCE) {
+            out.put_u64_le(room);
+        }
     }
 
-    pub(crate) fn decode(version: u8, mut bytes: Bytes) -> Result<Self, Problem> {
+    /// Returns the heartbeat and the memory room that it carries.
+    pub(crate) fn decode(version: u8, mut bytes: Bytes) -> Result<(Self, Option<u64>), Problem> {
         let (count, hash) = (body::get_u32(&mut bytes)?, body::get_u64(&mut bytes)?);
         let lacks_space = version >= SPACE_SINCE && body::decode_bool(&mut bytes)?;
+        let has_room = version >= MEMORY_SINCE && !bytes.is_empty();
+        let memory_room = has_room.then(|| body::get_u64(&mut bytes)).transpose()?;
         body::finish(&bytes)?;
-        Ok(Self { count, hash, lacks_space })
+        Ok((Self { count, hash, lacks_space }, memory_room))
     }
 }
 

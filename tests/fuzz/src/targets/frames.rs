@@ -71,7 +71,10 @@ pub(super) fn encode(frames: &[Frame]) -> Vec<u8> {
 pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
     let version = data.get(2).copied().filter(|found| (VERSION_MIN..=VERSION).contains(found));
     let mut out = OutBuf::speaking(version.unwrap_or(VERSION));
+    // The memory room of a heartbeat is not a part of its `Frame`.
+    let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::from(data));
     for frame in frames {
+        let _ = decoder.decode(&mut received);
         let pushed = match frame {
             Frame::Hello(hello) => out.push_hello(hello),
             Frame::HelloReply(reply) => out.push_hello_reply(reply),
@@ -80,7 +83,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply),
             Frame::Raft { shard, message } => out.push_message(*shard, message),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()),
-            Frame::Pulse(pulse) => out.push_pulse(pulse),
+            Frame::Pulse(pulse) => out.push_heartbeat(pulse, decoder.memory_room()),
         };
         pushed.expect("what was decoded fits a frame");
     }

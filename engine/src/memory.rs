@@ -1,0 +1,163 @@
+//! The memory limit of a node, and the rule by which a leader admits proposals under it.
+//!
+//! The limit applies to the sum of [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes) over all replicas of
+//! a node. Each node derives its *room* from that sum and sends it to its peers with every node heartbeat. A leader
+//! checks each proposal against the smallest room among the replicas of the shard. Committed entries are always applied,
+//! so replicas cannot diverge.
+//!
+//! The room lags behind the proposals in flight, and all cores of the cluster use it up at the same time. So each core
+//! may have only its share of the room outstanding. Further proposals wait until the effect of the earlier ones is known.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::limits::{MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN, MEMORY_SLACK_PARTS};
+
+/// A limit on the memory of a node's state machines. Clones share the limit and the usage.
+///
+/// While a node is at or above its limit, the leaders of its shards refuse proposals that
+/// [add data](crate::StateMachine::memory_growth) with [`ProposeError::OUT_OF_MEMORY`](crate::ProposeError::OUT_OF_MEMORY).
+#[derive(Clone, Debug, Default)]
+pub struct MemoryLimit(Arc<Counters>);
+
+#[derive(Debug, Default)]
+struct Counters {
+    limit: AtomicU64,
+    used: AtomicU64,
+}
+
+impl MemoryLimit {
+    /// Creates a limit of `bytes`. With 0, usage is counted but not limited.
+    #[must_use]
+    pub fn new(bytes: u64) -> Self {
+        Self(Arc::new(Counters { limit: bytes.into(), used: 0.into() }))
+    }
+
+    /// Returns the limit in bytes, or 0 if there is none.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.limit.load(Ordering::Relaxed)
+    }
+
+    /// Changes the limit, also while the node runs. 0 removes it.
+    pub fn set_bytes(&self, bytes: u64) {
+        self.0.limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that the state machines of the node use, by their own account.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.0.used.load(Ordering::Relaxed)
+    }
+
+    /// Records that a part of the usage has changed from `before` to `after`.
+    pub(crate) fn record(&self, before: u64, after: u64) {
+        if before != after {
+            self.0.used.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the bytes that may still be added, or `None` without a limit. Below the limit this includes some slack,
+    /// so that usage can reach the limit at full speed and with proposals of any usual size.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let limit = Some(self.bytes()).filter(|limit| *limit > 0)?;
+        let slack = (limit / MEMORY_SLACK_PARTS).max(limit.min(MEMORY_SLACK_BYTES_MIN));
+        Some(match limit.saturating_sub(self.used_bytes()) {
+            0 => 0,
+            left => left.saturating_add(slack),
+        })
+    }
+}
+
+/// The fate of a proposal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admit,
+    /// Decide again when the effect of earlier proposals is known.
+    Wait,
+    Refuse,
+}
+
+/// The memory that one core may still commit the replicas of a shard to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    /// The smallest room among the replicas.
+    room: u64,
+    /// This core's part of the room.
+    share: u64,
+    /// Growth that this core has admitted and that the room may not reflect yet.
+    outstanding: u64,
+}
+
+impl Budget {
+    /// Creates the budget of one of the `cores` cores of a cluster.
+    pub(crate) fn new(room: u64, cores: u64, outstanding: u64) -> Self {
+        Self { room, share: room.div_ceil(cores.max(1)), outstanding }
+    }
+
+    /// Returns the growth up to which a batch of proposals is certain to be admitted as a whole.
+    pub(crate) fn available(&self) -> u64 {
+        self.share.saturating_sub(self.outstanding)
+    }
+
+    /// Makes all proposals that add data wait.
+    pub(crate) fn exhaust(&mut self) {
+        self.outstanding = u64::MAX;
+    }
+
+    /// Decides about a proposal that adds at most `growth` bytes, and counts it if it is admitted.
+    pub(crate) fn decide(&mut self, growth: u64) -> Verdict {
+        if growth == 0 {
+            Verdict::Admit
+        } else if growth > self.room.min(self.share.max(MEMORY_GROWTH_BYTES_MIN)) {
+            Verdict::Refuse
+        } else if self.outstanding >= self.share {
+            Verdict::Wait
+        } else {
+            self.outstanding = self.outstanding.saturating_add(growth);
+            Verdict::Admit
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn there_is_room_until_the_limit_is_reached() {
+        let limit = MemoryLimit::new(160 * MIB);
+        assert_eq!(limit.room(), Some(170 * MIB));
+        limit.record(0, 160 * MIB - 1);
+        assert_eq!(limit.room(), Some(10 * MIB + 1));
+        limit.clone().record(0, 1);
+        assert_eq!(limit.room(), Some(0));
+        limit.record(100 * MIB, 0);
+        assert_eq!(limit.used_bytes(), 60 * MIB);
+        limit.set_bytes(0);
+        assert_eq!(limit.room(), None);
+    }
+
+    #[test]
+    fn without_room_only_proposals_that_add_nothing_are_admitted() {
+        let mut budget = Budget::new(0, 3, 100);
+        assert_eq!([0, 1].map(|growth| budget.decide(growth)), [Verdict::Admit, Verdict::Refuse]);
+    }
+
+    #[test]
+    fn proposals_beyond_the_share_of_a_core_wait() {
+        let mut budget = Budget::new(30, 3, 2);
+        assert_eq!(budget.available(), 8);
+        let verdicts = [7, 31, 20, 1, 0].map(|growth| budget.decide(growth));
+        use Verdict::{Admit, Refuse, Wait};
+        assert_eq!(verdicts, [Admit, Refuse, Admit, Wait, Admit]);
+    }
+
+    #[test]
+    fn a_huge_proposal_must_fit_the_share_of_its_core() {
+        let decide = |growth| Budget::new(300 * MIB, 3, 0).decide(growth);
+        assert_eq!([100 * MIB, 101 * MIB].map(decide), [Verdict::Admit, Verdict::Refuse]);
+    }
+}

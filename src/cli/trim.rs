@@ -1,0 +1,77 @@
+//! Returns freed memory to the system after much data was deleted.
+//!
+//! glibc keeps freed memory unless it lies at the end of a heap. `malloc_trim` releases the rest, but it locks each heap
+//! while it works. So it runs on its own thread, and only after the data has shrunk considerably.
+
+#![allow(unsafe_code, reason = "calls malloc_trim")]
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use coracle::MemoryLimit;
+
+/// Interval between checks of the size of the data.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Smallest decrease that is worth trimming for.
+const DECREASE_BYTES_MIN: u64 = 8 << 20;
+
+/// Polls after a decrease at which the heaps are trimmed. A background thread or a running snapshot may free the deleted
+/// data much later.
+const TRIM_AT_POLLS: [u32; 7] = [0, 1, 2, 4, 10, 30, 120];
+
+/// Starts a thread that trims the heaps when the usage of `limits` has decreased. It runs until the process ends.
+pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
+    let run = move || {
+        let (mut schedule, mut pause) = (Schedule::default(), POLL);
+        loop {
+            std::thread::sleep(pause);
+            let began = Instant::now();
+            if schedule.is_due(limits.iter().map(MemoryLimit::used_bytes).sum()) {
+                trim();
+            }
+            // Leaves the heaps to the cores most of the time, however long trimming takes.
+            pause = POLL.max(10 * began.elapsed());
+        }
+    };
+    std::thread::Builder::new().name("trim-memory".to_owned()).spawn(run).map(drop)
+}
+
+fn trim() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the function has no preconditions and is thread-safe.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+#[derive(Default)]
+struct Schedule {
+    /// Highest usage since the last decrease.
+    peak: u64,
+    polls_since_decrease: Option<u32>,
+}
+
+impl Schedule {
+    fn is_due(&mut self, used: u64) -> bool {
+        self.peak = self.peak.max(used);
+        self.polls_since_decrease = self.polls_since_decrease.map(|polls| polls.saturating_add(1));
+        if self.peak - used >= DECREASE_BYTES_MIN.max(self.peak / 8) {
+            (self.peak, self.polls_since_decrease) = (used, Some(0));
+        }
+        self.polls_since_decrease.is_some_and(|polls| TRIM_AT_POLLS.contains(&polls))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_decrease_causes_trimming_and_only_a_few_times() {
+        let mut schedule = Schedule::default();
+        assert!(![0, 800, 750, 810, 720].into_iter().any(|mib| schedule.is_due(mib << 20)));
+        let trims = (0..1000).filter(|_| schedule.is_due(700 << 20));
+        assert!(trims.eq(TRIM_AT_POLLS));
+    }
+}

@@ -1,0 +1,53 @@
+//! A memory limit on a node with a state machine of the embedder.
+
+use bytes::{Bytes, BytesMut};
+use coracle::{
+    Apply, ClientError, LocalClusterConfig, MemoryLimit, Node, ProposeError, Sessions, ShardId,
+    StateMachine,
+};
+
+/// Appends each payload to a buffer. An empty payload clears the buffer.
+#[derive(Default)]
+struct Buffer(Vec<u8>);
+
+impl StateMachine for Buffer {
+    fn apply(&mut self, entry: Apply<'_>, _reply: &mut BytesMut) {
+        match entry.payload.is_empty() {
+            true => self.0 = Vec::new(),
+            false => self.0.extend_from_slice(entry.payload),
+        }
+    }
+
+    fn query(&self, _request: &Bytes, _reply: &mut BytesMut) {}
+
+    fn frees_space(&self, payload: &Bytes) -> bool {
+        payload.is_empty()
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+}
+
+#[test]
+fn proposals_that_add_data_are_refused_at_the_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    let config = LocalClusterConfig { nodes: 1, shards: 2, ..free }.nodes().remove(0);
+    let limit = MemoryLimit::new(1000);
+    let node = Node::builder(config, |_| Box::new(Sessions::new(Buffer::default())));
+    let node = node.memory_limit(limit.clone()).start().unwrap();
+    let client = node.handle().client().connect().wait().unwrap();
+    let (full, other) = (ShardId(0), ShardId(1));
+
+    client.propose_once(full, vec![0; 1000]).wait().unwrap();
+    assert_eq!(client.propose_once(other, "x").wait().unwrap_err(), ClientError::OutOfMemory);
+    assert!(limit.used_bytes() >= 1000);
+    let plain = coracle::sessions::Entry::Plain("x".into()).encode();
+    assert!(matches!(node.handle().propose(other, plain).wait(), Err(ProposeError::OUT_OF_MEMORY)));
+
+    client.propose_once(full, "").wait().unwrap();
+    client.propose_once(other, "x").wait().unwrap();
+    node.stop();
+    assert_eq!(limit.used_bytes(), 0);
+}
