@@ -19,8 +19,11 @@ const CORE_BYTES: u64 = 16 << 20;
 /// Address space that glibc reserves for the heap of each thread.
 const ARENA_BYTES: u64 = 64 << 20;
 
-/// Threads of a node besides its cores, roughly.
-const OTHER_THREADS: u64 = 12;
+/// Threads that each core brings, including its own, roughly.
+const THREADS_PER_CORE: u64 = 3;
+
+/// Threads of a node that belong to no core, roughly.
+const OTHER_THREADS: u64 = 10;
 
 /// Returns a limit in bytes that suits a node with `config` that has this process to itself, or 0 if the system does not
 /// report its memory.
@@ -33,8 +36,9 @@ const OTHER_THREADS: u64 = 12;
 #[must_use]
 pub fn default_limit(config: &Config) -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let arenas = (u64::from(config.cores) + OTHER_THREADS) * ARENA_BYTES;
-    let address_space = getrlimit(Resource::As).current.map(|bytes| bytes - arenas.min(bytes / 2));
+    let arenas = (u64::from(config.cores) * THREADS_PER_CORE + OTHER_THREADS) * ARENA_BYTES;
+    let address_space =
+        getrlimit(Resource::As).current.map(|bytes| bytes.saturating_sub(arenas).max(bytes / 8));
     let limits = [ram(read), cgroup_limit(read), getrlimit(Resource::Data).current, address_space];
     limits.into_iter().flatten().min().map_or(0, |available| limit_within(available, config))
 }

@@ -638,7 +638,7 @@ fn the_formats_are_the_documented_ones() {
 fn as_said_in(version: u8, frame: Frame) -> Frame {
     let hello = |hello: Hello| match version {
         5 => Hello { identity: None, protocol: 5, ..hello },
-        _ => hello,
+        _ => Hello { protocol: version, ..hello },
     };
     match frame {
         Frame::Hello(own) => Frame::Hello(hello(own)),
