@@ -151,8 +151,6 @@ pub(crate) struct Replica {
     /// Cost of the entries stored since the commit index was stored last.
     unhinted: usize,
     machine: Machine,
-    /// The size that the state machine reported last.
-    memory_bytes: u64,
     applied: LogIndex,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: VecDeque<Entry>,
@@ -205,7 +203,6 @@ impl Replica {
             hook,
             halted: None,
             unhinted: 0,
-            memory_bytes: 0,
             machine,
             applied,
             cold: VecDeque::new(),

@@ -17,7 +17,9 @@ use crate::{CoreId, LogIndex, NodeId};
 pub(crate) struct MemoryGuard {
     /// The limit of this node. Peers may have one even if this node has none.
     limit: Option<MemoryLimit>,
-    /// Memory of this core's state machines.
+    /// The size that each state machine reported last, by position. Empty without a limit.
+    sizes: Vec<u64>,
+    /// The sum of `sizes`.
     used: u64,
     /// The part of `used` that `limit` has counted.
     published: u64,
@@ -147,14 +149,17 @@ impl<E: Env> Core<E> {
         if let Some(old) = self.memory.limit.replace(limit) {
             old.record(std::mem::take(&mut self.memory.published), 0);
         }
+        self.memory.sizes.resize(self.shards.len(), 0);
         (0..self.shards.len()).for_each(|at| self.measure_memory(at));
         self.memory.publish();
     }
 
     /// Updates the size of a replica that may have changed.
     pub(crate) fn measure_memory(&mut self, at: usize) {
-        if self.memory.limit.is_some() {
-            let (before, after) = self.shards[at].measure_memory();
+        if let Some(size) = self.memory.sizes.get_mut(at)
+            && let Some(after) = self.shards[at].memory_bytes()
+        {
+            let before = std::mem::replace(size, after);
             self.memory.used = self.memory.used.wrapping_sub(before).wrapping_add(after);
         }
     }

@@ -25,13 +25,9 @@ pub(crate) struct Admission {
 }
 
 impl Replica {
-    /// Asks the state machine for its size. Returns the previous and the current value.
-    pub(crate) fn measure_memory(&mut self) -> (u64, u64) {
-        let before = self.memory_bytes;
-        if !self.restoring {
-            self.memory_bytes = self.machine.memory_bytes().unwrap_or(before);
-        }
-        (before, self.memory_bytes)
+    /// Returns the size of the state machine, unless it has stopped or is being restored.
+    pub(crate) fn memory_bytes(&self) -> Option<u64> {
+        if self.restoring { None } else { self.machine.memory_bytes().ok() }
     }
 
     /// Returns whether [`Replica::submit`] would append proposals now.
