@@ -17,6 +17,7 @@ mod layer;
 pub mod layers;
 pub mod limits;
 pub mod log;
+mod memory;
 mod on_demand;
 mod pending;
 pub mod raft;
@@ -34,6 +35,7 @@ pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
+pub use memory::MemoryLimit;
 pub use probe::probes;
 #[allow(deprecated)]
 pub use state_machine::Fold;

@@ -855,6 +855,7 @@ fn refuse(incoming: Incoming, error: ProposeError) {
     let _ = incoming.answer.send(Err(error));
 }
 
+mod admission;
 mod bounded;
 mod bounded_reads;
 mod halt;

@@ -27,6 +27,14 @@ class StateMachine(ABC):
     def query(self, request: bytes) -> bytes:
         """Answer a read without changing anything."""
 
+    def memory_bytes(self) -> int:
+        """Return the approximate size of the state, for `maxmemory`. It is called often, so keep a running total."""
+        return 0
+
+    def frees_space(self, payload: bytes) -> bool:
+        """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
+        return False
+
     def snapshot(self) -> bytes:
         """Return the whole state. Without this method the log grows for ever."""
         raise NotImplementedError
@@ -54,6 +62,7 @@ class Node:
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
         sessions: bool | Literal["over_old_log"] = True,
+        maxmemory: int = 0,
         **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
@@ -61,6 +70,7 @@ class Node:
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
         `sessions` must be the same on all nodes and at every start, except that `"over_old_log"` adds sessions to data
         that was written without them. An exception in `machine` reaches the caller.
+        With `maxmemory`, proposals that add data raise `Unavailable` once the state machines report that many bytes.
         """
         if isinstance(sessions, str) and sessions != "over_old_log":
             raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
@@ -76,7 +86,7 @@ class Node:
 
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log")
+        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log", maxmemory)
         self._sessions = bool(sessions)
         atexit.register(self.stop)
 

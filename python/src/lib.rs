@@ -134,6 +134,7 @@ impl Node {
         factory: &Bound<'_, PyAny>,
         sessions: bool,
         over_old_log: bool,
+        maxmemory: u64,
     ) -> PyResult<Self> {
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
@@ -152,6 +153,9 @@ impl Node {
                 (true, true) => Box::new(Sessions::over_old_log(machine)),
             }
         });
+        if maxmemory > 0 {
+            builder = builder.memory_limit(coracle::MemoryLimit::new(maxmemory));
+        }
         if let Some(admin) = admin {
             builder = builder.admin(admin);
         }

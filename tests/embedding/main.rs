@@ -23,5 +23,6 @@ mod handle;
 mod machines;
 mod member_races;
 mod members;
+mod memory_limit;
 mod mistakes;
 mod timers;

@@ -178,6 +178,17 @@ impl Machine {
         self.serve("frees_space", |machine| machine.frees_space(payload)).unwrap_or(false)
     }
 
+    pub(crate) fn memory_bytes(&self) -> Result<u64, Stopped> {
+        let doing = || "reported its size".to_owned();
+        self.call(doing, || self.0.code.borrow().memory_bytes())
+    }
+
+    /// If the machine panics, the payload counts with its length.
+    pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
+        let growth = self.serve("memory_growth", |machine| machine.memory_growth(payload));
+        growth.unwrap_or(payload.len().max(1) as u64)
+    }
+
     pub(crate) fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         // Only a hint: the requests are served without it.
         let _ = self.serve("prefetch", |machine| machine.prefetch(payloads));

@@ -67,6 +67,8 @@ pub struct FrameDecoder {
     version: Option<u8>,
     /// Header of a frame whose body has not arrived in full.
     header: Option<Header>,
+    /// The memory room in the latest node heartbeat.
+    memory_room: Option<u64>,
 }
 
 impl FrameDecoder {
@@ -121,7 +123,7 @@ impl FrameDecoder {
             let found = header.body_checksum;
             return Err(WireError::BodyChecksum { kind: kind as u8, shard, found, computed });
         }
-        match decode_body(version, kind, shard, body) {
+        match decode_body(version, kind, shard, body, &mut self.memory_room) {
             Ok(frame) => Ok(Some(frame)),
             Err(Problem(problem)) => Err(WireError::Malformed { kind: kind as u8, shard, problem }),
         }
@@ -131,6 +133,13 @@ impl FrameDecoder {
     #[must_use]
     pub fn version(&self) -> Option<u8> {
         self.version
+    }
+
+    /// Returns the bytes that the sender's memory limit has room for, according to the latest [`Frame::Pulse`]. `None` if
+    /// the sender has no limit.
+    #[must_use]
+    pub fn memory_room(&self) -> Option<u64> {
+        self.memory_room
     }
 
     /// How many bytes are missing at least until the next frame is complete, given what is there.
@@ -146,6 +155,7 @@ fn decode_body(
     kind: Kind,
     shard: ShardId,
     body: BytesMut,
+    memory_room: &mut Option<u64>,
 ) -> Result<AnyFrame, Problem> {
     let body = body.freeze();
     let basic = match kind {
@@ -170,7 +180,10 @@ fn decode_body(
             hello::decode_reply(version, body).map(Frame::SnapshotHelloReply)
         }
         Kind::Members => members::decode(version, body).map(Frame::Members),
-        Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(Frame::Pulse),
+        Kind::NodeHeartbeat => NodeHeartbeat::decode(version, body).map(|(heartbeat, room)| {
+            *memory_room = room;
+            Frame::Pulse(heartbeat)
+        }),
         Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
         _ => match body::decode(version, kind, body)? {

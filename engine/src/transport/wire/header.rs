@@ -5,8 +5,8 @@ use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 
-/// Bytes of the body of a pulse.
-const PULSE_BYTES: usize = 13;
+/// Largest body of a node heartbeat.
+const PULSE_BYTES: usize = 21;
 
 /// Bytes of a frame header.
 pub const HEADER_BYTES: usize = 24;
