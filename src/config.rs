@@ -141,7 +141,7 @@ pub struct Config {
     #[serde(default = "sixteen")]
     pub shards: u32,
     /// The members as far as they are known, this node included. A running cluster tells its nodes who was added,
-    /// removed or moved, and they remember it; only what nobody has changed is taken from here.
+    /// removed or moved, and they remember it; an entry that was edited since the last start takes precedence.
     #[serde(default)]
     pub members: Vec<Member>,
     /// Host at which this node listens, if not at those of its own member: such as `0.0.0.0` in a container, which is
@@ -161,7 +161,8 @@ pub struct Config {
     pub join: Option<String>,
     /// Found a new cluster although this node, which has no data, knows no other one. Only for the first start of a
     /// cluster's first node where its peers are reached over a network: without data, a node can't tell a new cluster from
-    /// one whose other nodes are down. A node that finds its cluster, or has data, ignores it.
+    /// one whose other nodes are down. Remove it after that start: if the node loses its disk, it would found a
+    /// second, empty cluster, and serve it until a member of the old one makes contact.
     #[serde(default)]
     pub new_cluster: bool,
     /// Name of the cluster, the same on all nodes. What keeps clusters apart is a number that each gets when it is founded.

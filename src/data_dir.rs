@@ -1,9 +1,11 @@
 //! A node's data directory: whose it is, who uses it, and where each core's log lives in it.
 //!
 //! ```text
-//! DIR/coracle.toml    whose data this is; written once
+//! DIR/coracle.toml    whose data this is, and its format
 //! DIR/cluster.toml    which cluster the node belongs to
 //! DIR/members.toml    where the members of the cluster are reached, as last known
+//! DIR/last-start.toml the --member and --join flags of the last start
+//! DIR/FENCED          if present, why the directory must not be used
 //! DIR/*.copy          the second copies of these files
 //! DIR/LOCK            locked by the process that uses the directory
 //! DIR/core-000/       log of core 0
@@ -27,12 +29,17 @@ use crate::sealed::{self, Identity, Seal, Text, Unusable};
 use crate::uring::LOCKS_NEEDED;
 use crate::{Config, CoreId};
 
-/// Version of the directory's layout; a larger one is refused.
-pub const FORMAT: u32 = 1;
+/// The newest format of a data directory; a larger one is refused. Format 2 has the layout of format 1, but its logs and
+/// snapshots may hold what only programs with version 7 of the peer protocol apply correctly.
+pub const FORMAT: u32 = 2;
+
+/// The format of a directory until all members of its cluster have been upgraded. Older releases can open it.
+pub(crate) const REVERSIBLE_FORMAT: u32 = 1;
 
 pub(crate) const IDENTITY_FILE: &str = "coracle.toml";
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 pub(crate) const MEMBERS_FILE: &str = "members.toml";
+pub(crate) const FENCE_FILE: &str = "FENCED";
 pub(crate) const LOCK_FILE: &str = "LOCK";
 pub(crate) const CORE_PREFIX: &str = "core-";
 
@@ -169,6 +176,10 @@ impl DataDir {
             }
         };
         check(&path, &identity, config)?;
+        if let Ok(reason) = fs::read_to_string(path.join(FENCE_FILE)) {
+            let text = format!("{}. If that is wrong, delete the file {FENCE_FILE}", reason.trim());
+            return Err(fail("use it")(io::Error::other(text)));
+        }
         let number = identity.number();
         let incarnation = number
             .map_err(|reason| DataDirError::Damaged { path: path.join(IDENTITY_FILE), reason })?;
@@ -328,7 +339,7 @@ pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
 
 fn new_identity(config: &Config) -> io::Result<Identity> {
     Ok(Identity {
-        format: FORMAT,
+        format: REVERSIBLE_FORMAT,
         cluster_id: config.cluster_id.clone(),
         node: config.id.0,
         cores: config.cores,
@@ -346,7 +357,7 @@ pub(crate) fn random_u128() -> io::Result<u128> {
 
 pub(crate) fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
     let text = toml::to_string(identity).map_err(io::Error::other)?;
-    let comment = "# Whose data this is. Written once; do not edit.";
+    let comment = "# Whose data this is. Do not edit.";
     let seal = Seal { owner: identity.clone(), voters: None, cluster: None };
     sealed::write(path, IDENTITY_FILE, &seal, &format!("{comment}\n{text}"))
 }
@@ -419,8 +430,8 @@ mod tests {
 
         let (identity, copy) = files(temp.path());
         let text = by_hand(&fs::read_to_string(&identity).unwrap());
-        fs::write(&identity, text.replace("format = 1", "format = 2\nnew = 1")).unwrap();
-        assert!(matches!(refused(&ours), DataDirError::Newer { found: 2, .. }));
+        fs::write(&identity, text.replace("format = 1", "format = 3\nnew = 1")).unwrap();
+        assert!(matches!(refused(&ours), DataDirError::Newer { found: 3, .. }));
         fs::write(&identity, "format = ").unwrap();
         fs::remove_file(&copy).unwrap();
         assert!(matches!(refused(&ours), DataDirError::Damaged { .. }));

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
-use coracle_engine::members::{Knowledge, MemberRecord, MemberTable};
+use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage};
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
 use crate::data_dir::{
-    CORE_PREFIX, DataDirError, IDENTITY_FILE, LOCK_FILE, core_dir, lock, random_u128,
+    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, lock, random_u128,
     read_identity, write_identity,
 };
 use crate::members::stored as members;
@@ -221,9 +221,14 @@ impl StoredNode {
     ) -> Result<Successor, DataDirError> {
         let fail = |what| move |source| DataDirError::Io { path: path.to_owned(), what, source };
         let incarnation = random_u128().map_err(fail("draw random numbers"))?;
-        let identity =
-            Identity { incarnation: format!("{incarnation:032x}"), ..self.identity.clone() };
+        // It may get entries from other nodes, whose format may be newer than this node's.
+        let identity = Identity {
+            format: FORMAT,
+            incarnation: format!("{incarnation:032x}"),
+            ..self.identity.clone()
+        };
         let mut book = self.book().clone();
+        book.set_stage(UpgradeStage::Complete);
         let others: Vec<MemberRecord> =
             book.members().filter(|record| record.id != self.node()).cloned().collect();
         for record in others {

@@ -408,6 +408,28 @@ fn long_texts_in_greetings_are_cut_at_a_character() {
     assert_eq!(hello.cluster_id.len(), CLUSTER_ID_BYTES_MAX);
 }
 
+#[test]
+fn greetings_carry_the_upgrade_stage_from_version_7_on() {
+    use coracle_engine::members::UpgradeStage::{Committed, Complete, Reversible};
+    for (version, stage, flags, heard) in [
+        (7, Reversible, 0, Reversible),
+        (7, Committed, 1, Committed),
+        (7, Complete, 2, Complete),
+        (6, Complete, 0, Reversible),
+    ] {
+        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+        out.set_stage(stage);
+        out.push_introduction(&golden_hello()).unwrap();
+        out.push_members(None, [].iter()).unwrap();
+        out.take(&mut pieces);
+        let (mut bytes, mut decoder) = (BytesMut::from(&pieces.concat()[..]), FrameDecoder::new());
+        assert_eq!(bytes[4..8], [flags, 0, 0, 0]);
+        assert!(matches!(decoder.decode(&mut bytes), Ok(Some(Frame::Introduction(_)))));
+        assert_eq!(decoder.stage(), heard);
+        assert_eq!(bytes[4..8], [0; 4], "other frames have no flags");
+    }
+}
+
 fn golden_hello() -> Hello {
     Hello {
         cluster_id: "coracle".to_owned(),

@@ -58,7 +58,8 @@ pub struct Args {
     /// member and gives it replicas.
     #[arg(long, value_name = "HOST:PORT")]
     join: Option<String>,
-    /// Found a new cluster with this node as its first member. Only for its first start; not needed on 127.0.0.1.
+    /// Found a new cluster with this node as its first member. Use it once and keep it out of service files;
+    /// not needed on 127.0.0.1.
     #[arg(long, conflicts_with = "join")]
     new_cluster: bool,
     /// Name of the cluster, the same on all nodes [default: coracle].

@@ -24,7 +24,10 @@
 //! founding = true             until no replica of the node is blank
 //! provisional = true          until all members are known to have the same
 //! join = "10.0.0.1:8001"      where the node asks for the members, until it knows some
+//! protocol = 7                once no member can go back to an older protocol
 //! ```
+//! Both have the format of the directory (`data_dir.rs`), which is raised when the node commits to an upgrade.
+//!
 //! Both are replaced as a whole and durably, and kept twice (`sealed.rs`). At the first start `cluster.toml` comes first. So
 //! a directory with `members.toml` alone was written by a version that knew no identities, and gets a provisional one.
 //!
@@ -32,21 +35,23 @@
 //! which cluster it is. The rest comes from the other nodes. Without that the node does not start: it could found its
 //! cluster anew, or vote where it has no vote.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{BOOK_RECORDS_MAX, HOST_BYTES_MAX};
-use coracle_engine::members::{Knowledge, MemberRecord, MemberTable};
+use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
 use serde::{Deserialize, Serialize};
 
 use crate::config::host_port;
-use crate::data_dir::{CLUSTER_FILE, DataDirError, MEMBERS_FILE as FILE, random_u128};
+use crate::data_dir::{
+    CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
+    REVERSIBLE_FORMAT, random_u128, write_identity,
+};
 use crate::sealed::Identity;
 use crate::sealed::{self, Found, Seal, Text, Unusable};
-
-const FORMAT: u32 = 1;
 
 /// Largest file that is read: far more than all records take.
 const BYTES_MAX: u64 = (BOOK_RECORDS_MAX * (256 + 3 * HOST_BYTES_MAX)) as u64;
@@ -73,17 +78,20 @@ struct Cluster {
     provisional: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     join: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocol: Option<u8>,
 }
 
 impl Cluster {
-    fn of(knowledge: &Knowledge) -> Self {
+    fn of(format: u32, knowledge: &Knowledge) -> Self {
         let identity = knowledge.identity;
         Self {
-            format: FORMAT,
+            format,
             uuid: identity.map(|own| own.uuid.to_string()),
             founding: identity.is_some_and(|own| own.phase == Phase::Founding),
             provisional: identity.is_some_and(|own| !own.settled),
             join: knowledge.join.clone(),
+            protocol: (knowledge.book.stage() == UpgradeStage::Complete).then_some(FLOOR_VERSION),
         }
     }
 
@@ -183,11 +191,11 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         }
     });
     let seals = || sealed::seals(dir, &[CLUSTER_FILE, FILE], BYTES_MAX).into_iter();
-    let mut seals = seals().filter(|seal| seal.owner == *owner);
+    let mut seals = seals().filter(|seal| is_same_directory(&seal.owner, owner));
     let mut is_drawn = false;
     let (found, cluster) = match (found, cluster) {
         // The first start was cut short.
-        (Ok(None), Ok(None | Some(Found { value: (None, _), .. }))) => return Ok(None),
+        (Ok(None), Ok(None | Some(Found { value: (None, ..), .. }))) => return Ok(None),
         (Ok(Some(found)), Ok(Some(cluster))) => (found, cluster),
         (Ok(Some(found)), cluster) => {
             let uuid = match &found.seal {
@@ -204,7 +212,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
-            let value = (identity, found.value.join.clone());
+            let value = (identity, found.value.join.clone(), false);
             (found, Found { value, seal: None, whole: false })
         }
         (found, Ok(Some(cluster))) => {
@@ -223,9 +231,21 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         }
         (Err(error), _) | (_, Err(error)) => return Err(error),
     };
-    let (identity, join) = cluster.value;
-    let knowledge = Knowledge { identity, join, ..found.value };
-    Ok(Some(Stored { knowledge, is_drawn, whole: found.whole && cluster.whole }))
+    let (identity, join, is_complete) = cluster.value;
+    let mut knowledge = Knowledge { identity, join, ..found.value };
+    let is_raised = owner.format > REVERSIBLE_FORMAT;
+    knowledge.book.set_stage(match (is_complete, is_raised) {
+        (true, _) => UpgradeStage::Complete,
+        (false, true) => UpgradeStage::Committed,
+        (false, false) => UpgradeStage::Reversible,
+    });
+    let whole = found.whole && cluster.whole && (is_raised || !is_complete);
+    Ok(Some(Stored { knowledge, is_drawn, whole }))
+}
+
+/// Compares identities without their formats, which differ between files while the format is being raised.
+fn is_same_directory(one: &Identity, other: &Identity) -> bool {
+    Identity { format: other.format, ..one.clone() } == *other
 }
 
 /// What the members of other nodes are, by the data directory `dir` of one of them. `None` if there is none that can
@@ -242,7 +262,9 @@ fn read_as<T>(
     parse: impl Fn(&str) -> Result<T, String>,
 ) -> Result<Option<Found<T>>, DataDirError> {
     let parse = |text: &Text| match &text.seal {
-        Some(seal) if seal.owner != *owner => Err(format!("it is that of {}", seal.owner.name())),
+        Some(seal) if !is_same_directory(&seal.owner, owner) => {
+            Err(format!("it is that of {}", seal.owner.name()))
+        }
         _ => parse(&text.body),
     };
     sealed::read(dir, name, BYTES_MAX, parse).map_err(|error| match error {
@@ -268,10 +290,11 @@ fn describe(error: toml::de::Error) -> String {
     error.message().to_owned()
 }
 
-fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>), String> {
+/// Returns the identity, the address to join at, and whether the upgrade is complete.
+fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, bool), String> {
     check_format(text)?;
     let cluster: Cluster = toml::from_str(text).map_err(describe)?;
-    Ok((cluster.identity()?, cluster.join))
+    Ok((cluster.identity()?, cluster.join, cluster.protocol >= Some(FLOOR_VERSION)))
 }
 
 fn parse(text: &str) -> Result<Knowledge, String> {
@@ -295,7 +318,7 @@ fn parse(text: &str) -> Result<Knowledge, String> {
 /// Replaces what has changed of `before`, which is on disk, durably. Blocking.
 ///
 /// The book comes before the identity: a node that knows its cluster knows others, too. At the first start it is the
-/// other way round.
+/// other way round. A raised format comes before both.
 ///
 /// # Errors
 /// [`DataDirError::Io`]; what was not replaced is as before then.
@@ -304,8 +327,22 @@ pub(super) fn write(
     before: Option<&Knowledge>,
     now: &Knowledge,
 ) -> Result<(), DataDirError> {
+    let fail =
+        |name| move |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
+    if let Some(fence) = now.book.fence() {
+        write_fence(dir, &fence.to_string()).map_err(fail(FENCE_FILE))?;
+    }
+    let stage = now.book.stage();
+    let is_new_stage = before.is_none_or(|before| before.book.stage() != stage);
+    let mut owner = owner.clone();
+    if stage >= UpgradeStage::Committed && owner.format < FORMAT {
+        owner.format = FORMAT;
+        if before.is_none_or(|before| before.book.stage() < UpgradeStage::Committed) {
+            write_identity(dir, &owner).map_err(fail(IDENTITY_FILE))?;
+        }
+    }
     let seal = Seal {
-        owner: owner.clone(),
+        owner,
         voters: Some(now.voters.iter().map(|id| id.0).collect()),
         cluster: now.identity.map(|own| own.uuid.to_string()),
     };
@@ -318,19 +355,26 @@ pub(super) fn write(
     if (&before.voters, &before.book, uuid(before)) != (&now.voters, &now.book, uuid(now)) {
         write_book(dir, &seal, now)?;
     }
-    if (before.identity, &before.join) != (now.identity, &now.join) {
+    if (before.identity, &before.join) != (now.identity, &now.join) || is_new_stage {
         write_cluster(dir, &seal, now)?;
     }
     Ok(())
 }
 
+fn write_fence(dir: &Path, reason: &str) -> io::Result<()> {
+    let mut file = File::create(dir.join(FENCE_FILE))?;
+    writeln!(file, "{reason}")?;
+    file.sync_all()?;
+    File::open(dir)?.sync_all()
+}
+
 fn write_cluster(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<(), DataDirError> {
-    write_as(dir, CLUSTER_FILE, seal, CLUSTER_COMMENT, &Cluster::of(knowledge))
+    write_as(dir, CLUSTER_FILE, seal, CLUSTER_COMMENT, &Cluster::of(seal.owner.format, knowledge))
 }
 
 fn write_book(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<(), DataDirError> {
     let content = Content {
-        format: FORMAT,
+        format: seal.owner.format,
         voters: knowledge.voters.iter().map(|id| id.0).collect(),
         member: knowledge.book.records().map(Line::of).collect(),
     };
@@ -407,6 +451,39 @@ mod tests {
         let blank = Knowledge { identity: None, ..joined.clone() };
         put(dir.path(), Some(&joined), &blank);
         knows(dir.path(), &blank, true);
+    }
+
+    #[test]
+    fn committing_to_an_upgrade_raises_the_format_of_all_files() {
+        let dir = tempfile::tempdir().unwrap();
+        write_identity(dir.path(), &owner(1, OWN)).unwrap();
+        let mut before = None;
+        for (stage, format) in [
+            (UpgradeStage::Reversible, 1),
+            (UpgradeStage::Committed, 2),
+            (UpgradeStage::Complete, 2),
+        ] {
+            let mut now = stored();
+            now.book.set_stage(stage);
+            put(dir.path(), before.as_ref(), &now);
+            for file in fs::read_dir(dir.path()).unwrap() {
+                let text = fs::read_to_string(file.unwrap().path()).unwrap();
+                assert!(text.contains(&format!("\nformat = {format}\n")), "{stage:?}: {text}");
+            }
+            let (owner, _) = crate::data_dir::read_identity(dir.path()).unwrap().unwrap();
+            let found = read(dir.path(), &owner).unwrap().unwrap();
+            assert!(found.whole && found.knowledge == now, "{stage:?}: {found:?}");
+            before = Some(now);
+        }
+    }
+
+    #[test]
+    fn a_crash_after_raising_the_format_leaves_the_node_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        put(dir.path(), None, &stored());
+        let found = read(dir.path(), &Identity { format: 2, ..owner(1, OWN) }).unwrap().unwrap();
+        assert_eq!(found.knowledge.identity, stored().identity);
+        assert_eq!(found.knowledge.book.stage(), UpgradeStage::Committed);
     }
 
     #[test]
@@ -505,7 +582,9 @@ mod tests {
             assert!(message.contains("members.toml") && message.contains("restore"), "{message}");
             message
         };
-        assert!(refused(text.replace("format = 1", "format = 2\nmore = 1").into()).contains("2"));
+        assert!(
+            refused(text.replace("format = 1", "format = 3\nmore = 1").into()).contains("format 3")
+        );
         refused(text.replace("id = 2", "id = 1").into());
         refused(text.replace("id = 2", "id = 0").into());
         refused(text.replace("\"b:1\"", "\"b\"").into());
@@ -517,7 +596,7 @@ mod tests {
         refused(Vec::new());
         fs::write(&path, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
         assert_eq!(get(dir.path()).unwrap().unwrap().knowledge, stored(), "as an editor left it");
-        for bad in ["", "format = 1\nuuid = '7'", "format = 1\nmore = 1", "format = 2"] {
+        for bad in ["", "format = 1\nuuid = '7'", "format = 1\nmore = 1", "format = 3"] {
             fs::write(dir.path().join(CLUSTER_FILE), bad).unwrap();
             let message = get(dir.path()).unwrap_err().to_string();
             assert!(message.contains("cluster.toml") && message.contains("restore"), "{message}");

@@ -66,10 +66,8 @@ fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberReco
         let book =
             file::read_book(&path).filter(|_| cluster == config.cluster_id && node != own.id);
         let Some(book) = book else { continue };
-        let knows_us = book.members().any(|known| {
-            known.id == own.id
-                && (&known.peer_host, known.peer_port) == (&own.peer_host, own.peer_port)
-        });
+        let knows_us =
+            book.members().any(|known| known.id == own.id && known.has_peer_address_of(own));
         let named = config.members.iter().any(|member| member.id == node);
         if let Some(record) = book.get(node).filter(|_| knows_us && !named) {
             tracing::info!(
@@ -77,7 +75,13 @@ fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberReco
                 path.display(),
                 own.id
             );
-            found.push(MemberRecord { version: 0, removed: false, ..record.clone() });
+            // Without its incarnation, which would say that it has greeted this node.
+            found.push(MemberRecord {
+                version: 0,
+                removed: false,
+                incarnation: None,
+                ..record.clone()
+            });
         }
     }
     found

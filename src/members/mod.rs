@@ -10,10 +10,12 @@
 //! | this node was removed | it says nothing; it may be added again |
 //! | the book cannot be written | orders are refused; what others say is used all the same, and stored later |
 //! | the identity cannot be written | the node goes on without it, and takes it over when it hears of it again |
+//! | the upgrade stage cannot be written | cores keep the stored one; it is stored later |
 //! | a name cannot be resolved | at the start: an error, if the configuration names it; later: the last address is used |
 //! | a core's mailbox is full | it is told again soon |
 
 mod file;
+mod flags;
 mod founding;
 mod names;
 pub(crate) mod stored;
@@ -30,7 +32,8 @@ use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
 use coracle_engine::members::{
-    Alone, BookError, Knowledge, MemberRecord, MemberTable, MembershipService, Start, Waiting,
+    Alone, BookError, Knowledge, MemberRecord, MemberTable, MembershipService, Start, UpgradeStage,
+    Waiting,
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
@@ -119,18 +122,26 @@ impl MembershipHandle {
         let prospects = match is_blank {
             true => founding::prospects(config, &dir),
             false => {
-                Prospects { alone: Alone::Waits, wait: Duration::ZERO, neighbours: Vec::new() }
+                let alone = if config.new_cluster { Alone::Ordered } else { Alone::Waits };
+                Prospects { alone, wait: Duration::ZERO, neighbours: Vec::new() }
             }
         };
+        if config.new_cluster {
+            tracing::warn!(
+                "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting makes it create a \
+                 second, empty cluster",
+                if is_blank { "after this start" } else { "now that the cluster exists" }
+            );
+        }
         let own = config.own_member().ok_or(crate::ConfigError::NotAMember(config.id))?.record();
         let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
-        let mut named: Vec<MemberRecord> =
-            config.members.iter().map(crate::Member::record).collect();
+        let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
         named.extend(prospects.neighbours);
         let start = Start { own, named, alone: prospects.alone, found_after: prospects.wait };
         let mut service = MembershipService::new(found.clone(), voters, start);
         let join = config.join.as_deref().and_then(host_port);
         service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
+        service.advance_upgrade();
         if is_removed(service.knowledge(), config.id) {
             tracing::error!(
                 "this node, {}, was removed from the cluster; it takes no part until it is added again",
@@ -155,7 +166,7 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        keeper.resolve_first()?;
+        keeper.resolve_join()?;
         let before = found.as_ref().filter(|_| whole);
         if let Err(error) = file::write((&keeper.dir, &keeper.owner), before, &keeper.stored) {
             // A full disk: it goes on with what it has, and stores the rest later.
@@ -166,7 +177,10 @@ impl MembershipHandle {
             };
             tracing::warn!("changes to the member table are not stored yet: {error}");
             keeper.stored = found;
+        } else {
+            flags::remember(config, &keeper.dir);
         }
+        keeper.update = Arc::new(keeper.current());
         Ok((keeper, queue))
     }
 
@@ -236,7 +250,11 @@ impl MembershipHandle {
         let cx = Context::from_waker(&waker);
         self.began = Instant::now(); // others can reach this node from now on
         loop {
-            match self.news.poll_next(&cx) {
+            let event = self.news.poll_next(&cx);
+            while let Some(report) = self.news.next_report() {
+                self.decide(|service, _| service.report(report));
+            }
+            match event {
                 Poll::Ready(MembershipEvent::Stop) => return,
                 Poll::Ready(MembershipEvent::Heard { from, protocol, list }) => {
                     let now = self.began.elapsed();
@@ -255,6 +273,8 @@ impl MembershipHandle {
                 }
                 Poll::Ready(MembershipEvent::Remove { id, answer }) => {
                     drop(answer.send(self.remove(id)));
+                    // It may have been the last member with an older version.
+                    self.decide(|_, _| {});
                 }
                 Poll::Ready(MembershipEvent::AskWaiting(answer)) => {
                     let waiting = match self.stored.identity {
@@ -327,6 +347,7 @@ impl MembershipHandle {
         };
         let before = self.service.knowledge().clone();
         decide(&mut self.service, random);
+        self.service.advance_upgrade();
         let now = self.service.knowledge();
         if *now == before {
             return;
@@ -338,7 +359,7 @@ impl MembershipHandle {
         }
         self.note_changes(&before);
         self.tell();
-        if self.service.is_misknown() {
+        if !is_saved || self.service.is_misknown() {
             self.next_at = self.next_at.min(Instant::now() + MEMBERS_RETRY_INTERVAL);
         }
     }
@@ -390,6 +411,14 @@ impl MembershipHandle {
                     identity.uuid
                 ),
             }
+        }
+        if let (None, Some(fence)) = (before.book.fence(), now.book.fence()) {
+            tracing::error!("this node stops serving: {fence}");
+        }
+        let is_reversible =
+            |knowledge: &Knowledge| knowledge.book.stage() == UpgradeStage::Reversible;
+        if before.identity.is_some() && is_reversible(before) && !is_reversible(now) {
+            tracing::info!("all members have been upgraded; this node can no longer be downgraded");
         }
         for record in now.book.records() {
             let known = before.book.get(record.id);
@@ -479,18 +508,23 @@ impl MembershipHandle {
         }
     }
 
-    /// Tells the cores how things stand, if they do not know. Of the identity they hear when it is on disk.
+    /// Returns what the cores should know. It has the identity and the upgrade stage that are on disk.
+    fn current(&mut self) -> MemberUpdate {
+        let mut book: MemberTable = self.service.knowledge().book.clone();
+        book.set_stage(self.stored.book.stage());
+        MemberUpdate { identity: self.stored.identity, book: Arc::new(book), members: self.views() }
+    }
+
+    /// Sends the cores an update if anything has changed.
     fn tell(&mut self) {
-        let members = self.views();
-        let (identity, book) = (self.stored.identity, &self.service.knowledge().book);
-        if self.update.identity == identity
-            && *self.update.book == *book
-            && self.update.members == members
+        let now = self.current();
+        if self.update.identity == now.identity
+            && self.update.book == now.book
+            && self.update.members == now.members
         {
             return;
         }
-        let book: Arc<MemberTable> = Arc::new(book.clone());
-        self.update = Arc::new(MemberUpdate { identity, book, members });
+        self.update = Arc::new(now);
         self.untold.clone_from(&self.mailboxes);
         self.tell_untold();
     }
@@ -513,14 +547,10 @@ impl MembershipHandle {
 
     /// At the start, the cluster to join must have an address: better said then than later. Members may get theirs later,
     /// as in Kubernetes, where a pod has none before it runs.
-    fn resolve_first(&mut self) -> Result<(), StartError> {
-        let knowledge = self.service.knowledge();
-        if let Some((host, _)) = knowledge.join.as_deref().and_then(host_port) {
+    fn resolve_join(&self) -> Result<(), StartError> {
+        if let Some((host, _)) = self.service.knowledge().join.as_deref().and_then(host_port) {
             resolve(&host)?;
         }
-        let (identity, book) = (knowledge.identity, Arc::new(knowledge.book.clone()));
-        let members = self.views();
-        self.update = Arc::new(MemberUpdate { identity, book, members });
         Ok(())
     }
 }

@@ -173,7 +173,7 @@ fn a_data_directory_of_a_newer_format() {
     cluster.kill(1);
     // Without its seal, as whoever changes it by hand is told.
     let plain = |text: &str| text.split_once('\n').unwrap().1.to_owned();
-    let newer = |text: &str| plain(text).replace("format = 1\n", "format = 999\nnew_key = 1\n");
+    let newer = |text: &str| plain(text).replace("format = 2\n", "format = 999\nnew_key = 1\n");
     let before = edit_identity(&cluster, 1, newer);
     let directory = cluster.data_dir(1);
     let fragments = [directory.to_str().unwrap(), "format 999", "newer"];

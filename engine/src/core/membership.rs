@@ -52,6 +52,16 @@ impl<E: Env> Core<E> {
         if identity.is_some_and(|own| own.settled) {
             self.cluster.view.borrow_mut().note_upgraded();
         }
+        self.cluster.publish_stage();
+        if known.stage() != book.stage() {
+            self.manager.stage_changed();
+        }
+        if let (None, Some(fence)) = (known.fence(), book.fence()) {
+            // Without peers it learns of no leader to redirect clients to.
+            self.manager.close();
+            let reason = fence.to_string();
+            (0..self.shards.len()).for_each(|at| self.halt(at, &reason));
+        }
         self.manager.take_members(&self.env, &moved);
         let connections: Vec<Rc<PeerConnection>> = self.connections.values().cloned().collect();
         connections.iter().for_each(|connection| self.send_book(connection));

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::identity::{ClusterIdentity, Phase};
-use crate::transport::members::MemberTable;
+use crate::transport::members::{MemberTable, Observed, PeerReport, UpgradeStage};
 use crate::transport::membership_queue::{MembershipEvent, MembershipQueue};
 use crate::transport::view::ClusterView;
 use crate::transport::wire::{Hello, MemberList};
@@ -42,7 +42,28 @@ impl Cluster {
     ) -> Self {
         self.book.replace(book);
         self.news = news;
+        self.publish_stage();
         self
+    }
+
+    /// Returns this node's upgrade stage, which is on disk.
+    pub(crate) fn stage(&self) -> UpgradeStage {
+        self.book.borrow().stage()
+    }
+
+    /// Updates the view with the upgrade stage. Without a membership service there is no stage, and the view goes by
+    /// greetings alone.
+    pub(crate) fn publish_stage(&self) {
+        if self.has_keeper() {
+            self.view.borrow_mut().note_stage(self.stage());
+        }
+    }
+
+    /// Passes an observation about node `from` to the membership service.
+    pub(crate) fn report(&self, from: NodeId, observed: Observed) {
+        if let Some(news) = &self.news {
+            news.report(PeerReport { from, observed });
+        }
     }
 
     /// Whether somebody keeps the address book, and takes what others say of it.
@@ -57,9 +78,10 @@ impl Cluster {
             || news.post(MembershipEvent::Heard { from, protocol, list })
     }
 
-    /// Whether the identity of the cluster is final, so that other nodes can add nothing to it.
+    /// Returns whether the identity and the upgrade stage are final, so that other nodes can add nothing to them.
     fn is_content(&self) -> bool {
         self.identity.get().is_some_and(|own| own.settled && own.phase == Phase::Formed)
+            && self.stage() == UpgradeStage::Complete
     }
 
     /// Passes on to which cluster another node belongs, while that of this node is not settled.

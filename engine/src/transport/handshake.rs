@@ -9,6 +9,7 @@ use thiserror::Error;
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::limits::{HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT};
+use crate::transport::members::UpgradeStage;
 use crate::transport::wire::{
     EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client, is_tls,
 };
@@ -59,7 +60,7 @@ pub(crate) async fn write<E: Env>(
 pub(crate) async fn read_frame<E: Env>(
     env: &E,
     reader: &mut E::Reader,
-) -> Result<(Frame, BytesMut), DialError> {
+) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
     let buf = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
     read_frame_within(env, reader, buf, HANDSHAKE_BYTES_MAX).await
 }
@@ -71,7 +72,7 @@ pub(crate) async fn read_frame_within<E: Env>(
     reader: &mut E::Reader,
     mut buf: BytesMut,
     bytes_max: usize,
-) -> Result<(Frame, BytesMut), DialError> {
+) -> Result<(Frame, BytesMut, UpgradeStage), DialError> {
     let reading = pin!(async {
         let mut decoder = FrameDecoder::new();
         loop {
@@ -79,7 +80,7 @@ pub(crate) async fn read_frame_within<E: Env>(
                 return Err(DialError::Tls);
             }
             match decoder.decode(&mut buf) {
-                Ok(Some(frame)) => return Ok((frame, buf)),
+                Ok(Some(frame)) => return Ok((frame, buf, decoder.stage())),
                 Ok(None) if buf.len() >= bytes_max => {
                     return Err(DialError::BadFrame("too long".to_owned()));
                 }

@@ -14,7 +14,8 @@
 //! |---|---|
 //! | another cluster name, another identity, or another shard count | it is another cluster |
 //! | a connection, while one of the two does not know its cluster yet, or they have still to agree on its identity | not yet |
-//! | an older version of the protocol, when all members are known to speak a newer one | it can't tell its cluster |
+//! | an older version of the protocol, when all members are known to speak a newer one | it would misapply new entries |
+//! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | not yet |
 //! | a node id that is not a member, or is ours | it was not added yet, or the configurations differ |
 //! | a member that was removed | it is one no more |
 //! | any, while the core stops or after its log has failed | it takes no part any more |
@@ -35,7 +36,9 @@
 //!
 mod bell;
 mod dialling;
+mod fencing;
 mod joining;
+mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,10 +59,12 @@ use crate::limits::{
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, write};
 use crate::transport::manager::bell::Bell;
+use crate::transport::manager::fencing::Acceptance;
+use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
     EncodeError, Frame, HEADER_BYTES, Hello, HelloReply, MemberList, OutBuf, RefuseReason, VERSION,
-    VERSION_MIN, WireError,
+    WireError,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -102,6 +107,7 @@ pub(crate) struct ConnectionManager {
     /// Refusals that were logged. A refused node tries again and again, and is logged once.
     refused: RefCell<BTreeSet<String>>,
     handshakes: Cell<usize>,
+    acceptance: Cell<Acceptance>,
     silence_max: Duration,
     /// Set when the core talks to nobody any more.
     closing: Cancel,
@@ -141,6 +147,7 @@ impl ConnectionManager {
             leaving: RefCell::default(),
             refused: RefCell::default(),
             handshakes: Cell::new(0),
+            acceptance: Cell::default(),
             silence_max,
             closing: Cancel::default(),
         })
@@ -280,7 +287,7 @@ impl ConnectionManager {
                 format!("node id {} is this node; every node needs an id of its own", ours.node);
             return Some((RefuseReason::UnknownNode, text));
         }
-        let refused = self.other_cluster(hello, purpose);
+        let refused = self.other_cluster(hello, purpose).or_else(|| self.outdated(hello));
         if refused.is_some() {
             return refused;
         }
@@ -380,7 +387,8 @@ impl ConnectionManager {
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
         let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
-            peer.agrees.set(agrees);
+            // A committed node keeps introducing itself until it learns that all members are.
+            peer.agrees.set(agrees && self.endpoint.cluster.stage() != UpgradeStage::Committed);
         }
         self.endpoint.cluster.hear_identity(hello);
     }
@@ -465,6 +473,9 @@ impl ConnectionManager {
         let out_bytes_max = self.endpoint.limits.link_buffer_bytes_max;
         let spoken = (hello.instance, hello.protocol);
         let connection = Rc::new(PeerConnection::new(peer, spoken, env.now(), out_bytes_max));
+        if hello.protocol < self.version_min() {
+            return; // the floor was raised during the handshake
+        }
         self.admit(&connection);
         tracing::info!(%peer, "peer connected");
         connection::run(env.clone(), self.endpoint.clone(), connection.clone(), stream, received)
@@ -488,7 +499,8 @@ async fn say_hello<E: Env>(
     purpose: Purpose,
 ) -> Result<Greeted<E>, DialError> {
     let address = manager.address(member, core).ok_or(DialError::Closed)?;
-    let greeted = exchange_hellos(env, manager, &address, purpose).await?;
+    let greeted = exchange_hellos(env, manager, &address, purpose).await;
+    let greeted = greeted.inspect_err(|error| manager.note_refusal(member, error, env.now()))?;
     let theirs = &greeted.0;
     if theirs.node != member || theirs.core != core {
         let text = format!("{address} is node {} core {}", theirs.node, theirs.core);
@@ -510,7 +522,7 @@ async fn exchange_hellos<E: Env>(
     loop {
         match exchange_in(env, manager, address, purpose, version).await {
             Err(DialError::Refused { reason: RefuseReason::Version, .. })
-                if version > VERSION_MIN =>
+                if version > manager.version_min() =>
             {
                 version -= 1;
             }
@@ -530,20 +542,23 @@ async fn exchange_in<E: Env>(
     let began = env.now();
     let book = manager.endpoint.cluster.book.borrow().clone();
     let ours = manager.hello();
-    let greeting = |out: &mut OutBuf| match purpose {
-        // It may not know where we are by now, and then can't dial us.
-        Purpose::Introduction if !book.is_empty() => {
-            out.push_introduction(&ours)?;
-            out.push_members(ours.identity, book.records())
+    let greeting = |out: &mut OutBuf| {
+        out.set_stage(book.stage());
+        match purpose {
+            // It may not know where we are by now, and then can't dial us.
+            Purpose::Introduction if !book.is_empty() => {
+                out.push_introduction(&ours)?;
+                out.push_members(ours.identity, book.records())
+            }
+            Purpose::Introduction => out.push_introduction(&ours),
+            Purpose::PeerConnection => out.push_hello(&ours),
+            Purpose::Snapshots => out.push_snapshot_hello(&ours),
         }
-        Purpose::Introduction => out.push_introduction(&ours),
-        Purpose::PeerConnection => out.push_hello(&ours),
-        Purpose::Snapshots => out.push_snapshot_hello(&ours),
     };
     // Address books may be longer than what a connection holds on its way: who only wrote would wait for who only writes.
     let writing = write(env, &mut writer, version, greeting);
     let (written, read) = join(writing, read_frame(env, &mut reader)).await;
-    let (frame, received) = match (read, written) {
+    let (frame, received, stage) = match (read, written) {
         (Err(_), Err(error)) => return Err(error.into()),
         (read, _) => read?,
     };
@@ -554,12 +569,19 @@ async fn exchange_in<E: Env>(
                 let (peer, reason) = (address.to_owned(), RefuseReason::Cluster);
                 Err(DialError::Refused { peer, reason, text })
             }
-            None => Ok((theirs, reader, writer, received)),
+            None => {
+                manager.acceptance.set(Acceptance::Accepted);
+                match manager.note_stage(&theirs, stage, purpose) {
+                    Some(text) => Err(DialError::Busy(text)),
+                    None => Ok((theirs, reader, writer, received)),
+                }
+            }
         },
         Frame::HelloReply(HelloReply::Refused { reason: RefuseReason::Busy, text }) => {
             Err(DialError::Busy(text))
         }
         Frame::HelloReply(HelloReply::Refused { reason, text }) => {
+            let text = manager.explain_refusal(reason, text);
             Err(DialError::Refused { peer: address.to_owned(), reason, text })
         }
         other => Err(DialError::BadFrame(format!("{other:?}"))),
@@ -652,11 +674,12 @@ async fn greet<E: Env>(
 ) {
     let first = read_frame(&env, &mut reader).await;
     manager.handshakes.set(manager.handshakes.get() - 1);
+    let stage = first.as_ref().map(|(_, _, stage)| *stage).unwrap_or_default();
     let (hello, purpose, received) = match first {
-        Ok((Frame::Hello(hello), received)) => (hello, Purpose::PeerConnection, received),
-        Ok((Frame::Introduction(hello), received)) => (hello, Purpose::Introduction, received),
-        Ok((Frame::SnapshotHello(hello), received)) => (hello, Purpose::Snapshots, received),
-        Ok((other, _)) => return tracing::warn!(from, "expected HELLO, got {other:?}; closed"),
+        Ok((Frame::Hello(hello), received, _)) => (hello, Purpose::PeerConnection, received),
+        Ok((Frame::Introduction(hello), received, _)) => (hello, Purpose::Introduction, received),
+        Ok((Frame::SnapshotHello(hello), received, _)) => (hello, Purpose::Snapshots, received),
+        Ok((other, ..)) => return tracing::warn!(from, "expected HELLO, got {other:?}; closed"),
         Err(DialError::Client(received)) => {
             return clients.serve(env, (reader, writer), received).await;
         }
@@ -678,7 +701,15 @@ async fn greet<E: Env>(
     let spoken = (purpose, hello.protocol);
     let impostor = manager.impostor(hello.node, &reader);
     if let Some(why) = impostor.or_else(|| manager.refusal(&hello, purpose, env.now())) {
-        return refuse(&env, &manager, &mut writer, &from, spoken, why).await;
+        refuse(&env, &manager, &mut writer, &from, spoken, why).await;
+        if purpose == Purpose::Introduction {
+            fencing::read_claim(&env, &manager, &hello, &mut reader, received).await;
+        }
+        return;
+    }
+    if let Some(text) = manager.note_stage(&hello, stage, purpose) {
+        return refuse(&env, &manager, &mut writer, &from, spoken, (RefuseReason::Busy, text))
+            .await;
     }
     let service = snapshots.filter(|_| purpose == Purpose::Snapshots);
     if purpose == Purpose::Snapshots && service.is_none() {
@@ -691,6 +722,7 @@ async fn greet<E: Env>(
     let accepted = HelloReply::Accepted(ours);
     let book = manager.endpoint.cluster.book.borrow().clone();
     let reply = |out: &mut OutBuf| {
+        out.set_stage(book.stage());
         purpose.push_reply(out, &accepted)?;
         match purpose {
             // It may know nobody but us.
@@ -754,8 +786,8 @@ async fn read_book<E: Env>(
 ) -> Result<MemberList, DialError> {
     let bytes_max = HEADER_BYTES + MEMBERS_BYTES_MAX;
     match read_frame_within(env, reader, received, bytes_max).await? {
-        (Frame::Members(list), _) => Ok(list),
-        (other, _) => Err(DialError::BadFrame(format!("{other:?}"))),
+        (Frame::Members(list), ..) => Ok(list),
+        (other, ..) => Err(DialError::BadFrame(format!("{other:?}"))),
     }
 }
 

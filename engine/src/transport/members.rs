@@ -87,6 +87,19 @@ impl MemberRecord {
         }
     }
 
+    /// Returns whether other nodes reach both at the same address.
+    #[must_use]
+    pub fn has_peer_address_of(&self, other: &Self) -> bool {
+        (&self.peer_host, self.peer_port) == (&other.peer_host, other.peer_port)
+    }
+
+    /// Returns whether both have the same client and peer addresses.
+    #[must_use]
+    pub fn has_addresses_of(&self, other: &Self) -> bool {
+        self.has_peer_address_of(other)
+            && (&self.client_host, self.client_port) == (&other.client_host, other.client_port)
+    }
+
     /// Whether it says the same but for its version.
     #[must_use]
     pub fn says_the_same(&self, other: &Self) -> bool {
@@ -130,13 +143,33 @@ pub struct MemberList {
 #[deprecated = "renamed to MemberTable"]
 pub type Book = MemberTable;
 
-/// The records of all members, and of those that were removed.
+/// The records of all members, and of those that were removed. It also holds the conditions under which this node talks
+/// to them: its upgrade stage and its fence. Merging changes the records only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
+    stage: UpgradeStage,
+    fence: Option<Fence>,
 }
 
 impl MemberTable {
+    /// Returns this node's upgrade stage.
+    #[must_use]
+    pub fn stage(&self) -> UpgradeStage {
+        self.stage
+    }
+
+    /// Sets this node's upgrade stage. Cores must only be given a stage that is on disk.
+    pub fn set_stage(&mut self, stage: UpgradeStage) {
+        self.stage = stage;
+    }
+
+    /// Returns why this node must not serve, if it must not.
+    #[must_use]
+    pub fn fence(&self) -> Option<Fence> {
+        self.fence
+    }
+
     /// All records, in the order of their ids.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &MemberRecord> {
         self.records.values()
@@ -247,8 +280,14 @@ impl MemberTable {
     }
 }
 
+mod fence;
 mod service;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
-pub use service::{Alone, Knowledge, MembershipService, Start, Waiting};
+pub use fence::Fence;
+pub(crate) use service::Observed;
+pub use service::{Alone, Knowledge, MembershipService, PeerReport, Start, Waiting};
+pub(crate) use upgrade::Greeting;
+pub use upgrade::{FLOOR_VERSION, UpgradeStage};

@@ -14,7 +14,7 @@ use futures_util::task::AtomicWaker;
 
 use crate::limits::MEMBER_NEWS_MAX;
 use crate::pending::Pending;
-use crate::transport::members::{MemberRecord, Waiting};
+use crate::transport::members::{MemberRecord, PeerReport, Waiting};
 use crate::transport::wire::MemberList;
 use crate::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
@@ -61,6 +61,7 @@ pub struct MembershipQueue(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     queue: ArrayQueue<MembershipEvent>,
+    reports: ArrayQueue<PeerReport>,
     waker: AtomicWaker,
     closed: AtomicBool,
 }
@@ -71,6 +72,7 @@ impl MembershipQueue {
     pub fn new() -> (Self, MembershipEvents) {
         let queue = Self(Arc::new(Inner {
             queue: ArrayQueue::new(MEMBER_NEWS_MAX),
+            reports: ArrayQueue::new(MEMBER_NEWS_MAX),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
         }));
@@ -87,6 +89,12 @@ impl MembershipQueue {
         }
         self.0.waker.wake();
         posted
+    }
+
+    /// Queues a report. If the queue is full the oldest one is dropped, since later greetings supersede earlier ones.
+    pub(crate) fn report(&self, report: PeerReport) {
+        self.0.reports.force_push(report);
+        self.0.waker.wake();
     }
 
     /// Asks for a member to be added, or its addresses changed. Resolves with its record once that is on disk.
@@ -128,6 +136,13 @@ impl MembershipQueue {
 pub struct MembershipEvents(MembershipQueue);
 
 impl MembershipEvents {
+    /// Returns the next report. A new report wakes the waker of [`MembershipEvents::poll_next`]. Take all reports before
+    /// handling an event, because they may have been queued before it.
+    #[must_use]
+    pub fn next_report(&self) -> Option<PeerReport> {
+        self.0.0.reports.pop()
+    }
+
     /// The next news; if there are none, `cx` is woken by the next.
     pub fn poll_next(&self, cx: &Context<'_>) -> Poll<MembershipEvent> {
         let inner = &self.0.0;

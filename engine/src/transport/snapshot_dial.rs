@@ -39,7 +39,7 @@ pub async fn connect<E: Env>(
 ) -> Result<Greeted<E>, ConnectError> {
     let (mut reader, mut writer) = env.connect(address, CONNECT_TIMEOUT).await?;
     write(env, &mut writer, version, |out| out.push_snapshot_hello(ours)).await?;
-    let (frame, early) = match read_frame(env, &mut reader).await {
+    let (frame, early, _) = match read_frame(env, &mut reader).await {
         Ok(read) => read,
         Err(DialError::Io(error)) => return Err(error.into()),
         Err(error) => return Err(ConnectError::Refused(error.to_string())),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::identity::ClusterIdentity;
 use crate::raft::membership::NodeSet;
-use crate::transport::members::{MemberRecord, MemberTable};
+use crate::transport::members::{FLOOR_VERSION, MemberRecord, MemberTable, UpgradeStage};
 use crate::{CoreId, NodeId, ShardId, Term};
 
 /// A member of the cluster, as one core sees it.
@@ -23,7 +23,8 @@ pub struct MemberView {
     pub peer_port: u16,
     /// How many cores it has; unknown until it has said HELLO once.
     pub cores: Option<u16>,
-    /// Version of the peer protocol that it speaks; unknown until it has said HELLO once.
+    /// Version of the peer protocol that it is known to speak. For this node, the newest version whose log entries it
+    /// may write. Use [`ClusterView::all_support`] to decide about new kinds of entries.
     pub protocol: Option<u8>,
     /// Whether a connection to it is up. Always true for this node itself.
     pub up: bool,
@@ -132,11 +133,27 @@ impl ClusterView {
         }
     }
 
+    /// Records this node's upgrade stage. Until it is complete, this node itself holds [`ClusterView::all_support`] back.
+    pub(crate) fn note_stage(&mut self, stage: UpgradeStage) {
+        for member in &mut self.members {
+            if stage == UpgradeStage::Complete {
+                member.protocol = member.protocol.max(Some(FLOOR_VERSION));
+            } else if member.id == self.node {
+                member.protocol = Some(FLOOR_VERSION - 1);
+            }
+        }
+    }
+
     /// Returns whether all members are known to support `version` of the peer protocol. A new kind of log entry or
     /// snapshot may be written only once this holds for the version that introduced it.
+    ///
+    /// For version 7 it becomes true once no member can go back to an older release. It then stays true across restarts,
+    /// while members are down, and when members are added.
     pub fn all_support(&self, version: u8) -> bool {
-        let mut others = self.members.iter().filter(|member| member.id != self.node);
-        others.all(|member| member.protocol >= Some(version))
+        self.members.iter().all(|member| match member.protocol {
+            Some(protocol) => protocol >= version,
+            None => member.id == self.node,
+        })
     }
 
     /// Whether this core hosts `shard`.
@@ -187,9 +204,8 @@ pub struct MemberStatus {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_node_that_joins_belongs_to_no_shard_by_that() {
-        let member = |id| MemberView {
+    fn member(id: u64) -> MemberView {
+        MemberView {
             id: NodeId(id),
             client_host: String::new(),
             client_port: 0,
@@ -198,9 +214,12 @@ mod tests {
             cores: None,
             protocol: None,
             up: false,
-        };
+        }
+    }
+
+    fn view_of_three() -> ClusterView {
         let members: Vec<MemberView> = [1, 2, 3].map(member).into();
-        let mut view = ClusterView {
+        ClusterView {
             cluster_id: String::new(),
             node: NodeId(1),
             core: CoreId(0),
@@ -208,7 +227,25 @@ mod tests {
             leaders: Vec::new(),
             replicas: Replicas::on_all(2, &members),
             members,
-        };
+        }
+    }
+
+    #[test]
+    fn new_entries_depend_on_the_stage_and_not_on_greetings() {
+        let mut greeted = view_of_three();
+        greeted.members.iter_mut().for_each(|member| member.protocol = Some(7));
+        for stage in [UpgradeStage::Reversible, UpgradeStage::Committed] {
+            greeted.note_stage(stage);
+            assert!(greeted.all_support(6) && !greeted.all_support(7), "{stage:?}");
+        }
+        let mut restarted = view_of_three();
+        restarted.note_stage(UpgradeStage::Complete);
+        assert!(restarted.all_support(7) && !restarted.all_support(8));
+    }
+
+    #[test]
+    fn a_node_that_joins_belongs_to_no_shard_by_that() {
+        let mut view = view_of_three();
         view.take_members([1, 2, 3, 4].map(member).into());
         let holders = |view: &ClusterView, shard| {
             let nodes = view.members.iter().map(|member| member.id);

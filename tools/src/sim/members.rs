@@ -102,7 +102,9 @@ pub async fn keep(
     loop {
         let random = || u128::from(env.random()) << 64 | u128::from(env.random());
         let now = env.now() - began;
-        match next(&env, &news, untold.is_empty() && told.identity.is_some()).await {
+        let event = next(&env, &news, untold.is_empty() && told.identity.is_some()).await;
+        std::iter::from_fn(|| news.next_report()).for_each(|report| service.report(report));
+        match event {
             Some(MembershipEvent::Heard { from, protocol, list }) => {
                 service.hear(now, (from, protocol), list, random);
             }
@@ -124,6 +126,7 @@ pub async fn keep(
             Some(MembershipEvent::Stop) => return,
             None => service.look(now, random),
         }
+        service.advance_upgrade();
         if service.is_misknown() {
             let _ = service.announce();
         }

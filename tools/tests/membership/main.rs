@@ -8,6 +8,8 @@
 
 mod archive;
 mod churn;
+mod clones;
+mod founder;
 mod lost_disks;
 mod nodes;
 mod released;

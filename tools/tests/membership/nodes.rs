@@ -75,6 +75,49 @@ impl Nodes {
         });
     }
 
+    /// Waits until `count` nodes are up and `coraclectl status` reports no problem.
+    #[track_caller]
+    pub fn wait_until_whole(&self, count: u64) {
+        wait::until("all nodes to take part", SOON, || {
+            let status = self.status()?;
+            let up = status["nodes"].as_array().map_or(0, |nodes| {
+                nodes.iter().filter(|node| node["state"] == "up").count() as u64
+            });
+            match up == count && status["problems"] == serde_json::json!([]) {
+                true => Ok(()),
+                false => Err(format!("{up} nodes are up; {}", status["problems"])),
+            }
+        });
+    }
+
+    /// Waits until node `id` has logged `text`.
+    #[track_caller]
+    pub fn wait_for_output(&self, id: u64, text: &str) {
+        wait::until(&format!("node {id} to log '{text}'"), SOON, || {
+            let output = self.running[&id].output();
+            if output.contains(text) { Ok(()) } else { Err(output) }
+        });
+    }
+
+    /// Starts node `id`, and checks that it ends with an error that contains `why`.
+    #[track_caller]
+    pub fn refuses_to_start(&mut self, id: u64, addresses: &[String], why: &str) {
+        self.start_with(id, addresses);
+        let ended = self.running.remove(&id).unwrap().wait_end(SOON);
+        let last = ended.output.lines().last().unwrap_or_default();
+        assert!(!ended.status.success() && last.contains(why), "{}", ended.output);
+    }
+
+    /// Waits until node `id` has stored that new kinds of entries may be written.
+    #[track_caller]
+    pub fn wait_for_floor(&self, id: u64) {
+        wait::until(&format!("node {id} to complete the upgrade"), SOON, || {
+            let file = self.data_dir(id).join("cluster.toml");
+            let text = std::fs::read_to_string(file).unwrap_or_default();
+            if text.contains("protocol = 7") { Ok(()) } else { Err(text) }
+        });
+    }
+
     pub fn address(&self, id: u64) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.ports.client(id)).into()
     }

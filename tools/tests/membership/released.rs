@@ -1,84 +1,154 @@
-//! Data directories that released versions have written: all of it is there, on one node and on three.
+//! Data directories and backups written by released versions open with all their contents.
 
-use super::archive::{SHARDS, released, unpack};
+use std::net::SocketAddr;
+
+use super::archive::{SHARDS, unpack, unpack_nodes};
 use super::nodes::Nodes;
-use super::support::Reply;
 use super::support::client::{Client, Effect};
 use super::support::wait::{self, SOON};
+use super::support::{Connection, Reply};
+
+const F53D008: &str = "f53d008";
+const CB73E9D: &str = "cb73e9d";
 
 /// When the key `far` expires, in seconds since 1970.
 const FAR: i64 = 4_102_444_800;
 
-/// A session of theirs, whose first request was `INCR {s}a`.
-const SESSION: &[u8] = b"0-83";
+fn value(i: usize) -> String {
+    format!("value-{i}-{}{}", "x".repeat(i * 7 % 300), if i == 1 { "more" } else { "" })
+}
 
-/// The value of each key that is there.
-fn expected() -> Vec<(String, Vec<u8>)> {
-    let value = |i: usize| {
-        format!("value-{i}-{}{}", "x".repeat(i * 7 % 300), if i == 1 { "more" } else { "" })
-    };
+/// Returns the keys and values in the data of `release`.
+fn expected(release: &str) -> Vec<(String, Vec<u8>)> {
     let keys = (0..400).filter(|i| *i != 2).map(|i| (format!("key:{i}"), value(i).into_bytes()));
     let counters = (0..20).map(|i| (format!("counter:{i}"), i.to_string().into_bytes()));
-    let others = [("far", &b"future"[..]), ("{s}a", b"1"), ("uni", b"\xc3\xa4\x00\xff")];
-    let others = others.map(|(key, value)| (key.to_owned(), value.to_vec()));
+    let mut others = vec![("far", b"future".to_vec()), ("{s}a", b"1".to_vec())];
+    if release == F53D008 {
+        others.push(("uni", b"\xc3\xa4\x00\xff".to_vec()));
+    } else {
+        // Transactions and long values, each in a snapshot and in the log after it.
+        others.extend([("{t}a", b"12".to_vec()), ("{t}b", b"-12".to_vec())]);
+        let long = b"0123456789abcdef".repeat(200_000);
+        others.extend([("long:2", [&long[..], b"2"].concat()), ("long:1", long)]);
+    }
+    let others = others.into_iter().map(|(key, value)| (key.to_owned(), value));
     keys.chain(counters).chain(others).collect()
 }
 
-/// Reads everything through the leaders; gives what is wrong.
-fn check(client: &mut Client) -> Vec<String> {
+#[track_caller]
+fn check_keys(client: &mut Client, release: &str) {
     let mut wrong = Vec::new();
     let mut read = |command: &str, key: &str, expected: Reply| {
         let words = [command.as_bytes(), key.as_bytes()];
         let found = client.run(key, &words, Effect::Read, SOON).unwrap();
         if found != expected {
-            wrong.push(format!("{command} {key} gives {found}, not {expected}"));
+            let (found, expected) = (found.to_string(), expected.to_string());
+            wrong.push(format!("{command} {key} gives {found:.80}, not {expected:.80}"));
         }
     };
-    for (key, value) in expected() {
+    for (key, value) in expected(release) {
         read("GET", &key, Reply::Bulk(value.into()));
     }
     for key in ["key:2", "gone"] {
         read("GET", key, Reply::Nil);
     }
     read("EXPIRETIME", "far", Reply::Integer(FAR));
-    // The session knows this request: it answers as it did, and counts nothing twice.
-    let again: [&[u8]; 6] = [b"ONCE", SESSION, b"1", b"1", b"INCR", b"{s}a"];
-    let answer = client.run("{s}a", &again, Effect::Read, SOON).unwrap();
-    if answer != Reply::Array(vec![Reply::Integer(1), Reply::Integer(1)]) {
-        wrong.push(format!("the session answers {answer} to a request that it knows"));
-    }
-    wrong
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Starts `count` nodes on data of this version, with their ports moved, reads all, and does so once more.
-fn reads_all(test: &str, commit: &str, archive: &str, count: u64) {
-    let _alone = wait::alone();
-    let directory = match released(commit) {
-        Ok(directory) => directory,
-        Err(reason) => return wait::skip(test, &reason),
+/// Repeats the first request of the stored session, which must return its cached reply.
+#[track_caller]
+fn check_session(client: &mut Client, release: &str) {
+    let session = match client.get("session", SOON).unwrap() {
+        Reply::Bulk(id) => id.into_owned(),
+        _ if release == F53D008 => b"0-83".to_vec(),
+        other => panic!("the key with the session id is {other}"),
     };
+    let again: [&[u8]; 6] = [b"ONCE", &session, b"1", b"1", b"INCR", b"{s}a"];
+    let answer = client.run("{s}a", &again, Effect::Read, SOON).unwrap();
+    assert_eq!(answer, Reply::Array(vec![Reply::Integer(1), Reply::Integer(1)]));
+}
+
+/// Checks that the stored users can log in and read their own keys only, at whichever of `cores` leads them.
+#[track_caller]
+fn check_users(cores: &[SocketAddr]) {
+    for (user, key, value) in [("early", "key:3", value(3)), ("late", "counter:3", "3".to_owned())]
+    {
+        let read = |address: &SocketAddr| -> std::io::Result<_> {
+            let mut connection = Connection::open(*address, SOON)?;
+            connection.log_in(Some(user), &format!("{user}-password"))?;
+            Ok((connection.command(&format!("GET {key}"))?, connection.command("GET far")?))
+        };
+        wait::until(&format!("user {user} to read {key} only"), SOON, || {
+            let replies: Vec<_> = cores.iter().map(read).collect();
+            let is_right = replies.iter().flatten().any(|(own, other)| {
+                *own == Reply::Bulk(value.clone().into_bytes().into())
+                    && other.error().is_some_and(|error| error.starts_with("NOPERM"))
+            });
+            if is_right { Ok(()) } else { Err(format!("{replies:?}")) }
+        });
+    }
+}
+
+fn arguments(nodes: &Nodes, count: u64, cores: u16) -> Vec<String> {
+    let mut arguments = nodes.naming(count);
+    arguments.extend(["--value-mib", "4", "--cores", &cores.to_string()].map(str::to_owned));
+    arguments
+}
+
+/// Starts `count` nodes on the data of `release` at other ports and checks all of it, before and after a restart.
+fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
+    let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
-    unpack(&directory.join(archive), &nodes, count);
-    for start in ["first", "second"] {
+    unpack_nodes(release, archive, &nodes, count);
+    let ports = |id| {
+        let first = nodes.address(id);
+        (0..cores).map(move |core| SocketAddr::new(first.ip(), first.port() + core))
+    };
+    let addresses: Vec<SocketAddr> = (1..=count).flat_map(ports).collect();
+    for _ in 0..2 {
         for id in 1..=count {
-            nodes.start_with(id, &nodes.naming(count));
+            nodes.start_with(id, &arguments(&nodes, count, cores));
         }
-        let wrong = check(&mut nodes.client(1..=count));
-        assert!(wrong.is_empty(), "after the {start} start:\n{}", wrong.join("\n"));
-        for id in 1..=count {
-            nodes.terminate(id);
+        let mut client = nodes.client(1..=count);
+        check_session(&mut client, release);
+        check_keys(&mut client, release);
+        if release == CB73E9D {
+            check_users(&addresses);
         }
+        (1..=count).for_each(|id| nodes.wait_for_floor(id));
+        (1..=count).for_each(|id| nodes.terminate(id));
     }
 }
 
 #[test]
-fn one_node_reads_what_the_last_release_wrote() {
-    let test = "one_node_reads_what_the_last_release_wrote";
-    reads_all(test, "f53d008", "one-node.tar.zst", 1);
+fn one_node_of_f53d008() {
+    opens_whole(F53D008, "one-node", 1, 1);
 }
 
 #[test]
-fn three_nodes_read_what_the_last_release_wrote() {
-    let test = "three_nodes_read_what_the_last_release_wrote";
-    reads_all(test, "f53d008", "three-nodes.tar.zst", 3);
+fn three_nodes_of_f53d008() {
+    opens_whole(F53D008, "three-nodes", 3, 1);
+}
+
+#[test]
+fn one_node_of_cb73e9d() {
+    opens_whole(CB73E9D, "one-node", 1, 2);
+}
+
+#[test]
+fn three_nodes_of_cb73e9d() {
+    opens_whole(CB73E9D, "three-nodes", 3, 1);
+}
+
+#[test]
+fn a_backup_of_cb73e9d() {
+    let _alone = wait::alone();
+    let mut nodes = Nodes::prepare(SHARDS);
+    let backup = unpack(CB73E9D, "backup", &nodes).join("backup");
+    nodes.start_with(1, &arguments(&nodes, 1, 1));
+    nodes.wait_until_whole(1);
+    nodes.ctl(&format!("restore {}", backup.display()));
+    check_keys(&mut nodes.client(1..=1), CB73E9D);
+    check_users(&[nodes.address(1)]);
 }

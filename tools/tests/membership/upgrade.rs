@@ -1,16 +1,16 @@
-//! A cluster of the last released version is replaced by this one, node by node, while clients write and read.
+//! A cluster of a released version is upgraded node by node, while clients write and read.
 //!
-//! `CORACLE_OLD_BIN` names the released `coracle`. It takes a checkout of its commit to build it:
+//! `CORACLE_RELEASES_DIR` names a directory with the released programs, such as `coracle-cb73e9d`. To build them:
 //!
 //! ```sh
-//! git worktree add ../released f53d008 && (cd ../released && cargo build --bin coracle)
-//! CORACLE_OLD_BIN=$PWD/../released/target/debug/coracle cargo test -p coracle-tools --test membership -- upgrade
+//! .ci/build-releases
+//! CORACLE_RELEASES_DIR=$PWD/target/released cargo test -p coracle-tools --test membership -- upgrade
 //! ```
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::nodes::Nodes;
 use super::support::traffic::Traffic;
@@ -32,11 +32,13 @@ const OPERATIONS_BETWEEN: u64 = 60;
 /// its outcome is unknown.
 const EXPECTED_ERRORS: [&str; 3] = ["CLUSTERDOWN ", "TRYAGAIN ", "UNKNOWN "];
 
-/// The released program; says that the test is skipped if there is none.
-fn old_program(test: &str) -> Option<PathBuf> {
-    let program = std::env::var_os("CORACLE_OLD_BIN").map(PathBuf::from);
+/// Returns the program of `release`, or reports that the test is skipped.
+fn old_program(test: &str, release: &str) -> Option<PathBuf> {
+    let directory = std::env::var_os("CORACLE_RELEASES_DIR").map(PathBuf::from);
+    let program =
+        directory.map(|it| it.join(format!("coracle-{release}"))).filter(|it| it.exists());
     if program.is_none() {
-        wait::skip(test, "CORACLE_OLD_BIN does not name the program of the last release");
+        wait::skip(test, &format!("CORACLE_RELEASES_DIR has no coracle-{release}"));
     }
     program
 }
@@ -72,16 +74,7 @@ impl Upgrade {
     /// Waits until all nodes are up and all replicas take part, and clients go on.
     #[track_caller]
     fn wait_until_whole(&self) {
-        wait::until("all nodes to take part", SOON, || {
-            let status = self.nodes.status()?;
-            let up = status["nodes"].as_array().map_or(0, |nodes| {
-                nodes.iter().filter(|node| node["state"] == "up").count() as u64
-            });
-            match up == NODES && status["problems"] == json!([]) {
-                true => Ok(()),
-                false => Err(format!("{up} nodes are up; {}", status["problems"])),
-            }
-        });
+        self.nodes.wait_until_whole(NODES);
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
 
@@ -90,6 +83,17 @@ impl Upgrade {
         self.nodes.terminate(id);
         self.start(id, false);
         self.wait_until_whole();
+    }
+
+    /// Goes back to the old program on node `id`, with snapshots and log entries that the new one wrote.
+    fn roll_back(&mut self, id: u64) {
+        self.nodes.ctl(&format!("snapshot --node {id}"));
+        self.traffic.wait_for_more(OPERATIONS_BETWEEN);
+        self.nodes.terminate(id);
+        self.start(id, true);
+        self.wait_until_whole();
+        self.nodes.ctl(&format!("transfer 0 --to {id}"));
+        self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
 
     /// Has node `id` lose its disk, and come back with the new program.
@@ -111,7 +115,8 @@ impl Upgrade {
     }
 
     /// Sees that all nodes have come to the same identity, for good, and that nothing was lost.
-    fn end(mut self) {
+    fn end(&mut self) {
+        (1..=NODES).for_each(|id| self.nodes.wait_for_floor(id));
         wait::until("all nodes to have one settled identity", SOON, || {
             let found = self.identities()?;
             let one = found.iter().collect::<BTreeSet<_>>().len() == 1;
@@ -134,6 +139,26 @@ impl Upgrade {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
+    /// Checks that the old program can use neither a data directory nor the place of a member.
+    fn assert_no_way_back(mut self) {
+        (1..=NODES).for_each(|id| self.nodes.kill(id));
+        self.nodes.run_program(Some(self.old.clone()));
+        self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 2");
+
+        // The others know it from their disks, since node 2 has not greeted these processes.
+        self.nodes.wipe(2);
+        for id in 1..=NODES {
+            self.start(id, id == 2);
+        }
+        self.nodes.wait_for_output(2, "runs an older version of Coracle");
+        self.nodes.wait_for_output(1, "upgrade that node");
+        self.nodes.kill(2);
+        self.nodes.wipe(2);
+        self.start(2, false);
+        self.nodes.wait_until_whole(NODES);
+        self.nodes.wait_for_floor(2);
+    }
+
     /// Which cluster each node says that it belongs to.
     fn identities(&self) -> Result<Vec<String>, String> {
         let status = self.nodes.status()?;
@@ -144,23 +169,55 @@ impl Upgrade {
     }
 }
 
-#[test]
-fn an_upgrade_node_by_node_loses_nothing() {
-    let Some(old) = old_program("an_upgrade_node_by_node_loses_nothing") else { return };
+/// Upgrades two nodes, takes one of them back, and then upgrades all.
+fn upgrade_with_a_rollback(test: &str, release: &str) {
+    let Some(old) = old_program(test, release) else { return };
     let _alone = wait::alone();
     let mut upgrade = Upgrade::begin(old);
-    for id in [2, 1, 3] {
+    for id in [2, 1] {
         upgrade.replace(id);
         upgrade.transfer_between_all();
     }
+    upgrade.roll_back(2);
+    upgrade.replace(2);
+    upgrade.replace(3);
+    upgrade.transfer_between_all();
     upgrade.end();
+    upgrade.assert_no_way_back();
+}
+
+#[test]
+fn from_cb73e9d_node_by_node() {
+    upgrade_with_a_rollback("from_cb73e9d_node_by_node", "cb73e9d");
+}
+
+#[test]
+fn from_f53d008_node_by_node() {
+    upgrade_with_a_rollback("from_f53d008_node_by_node", "f53d008");
+}
+
+#[test]
+fn a_single_node_cannot_go_back() {
+    let Some(old) = old_program("a_single_node_cannot_go_back", "cb73e9d") else { return };
+    let _alone = wait::alone();
+    let mut nodes = Nodes::prepare(SHARDS);
+    for program in [Some(old.clone()), None] {
+        nodes.run_program(program);
+        nodes.start_with(1, &nodes.alone(1));
+        nodes.wait_for_a_write(1);
+        nodes.kill(1);
+    }
+    nodes.run_program(Some(old));
+    nodes.refuses_to_start(1, &nodes.alone(1), "has format 2");
 }
 
 /// An upgraded node loses its disk while the others are old, alone and with all of them down; then an old one loses its
 /// disk as it is replaced.
 #[test]
 fn disks_lost_in_the_middle_of_an_upgrade_heal() {
-    let Some(old) = old_program("disks_lost_in_the_middle_of_an_upgrade_heal") else { return };
+    let Some(old) = old_program("disks_lost_in_the_middle_of_an_upgrade_heal", "f53d008") else {
+        return;
+    };
     let _alone = wait::alone();
     let mut upgrade = Upgrade::begin(old);
     upgrade.replace(1);

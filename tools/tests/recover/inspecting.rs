@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::archive::{self, released, unpack};
+use super::archive::{self, unpack_nodes};
 use super::journal::Journal;
 use super::nodes::Nodes;
 use super::support::wait;
@@ -50,15 +50,11 @@ fn reads_archive(dir: &Path, node: u64, voters: &serde_json::Value) {
 #[test]
 fn reads_what_the_last_release_wrote() {
     let _alone = wait::alone();
-    let directory = match released("f53d008") {
-        Ok(directory) => directory,
-        Err(reason) => return wait::skip("reads_what_the_last_release_wrote", &reason),
-    };
     let nodes = Nodes::prepare(archive::SHARDS);
-    unpack(&directory.join("one-node.tar.zst"), &nodes, 1);
+    unpack_nodes("f53d008", "one-node", &nodes, 1);
     reads_archive(&nodes.data_dir(1), 1, &json!([1]));
     let nodes = Nodes::prepare(archive::SHARDS);
-    unpack(&directory.join("three-nodes.tar.zst"), &nodes, 3);
+    unpack_nodes("f53d008", "three-nodes", &nodes, 3);
     for id in 1..=3 {
         reads_archive(&nodes.data_dir(id), id, &json!([1, 2, 3]));
     }

@@ -18,6 +18,15 @@
 //!
 //! It waits a little before it founds a cluster, so that nodes that it does not know can reach it, and counts only what
 //! the others say after that.
+//!
+//! # Fencing
+//! An operator can still order a node that lost its disk to found a cluster. The node [fences](Fence) itself when a member
+//! of its old cluster makes contact. So that a stranger cannot stop an established cluster, all of this must hold:
+//!
+//! - this process founded the cluster, or was again ordered to found one;
+//! - the cluster has never had another member;
+//! - the caller has the same cluster name and shard count, and lists this node's id at this node's peer address with
+//!   another data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,7 +34,8 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, Phase, compare};
-use crate::transport::members::{BookError, MemberList, MemberRecord, MemberTable};
+use crate::transport::members::upgrade::{FLOOR_VERSION, Greeting, Greetings, UpgradeStage};
+use crate::transport::members::{BookError, Fence, MemberList, MemberRecord, MemberTable};
 
 /// What a node has to know after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,6 +84,32 @@ pub struct MembershipService {
     blank: BTreeMap<NodeId, Duration>,
     /// Members that have the same identity.
     agreeing: BTreeSet<NodeId>,
+    greetings: Greetings,
+    /// This process founded the cluster.
+    founded: bool,
+    /// The upgrade stage of the new cluster has not been decided yet.
+    just_founded: bool,
+    /// The data directory was last used at another peer address.
+    moved: bool,
+    /// The stored member table was lost, so that this node cannot tell whether it is alone.
+    table_lost: bool,
+}
+
+/// An observation from a handshake, for [`MembershipService::report`].
+#[derive(Debug)]
+pub struct PeerReport {
+    pub(crate) from: NodeId,
+    pub(crate) observed: Observed,
+}
+
+#[derive(Debug)]
+pub(crate) enum Observed {
+    /// The peer's greeting was accepted.
+    Greeting(Greeting),
+    /// The peer belongs to another cluster, which has this record under our node id.
+    Claim(MemberRecord),
+    /// The peer keeps refusing us because it is connected to another process with our node id.
+    Duplicate,
 }
 
 /// Why a blank node does not found a cluster yet.
@@ -128,11 +164,23 @@ impl MembershipService {
     #[must_use]
     pub fn new(found: Option<Knowledge>, voters: Vec<NodeId>, start: Start) -> Self {
         let Knowledge { identity, join, book, .. } = found.unwrap_or_default();
+        let moved = identity.is_some()
+            && book.get(start.own.id).is_some_and(|last| !last.has_peer_address_of(&start.own));
+        let table_lost = identity.is_some() && book.is_empty();
         let mut book = configured(book, &start);
         announce(&mut book, &start.own);
         let knowledge = Knowledge { identity, voters, join, book };
-        let mut service =
-            Self { knowledge, start, blank: BTreeMap::new(), agreeing: BTreeSet::new() };
+        let mut service = Self {
+            knowledge,
+            start,
+            blank: BTreeMap::new(),
+            agreeing: BTreeSet::new(),
+            greetings: Greetings::default(),
+            founded: false,
+            just_founded: false,
+            moved,
+            table_lost,
+        };
         service.settle();
         service
     }
@@ -151,6 +199,7 @@ impl MembershipService {
 
     /// Goes back to earlier knowledge, because the new one could not be stored.
     pub fn restore(&mut self, knowledge: Knowledge) {
+        self.founded &= knowledge.identity.is_some();
         self.knowledge = knowledge;
     }
 
@@ -162,6 +211,10 @@ impl MembershipService {
         list: MemberList,
         random: impl FnOnce() -> u128,
     ) {
+        if protocol < FLOOR_VERSION {
+            let greeting = Greeting { cluster: None, protocol, stage: UpgradeStage::Reversible };
+            self.greetings.insert(from, greeting, &self.knowledge.book);
+        }
         match self.knowledge.identity {
             None => self.find_cluster(now, (from, protocol), list, random),
             Some(own) => {
@@ -194,6 +247,46 @@ impl MembershipService {
         self.settle();
     }
 
+    /// Takes note of an observation from a handshake.
+    pub fn report(&mut self, PeerReport { from, observed }: PeerReport) {
+        let fence = match observed {
+            Observed::Greeting(greeting) => {
+                return self.greetings.insert(from, greeting, &self.knowledge.book);
+            }
+            Observed::Claim(record) => {
+                self.was_refounded(&record).then_some(Fence::Refounded { witness: from })
+            }
+            Observed::Duplicate => self.moved.then_some(Fence::Copied { witness: from }),
+        };
+        self.knowledge.book.fence = self.knowledge.book.fence.or(fence);
+    }
+
+    /// Returns whether another cluster's record of this node shows that this node founded its cluster by mistake.
+    fn was_refounded(&self, claim: &MemberRecord) -> bool {
+        let own = &self.start.own;
+        let mut others = self.knowledge.book.records().filter(|record| record.id != own.id);
+        let had_others = others.any(|record| record.removed || record.incarnation.is_some());
+        (self.founded || self.start.alone == Alone::Ordered)
+            && !had_others
+            && !claim.removed
+            && claim.has_peer_address_of(own)
+            && claim.incarnation.is_some_and(|theirs| Some(theirs) != own.incarnation)
+    }
+
+    /// Raises the [`UpgradeStage`] as far as the greetings so far allow. Call it at the start and after every other
+    /// change, before the knowledge is stored.
+    pub fn advance_upgrade(&mut self) {
+        let Some(identity) = self.knowledge.identity else { return };
+        let book = &mut self.knowledge.book;
+        let was_founder = self.knowledge.voters.contains(&self.start.own.id);
+        if book.records().len() <= 1 && (self.table_lost || !was_founder) {
+            return; // there may be members that it has not heard of
+        }
+        let is_new = std::mem::take(&mut self.just_founded);
+        let stage = self.greetings.stage((self.start.own.id, identity.uuid), book, is_new);
+        book.stage = book.stage.max(stage);
+    }
+
     /// A node without an identity hears of another one.
     fn find_cluster(
         &mut self,
@@ -218,6 +311,8 @@ impl MembershipService {
                 self.blank.insert(from, now);
                 return;
             }
+            // Its member table follows. Without that, this node would take itself for the only member.
+            None if list.records.is_empty() && !self.is_member(from) => return,
             // Whether that cluster is new, only the voters of each shard can find out; one that votes alone can ask nobody.
             None => {
                 let asks = votes_first && self.knowledge.voters.len() > 1;
@@ -234,6 +329,7 @@ impl MembershipService {
         if self.knowledge.identity.is_none() && self.waits_for(now).is_none() {
             let uuid = ClusterUuid::from_random(random());
             self.knowledge.identity = Some(ClusterIdentity::founded(uuid));
+            (self.founded, self.just_founded) = (true, true);
         }
     }
 
@@ -321,18 +417,18 @@ impl MembershipService {
     }
 }
 
-/// The book of the disk with what the configuration says. That is as new as a record that nobody has changed.
-fn configured(book: MemberTable, start: &Start) -> MemberTable {
-    let unchanged = |record: &MemberRecord| {
-        record.version == 0 && start.named.iter().any(|named| named.id == record.id)
-    };
-    let own = start.own.id;
-    let mut merged = MemberTable::default();
-    merged.merge(book.records().filter(|record| !unchanged(record)).cloned());
-    // The own record is compared with that of the disk, which others may have.
-    merged.merge(book.get(own).cloned());
-    merged.merge(start.named.iter().filter(|named| named.id != own).cloned());
-    merged
+/// Applies the configured addresses of other members to the stored table. They get version 0, so they are not passed on
+/// to other nodes, and give way to any change that a member reports.
+fn configured(mut book: MemberTable, start: &Start) -> MemberTable {
+    // This node's own record is left to `announce`, which passes a change on.
+    for named in start.named.iter().filter(|named| named.id != start.own.id) {
+        if book.get(named.id).is_some_and(|known| !known.removed && !known.has_addresses_of(named))
+        {
+            book.records.remove(&named.id);
+        }
+        book.merge([MemberRecord { version: 0, ..named.clone() }]);
+    }
+    book
 }
 
 /// Puts what a record does not say from what is known.

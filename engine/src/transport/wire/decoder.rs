@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use crate::ShardId;
 use crate::raft::Message;
-use crate::transport::members::MemberList;
+use crate::transport::members::{MemberList, UpgradeStage};
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
@@ -54,6 +54,7 @@ pub struct FrameDecoder {
     version: Option<u8>,
     /// Header of a frame whose body has not arrived in full.
     header: Option<Header>,
+    stage: UpgradeStage,
 }
 
 impl FrameDecoder {
@@ -86,6 +87,7 @@ impl FrameDecoder {
             return Ok(None);
         }
         self.header = None;
+        self.stage = header.stage;
         let mut frame = received.split_to(HEADER_BYTES + header.length);
         let body = frame.split_off(HEADER_BYTES);
         let computed = crc32fast::hash(&body);
@@ -104,6 +106,12 @@ impl FrameDecoder {
     #[must_use]
     pub fn version(&self) -> Option<u8> {
         self.version
+    }
+
+    /// Returns the sender's upgrade stage, if the last frame was a greeting.
+    #[must_use]
+    pub fn stage(&self) -> UpgradeStage {
+        self.stage
     }
 
     /// How many bytes are missing at least until the next frame is complete, given what is there.

@@ -2,7 +2,9 @@
 
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
+use crate::transport::members::UpgradeStage;
 use crate::transport::wire::error::WireError;
+use crate::transport::wire::hello::{stage_flags, stage_of};
 
 /// Bytes of the body of a pulse.
 const PULSE_BYTES: usize = 13;
@@ -102,6 +104,8 @@ pub(crate) struct Header {
     /// Version of the protocol that the frame is written in.
     pub(crate) version: u8,
     pub(crate) kind: Kind,
+    /// The sender's upgrade stage. Only greetings carry it.
+    pub(crate) stage: UpgradeStage,
     pub(crate) shard: ShardId,
     pub(crate) length: usize,
     pub(crate) body_checksum: u32,
@@ -114,6 +118,7 @@ impl Header {
         bytes[0..2].copy_from_slice(&MAGIC);
         bytes[2] = self.version;
         bytes[3] = self.kind as u8;
+        bytes[4] = stage_flags(self.version, self.kind, self.stage);
         bytes[8..12].copy_from_slice(&self.shard.0.to_le_bytes());
         bytes[12..16].copy_from_slice(&length.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.body_checksum.to_le_bytes());
@@ -140,15 +145,14 @@ impl Header {
         }
         let kind = Kind::from_number(bytes[3]).ok_or(WireError::UnknownType(bytes[3]))?;
         let flags = number_at(bytes, 4);
-        if flags != 0 {
-            return Err(WireError::Flags(flags));
-        }
+        let stage = stage_of(bytes[2], kind, flags).ok_or(WireError::Flags(flags))?;
         let (length, max) = (number_at(bytes, 12) as usize, kind.body_bytes_max());
         if length > max {
             return Err(WireError::TooLong { kind: kind as u8, bytes: length, max });
         }
         let shard = ShardId(number_at(bytes, 8));
-        Ok(Self { version: bytes[2], kind, shard, length, body_checksum: number_at(bytes, 16) })
+        let body_checksum = number_at(bytes, 16);
+        Ok(Self { version: bytes[2], kind, stage, shard, length, body_checksum })
     }
 }
 
@@ -166,6 +170,7 @@ mod tests {
         Header {
             version: VERSION,
             kind: Kind::Append,
+            stage: UpgradeStage::Reversible,
             shard: ShardId(7),
             length: 1000,
             body_checksum: 0xDEAD_BEEF,

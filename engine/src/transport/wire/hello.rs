@@ -4,7 +4,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::identity::{ClusterIdentity, ClusterUuid, IDENTITY_SINCE, Phase};
 use crate::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
+use crate::transport::members::{FLOOR_VERSION, UpgradeStage};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
+use crate::transport::wire::header::Kind;
 use crate::{CoreId, NodeId};
 
 /// Who a core is, as it introduces itself.
@@ -140,6 +142,29 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
             Ok(HelloReply::Refused { reason, text })
         }
         _ => Err(Problem("neither accepted nor refused")),
+    }
+}
+
+fn carries_stage(version: u8, kind: Kind) -> bool {
+    version >= FLOOR_VERSION && matches!(kind, Kind::Hello | Kind::HelloReply | Kind::Introduction)
+}
+
+/// Returns the header flags of a frame whose sender is at `stage`.
+pub(super) fn stage_flags(version: u8, kind: Kind, stage: UpgradeStage) -> u8 {
+    match stage {
+        UpgradeStage::Committed if carries_stage(version, kind) => 1,
+        UpgradeStage::Complete if carries_stage(version, kind) => 2,
+        _ => 0,
+    }
+}
+
+/// Returns the stage that header flags stand for, or `None` if this frame cannot have them.
+pub(super) fn stage_of(version: u8, kind: Kind, flags: u32) -> Option<UpgradeStage> {
+    match flags {
+        0 => Some(UpgradeStage::Reversible),
+        1 if carries_stage(version, kind) => Some(UpgradeStage::Committed),
+        2 if carries_stage(version, kind) => Some(UpgradeStage::Complete),
+        _ => None,
     }
 }
 

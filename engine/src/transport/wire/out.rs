@@ -6,7 +6,7 @@ use crate::ShardId;
 use crate::identity::ClusterIdentity;
 use crate::limits::{GATHER_BYTES_MIN, OUT_BYTES_KEPT};
 use crate::raft::{Append, Message};
-use crate::transport::members::MemberRecord;
+use crate::transport::members::{MemberRecord, UpgradeStage};
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSION_MIN};
@@ -20,6 +20,8 @@ use crate::transport::wire::pulse::NodeHeartbeat;
 pub struct OutBuf {
     /// Version of the protocol that the receiver speaks.
     version: u8,
+    /// The upgrade stage that greetings name.
+    stage: UpgradeStage,
     pieces: Vec<Bytes>,
     /// What comes after the last piece.
     tail: BytesMut,
@@ -43,7 +45,13 @@ impl OutBuf {
     #[must_use]
     pub fn speaking(version: u8) -> Self {
         assert!((VERSION_MIN..=VERSION).contains(&version), "version {version}");
-        Self { version, pieces: Vec::new(), tail: BytesMut::new(), bytes: 0 }
+        let stage = UpgradeStage::Reversible;
+        Self { version, stage, pieces: Vec::new(), tail: BytesMut::new(), bytes: 0 }
+    }
+
+    /// Sets the upgrade stage that greetings name from now on.
+    pub fn set_stage(&mut self, stage: UpgradeStage) {
+        self.stage = stage;
     }
 
     /// Bytes that wait to be sent.
@@ -224,7 +232,8 @@ impl OutBuf {
         length: usize,
         body_checksum: u32,
     ) {
-        let header = Header { version: self.version, kind, shard, length, body_checksum };
+        let (version, stage) = (self.version, self.stage);
+        let header = Header { version, kind, stage, shard, length, body_checksum };
         self.tail[start..start + HEADER_BYTES].copy_from_slice(&header.encode());
     }
 

@@ -47,7 +47,7 @@ pub struct RecoverArgs {
     /// Copies of the data directories of other survivors; read-only.
     #[arg(value_name = "COPY")]
     pub copies: Vec<PathBuf>,
-    /// Write the new data directory here instead of replacing the old one, for example because that is a mount point.
+    /// Write the new data directory here and leave the old one in place: to clone a cluster, or if DIR is a mount point.
     #[arg(long, value_name = "NEW_DIR")]
     pub to: Option<PathBuf>,
     /// Continue although some shards are lost entirely; they start empty.
@@ -79,6 +79,11 @@ struct Recovery {
 }
 
 impl Recovery {
+    /// Returns whether the survivors are a majority of every shard, so that they need no recovery.
+    fn has_quorum(&self) -> bool {
+        self.shards.iter().all(|plan| plan.has_quorum)
+    }
+
     /// The survivor that goes on.
     fn first(&self) -> &StoredNode {
         &self.survivors[0].stored.node
@@ -206,9 +211,10 @@ fn newest_ms(survivors: &[Survivor], plan: &ShardPlan) -> Option<u64> {
 
 /// Whether this is what `recover` is for.
 fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
-    if recovery.shards.iter().all(|plan| plan.has_quorum) {
+    if recovery.has_quorum() && args.to.is_none() {
         return Err(unfit(
-            "these nodes are a majority of the voters of every shard: start them instead, and nothing is lost",
+            "these nodes are a majority of the voters of every shard: start them instead, and nothing is lost. To \
+             make a separate cluster from their data, add --to NEW_DIR",
         ));
     }
     if recovery.shards.iter().all(|plan| plan.from.is_none()) {

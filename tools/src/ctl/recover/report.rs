@@ -107,6 +107,11 @@ pub(super) fn text(recovery: &Recovery) -> String {
             let _ = writeln!(text, "node {}: {problem}", stored.node.node());
         }
     }
+    if recovery.has_quorum() {
+        text.push_str(
+            "These nodes are a majority of every shard, and can be started as they are.\n",
+        );
+    }
     let (node, target, aside) = (first.node(), recovery.target.display(), recovery.aside.display());
     let _ = writeln!(
         text,

@@ -180,9 +180,8 @@ fn a_cluster_that_is_upgraded_takes_on_one_identity() {
     assert!(identity(&upgraded(1, &[1], 5)).settled, "nobody else can have another one");
 }
 
-/// What the disk says of members that somebody has changed holds, whatever the configuration says.
 #[test]
-fn only_what_nobody_has_changed_is_taken_from_the_configuration() {
+fn configured_addresses_replace_stored_ones_and_are_not_passed_on() {
     let at = |id: u64, host: &str| MemberRecord::new(NodeId(id), (host, 1), (host, 2));
     let mut book = MemberTable::default();
     book.merge((1..=5).map(|id| at(id, "old")));
@@ -194,7 +193,8 @@ fn only_what_nobody_has_changed_is_taken_from_the_configuration() {
     let service = MembershipService::new(Some(found), Vec::new(), start);
     let book = &service.knowledge().book;
     let hosts: Vec<&str> = book.records().map(|record| record.peer_host.as_str()).collect();
-    assert_eq!(hosts, ["new", "new", "moved", "old", "old", "new"]);
+    assert_eq!(hosts, ["new", "new", "new", "old", "old", "new"]);
+    assert_eq!(book.get(NodeId(3)).unwrap().version, 0);
     assert!(book.get(NodeId(4)).unwrap().removed);
     assert_eq!(book.get(NodeId(1)).unwrap().version, 1, "it tells all others that it has moved");
 }
@@ -242,4 +242,126 @@ fn what_only_a_node_itself_knows_is_taken_from_its_word() {
     assert_eq!(known.admin.as_deref(), Some("a:9"));
     assert_eq!(known.peer_host, "a", "how others reach it, their configuration says");
     assert!(one.knowledge().book.covers(NodeId(2), &list.records));
+}
+
+fn stage(service: &MembershipService) -> UpgradeStage {
+    service.knowledge().book.stage()
+}
+
+/// Delivers a greeting of `from` to `to`, and returns the stage of `to`.
+fn greet(from: &MembershipService, to: &mut MembershipService) -> UpgradeStage {
+    let cluster = from.knowledge().identity.map(|identity| identity.uuid);
+    let greeting = Greeting { cluster, protocol: VERSION, stage: stage(from) };
+    to.report(PeerReport { from: from.own().id, observed: Observed::Greeting(greeting) });
+    to.hear(SOON, (from.own().id, VERSION), said(from), || 100);
+    to.advance_upgrade();
+    stage(to)
+}
+
+#[test]
+fn an_upgrade_completes_only_after_every_member_has_committed() {
+    let [mut one, mut two, mut three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
+    assert_eq!(greet(&two, &mut one), UpgradeStage::Reversible, "node 3 may be old");
+    assert_eq!(greet(&three, &mut one), UpgradeStage::Committed);
+    assert_eq!(greet(&one, &mut two), UpgradeStage::Committed);
+    assert_eq!(greet(&two, &mut one), UpgradeStage::Committed, "node 3 can still go back");
+    assert_eq!(greet(&one, &mut three), UpgradeStage::Committed);
+    assert_eq!(greet(&three, &mut one), UpgradeStage::Complete);
+    assert_eq!(greet(&one, &mut two), UpgradeStage::Complete);
+
+    let mut wiped = blank(3, &[1, 2, 3], &[1, 2, 3], Alone::Waits);
+    assert_eq!(greet(&one, &mut wiped), UpgradeStage::Complete);
+
+    let start = Start { named: vec![record(2)], ..one.start.clone() };
+    let mut restarted = MembershipService::new(Some(one.knowledge().clone()), Vec::new(), start);
+    restarted.add(record(4)).unwrap();
+    restarted.advance_upgrade();
+    assert_eq!(stage(&restarted), UpgradeStage::Complete);
+}
+
+#[test]
+fn a_member_that_went_back_holds_the_upgrade_until_it_is_removed() {
+    let [mut one, two, three] = [1, 2, 3].map(|id| upgraded(id, &[1, 2, 3], 5));
+    greet(&two, &mut one);
+    one.hear(SOON, (NodeId(2), FLOOR_VERSION - 1), said(&two), || 0);
+    assert_eq!(greet(&three, &mut one), UpgradeStage::Reversible);
+    one.remove(NodeId(2)).unwrap();
+    one.advance_upgrade();
+    assert_eq!(stage(&one), UpgradeStage::Committed);
+}
+
+#[test]
+fn a_single_node_and_a_new_cluster_of_new_nodes_are_complete_at_once() {
+    let mut single = upgraded(1, &[1], 5);
+    single.advance_upgrade();
+    assert_eq!(stage(&single), UpgradeStage::Complete);
+    let mut without_table = upgraded(1, &[], 5);
+    without_table.advance_upgrade();
+    assert_eq!(stage(&without_table), UpgradeStage::Reversible, "it only seems to be alone");
+    for (protocol, expected) in
+        [(VERSION, UpgradeStage::Complete), (FLOOR_VERSION - 1, UpgradeStage::Reversible)]
+    {
+        let [mut one, two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
+        one.hear(SOON, (NodeId(2), protocol), said(&two), || 0);
+        one.look(SOON, || 7);
+        one.advance_upgrade();
+        assert_eq!(stage(&one), expected);
+        assert_eq!(greet(&two, &mut one), expected, "later it takes the usual two steps");
+    }
+}
+
+fn is_fenced_by(service: &mut MembershipService, observed: Observed) -> bool {
+    service.report(PeerReport { from: NodeId(2), observed });
+    service.knowledge().book.fence().is_some()
+}
+
+#[test]
+fn only_its_old_cluster_fences_a_founder() {
+    let founder = || {
+        let mut founder = blank(1, &[1, 2], &[1], Alone::Ordered);
+        founder.look(SOON, || 7);
+        founder
+    };
+    let restarted = |alone| {
+        let start = Start { alone, ..founder().start };
+        MembershipService::new(Some(founder().knowledge().clone()), ids(&[1]), start)
+    };
+    let old = MemberRecord { incarnation: Some(99), ..record(1) };
+    assert!(is_fenced_by(&mut founder(), Observed::Claim(old.clone())));
+    assert!(is_fenced_by(&mut restarted(Alone::Ordered), Observed::Claim(old.clone())));
+
+    let mut grown = founder();
+    let mut second = blank(2, &[1, 2], &[1], Alone::Waits);
+    meet(SOON, &mut grown, &mut second);
+    for mut established in [grown, restarted(Alone::Waits)] {
+        assert!(!is_fenced_by(&mut established, Observed::Claim(old.clone())));
+    }
+    for mistake in [
+        MemberRecord { incarnation: None, ..old.clone() },
+        MemberRecord { peer_port: 9, ..old.clone() },
+        MemberRecord { removed: true, ..old },
+    ] {
+        assert!(!is_fenced_by(&mut founder(), Observed::Claim(mistake)));
+    }
+}
+
+#[test]
+fn of_two_processes_with_one_id_only_the_one_at_a_new_address_is_fenced() {
+    let mut original = upgraded(1, &[1, 2], 5);
+    let start = Start { own: MemberRecord { peer_port: 9, ..record(1) }, ..original.start.clone() };
+    let mut copy = MembershipService::new(Some(original.knowledge().clone()), Vec::new(), start);
+    assert!(is_fenced_by(&mut copy, Observed::Duplicate));
+    assert!(!is_fenced_by(&mut original, Observed::Duplicate));
+}
+
+#[test]
+fn a_node_that_joins_an_old_cluster_does_not_complete_the_upgrade() {
+    let mut joins = blank(2, &[2], &[], Alone::Waits);
+    for records in [Vec::new(), vec![record(1), record(2)]] {
+        let list = MemberList { identity: None, records };
+        joins.hear(SOON, (NodeId(1), IDENTITY_SINCE - 1), list, || 7);
+        joins.advance_upgrade();
+        assert_eq!(stage(&joins), UpgradeStage::Reversible);
+    }
+    assert!(!identity(&joins).settled);
 }

@@ -1,0 +1,75 @@
+//! Collects evidence from failed handshakes that this node's data directory must not serve. The membership service
+//! decides.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+
+use crate::NodeId;
+use crate::env::{Env, StreamReader};
+use crate::identity::IDENTITY_SINCE;
+use crate::transport::handshake::DialError;
+use crate::transport::manager::{ConnectionManager, read_book};
+use crate::transport::members::Observed;
+use crate::transport::wire::{Hello, RefuseReason};
+
+/// How peers have answered this core since it started.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Acceptance {
+    #[default]
+    Unknown,
+    /// None has accepted it, and one first named another process with this node id at this time.
+    DuplicateSince(Duration),
+    Accepted,
+}
+
+impl ConnectionManager {
+    /// Reacts to a failed attempt to greet `member`.
+    pub(super) fn note_refusal(&self, member: NodeId, error: &DialError, now: Duration) {
+        let DialError::Refused { reason, .. } = error else { return };
+        match (reason, self.acceptance.get()) {
+            // It may have lost its disk and founded a cluster. An introduction carries the table that shows it.
+            (RefuseReason::Cluster, _) => {
+                if let Some(peer) = self.peers.borrow().get(&member)
+                    && peer.agrees.replace(false)
+                {
+                    peer.meet.ring();
+                }
+            }
+            (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
+                self.acceptance.set(Acceptance::DuplicateSince(now));
+            }
+            // Peers consider a dead process live for half this time at most.
+            (RefuseReason::DuplicateNode, Acceptance::DuplicateSince(since))
+                if now.saturating_sub(since) >= self.silence_max =>
+            {
+                self.endpoint.cluster.report(member, Observed::Duplicate);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Reads the member table after a refused introduction from another cluster, and reports its record of this node.
+pub(super) async fn read_claim<E: Env>(
+    env: &E,
+    manager: &ConnectionManager,
+    from: &Hello,
+    reader: &mut E::Reader,
+    received: BytesMut,
+) {
+    let (own, cluster) = (&manager.own, &manager.endpoint.cluster);
+    let is_foreign = cluster.identity.get().is_some_and(|ours| match from.identity {
+        Some(theirs) => theirs.uuid != ours.uuid,
+        None => from.protocol < IDENTITY_SINCE,
+    });
+    if !is_foreign || from.cluster_id != own.cluster_id || from.shards != own.shards {
+        return;
+    }
+    let Ok(list) = read_book(env, reader, received).await else { return };
+    let record = |id| list.records.iter().find(|record| record.id == id);
+    let is_genuine = record(from.node).is_some_and(|caller| reader.peer_may_be(&caller.peer_host));
+    if let Some(claim) = record(own.node).filter(|_| is_genuine) {
+        cluster.report(from.node, Observed::Claim(claim.clone()));
+    }
+}

@@ -1,0 +1,40 @@
+//! Reasons for a node to stop using its data directory permanently.
+
+use std::fmt;
+
+use crate::NodeId;
+
+/// Evidence that a node's data directory must not serve. A fenced node halts all replicas and talks to no peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fence {
+    /// The node created a new cluster after losing its disk, and a member of its old cluster made contact.
+    Refounded {
+        /// The member of the old cluster.
+        witness: NodeId,
+    },
+    /// The data directory was started at a new address while the node it was copied from still runs.
+    Copied {
+        /// The member that is connected to the original.
+        witness: NodeId,
+    },
+}
+
+impl fmt::Display for Fence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Refounded { witness } => write!(
+                f,
+                "this node created a new cluster, but node {witness} knows it as a member of an older one, so it \
+                 must have lost its disk. Move the data directory away and start the node without --new-cluster; it \
+                 then gets its data from the older cluster"
+            ),
+            Self::Copied { witness } => write!(
+                f,
+                "this data directory is a copy: it was started at a new address, but node {witness} is still \
+                 connected to the original. To make a separate cluster of it, run `coraclectl recover DIR --to \
+                 NEW_DIR`. To move the node, stop the original and start with an empty data directory"
+            ),
+        }
+    }
+}

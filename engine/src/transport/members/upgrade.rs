@@ -1,0 +1,83 @@
+//! The version floor: when a cluster may write log entries and snapshots that older releases would misapply.
+//!
+//! Each node goes through the stages of [`UpgradeStage`], stores each one before it acts on it, and names its stage in
+//! every greeting. It takes two steps because a follower must be closed to older programs before a leader sends it a new
+//! kind of entry.
+//!
+//! | a node becomes | when every other member's last greeting | or when any member |
+//! |---|---|---|
+//! | `Committed` | was in version [`FLOOR_VERSION`] | is `Committed` |
+//! | `Complete` | said `Committed` or `Complete` | is `Complete` |
+//!
+//! A node that joins later, or has lost its disk, starts as `Reversible`. It opens no connection to a `Complete` node
+//! until it has stored that stage too.
+
+use std::collections::BTreeMap;
+
+use crate::NodeId;
+use crate::identity::ClusterUuid;
+use crate::limits::BOOK_RECORDS_MAX;
+use crate::transport::members::MemberTable;
+
+/// The version of the peer protocol that [`UpgradeStage`] refers to.
+pub const FLOOR_VERSION: u8 = 7;
+
+/// A node's progress in leaving releases older than [`FLOOR_VERSION`] behind. It never decreases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum UpgradeStage {
+    /// The node accepts older peers, and an older program can open its data directory.
+    #[default]
+    Reversible,
+    /// The node refuses older peers, and older programs refuse its data directory.
+    Committed,
+    /// All members are committed, so new kinds of entries and snapshots may be written.
+    Complete,
+}
+
+/// The parts of a greeting that matter for the upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Greeting {
+    pub(crate) cluster: Option<ClusterUuid>,
+    pub(crate) protocol: u8,
+    pub(crate) stage: UpgradeStage,
+}
+
+/// The last greeting of each node since this process started.
+#[derive(Debug, Default)]
+pub(super) struct Greetings(BTreeMap<NodeId, Greeting>);
+
+impl Greetings {
+    pub(super) fn insert(&mut self, from: NodeId, greeting: Greeting, table: &MemberTable) {
+        if self.0.len() >= 2 * BOOK_RECORDS_MAX {
+            self.0.retain(|id, _| table.get(*id).is_some());
+        }
+        self.0.insert(from, greeting);
+    }
+
+    /// Returns the stage that these greetings justify for node `own` of `cluster`. `is_new` means that the cluster
+    /// is being founded now, so that no member has data or connections yet.
+    pub(super) fn stage(
+        &self,
+        (own, cluster): (NodeId, ClusterUuid),
+        table: &MemberTable,
+        is_new: bool,
+    ) -> UpgradeStage {
+        let others = table.members().filter(|member| member.id != own);
+        let greetings: Vec<_> = others.map(|member| self.0.get(&member.id)).collect();
+        if is_new && greetings.iter().flatten().all(|it| it.protocol >= FLOOR_VERSION) {
+            return UpgradeStage::Complete;
+        }
+        // `None` for a member that is not known to run this version in this cluster.
+        let stages = greetings.iter().map(|greeting| {
+            let current = |it: &&Greeting| it.protocol >= FLOOR_VERSION;
+            greeting.filter(current).filter(|it| it.cluster == Some(cluster)).map(|it| it.stage)
+        });
+        let by_all = match stages.clone().min() {
+            Some(None) => UpgradeStage::Reversible,
+            Some(Some(UpgradeStage::Reversible)) => UpgradeStage::Committed,
+            Some(Some(_)) | None => UpgradeStage::Complete,
+        };
+        stages.flatten().fold(by_all, Ord::max)
+    }
+}

@@ -1,0 +1,190 @@
+//! Reconciles `--member` and `--join` with the stored member table, so that neither overrides the other silently.
+//!
+//! A flag that differs from the table is either an instruction or a leftover from before the cluster changed. To tell
+//! which, the node keeps the flags of its last start in `last-start.toml`.
+//!
+//! | flag that differs from the table | result |
+//! |---|---|
+//! | `--member`, changed since the last start | obeyed |
+//! | `--member`, unchanged; the member has moved or was removed since | a warning |
+//! | `--join`, changed along with this node's own address, and naming no member | refused: this looks like a copy |
+//!
+//! Older releases do not write the file. Without it, `--member` flags count as changed if this node's own address has.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use coracle_engine::members::{Knowledge, MemberRecord};
+use serde::{Deserialize, Serialize};
+
+use crate::config::host_port;
+use crate::data_dir::DataDirError;
+use crate::{Config, Member};
+
+const FILE: &str = "last-start.toml";
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Flags {
+    members: Vec<String>,
+    join: Option<String>,
+}
+
+impl Flags {
+    fn of(config: &Config) -> Self {
+        let members = config.members.iter().map(|member| member.record().to_string()).collect();
+        Self { members, join: config.join.clone() }
+    }
+
+    fn read(dir: &Path) -> Option<Self> {
+        toml::from_str(&std::fs::read_to_string(dir.join(FILE)).ok()?).ok()
+    }
+}
+
+/// Returns the configured members that take precedence over the stored table. Blocking.
+///
+/// # Errors
+/// [`DataDirError::Foreign`] if `--join` cannot be obeyed.
+pub(super) fn members_to_obey(
+    config: &Config,
+    dir: &Path,
+    stored: Option<&Knowledge>,
+) -> Result<Vec<MemberRecord>, DataDirError> {
+    let mut named: Vec<MemberRecord> = config.members.iter().map(Member::record).collect();
+    let Some(table) = stored.filter(|it| it.identity.is_some()).map(|it| &it.book) else {
+        return Ok(named);
+    };
+    let last = Flags::read(dir);
+    let own = named.iter().find(|record| record.id == config.id).zip(table.get(config.id));
+    let has_moved = own.is_some_and(|(now, before)| !now.has_peer_address_of(before));
+
+    if let Some(join) = &config.join {
+        let names = |member: &MemberRecord| {
+            host_port(join).is_some_and(|(host, port)| {
+                let core = port.checked_sub(member.peer_port);
+                host == member.peer_host && core.is_some_and(|core| core < config.cores)
+            })
+        };
+        let others: Vec<_> = table.members().filter(|member| member.id != config.id).collect();
+        let is_changed = last.as_ref().is_some_and(|last| last.join != config.join);
+        let is_known = others.iter().copied().chain(&named).any(names);
+        if is_changed && !is_known && !others.is_empty() {
+            let others = Vec::from_iter(others.iter().map(ToString::to_string)).join(" ");
+            if has_moved {
+                return Err(DataDirError::Foreign {
+                    path: dir.to_owned(),
+                    what: "the cluster with the members",
+                    theirs: others,
+                    ours: format!(
+                        "the one at --join {join} (leave out --join to move this node; run `coraclectl recover DIR \
+                         --to NEW_DIR` to make a separate cluster from a copy)"
+                    ),
+                });
+            }
+            tracing::warn!(
+                "--join {join} has no effect: this node already belongs to the cluster with the members {others}. To \
+                 join another cluster, start with an empty data directory"
+            );
+        }
+    }
+
+    named.retain(|flag| {
+        let Some(known) = table.get(flag.id).filter(|_| flag.id != config.id) else { return true };
+        if known.removed {
+            tracing::warn!(
+                "--member {flag} has no effect: that node was removed. Drop it from the configuration, or run \
+                 `coraclectl add {flag}`"
+            );
+            return false;
+        }
+        if known.version == 0 || known.has_addresses_of(flag) {
+            return true;
+        }
+        let is_changed = last.as_ref().map_or(has_moved, |it| !it.members.contains(&flag.to_string()));
+        if is_changed {
+            tracing::warn!("--member {flag} replaces the stored addresses {known}");
+        } else {
+            tracing::warn!(
+                "--member {flag} is out of date: that node has moved to {known} since. Update the configuration"
+            );
+        }
+        is_changed
+    });
+    Ok(named)
+}
+
+/// Stores the flags for the next start. Call it once the member table reflects them. Blocking.
+pub(super) fn remember(config: &Config, dir: &Path) {
+    let flags = Flags::of(config);
+    let write = || -> io::Result<()> {
+        let text = toml::to_string(&flags).map_err(io::Error::other)?;
+        let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(dir)?;
+        write!(file, "# The flags of the last start, for comparison only.\n{text}")?;
+        file.persist(dir.join(FILE))?;
+        Ok(())
+    };
+    if Flags::read(dir).as_ref() != Some(&flags)
+        && let Err(error) = write()
+    {
+        tracing::warn!("cannot write {}: {error}", dir.join(FILE).display());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
+
+    use super::*;
+    use crate::NodeId;
+
+    /// The configuration of node 1, with the hosts of nodes 1 and 2.
+    fn config(own: &str, other: &str) -> Config {
+        let members = [format!("1={own}:1,{own}:2"), format!("2={other}:1,{other}:2")];
+        Config::new(NodeId(1), "", members.iter().map(|text| text.parse().unwrap()).collect())
+    }
+
+    /// Node 1 is at host `a`, and node 2 has moved to host `moved`.
+    fn stored() -> Knowledge {
+        let identity = Some(ClusterIdentity::founded(ClusterUuid::from_bits(1)));
+        let mut stored = Knowledge { identity, ..Knowledge::default() };
+        for member in &config("a", "moved").members {
+            stored.book.put(member.record()).unwrap();
+        }
+        stored
+    }
+
+    #[test]
+    fn a_changed_member_flag_is_obeyed_and_a_leftover_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let obeys = |own, other| {
+            members_to_obey(&config(own, other), dir.path(), Some(&stored())).unwrap().len() == 2
+        };
+        // As left by an older release.
+        assert!(!obeys("a", "b"));
+        assert!(obeys("copy-a", "copy-b"));
+
+        remember(&config("a", "b"), dir.path());
+        assert!(!obeys("a", "b"));
+        assert!(obeys("a", "c"));
+        assert!(obeys("a", "moved"));
+    }
+
+    #[test]
+    fn a_new_address_with_a_new_cluster_to_join_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let joining = |own, join: &str| {
+            let mut config = config(own, "unused");
+            config.members.pop();
+            config.join = Some(join.to_owned());
+            config
+        };
+        let start = |own, join| members_to_obey(&joining(own, join), dir.path(), Some(&stored()));
+        remember(&joining("a", "seed:2"), dir.path());
+        let message = start("copy-a", "copy-b:2").unwrap_err().to_string();
+        assert!(message.contains("--join copy-b:2") && message.contains("2=moved"), "{message}");
+        start("elsewhere", "seed:2").unwrap();
+        start("elsewhere", "moved:2").unwrap();
+        start("a", "other-seed:2").unwrap();
+    }
+}

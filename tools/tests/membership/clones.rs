@@ -1,0 +1,102 @@
+//! Copies of data directories that are started at new addresses never touch the cluster they came from.
+
+use std::process::Command;
+
+use super::nodes::Nodes;
+use super::support::Reply;
+use super::support::client::Outcome;
+use super::support::wait::{self, SOON};
+
+const SHARDS: usize = 2;
+
+/// Returns a running cluster that grew to three nodes, and stopped copies of its nodes that have other ports.
+fn cluster_and_copies() -> (Nodes, Nodes) {
+    let (mut real, copies) = (Nodes::with_first(SHARDS), Nodes::prepare(SHARDS));
+    real.start(2, 1);
+    real.start(3, 1);
+    real.ctl(&format!("add {} {} --promote", real.member(2), real.member(3)));
+    real.client(1..=3).set("owner", "real", SOON).unwrap();
+    for id in 1..=3 {
+        real.terminate(id);
+        let (from, to) = (real.data_dir(id), copies.data_dir(id));
+        assert!(Command::new("cp").arg("-r").args([from, to]).status().unwrap().success());
+        real.start_with(id, &real.alone(id));
+        real.wait_until_whole(3);
+    }
+    (real, copies)
+}
+
+/// Checks that `copies` serves the copied data, and that its writes do not reach `real`.
+#[track_caller]
+fn assert_separate(real: &Nodes, copies: &Nodes) {
+    let mut client = copies.client(1..=3);
+    assert_eq!(client.get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
+    wait::until("a write to the copy", SOON, || match client.set("owner", "copy", SOON) {
+        Outcome::Done(_) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert_eq!(real.client(1..=3).get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
+    let members = real.ctl("members --json");
+    assert!((1..=3).all(|id| members.contains(&real.peer(id))), "{members}");
+}
+
+#[test]
+fn copies_obey_the_addresses_they_are_given() {
+    let _alone = wait::alone();
+    let (mut real, mut copies) = cluster_and_copies();
+    // Its place is free, so nothing but the addresses keeps the copy out.
+    real.terminate(1);
+    for id in 1..=3 {
+        copies.start_with(id, &copies.naming(3));
+    }
+    assert_separate(&real, &copies);
+    copies.wait_for_output(1, "replaces the stored addresses");
+}
+
+#[test]
+fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it() {
+    let _alone = wait::alone();
+    let (mut real, mut copies) = cluster_and_copies();
+    copies.refuses_to_start(2, &copies.joining(2, 1), "coraclectl recover");
+
+    copies.start_with(1, &copies.alone(1));
+    copies.wait_for_output(1, "this data directory is a copy");
+    copies.kill(1);
+    real.terminate(1);
+    copies.refuses_to_start(1, &copies.alone(1), "this data directory is a copy");
+
+    // With a majority, as the only node of a cluster is too.
+    let mut clone = Nodes::prepare(SHARDS);
+    let [one, two, to] = [copies.data_dir(1), copies.data_dir(2), clone.data_dir(1)];
+    real.ctl(&format!("recover {} {} --to {} --yes", one.display(), two.display(), to.display()));
+    clone.start_with(1, &clone.alone(1));
+    assert_separate(&real, &clone);
+    let uuid = |nodes: &Nodes| {
+        nodes.status().unwrap()["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find_map(|node| node["status"]["cluster_uuid"].as_str().map(str::to_owned))
+            .unwrap()
+    };
+    assert_ne!(uuid(&real), uuid(&clone));
+}
+
+#[test]
+fn a_leftover_member_flag_is_reported_and_does_not_undo_a_move() {
+    let _alone = wait::alone();
+    let mut nodes = Nodes::prepare(SHARDS);
+    let first = nodes.naming(2);
+    for id in [1, 2] {
+        nodes.start_with(id, &first);
+    }
+    nodes.wait_for_a_write(1);
+    nodes.terminate(2);
+    let moved = format!("2={},{}", nodes.address(3), nodes.peer(3));
+    nodes.start_with(2, &["--member".to_owned(), moved.clone()]);
+    nodes.wait_for_output(1, &moved);
+    nodes.terminate(1);
+    nodes.start_with(1, &first);
+    nodes.wait_for_output(1, "is out of date");
+    nodes.wait_for_a_write(1);
+}
