@@ -47,13 +47,13 @@ pub(super) fn encode_transaction(
 
 /// Checks [`ClusterView::all_support`], and names the first member that fails it.
 fn require(view: &ClusterView, protocol: u8) -> Result<(), CommandError> {
-    let others = view.members.iter().filter(|member| member.id != view.node);
-    for member in others {
-        match member.protocol {
-            Some(version) if version >= protocol => {}
-            Some(_) => return Err(CommandError::OldMember(member.id)),
-            None => return Err(CommandError::UnknownMember(member.id)),
-        }
+    if view.all_support(protocol) {
+        return Ok(());
     }
-    Ok(())
+    let mut others = view.members.iter().filter(|member| member.id != view.node);
+    Err(match others.find(|member| member.protocol < Some(protocol)) {
+        Some(member) if member.protocol.is_some() => CommandError::OldMember(member.id),
+        Some(member) => CommandError::UnknownMember(member.id),
+        None => CommandError::UpgradeUnfinished,
+    })
 }

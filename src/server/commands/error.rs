@@ -185,6 +185,11 @@ pub enum CommandError {
         "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
     TransactionTooLarge(usize),
+    /// All members run this version, but not all have recorded that yet.
+    #[error(
+        "UPGRADE nothing was done: the nodes are still finishing their upgrade; try again in a moment"
+    )]
+    UpgradeUnfinished,
     /// A transaction has more commands with long listings than the limit.
     #[error(
         "ERR a transaction may have at most {0} commands that list clients, commands, nodes or slow commands"

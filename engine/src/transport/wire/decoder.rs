@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use crate::raft::Message;
-use crate::transport::members::MemberList;
+use crate::transport::members::{MemberList, UpgradeStage};
 use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
@@ -69,6 +69,7 @@ pub struct FrameDecoder {
     header: Option<Header>,
     /// The memory room in the latest node heartbeat.
     memory_room: Option<u64>,
+    stage: UpgradeStage,
 }
 
 impl FrameDecoder {
@@ -115,6 +116,7 @@ impl FrameDecoder {
             return Ok(None);
         }
         self.header = None;
+        self.stage = header.stage;
         let mut frame = received.split_to(HEADER_BYTES + header.length);
         let body = frame.split_off(HEADER_BYTES);
         let computed = crc32fast::hash(&body);
@@ -140,6 +142,12 @@ impl FrameDecoder {
     #[must_use]
     pub fn memory_room(&self) -> Option<u64> {
         self.memory_room
+    }
+
+    /// Returns the sender's upgrade stage, if the last frame was a greeting.
+    #[must_use]
+    pub fn stage(&self) -> UpgradeStage {
+        self.stage
     }
 
     /// How many bytes are missing at least until the next frame is complete, given what is there.
