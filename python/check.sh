@@ -8,7 +8,7 @@ export PATH="$work/bin:$PATH" PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONDONTWRITEBYT
 pip install --quiet maturin mypy pytest ruff
 
 ruff check --no-cache .
-ruff format --no-cache --check python
+ruff format --no-cache --check .
 mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server/testdata
 
 rm -rf "$work/wheels"

@@ -129,7 +129,7 @@ pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     incarnation: u128,
-    _lock: File,
+    _lock: crate::fork::CloseOnFork<File>,
 }
 
 impl DataDir {
@@ -145,7 +145,7 @@ impl DataDir {
             move |source| DataDirError::Io { path, what, source }
         };
         fs::create_dir_all(&path).map_err(fail("create it"))?;
-        let lock = lock(&path)?;
+        let lock = crate::fork::CloseOnFork::new(lock(&path)?);
         let cores = (0..config.cores).map(|core| core_dir(&path, CoreId(core)));
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {

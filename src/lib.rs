@@ -56,6 +56,7 @@ mod credentials;
 #[doc(hidden)]
 pub mod data_dir;
 mod executor;
+mod fork;
 pub mod limits;
 mod local_cluster;
 #[cfg(feature = "server")]
@@ -77,6 +78,7 @@ mod slots;
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
 pub mod tls;
+mod tuning;
 #[doc(hidden)]
 pub mod uring;
 mod wait;
@@ -112,12 +114,16 @@ pub use coracle_engine::{
 pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
 pub use credentials::{CredentialsError, Secret};
 pub use data_dir::DataDirError;
+/// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
+#[cfg(feature = "glommio")]
+pub use glommio;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
 pub use panics::abort_on_panic;
 pub use runtime::preflight::{KernelVersion, PreflightError};
 pub use runtime::{ResolveError, RuntimeError};
 pub use session::{SessionClient, SessionError};
+pub use tuning::tune_process;
 pub use uring::{SyncMethod, UnknownSyncMethod};
 
 /// Failure detectors, for [`NodeBuilder::failure_detector`].

@@ -9,7 +9,6 @@
 
 use std::io;
 use std::net::TcpListener as AdminListener;
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -362,7 +361,7 @@ pub struct Node {
     /// Held until all cores have ended.
     _data_dir: Arc<DataDir>,
     /// Reservations of their CPUs.
-    _cpus: Vec<UnixListener>,
+    _cpus: Vec<runtime::cpus::Reservation>,
 }
 
 impl Node {
@@ -395,6 +394,11 @@ impl Node {
     }
 
     fn stop_cores(&mut self, stop: fn(&Mailbox) -> bool) {
+        if self.threads.iter().any(CoreThread::is_inherited) {
+            // Dropping these would wait for threads that exist only in the parent process.
+            std::mem::forget((self.keeper.take(), self.admin.take(), self.monitor.take()));
+            return self.threads.clear();
+        }
         self.keeper = None;
         for (mailbox, thread) in self.mailboxes.iter().zip(&self.threads) {
             while !thread.is_finished() && !stop(mailbox) {
@@ -812,7 +816,7 @@ fn core_config(
 fn choose_cpus(
     config: &Config,
     keeper: &MembershipHandle,
-) -> (Option<Vec<usize>>, Vec<UnixListener>) {
+) -> (Option<Vec<usize>>, Vec<runtime::cpus::Reservation>) {
     let cpus = runtime::allowed_cpus();
     let cores = usize::from(config.cores);
     // Members on our own host take their share of the same CPUs, also those that are not running now.
@@ -827,9 +831,9 @@ fn choose_cpus(
             (None, Vec::new())
         }
         PinMode::Auto => match runtime::cpus::reserve(&cpus, cores) {
-            Some((chosen, held)) => (Some(chosen), held),
-            None => {
-                tracing::info!("other nodes on this machine have its CPUs: running unpinned");
+            Ok((chosen, held)) => (Some(chosen), held),
+            Err(reason) => {
+                tracing::info!("{reason}: running unpinned");
                 (None, Vec::new())
             }
         },

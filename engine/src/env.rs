@@ -1,6 +1,6 @@
 //! The one seam for all I/O: disk, network, clock, tasks and randomness.
 //!
-//! The root package implements it with glommio and io_uring; the simulator implements it in memory.
+//! The root package implements it with sockets, files and io_uring; the simulator implements it in memory.
 //! All of it belongs to one core's thread; no future here needs to be `Send`.
 
 use std::future::Future;

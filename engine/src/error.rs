@@ -60,7 +60,7 @@ pub enum ProposeError {
         in_log: bool,
     },
     /// The node is stopping; the proposal was not accepted.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -99,7 +99,7 @@ pub enum QueryError {
         reason: String,
     },
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -130,7 +130,7 @@ pub enum SnapshotRequestError {
     #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -163,7 +163,7 @@ pub enum AddMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -198,7 +198,7 @@ pub enum RemoveMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -237,7 +237,7 @@ pub enum ReconfigureError {
     #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -308,7 +308,7 @@ pub enum TransferError {
     #[error("the replica of this shard has stopped: {0}")]
     Stopped(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]

@@ -17,6 +17,8 @@ pub mod layers;
 pub mod limits;
 pub mod log;
 mod on_demand;
+#[doc(hidden)]
+pub mod origin;
 mod pending;
 pub mod raft;
 mod replica;

@@ -8,14 +8,17 @@ use futures_channel::oneshot;
 
 use crate::ShardId;
 use crate::answer::Receiver;
+use crate::origin::Origin;
 
 /// An answer that will come. Dropping it loses interest; a proposal then goes on all the same.
+///
+/// In the child of a `fork`, an answer that was still outstanding resolves to an error at once.
 #[must_use = "a request does nothing for you unless its answer is awaited"]
 pub struct Pending<T, E>(State<T, E>);
 
 enum State<T, E> {
     Ready(Option<Result<T, E>>),
-    Waiting { answer: oneshot::Receiver<Result<T, E>>, gone: Option<E> },
+    Waiting { answer: oneshot::Receiver<Result<T, E>>, gone: Option<E>, origin: Origin },
 }
 
 impl<T, E> Pending<T, E> {
@@ -33,7 +36,7 @@ impl<T, E> Pending<T, E> {
 
     /// An answer that comes through `answer`, or `gone` when its sender is dropped.
     pub(crate) fn waiting(answer: oneshot::Receiver<Result<T, E>>, gone: E) -> Self {
-        Self(State::Waiting { answer, gone: Some(gone) })
+        Self(State::Waiting { answer, gone: Some(gone), origin: Origin::current() })
     }
 }
 
@@ -60,9 +63,11 @@ impl<T, E> Future for Pending<T, E> {
             State::Ready(result) => {
                 Poll::Ready(result.take().expect("a finished future is not polled again"))
             }
-            State::Waiting { answer, gone } => Pin::new(answer).poll(cx).map(|result| {
-                result.unwrap_or_else(|_| Err(gone.take().expect("not polled after its end")))
-            }),
+            State::Waiting { answer, gone, origin } => match Pin::new(answer).poll(cx) {
+                Poll::Ready(Ok(result)) => Poll::Ready(result),
+                Poll::Pending if !origin.is_inherited() => Poll::Pending,
+                _ => Poll::Ready(Err(gone.take().expect("not polled after its end"))),
+            },
         }
     }
 }

@@ -159,6 +159,10 @@ impl Node {
     }
 
     fn leader(&self, shard: u32) -> Call {
+        if self.process != std::process::id() {
+            let text = "this node belongs to the parent process: start nodes only after forking";
+            return Call::new(async move { Err(CoracleError::new_err(text)) });
+        }
         let handle = self.handle.clone();
         Call::new(
             async move { Ok(Value::Number(handle.leader(ShardId(shard)).await.map(|id| id.0))) },
@@ -166,14 +170,13 @@ impl Node {
     }
 
     fn stop(&self, py: Python<'_>) {
+        // After a fork the lock may be held by a thread that exists only in the parent process.
+        if self.process != std::process::id() {
+            return;
+        }
         py.detach(|| {
             if let Some(node) = self.node.lock().unwrap_or_else(PoisonError::into_inner).take() {
-                // A forked process has none of the threads, and would wait for them for ever when it exits.
-                if self.process == std::process::id() {
-                    node.stop()
-                } else {
-                    std::mem::forget(node)
-                }
+                node.stop();
             }
         });
     }

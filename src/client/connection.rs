@@ -43,7 +43,7 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) async fn open(env: &GlommioEnv, host: &str, port: u16) -> io::Result<Self> {
         let name = format!("{host}:{port}");
-        let addresses = blocking::unblock(move || runtime::resolve(&name)).await;
+        let addresses = crate::executor::unblock(move || runtime::resolve(&name)).await;
         let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in addresses.map_err(io::Error::other)? {
             stream = env.connect(&format!("{host}/{address}"), CONNECT_TIMEOUT).await;

@@ -16,6 +16,9 @@ pub enum ClientError {
     /// The system has no thread or file descriptor for the client.
     #[error("cannot start the client: {0}")]
     Start(String),
+    /// The client was inherited through `fork`, and its thread exists only in the parent process.
+    #[error("this client belongs to the parent process: connect only after forking")]
+    Inherited,
     /// No node served the request within the timeout. The text is the last failure.
     #[error("the cluster was unavailable until the timeout: {0}")]
     Unavailable(String),

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use coracle_engine::ShardId;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+use coracle_engine::origin::Origin;
 use coracle_engine::session::Answer;
 use futures_channel::{mpsc, oneshot};
 
@@ -49,6 +50,7 @@ use crate::{runtime, slots};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Client {
+    origin: Origin,
     /// Bounded by `queued_bytes`.
     jobs: mpsc::UnboundedSender<Job>,
     queued_bytes: Arc<AtomicUsize>,
@@ -102,14 +104,15 @@ impl ClientBuilder {
                 Err(error) => return drop(answer.send(Err(error))),
             };
             let (jobs, queue) = mpsc::unbounded();
-            drop(answer.send(Ok(Client { jobs, queued_bytes: Arc::default(), shards, timeout })));
+            let (origin, queued_bytes) = (Origin::current(), Arc::default());
+            drop(answer.send(Ok(Client { origin, jobs, queued_bytes, shards, timeout })));
             dispatch::run(router, queue).await;
         });
         started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
     }
 }
 
-const THREAD_ENDED: &str = "the thread of the client has ended";
+const THREAD_ENDED: &str = "the thread of the client has ended, or belongs to the parent process";
 
 impl Client {
     /// Connects with the default settings; see [`Client::builder`].
@@ -219,6 +222,9 @@ impl Client {
     }
 
     fn admit(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
+        if self.origin.is_inherited() {
+            return Err(ClientError::Inherited);
+        }
         if shard.0 >= self.shards {
             return Err(ClientError::UnknownShard { shard, shards: self.shards });
         }

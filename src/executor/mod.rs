@@ -8,16 +8,19 @@
 //! A core with a [backlog](BACKLOG_TASKS) only sends, and leaves new bytes in the kernel for a moment. Otherwise it would
 //! read from all connections before it answers any, and their requests would have left the processor's cache by then.
 //!
-//! # And glommio
-//! Where io_uring is allowed, the loop runs within the main task of a glommio executor, which places the thread on its
-//! CPU and gets a turn every [`HOST_EVERY`] for whatever others start on it. Requests do not go through it: for one of
-//! them it made some 35 requests to its rings in 24 system calls, most of them to fall asleep and wake up.
+//! With the feature `glommio`, the loop runs inside a glommio executor where one can start; see `host.rs`.
 
+mod blocking;
+#[cfg(feature = "glommio")]
+pub(crate) mod host;
 mod poller;
 mod ring;
 mod shared;
 mod timers;
+#[cfg(feature = "glommio")]
+mod waiter;
 
+pub(crate) use blocking::{spawn_blocking, unblock};
 pub(crate) use poller::{Poller, Watched, Way};
 pub(crate) use ring::RingStream;
 pub(crate) use timers::sleep;
@@ -33,6 +36,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use async_task::{Runnable, Task};
+use futures_util::FutureExt as _;
 
 use shared::Shared;
 use timers::Timers;
@@ -45,8 +49,8 @@ const LOOK_EVERY: Duration = Duration::from_micros(200);
 const BACKLOG_TASKS: usize = 24;
 /// Longest time for which a backlog keeps new bytes waiting.
 const INTAKE_PAUSE_MAX: Duration = Duration::from_millis(2);
-/// How often the executor around the loop gets a turn, also on an idle core.
-const HOST_EVERY: Duration = Duration::from_millis(40);
+/// The longest sleep of an idle core.
+const SLEEP_MAX: Duration = Duration::from_millis(40);
 /// How long a busy core lets those wait who want a lull. A durable write takes as much processor time as several requests,
 /// so a core that has none to spare serves more with fewer writes. Longer waits gained nothing.
 const LULL_MAX: Duration = Duration::from_millis(1);
@@ -118,7 +122,15 @@ thread_local! {
 }
 
 fn with_core<T>(use_it: impl FnOnce(&Core) -> T) -> T {
+    resume();
     CORE.with(|core| use_it(core.get().expect("called on the thread of a core")))
+}
+
+/// Resumes the loop if it is suspended in glommio, whose tasks may give it work.
+#[inline]
+fn resume() {
+    #[cfg(feature = "glommio")]
+    host::resume();
 }
 
 /// Makes this thread a core.
@@ -126,6 +138,7 @@ fn with_core<T>(use_it: impl FnOnce(&Core) -> T) -> T {
 /// # Errors
 /// The system has no descriptors for it.
 pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
+    crate::fork::watch();
     let poller = Poller::new(sockets)?;
     let core = Core {
         shared: Arc::new(Shared::new(&poller)?),
@@ -147,11 +160,16 @@ pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
 }
 
 /// Runs this core until `main` is over, and ends all its tasks then.
-///
-/// `host` is called now and then, to let others run on this thread.
-pub(crate) async fn run<T: 'static>(
+pub(crate) fn run<T: 'static>(main: impl Future<Output = T> + 'static) -> T {
+    let run = drive(main, async |_: &Core, _, sleep_max| sleep_max);
+    run.now_or_never().expect("the loop waits within its turns")
+}
+
+/// Like [`run`], but calls `host` in each turn, with the time and with how long the core may sleep. `host` returns how
+/// long the core may still sleep.
+async fn drive<T: 'static>(
     main: impl Future<Output = T> + 'static,
-    host: impl AsyncFn(),
+    mut host: impl AsyncFnMut(&Core, Instant, Duration) -> Duration,
 ) -> T {
     let core = CORE.with(|core| core.get().expect("started before").clone());
     let result = Rc::new(Cell::new(None));
@@ -160,15 +178,12 @@ pub(crate) async fn run<T: 'static>(
         place.set(Some(main.await));
         with_core(|core| core.is_over.set(true));
     });
-    let mut hosted = Instant::now();
     let result = loop {
-        let now = core.turn();
+        let (now, sleep_max) = core.work();
+        let sleep_max = host(&core, now, sleep_max).await;
+        core.poll(now, sleep_max);
         if let Some(result) = result.take() {
             break result;
-        }
-        if now.saturating_duration_since(hosted) >= HOST_EVERY {
-            host().await;
-            hosted = now;
         }
     };
     core.end();
@@ -176,8 +191,8 @@ pub(crate) async fn run<T: 'static>(
 }
 
 impl Core {
-    /// Runs tasks, then looks outside. Sleeps there if there is nothing else to do.
-    fn turn(&self) -> Instant {
+    /// Runs tasks, timers and completions. Returns the time, and how long the core may sleep.
+    fn work(&self) -> (Instant, Duration) {
         let mut now = Instant::now();
         let look_at = now + LOOK_EVERY;
         let mut yielded = self.yielded.borrow().len();
@@ -205,7 +220,7 @@ impl Core {
         }
         let next_timer = self.timers.borrow_mut().wake_due(now);
         let next_timer = next_timer.map(|at| at.saturating_duration_since(now));
-        let mut sleep_max = next_timer.map_or(HOST_EVERY, |next| next.min(HOST_EVERY));
+        let mut sleep_max = next_timer.map_or(SLEEP_MAX, |next| next.min(SLEEP_MAX));
         let mut spin = self.spin;
         self.completions.borrow_mut().retain(|(source, signal)| {
             match source.look() {
@@ -232,6 +247,11 @@ impl Core {
         if !is_idle || spins || self.is_over.get() || !self.shared.may_sleep() {
             sleep_max = Duration::ZERO;
         }
+        (now, sleep_max)
+    }
+
+    /// Polls the sockets, and waits up to `sleep_max` for an event.
+    fn poll(&self, now: Instant, sleep_max: Duration) {
         let has_backlog = self.runnable.borrow().len() >= BACKLOG_TASKS;
         if has_backlog && now < self.last_intake.get() + INTAKE_PAUSE_MAX {
             self.poller.send();
@@ -240,7 +260,6 @@ impl Core {
             self.last_intake.set(now);
         }
         self.shared.woke();
-        now
     }
 
     /// Nobody is woken: those have their turn who wait for that, unless something has arrived. Returns whether there is
@@ -324,6 +343,7 @@ fn schedule(shared: &Arc<Shared>, next: Runnable, is_first: bool) {
     // While the thread ends, its place is gone.
     let _ = CORE.try_with(|core| {
         if let Some(core) = core.get().filter(|core| Arc::ptr_eq(&core.shared, shared)) {
+            resume();
             let mut runnable = core.runnable.borrow_mut();
             match next.take() {
                 Some(next) if is_first => runnable.push_front(next),

@@ -170,6 +170,12 @@ impl Poller {
     }
 }
 
+impl AsRawFd for Poller {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.registry.as_raw_fd()
+    }
+}
+
 /// A socket that is watched.
 pub(crate) struct Watched {
     poller: Poller,

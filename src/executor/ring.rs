@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
+use std::mem::{ManuallyDrop, MaybeUninit};
 use std::net::TcpStream;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
@@ -27,6 +27,9 @@ use coracle_wal::AlignedBuf;
 use io_uring::squeue::Entry;
 use io_uring::types::{BufRingEntry, CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode};
+use memmap2::MmapMut;
+
+use crate::fork::CloseOnFork;
 
 /// Requests of one turn; more of them take another system call.
 const ENTRIES: u32 = 1024;
@@ -77,19 +80,20 @@ impl Op {
 
 /// Memory into which the kernel receives.
 struct Pool {
-    /// The buffers that the kernel may take, in a ring that it reads.
-    offered: AlignedBuf,
+    /// The buffers that the kernel may take, in a ring that it reads. The ring must start at a page boundary, and pages
+    /// have 16 or 64 KiB on some systems.
+    offered: MmapMut,
     data: AlignedBuf,
     tail: u16,
 }
 
 impl Pool {
-    fn new() -> Self {
-        let offered = AlignedBuf::zeroed(usize::from(BUFFERS) * size_of::<BufRingEntry>());
+    fn new() -> io::Result<Self> {
+        let offered = MmapMut::map_anon(usize::from(BUFFERS) * size_of::<BufRingEntry>())?;
         let data = AlignedBuf::zeroed(usize::from(BUFFERS) * BUFFER_BYTES);
         let mut pool = Self { offered, data, tail: 0 };
         (0..BUFFERS).for_each(|buffer| pool.offer(buffer));
-        pool
+        Ok(pool)
     }
 
     /// Lets the kernel fill a buffer.
@@ -163,8 +167,9 @@ struct State {
 pub(crate) struct Ring(Rc<Inner>);
 
 struct Inner {
-    uring: RefCell<IoUring>,
-    pool: RefCell<Pool>,
+    uring: RefCell<CloseOnFork<IoUring>>,
+    /// Freed by `drop`, unless the kernel may still write to it.
+    pool: ManuallyDrop<RefCell<Pool>>,
     streams: RefCell<Vec<Option<Rc<State>>>>,
     vacant: RefCell<Vec<usize>>,
     /// What ends the core's sleep: a file for other threads, and one for each disk that was opened on this core. Places
@@ -180,19 +185,20 @@ impl Ring {
     /// A ring for the thread that calls this, which also hears of what `poller` has.
     pub(super) fn new(poller: RawFd) -> io::Result<Self> {
         let uring = IoUring::builder()
+            .dontfork()
             .setup_single_issuer()
             .setup_defer_taskrun()
             .setup_taskrun_flag()
             .build(ENTRIES)?;
-        let mut pool = Pool::new();
+        let mut pool = Pool::new()?;
         // SAFETY: the ring of buffers stays where it is until this ring is dropped, which ends its requests first.
         unsafe {
             let offered = pool.offered.as_mut_ptr() as u64;
             uring.submitter().register_buf_ring_with_flags(offered, BUFFERS, GROUP, 0)?;
         }
         let ring = Self(Rc::new(Inner {
-            uring: RefCell::new(uring),
-            pool: RefCell::new(pool),
+            uring: RefCell::new(CloseOnFork::new(uring)),
+            pool: ManuallyDrop::new(RefCell::new(pool)),
             streams: RefCell::default(),
             vacant: RefCell::default(),
             signals: RefCell::default(),
@@ -280,6 +286,29 @@ impl Ring {
     }
 }
 
+/// Support for a core that sleeps in another reactor.
+#[cfg(feature = "glommio")]
+impl Ring {
+    /// Makes the kernel signal `eventfd` whenever the ring has completions, deferred ones included.
+    pub(super) fn signal_completions(&self, eventfd: RawFd) -> io::Result<()> {
+        self.0.uring.borrow().submitter().register_eventfd(eventfd)
+    }
+
+    /// Returns the watched signals. The list only grows, and forgotten signals are `None`.
+    pub(super) fn signals(&self) -> std::cell::Ref<'_, Vec<Option<RawFd>>> {
+        self.0.signals.borrow()
+    }
+
+    /// Submits the queued requests and runs deferred work. Returns true if the ring needs to be polled.
+    pub(super) fn flush(&self) -> bool {
+        let mut uring = self.0.uring.borrow_mut();
+        let (count, flags) = (uring.submission().len() as u32, io_uring::EnterFlags::GETEVENTS);
+        // SAFETY: the requests are in the queue as `push` has put them.
+        let entered = unsafe { uring.submitter().enter::<()>(count, 0, flags.bits(), None) };
+        entered.is_err() || !uring.submission().is_empty() || !uring.completion().is_empty()
+    }
+}
+
 impl Inner {
     fn enter(&self, sleep_max: Duration) -> io::Result<()> {
         let mut uring = self.uring.borrow_mut();
@@ -297,6 +326,7 @@ impl Inner {
 
     /// Puts a request into the queue, which is handed over with the next look.
     fn push(&self, request: Entry, user_data: u64) {
+        super::resume();
         let mut uring = self.uring.borrow_mut();
         let request = request.user_data(user_data);
         loop {
@@ -456,14 +486,11 @@ impl Drop for Inner {
             {
                 tracing::error!(%error, "requests in flight are lost, their memory is leaked");
                 std::mem::forget(self.streams.take());
-                std::mem::forget(self.pool.replace(Pool {
-                    offered: AlignedBuf::zeroed(1),
-                    data: AlignedBuf::zeroed(1),
-                    tail: 0,
-                }));
                 return;
             }
         }
+        // SAFETY: no request is in flight, and the pool is not used again.
+        unsafe { ManuallyDrop::drop(&mut self.pool) };
     }
 }
 

@@ -5,6 +5,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use async_task::Runnable;
+use coracle_engine::origin::Origin;
 use crossbeam_queue::SegQueue;
 use rustix::event::{EventfdFlags, eventfd};
 
@@ -17,6 +18,7 @@ pub(super) struct Shared {
     /// The core sleeps, or is about to.
     sleeps: AtomicBool,
     wakeup: OwnedFd,
+    origin: Origin,
 }
 
 impl Shared {
@@ -24,11 +26,20 @@ impl Shared {
     pub(super) fn new(poller: &Poller) -> io::Result<Self> {
         let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         poller.watch_signal(wakeup.as_raw_fd())?;
-        Ok(Self { woken: SegQueue::new(), sleeps: AtomicBool::new(false), wakeup })
+        Ok(Self {
+            woken: SegQueue::new(),
+            sleeps: AtomicBool::new(false),
+            wakeup,
+            origin: Origin::current(),
+        })
     }
 
     /// Another thread has woken a task.
     pub(super) fn push(&self, next: Runnable) {
+        if self.origin.is_inherited() {
+            // The core's thread exists only in the parent process, and only that thread may drop the task.
+            return std::mem::forget(next);
+        }
         self.woken.push(next);
         // This thread sees that the core sleeps, or the core sees the task: both write before they read.
         fence(Ordering::SeqCst);

@@ -7,18 +7,15 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use coracle_engine::core::contain_panic;
-use futures_util::FutureExt as _;
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use thiserror::Error;
 
 use super::GlommioEnv;
-use super::preflight::{self, Io, PreflightError};
+use super::preflight::{self, PreflightError};
 use crate::executor;
+use crate::fork::ProcessLocal;
 
-/// Locked memory that the runtime registers per core for its own file I/O. We use that for reads of
-/// eight bytes only (files go through [`crate::uring`]), so the least it takes is enough; it is
-/// registered three times.
+/// Locked memory that glommio registers per core, three times, for its own file I/O. Coracle's files go through
+/// [`crate::uring`] instead, so this is glommio's minimum.
 pub const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// What one core is to be.
@@ -28,7 +25,7 @@ pub struct CoreSpec {
     pub name: String,
     /// The CPU it is pinned to; `None` leaves it to the scheduler.
     pub cpu: Option<usize>,
-    /// Locked memory for the runtime's own file I/O in bytes, rounded up to 64 KiB at least.
+    /// Locked memory for glommio's own file I/O in bytes, rounded up to 64 KiB at least.
     pub io_memory_bytes: usize,
     /// How long an idle core looks for work before it sleeps. Only where it has its CPU for itself:
     /// ignored, with a warning, on a core that is not pinned.
@@ -86,17 +83,21 @@ pub enum RuntimeError {
 pub struct CoreHandle<T> {
     name: String,
     /// Gives nothing only when the executor did not start, of which `spawn_core` has told.
-    thread: JoinHandle<Option<T>>,
+    thread: ProcessLocal<JoinHandle<Option<T>>>,
 }
 
 impl<T> CoreHandle<T> {
     /// Waits until the core's task ends. Blocking.
     ///
     /// # Errors
-    /// [`RuntimeError::Panicked`], in builds whose panics unwind.
+    /// [`RuntimeError::Panicked`], in builds whose panics unwind. [`RuntimeError::Start`] in the child of a `fork`.
     pub fn join(self) -> Result<T, RuntimeError> {
         let name = self.name;
-        match self.thread.join() {
+        let Some(thread) = self.thread.into_inner() else {
+            let reason = "it belongs to the parent process; start cores only after forking".into();
+            return Err(RuntimeError::Start { name, reason });
+        };
+        match thread.join() {
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(RuntimeError::Start { name, reason: "it never ran".into() }),
             Err(panic) => Err(RuntimeError::Panicked { name, message: message_of(&*panic) }),
@@ -105,7 +106,12 @@ impl<T> CoreHandle<T> {
 
     /// Whether the core's task has ended.
     pub fn is_finished(&self) -> bool {
-        self.thread.is_finished()
+        self.thread.get().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// Returns true if the core was started by the parent of this forked process.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.thread.get().is_none()
     }
 }
 
@@ -125,19 +131,21 @@ where
     let thread = thread::Builder::new()
         .name(spec.name.clone())
         .spawn(move || {
-            let host = match Host::new(&spec) {
-                Ok(host) => host,
-                Err(error) => {
-                    let _ = started.send(Err(error)); // the other side waits for it
-                    return None;
-                }
-            };
-            let _ = started.send(Ok(()));
-            Some(host.run(async { task(GlommioEnv::of_this_core()).await }))
+            #[cfg(feature = "glommio")]
+            let host = executor::host::start(&spec.name, spec.io_memory_bytes);
+            let result = become_core(&spec);
+            let runs = result.is_ok();
+            let _ = started.send(result); // the other side waits for it
+            let main = runs.then_some(async { task(GlommioEnv::of_this_core()).await })?;
+            #[cfg(feature = "glommio")]
+            if let Some(host) = host {
+                return Some(executor::host::run(&host, main));
+            }
+            Some(executor::run(main))
         })
         .map_err(|source| RuntimeError::Thread { name: name.clone(), source })?;
     match outcome.recv() {
-        Ok(Ok(())) => Ok(CoreHandle { name, thread }),
+        Ok(Ok(())) => Ok(CoreHandle { name, thread: ProcessLocal::new(thread) }),
         Ok(Err(error)) => Err(error),
         Err(_) => Err(RuntimeError::Start { name, reason: "its thread ended at once".into() }),
     }
@@ -155,71 +163,26 @@ where
         let runs = result.is_ok();
         let _ = started.send(result); // the other side waits for it
         if runs {
-            Host::Thread.run(async { task(GlommioEnv::of_this_core()).await });
+            executor::run(async { task(GlommioEnv::of_this_core()).await });
         }
     })?;
     outcome.recv().map_err(io::Error::other)?
 }
 
-/// What runs the loop of a core on its thread.
-enum Host {
-    Glommio(LocalExecutor),
-    /// Where io_uring is denied, without which glommio can't be.
-    Thread,
-}
-
-impl Host {
-    /// Makes the current thread a core.
-    fn new(spec: &CoreSpec) -> Result<Self, RuntimeError> {
-        let refused = |reason| RuntimeError::Start { name: spec.name.clone(), reason };
-        let at = |error: io::Error| match spec.cpu {
-            Some(cpu) => refused(format!("{error} (pinned to CPU {cpu})")),
-            None => refused(error.to_string()),
-        };
-        let host = match preflight::io() {
-            Io::Rings => Self::Glommio(make_executor(spec, at)?),
-            Io::Threads => {
-                spec.cpu.map_or(Ok(()), preflight::pin).map_err(at)?;
-                Self::Thread
-            }
-        };
-        if spec.spin.is_some() && spec.cpu.is_none() {
+/// Pins the current thread and prepares its loop.
+fn become_core(spec: &CoreSpec) -> Result<(), RuntimeError> {
+    let refused = |reason| RuntimeError::Start { name: spec.name.clone(), reason };
+    match spec.cpu {
+        Some(cpu) => preflight::pin(cpu)
+            .map_err(|error| refused(format!("{error} (pinned to CPU {cpu})")))?,
+        None if spec.spin.is_some() => {
             tracing::warn!(core = spec.name, "an unpinned core does not spin");
         }
-        let spin = spec.spin.filter(|_| spec.cpu.is_some());
-        executor::start(spin.unwrap_or_default(), preflight::sockets())
-            .map_err(|error| refused(error.to_string()))?;
-        Ok(host)
+        None => {}
     }
-
-    fn run<T: 'static>(self, task: impl Future<Output = T> + 'static) -> T {
-        match self {
-            Self::Glommio(host) => host.run(executor::run(task, async || {
-                glommio::executor().yield_now().await;
-            })),
-            Self::Thread => {
-                let run = executor::run(task, async || {});
-                run.now_or_never().expect("the loop waits within its turns")
-            }
-        }
-    }
-}
-
-/// Makes the executor of the current thread. The runtime panics where it finds a host unfit; that
-/// becomes an error here, in builds whose panics unwind.
-fn make_executor(
-    spec: &CoreSpec,
-    at: impl Fn(io::Error) -> RuntimeError,
-) -> Result<LocalExecutor, RuntimeError> {
-    let placement = spec.cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let builder =
-        LocalExecutorBuilder::new(placement).name(&spec.name).io_memory(spec.io_memory_bytes);
-    let made = contain_panic(|| builder.make())
-        .map_err(|reason| RuntimeError::Start { name: spec.name.clone(), reason })?;
-    made.map_err(io::Error::from).map_err(|error| match error.raw_os_error() {
-        Some(libc::ENOMEM) => preflight::locked_memory_used_up(spec.io_memory_bytes).into(),
-        _ => at(error),
-    })
+    let spin = spec.spin.filter(|_| spec.cpu.is_some());
+    executor::start(spin.unwrap_or_default(), preflight::sockets())
+        .map_err(|error| refused(error.to_string()))
 }
 
 fn message_of(panic: &(dyn Any + Send)) -> String {

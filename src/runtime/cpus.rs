@@ -2,25 +2,41 @@
 //! would share it while others are idle.
 //!
 //! A reservation is a name in the abstract namespace of Unix sockets. It belongs to one process, goes when that ends,
-//! however it ends, and leaves no file behind.
+//! however it ends, and leaves no file behind. These names exist per network namespace, so a node in a container cannot
+//! see the reservations of other containers.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
+use std::path::Path;
 
-/// Reserves `count` of `cpus` that nobody has, and returns them with what holds the reservations. `None` if there are not
-/// so many.
-pub(crate) fn reserve(cpus: &[usize], count: usize) -> Option<(Vec<usize>, Vec<UnixListener>)> {
-    reserve_named("coracle-cpu", cpus, count)
+use crate::fork::CloseOnFork;
+
+/// Keeps other nodes off one CPU until it is dropped.
+pub(crate) type Reservation = CloseOnFork<UnixListener>;
+
+/// A setting that the kernel shows only in the host's network namespace.
+const HOST_ONLY_SYSCTL: &str = "/proc/sys/net/core/netdev_max_backlog";
+
+/// Reserves `count` of `cpus` and returns them with their reservations, or returns why the node should not be pinned.
+pub(crate) fn reserve(
+    cpus: &[usize],
+    count: usize,
+) -> Result<(Vec<usize>, Vec<Reservation>), &'static str> {
+    // Every container would choose the same first CPUs. A node that uses all of its CPUs has no choice to make.
+    if count < cpus.len() && !Path::new(HOST_ONLY_SYSCTL).exists() {
+        return Err("other containers on this machine may use the same CPUs");
+    }
+    reserve_named("coracle-cpu", cpus, count).ok_or("other nodes on this machine have its CPUs")
 }
 
 fn reserve_named(
     prefix: &str,
     cpus: &[usize],
     count: usize,
-) -> Option<(Vec<usize>, Vec<UnixListener>)> {
+) -> Option<(Vec<usize>, Vec<Reservation>)> {
     let held = cpus.iter().filter_map(|cpu| {
         let name = SocketAddr::from_abstract_name(format!("{prefix}-{cpu}")).ok()?;
-        Some((*cpu, UnixListener::bind_addr(&name).ok()?))
+        Some((*cpu, CloseOnFork::new(UnixListener::bind_addr(&name).ok()?)))
     });
     let (chosen, held): (Vec<_>, Vec<_>) = held.take(count).unzip();
     (chosen.len() == count).then_some((chosen, held))

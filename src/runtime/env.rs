@@ -54,6 +54,20 @@ impl GlommioEnv {
         }))
     }
 
+    /// Prepares this core for your own [`glommio`] tasks, timers and I/O. Call it before `glommio::spawn_local`.
+    ///
+    /// From then on the core sleeps in glommio's reactor, which costs some system calls per wake-up. Other cores are not
+    /// affected. A core that uses glommio without this call switches by itself, but its first glommio event can be a
+    /// quarter of a second late. `examples/glommio_tasks.rs` is a complete program.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] if glommio could not start on this core, for example because io_uring is denied.
+    /// Glommio's functions panic on such a core; [`Env::spawn`] works on every core.
+    #[cfg(feature = "glommio")]
+    pub fn enable_glommio(&self) -> io::Result<()> {
+        executor::host::enable()
+    }
+
     /// The same core, for connections between peers. Services keep the original, whose connections are their own affair.
     pub(crate) fn with_tls(&self, port: Option<Port>, connector: Option<Connector>) -> Self {
         let (start, poller) = (self.0.start, self.0.poller.clone());

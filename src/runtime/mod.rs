@@ -1,4 +1,4 @@
-//! The outside world of a core: a pinned executor, sockets, clock and randomness, over glommio.
+//! The outside world of a core: a pinned executor, sockets, clock and randomness.
 //!
 //! [`preflight::prepare`] runs once at start and says in words why a host cannot run cores.
 //! `resolve` turns host names into addresses before any core runs. [`spawn_core`] starts one
@@ -22,5 +22,7 @@ pub use preflight::allowed_cpus;
 pub use resolve::{ResolveError, resolve};
 pub use stream::{TcpReader, TcpWriter};
 
+#[cfg(all(test, feature = "glommio"))]
+mod glommio_tests;
 #[cfg(test)]
 mod tests;

@@ -25,6 +25,7 @@ use futures_util::future::{Either, select};
 
 use super::resolve::parse;
 use crate::executor::{self, Poller, RingStream, Watched, Way};
+use crate::fork::CloseOnFork;
 
 /// Connections that wait to be accepted. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 1024;
@@ -38,7 +39,7 @@ const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 struct Socket {
     /// Dropped before the socket is closed.
     transfers: Transfers,
-    stream: Rc<TcpStream>,
+    stream: CloseOnFork<Rc<TcpStream>>,
 }
 
 /// How bytes get in and out.
@@ -56,7 +57,7 @@ impl Socket {
             Some(ring) => Transfers::Ring(ring.stream(stream.clone())),
             None => Transfers::Direct(poller.watch(stream.as_raw_fd())?),
         };
-        let socket = Rc::new(Self { transfers, stream });
+        let socket = Rc::new(Self { transfers, stream: CloseOnFork::new(stream) });
         Ok((SocketReader(socket.clone()), SocketWriter(socket)))
     }
 
@@ -238,7 +239,7 @@ pub(super) struct SocketListener {
     /// Dropped before the listener is closed.
     watched: Watched,
     poller: Poller,
-    listener: std::net::TcpListener,
+    listener: CloseOnFork<std::net::TcpListener>,
     address: SocketAddr,
 }
 
@@ -259,7 +260,7 @@ impl SocketListener {
         };
         // The standard library sets SO_REUSEADDR, so that a restart need not wait for old
         // connections; and not SO_REUSEPORT, so that a second server is refused.
-        let listener = std::net::TcpListener::bind(wanted).map_err(explain)?;
+        let listener = CloseOnFork::new(std::net::TcpListener::bind(wanted).map_err(explain)?);
         let address = listener.local_addr().map_err(explain)?;
         // SAFETY: an open listening socket; listening again only sets the backlog.
         if unsafe { libc::listen(listener.as_raw_fd(), BACKLOG) } < 0 {

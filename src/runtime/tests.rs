@@ -299,22 +299,6 @@ fn tasks_start_later_than_spawn_and_time_goes_on() {
     });
 }
 
-/// Programs may have started something of glommio's own on a core.
-#[test]
-fn the_executor_around_the_loop_gets_its_turns() {
-    if preflight::io() == preflight::Io::Threads {
-        eprintln!("SKIPPED: no io_uring here");
-        return;
-    }
-    on_core(|_| async {
-        let task = glommio::spawn_local(async {
-            glommio::timer::sleep(Duration::from_millis(1)).await;
-            7
-        });
-        assert_eq!(task.await, 7);
-    });
-}
-
 #[test]
 fn tasks_are_woken_by_other_threads_while_the_core_sleeps_and_while_it_works() {
     on_core(|env| async move {

@@ -17,6 +17,7 @@ use super::ring::Ring;
 use super::threads::Threads;
 use super::{DeviceFacts, SyncChoice, SyncMethod, choose_sync_method, files};
 use crate::executor;
+use crate::fork::CloseOnFork;
 
 /// How long the lock of a directory is waited for: longer than disks usually stall.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
@@ -56,7 +57,7 @@ struct Directory {
     operations: Operations,
     fd: Arc<OwnedFd>,
     /// What is locked: the directory, or a file in it.
-    lock: Arc<OwnedFd>,
+    lock: CloseOnFork<Arc<OwnedFd>>,
     path: PathBuf,
     choice: SyncChoice,
     /// Whether files are opened with O_DIRECT.
@@ -77,12 +78,24 @@ impl Operations {
         if preflight::io() == Io::Threads {
             return Ok(Self::Threads(Threads::new(lock.clone())));
         }
-        let ring = Ring::new(spin).map_err(|error| {
-            let reason = preflight::explain(&preflight::probe());
-            io::Error::new(error.kind(), format!("no io_uring for the disk: {error}; {reason}"))
-        })?;
+        let ring = match Ring::new(spin) {
+            Ok(ring) => ring,
+            Err(error) if error.raw_os_error() == Some(libc::ENOMEM) => {
+                let reason = preflight::locked_memory_used_up(0);
+                if preflight::is_uring_required() {
+                    return Err(io::Error::new(error.kind(), reason));
+                }
+                tracing::warn!("{reason}. Until then this core uses threads for disk I/O");
+                return Ok(Self::Threads(Threads::new(lock.clone())));
+            }
+            Err(error) => {
+                let reason = preflight::explain(&preflight::probe());
+                let message = format!("no io_uring for the disk: {error}; {reason}");
+                return Err(io::Error::new(error.kind(), message));
+            }
+        };
         ring.hold(lock.as_raw_fd())?;
-        if let Some(cpus) = preflight::process_cpus()
+        if let Some(cpus) = preflight::worker_cpus()
             && let Err(error) = ring.spread_workers(&cpus)
         {
             // Linux before 5.14: flushes may wait while the core computes.
@@ -107,7 +120,7 @@ impl Operations {
     fn close(&self, file: OwnedFd) {
         match self {
             Self::Ring(ring) => ring.0.close(file.into_raw_fd()),
-            Self::Threads(_) => blocking::unblock(move || drop(file)).detach(),
+            Self::Threads(_) => executor::spawn_blocking(move || drop(file)),
         }
     }
 
@@ -161,7 +174,7 @@ impl UringDisk {
         let direct = choice.method != SyncMethod::BufferedNone && accepts_direct(dir)?;
         let copies_on_write = files::copies_on_write(&fd).map_err(at)?;
         let fd = Arc::new(fd);
-        let lock = lock.map_or_else(|| fd.clone(), Arc::new);
+        let lock = CloseOnFork::new(lock.map_or_else(|| fd.clone(), Arc::new));
         let operations = Operations::new(&lock, options.spin).map_err(at)?;
         tracing::debug!(
             dir = %dir.display(), sync = choice.reason, direct, copies_on_write, "disk opened"
@@ -333,9 +346,9 @@ impl Disk for UringDisk {
 
     /// On a thread beside the core's: a network file system asks its server (io_uring has no such request).
     async fn free_bytes(&self) -> io::Result<Option<u64>> {
-        let dir = fs::File::from(self.0.fd.try_clone()?);
+        let dir = CloseOnFork::new(fs::File::from(self.0.fd.try_clone()?));
         let ask = move || files::free_bytes(&dir);
-        let answer = blocking::unblock(ask).await;
+        let answer = executor::unblock(ask).await;
         let answer = answer.map_err(|e| on(e, "ask for the free space of", self.0.path.display()));
         answer.map(Some)
     }

@@ -232,7 +232,7 @@ fn locked_memory(limit: u64, cores: usize, io_memory_bytes: usize) -> PreflightE
 }
 
 /// Locked memory with which every core can register all of its memory, in bytes.
-fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
+pub(crate) fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
     let per_core = RING_BYTES_PER_CORE + RINGS_PER_CORE * io_memory_bytes as u64;
     (cores as u64 * per_core).max(MEMLOCK_MIN_BYTES)
 }
@@ -301,18 +301,13 @@ fn choose_io(
     }
 }
 
-/// Checks the host for `cores` cores and raises the limit on locked memory as far as is allowed.
-/// Where the kernel does not count rings as locked, cores run with less than this asks for: the
-/// runtime then uses unregistered memory. Where io_uring is denied, they do [without](Io::Threads), and the log says so
+/// Checks the host for `cores` cores. Where io_uring is denied, they do [without](Io::Threads), and the log says so
 /// once. Blocking: for start-up only.
 ///
 /// # Errors
 /// The first thing that must be mended, if `CORACLE_IO=uring` asks for io_uring.
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightError> {
-    give_large_buffers_back();
-    raise_open_files();
-    raise_memlock(wanted(cores, io_memory_bytes));
     if IO.get().is_none() {
         let io = find_io(cores, io_memory_bytes)?;
         IO.get_or_init(|| io);
@@ -320,19 +315,9 @@ pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightErro
     Ok(())
 }
 
-/// Allocations from this size on are given back at once when they are freed.
-#[cfg(target_env = "gnu")]
-const LARGE_BUFFER_BYTES: i32 = 128 << 10;
-
-/// Has the allocator give buffers of entries and chunks back to the system when they are freed. By default it
-/// learns to keep them, and they leave holes between what lives longer: a node then needs about a quarter
-/// more than its budget.
-fn give_large_buffers_back() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: sets a parameter of the allocator; it may be called at any time.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES);
-    }
+/// Returns true if the environment forbids doing without io_uring.
+pub(crate) fn is_uring_required() -> bool {
+    std::env::var(IO_VARIABLE).is_ok_and(|wanted| wanted == "uring")
 }
 
 fn memlock() -> (u64, u64) {
@@ -351,33 +336,6 @@ pub(crate) fn open_files_max() -> u64 {
     // SAFETY: fills the structure it is given, which stays as it is if that fails.
     unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
     limit.rlim_cur
-}
-
-/// Raises the soft limit on open files, often 1,024, to the hard one. It is that low for programs that use `select`.
-fn raise_open_files() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the first call fills the structure, the second reads it.
-    unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_NOFILE, &limit);
-        }
-    }
-}
-
-/// Raises the soft limit to the hard one; a privileged process raises both to `wanted` at least.
-fn raise_memlock(wanted: u64) {
-    let (soft, hard) = memlock();
-    for hard in [hard.max(wanted), hard] {
-        if soft == hard {
-            return;
-        }
-        let limit = libc::rlimit { rlim_cur: hard, rlim_max: hard };
-        // SAFETY: reads the structure it is given.
-        if unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) } == 0 {
-            return;
-        }
-    }
 }
 
 /// Tries to make a ring and asks which operations it has.
@@ -468,14 +426,41 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Lets the calling thread run on all CPUs of the process. A thread that a pinned core starts inherits that core's CPU.
+pub(crate) fn unpin() {
+    if let Some(cpus) = process_cpus() {
+        // SAFETY: reads the set, whose size it is told. If the call fails, the thread stays where it is.
+        unsafe { libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus) };
+    }
+}
+
+/// Returns the CPUs for the kernel's I/O workers of the calling thread, or `None` if the default is right.
+///
+/// These are all CPUs of the process except the one that the thread is pinned to. If that one were included, the kernel
+/// would intersect the set with the thread's own, and every flush would wait for the core.
+pub(crate) fn worker_cpus() -> Option<libc::cpu_set_t> {
+    let (mut cpus, own) = (process_cpus()?, cpus_of(0)?);
+    // SAFETY: reads and clears bits of initialised sets, within their size.
+    unsafe {
+        for cpu in (0..libc::CPU_SETSIZE as usize).filter(|cpu| libc::CPU_ISSET(*cpu, &own)) {
+            libc::CPU_CLR(cpu, &mut cpus);
+        }
+        (libc::CPU_COUNT(&cpus) > 0).then_some(cpus)
+    }
+}
+
 /// The CPUs that the process may run on: those of its first thread, which is never a pinned core.
-pub(crate) fn process_cpus() -> Option<libc::cpu_set_t> {
+fn process_cpus() -> Option<libc::cpu_set_t> {
+    cpus_of(rustix::process::getpid().as_raw_pid())
+}
+
+/// Returns the CPUs that `thread` may run on; 0 is the calling thread.
+fn cpus_of(thread: libc::pid_t) -> Option<libc::cpu_set_t> {
     // SAFETY: a CPU set is plain bits, for which all zeros is a value.
     let mut cpus: libc::cpu_set_t = unsafe { mem::zeroed() };
     // SAFETY: fills the set it is given, whose size it is told.
-    let result = unsafe {
-        libc::sched_getaffinity(libc::getpid(), mem::size_of::<libc::cpu_set_t>(), &mut cpus)
-    };
+    let result =
+        unsafe { libc::sched_getaffinity(thread, mem::size_of::<libc::cpu_set_t>(), &mut cpus) };
     (result == 0).then_some(cpus)
 }
 

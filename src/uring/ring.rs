@@ -36,6 +36,7 @@ use io_uring::{IoUring, opcode, types};
 use super::operation::{Entries, Kind, Outcome, Payload, Request};
 use super::pace::Pace;
 use crate::executor::{self, Completions, Found};
+use crate::fork::CloseOnFork;
 
 /// Operations in flight on one ring at most; more wait for room. A log keeps four writes in flight,
 /// recovery reads sixteen blocks ahead, segments are filled beside that.
@@ -78,7 +79,8 @@ struct Busy {
 pub(super) struct Ring(Rc<RefCell<Inner>>);
 
 struct Inner {
-    uring: IoUring,
+    /// Holds the lock of the directory, so a forked child must keep neither its descriptor nor its mappings.
+    uring: CloseOnFork<IoUring>,
     slots: Vec<Slot>,
     generations: Vec<u32>,
     vacant: Vec<u32>,
@@ -109,7 +111,7 @@ struct Inner {
 impl Ring {
     /// A ring of the core whose task calls this.
     pub(super) fn new(spin: Duration) -> io::Result<Self> {
-        let uring = IoUring::new(SQ_ENTRIES as u32)?;
+        let uring = CloseOnFork::new(IoUring::builder().dontfork().build(SQ_ENTRIES as u32)?);
         let signal = eventfd()?;
         let fd = signal.as_raw_fd();
         uring.submitter().register_eventfd(fd)?;

@@ -65,7 +65,7 @@ impl Threads {
                 drop(unsafe { OwnedFd::from_raw_fd(outcome.result) });
             }
         };
-        blocking::unblock(carry_out).detach();
+        crate::executor::spawn_blocking(carry_out);
         receiver.await.expect("a thread answers before it ends")
     }
 

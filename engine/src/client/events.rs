@@ -163,7 +163,7 @@ struct Feed {
 
 /// The subscriber's end. Taken from any thread and any runtime; `next` never loses a change when it is dropped.
 #[derive(Debug)]
-pub struct ClusterEvents(Arc<Feed>);
+pub struct ClusterEvents(Arc<Feed>, crate::origin::Origin);
 
 /// A core's end.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ impl ClusterEvents {
             waker: AtomicWaker::new(),
         });
         let sources = (0..cores).map(|_| Source(feed.clone())).collect();
-        (Self(feed), sources)
+        (Self(feed, crate::origin::Origin::current()), sources)
     }
 
     /// The next change; `None` when all cores have ended.
@@ -190,6 +190,9 @@ impl ClusterEvents {
 
     /// The same, for implementations of streams.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
+        if self.1.is_inherited() {
+            return Poll::Ready(None);
+        }
         // Whoever pushes after this looks wakes us.
         self.0.waker.register(cx.waker());
         let ended = self.0.sources.load(Ordering::SeqCst) == 0;

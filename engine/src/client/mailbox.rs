@@ -21,6 +21,7 @@ use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::client::trace::Trace;
 use crate::limits::{MAILBOX_COMMANDS_MAX, REQUEST_BYTES_PER_CORE_MAX};
+use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::raft::membership::Reconfiguration;
 use crate::transport::view::{MemberStatus, MemberUpdate};
@@ -41,6 +42,7 @@ struct Inner {
     waker: AtomicWaker,
     /// Set when the core has ended: nobody takes commands out any more.
     closed: AtomicBool,
+    origin: Origin,
 }
 
 impl Default for Mailbox {
@@ -65,11 +67,16 @@ impl Mailbox {
             bytes: AtomicUsize::new(0),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
+            origin: Origin::current(),
         }))
     }
 
     /// Puts a command in, or gives it back when the box is full. In a closed box it is refused.
     pub(crate) fn post(&self, command: Command) -> Result<(), Command> {
+        if self.0.origin.is_inherited() {
+            command.refuse_stopping();
+            return Ok(());
+        }
         let bytes = command.payload_bytes();
         if self.0.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > REQUEST_BYTES_PER_CORE_MAX {
             self.0.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -257,7 +264,7 @@ impl RemoteCore {
     pub async fn drain(&self) -> Option<DrainReport> {
         let (answer, report) = oneshot::channel();
         self.0.post(Command::Drain(Some(answer))).ok()?;
-        report.await.ok()
+        self.0.0.origin.receive(report).await
     }
 
     /// Changes a setting of the core, until its node ends.
@@ -286,7 +293,7 @@ impl RemoteCore {
     pub async fn status(&self) -> Option<CoreStatus> {
         let (answer, status) = oneshot::channel();
         self.0.post(Command::CoreStatus(answer)).ok()?;
-        status.await.ok()
+        self.0.0.origin.receive(status).await
     }
 
     /// The measurements of the core, with the sizes of its shards or without. `None` when it has ended or its mailbox is
@@ -294,7 +301,7 @@ impl RemoteCore {
     pub async fn metrics(&self, with_sizes: bool) -> Option<CoreMetrics> {
         let (answer, metrics) = oneshot::channel();
         self.0.post(Command::Metrics { with_sizes, answer }).ok()?;
-        metrics.await.ok()
+        self.0.0.origin.receive(metrics).await
     }
 
     /// Returns the spans that were recorded since the last call. From now on the core records those that take at least
@@ -302,14 +309,14 @@ impl RemoteCore {
     pub async fn trace(&self, shortest: Option<Duration>) -> Option<Trace> {
         let (answer, trace) = oneshot::channel();
         self.0.post(Command::Trace { shortest, answer }).ok()?;
-        trace.await.ok()
+        self.0.0.origin.receive(trace).await
     }
 
     /// The address book and who is up, as the core sees it. `None` when it has ended or its mailbox is full.
     pub async fn members(&self) -> Option<Vec<MemberStatus>> {
         let (answer, members) = oneshot::channel();
         self.0.post(Command::Members(answer)).ok()?;
-        members.await.ok()
+        self.0.0.origin.receive(members).await
     }
 
     fn post_proposal(

@@ -57,6 +57,6 @@ pub enum SettingError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
 }

@@ -13,6 +13,7 @@ use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
 use crate::limits::MEMBER_NEWS_MAX;
+use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::transport::members::{MemberRecord, Waiting};
 use crate::transport::wire::MemberList;
@@ -63,6 +64,7 @@ struct Inner {
     queue: ArrayQueue<MembershipEvent>,
     waker: AtomicWaker,
     closed: AtomicBool,
+    origin: Origin,
 }
 
 impl MembershipQueue {
@@ -73,6 +75,7 @@ impl MembershipQueue {
             queue: ArrayQueue::new(MEMBER_NEWS_MAX),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
+            origin: Origin::current(),
         }));
         (queue.clone(), MembershipEvents(queue))
     }
@@ -80,6 +83,9 @@ impl MembershipQueue {
     /// Puts news in. `false` if there is no room: they are dropped then.
     #[must_use]
     pub fn post(&self, news: MembershipEvent) -> bool {
+        if self.0.origin.is_inherited() {
+            return true; // dropped, as in a closed queue
+        }
         let posted = self.0.queue.push(news).is_ok();
         if self.0.closed.load(Ordering::SeqCst) {
             // Either we see that it is closed, or whoever closed it sees our news.
@@ -115,7 +121,7 @@ impl MembershipQueue {
         if !self.post(MembershipEvent::AskWaiting(answer)) {
             return None;
         }
-        waiting.await.ok().flatten()
+        self.0.origin.receive(waiting).await.flatten()
     }
 
     fn drop_all(&self) {

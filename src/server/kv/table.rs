@@ -252,11 +252,19 @@ const FREEING_MAX: usize = 1024;
 fn free_elsewhere(pages: Vec<Vec<Record>>) {
     static FREER: LazyLock<Option<SyncSender<Vec<Vec<Record>>>>> = LazyLock::new(|| {
         let (sender, given_up) = sync_channel(FREEING_MAX);
-        let run = move || given_up.into_iter().for_each(drop);
+        let run = move || {
+            crate::runtime::preflight::unpin();
+            given_up.into_iter().for_each(drop);
+        };
         std::thread::Builder::new().name("free-memory".to_owned()).spawn(run).ok()?;
         Some(sender)
     });
-    if let Some(freer) = &*FREER {
+    // A forked child does not have the thread, and frees the pages here.
+    static ORIGIN: LazyLock<coracle_engine::origin::Origin> =
+        LazyLock::new(coracle_engine::origin::Origin::current);
+    if !ORIGIN.is_inherited()
+        && let Some(freer) = &*FREER
+    {
         match freer.try_send(pages) {
             Ok(()) | Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {}
         }

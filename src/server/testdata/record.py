@@ -9,6 +9,7 @@ A golden file has command lines (`> SET k v`, quoted like inline commands), each
 (`< +OK\\r\\n`). `@resp3` and `@resp2` choose the protocol, `@new` opens a new connection and deletes all
 keys, `#` starts a comment.
 """
+
 import re
 import socket
 import sys
@@ -44,9 +45,7 @@ class Redis:
 
 
 def escaped(reply: bytes) -> str:
-    return "".join(
-        {10: "\\n", 13: "\\r", 92: "\\\\"}.get(b, chr(b) if 32 <= b < 127 else f"\\x{b:02x}") for b in reply
-    )
+    return "".join({10: "\\n", 13: "\\r", 92: "\\\\"}.get(b, chr(b) if 32 <= b < 127 else f"\\x{b:02x}") for b in reply)
 
 
 def record(port: int, path: str) -> None:

@@ -6,5 +6,6 @@ use clap::Parser as _;
 use coracle_tools::ctl::{self, args::Args};
 
 fn main() -> ExitCode {
+    coracle::tune_process();
     ctl::run(Args::parse())
 }

@@ -49,7 +49,7 @@ pub const CRATES: &[Crate] = &[
 
 /// Packages that only the root package may depend on: the runtime and the ring are details of one
 /// implementation of the seam.
-pub const RUNTIME_PACKAGES: &[&str] = &["glommio", "io-uring"];
+pub const RUNTIME_PACKAGES: &[&str] = &["glommio", "glommio-ng", "io-uring"];
 
 /// The package that owns the runtime.
 pub const RUNTIME_OWNER: &str = "coracle";

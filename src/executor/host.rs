@@ -1,0 +1,149 @@
+//! Runs the loop of a core inside a glommio executor, so that an embedder can run glommio tasks on the same thread.
+//!
+//! Coracle's own I/O does not use glommio, which made 24 system calls for one request, most of them to sleep and wake up.
+//! The loop has two modes:
+//!
+//! - **Exclusive**, at first. The loop sleeps in its own poller, and glommio runs once per [`PROBE_EVERY`].
+//! - **Shared**, after [`enable`] or after a probe finds that glommio is in use. Glommio runs after every turn, and the
+//!   thread sleeps in glommio's reactor, which watches the core's events through a [`Waiter`].
+
+use std::cell::{Cell, OnceCell};
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use coracle_engine::core::contain_panic;
+use futures_util::future::select;
+use glommio::io::PollableFd;
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+
+use super::waiter::Waiter;
+use super::{Core, with_core};
+use crate::uring::preflight::{self, Io};
+
+/// The interval at which glommio runs in exclusive mode.
+const PROBE_EVERY: Duration = Duration::from_millis(120);
+/// While tasks are runnable, glommio polls for I/O and timers at this interval.
+const PREEMPT_EVERY: Duration = Duration::from_micros(500);
+
+thread_local! {
+    /// Whether this thread has a glommio executor, or why not.
+    static STARTED: OnceCell<Result<(), String>> = const { OnceCell::new() };
+    /// Set in shared mode.
+    static WAITER: OnceCell<Rc<Waiter>> = const { OnceCell::new() };
+    /// True while the loop is suspended and nothing has given it new work.
+    static IS_SUSPENDED: Cell<bool> = const { Cell::new(false) };
+    static WAKER: Cell<Option<Waker>> = const { Cell::new(None) };
+}
+
+/// Creates the glommio executor of this thread, or returns `None` if glommio cannot run here.
+///
+/// Call this before pinning the thread: glommio starts a helper thread, which would inherit the CPU.
+pub(crate) fn start(name: &str, io_memory_bytes: usize) -> Option<LocalExecutor> {
+    // Any other placement makes glommio read `/sys`, and panic without it.
+    let builder = LocalExecutorBuilder::new(Placement::Unbound)
+        .name(name)
+        .io_memory(io_memory_bytes)
+        .preempt_timer(PREEMPT_EVERY);
+    let made = match preflight::io() {
+        Io::Threads => Err("this process does not use io_uring".to_owned()),
+        Io::Rings => contain_panic(|| builder.make())
+            .and_then(|made| made.map_err(|error| error.to_string()))
+            .inspect_err(|reason| tracing::info!(core = name, "running without glommio: {reason}")),
+    };
+    let outcome = made.as_ref().map(drop).map_err(String::clone);
+    STARTED.with(|started| drop(started.set(outcome)));
+    made.ok()
+}
+
+/// Switches this core to shared mode.
+pub(crate) fn enable() -> io::Result<()> {
+    let started = STARTED.with(|started| started.get().cloned());
+    started.unwrap_or_else(|| Err("this thread is not a core".to_owned())).map_err(|reason| {
+        io::Error::new(io::ErrorKind::Unsupported, format!("glommio is not available: {reason}"))
+    })?;
+    if !is_shared() {
+        let waiter = with_core(|core| Waiter::new(&core.poller))?;
+        WAITER.with(|place| drop(place.set(Rc::new(waiter))));
+    }
+    Ok(())
+}
+
+/// Returns true if this core is in shared mode.
+pub(crate) fn is_shared() -> bool {
+    WAITER.with(|waiter| waiter.get().is_some())
+}
+
+/// Resumes the loop if it is suspended. Called whenever code on this thread may have given the loop work.
+#[inline]
+pub(super) fn resume() {
+    #[cold]
+    fn wake() {
+        IS_SUSPENDED.set(false);
+        if let Ok(Some(waker)) = WAKER.try_with(Cell::take) {
+            waker.wake();
+        }
+    }
+    if IS_SUSPENDED.get() {
+        wake();
+    }
+}
+
+/// Runs this core inside `executor` until `main` completes.
+pub(crate) fn run<T: 'static>(
+    executor: &LocalExecutor,
+    main: impl Future<Output = T> + 'static,
+) -> T {
+    let mut probed = Instant::now();
+    executor.run(super::drive(main, async move |core: &Core, now: Instant, sleep_max: Duration| {
+        if let Some(waiter) = WAITER.with(|waiter| waiter.get().cloned()) {
+            match waiter.arm(&core.poller, sleep_max) {
+                Some(events) => sleep(events).await,
+                None => glommio::executor().yield_task_queue_now().await,
+            }
+        } else if now.saturating_duration_since(probed) >= PROBE_EVERY {
+            probed = now;
+            if probe().await
+                && let Err(error) = enable()
+            {
+                tracing::warn!(%error, "glommio tasks on this core are delayed");
+            }
+        } else {
+            return sleep_max;
+        }
+        Duration::ZERO
+    }))
+}
+
+/// Lets glommio run. Returns true if it ran another task, or woke one of the core's.
+async fn probe() -> bool {
+    // After the first yield glommio polls its reactor, after the second it runs the woken tasks, and after the third it
+    // has counted them.
+    const YIELDS: u64 = 3;
+    IS_SUSPENDED.set(true);
+    for _ in 0..YIELDS {
+        glommio::executor().yield_task_queue_now().await;
+    }
+    let was_resumed = !IS_SUSPENDED.replace(false);
+    was_resumed || glommio::executor().executor_stats().tasks_executed() > YIELDS
+}
+
+/// Suspends the loop until `events` is readable or [`resume`] is called.
+async fn sleep(events: &OwnedFd) {
+    let readable = async { PollableFd::new(events.as_fd())?.readable().await };
+    let resumed = poll_fn(|cx| {
+        if !IS_SUSPENDED.get() {
+            return Poll::Ready(());
+        }
+        WAKER.set(Some(cx.waker().clone()));
+        Poll::Pending
+    });
+    IS_SUSPENDED.set(true);
+    select(pin!(readable), pin!(resumed)).await;
+    IS_SUSPENDED.set(false);
+    WAKER.take();
+}
