@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
 use coracle_wal::AlignedBuf;
 
-use super::{CoreSpec, GlommioEnv, RuntimeError, TcpReader, preflight, spawn_core};
+use super::{CoreSpec, GlommioEnv, RuntimeError, TcpReader, spawn_core};
 
 const ANY_PORT: &str = "127.0.0.1:0";
 const TIMEOUT: Duration = Duration::from_secs(10);
