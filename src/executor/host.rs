@@ -17,18 +17,24 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::contain_panic;
+use futures_util::FutureExt as _;
 use futures_util::future::select;
 use glommio::io::PollableFd;
+use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 
 use super::waiter::Waiter;
 use super::{Core, with_core};
 use crate::uring::preflight::{self, Io};
 
-/// The interval at which glommio runs in exclusive mode.
+/// The interval at which glommio runs in exclusive mode. It exceeds glommio's time slice of 100 ms, so glommio polls its
+/// reactor in each probe.
 const PROBE_EVERY: Duration = Duration::from_millis(120);
-/// While tasks are runnable, glommio polls for I/O and timers at this interval.
-const PREEMPT_EVERY: Duration = Duration::from_micros(500);
+/// The interval at which a busy core in shared mode lets glommio poll for I/O and timers.
+const POLL_EVERY: Duration = Duration::from_micros(500);
+/// The delays of the [`backstop`] timers. The loop replaces the timers before the first one expires.
+const BACKSTOPS: [Duration; 3] =
+    [Duration::from_millis(200), Duration::from_secs(2), Duration::from_secs(60)];
 
 thread_local! {
     /// Whether this thread has a glommio executor, or why not.
@@ -45,10 +51,8 @@ thread_local! {
 /// Call this before pinning the thread: glommio starts a helper thread, which would inherit the CPU.
 pub(crate) fn start(name: &str, io_memory_bytes: usize) -> Option<LocalExecutor> {
     // Any other placement makes glommio read `/sys`, and panic without it.
-    let builder = LocalExecutorBuilder::new(Placement::Unbound)
-        .name(name)
-        .io_memory(io_memory_bytes)
-        .preempt_timer(PREEMPT_EVERY);
+    let builder =
+        LocalExecutorBuilder::new(Placement::Unbound).name(name).io_memory(io_memory_bytes);
     let made = match preflight::io() {
         Io::Threads => Err("this process does not use io_uring".to_owned()),
         Io::Rings => contain_panic(|| builder.make())
@@ -98,25 +102,54 @@ pub(crate) fn run<T: 'static>(
     executor: &LocalExecutor,
     main: impl Future<Output = T> + 'static,
 ) -> T {
-    let mut probed = Instant::now();
-    executor.run(super::drive(main, async move |core: &Core, now: Instant, sleep_max: Duration| {
-        if let Some(waiter) = WAITER.with(|waiter| waiter.get().cloned()) {
-            match waiter.arm(&core.poller, sleep_max) {
-                Some(events) => sleep(events).await,
-                None => glommio::executor().yield_task_queue_now().await,
+    executor.run(async {
+        let (mut probed, mut polled) = (Instant::now(), Instant::now());
+        let mut timers = backstop();
+        let host = async move |core: &Core, now: Instant, sleep_max: Duration| {
+            let is_probe_due = now.saturating_duration_since(probed) >= PROBE_EVERY;
+            if is_probe_due {
+                probed = now;
+                drop(std::mem::replace(&mut timers, backstop()));
             }
-        } else if now.saturating_duration_since(probed) >= PROBE_EVERY {
-            probed = now;
-            if probe().await
+            if let Some(waiter) = WAITER.with(|waiter| waiter.get().cloned()) {
+                if now.saturating_duration_since(polled) >= POLL_EVERY && sleep_max.is_zero() {
+                    polled = now;
+                    poll_reactor(waiter.always_writable()).await;
+                } else if let Some(events) = waiter.arm(&core.poller, sleep_max) {
+                    sleep(events).await;
+                } else {
+                    glommio::executor().yield_task_queue_now().await;
+                }
+            } else if !is_probe_due {
+                return sleep_max;
+            } else if probe().await
                 && let Err(error) = enable()
             {
                 tracing::warn!(%error, "glommio tasks on this core are delayed");
             }
-        } else {
-            return sleep_max;
-        }
-        Duration::ZERO
-    }))
+            Duration::ZERO
+        };
+        super::drive(main, host).await
+    })
+}
+
+/// Returns timers that bound glommio's sleep. They cost no system call in exclusive mode.
+///
+/// If the thread is descheduled for a whole time slice just as the slice begins, glommio goes to sleep although tasks are
+/// runnable. For the same reason, the time slice must not be shortened.
+fn backstop() -> [Timer; 3] {
+    BACKSTOPS.map(|delay| {
+        let mut timer = Timer::new(delay);
+        (&mut timer).now_or_never(); // registers it
+        timer
+    })
+}
+
+/// Makes glommio poll its reactor, which it otherwise does only when it is idle or a time slice ends.
+async fn poll_reactor(always_writable: &OwnedFd) {
+    if let Ok(file) = PollableFd::new(always_writable.as_fd()) {
+        let _ = file.writable().await; // only the wait matters
+    }
 }
 
 /// Lets glommio run. Returns true if it ran another task, or woke one of the core's.

@@ -24,7 +24,7 @@ pub(super) struct Waiter {
     epoll: OwnedFd,
     timer: OwnedFd,
     /// Signalled by the ring. The ring's own descriptor does not report deferred completions.
-    _ring_signal: OwnedFd,
+    ring_signal: OwnedFd,
     /// How many of the ring's signals are watched.
     signals: Cell<usize>,
 }
@@ -41,7 +41,12 @@ impl Waiter {
         if let Some(ring) = poller.ring() {
             ring.signal_completions(ring_signal.as_raw_fd())?;
         }
-        Ok(Self { epoll, timer, _ring_signal: ring_signal, signals: Cell::new(0) })
+        Ok(Self { epoll, timer, ring_signal, signals: Cell::new(0) })
+    }
+
+    /// Returns a descriptor for a wait that ends at once.
+    pub(super) fn always_writable(&self) -> &OwnedFd {
+        &self.ring_signal
     }
 
     /// Returns a descriptor that becomes readable when `poller` has events, or after `sleep_max`. Returns `None` if the

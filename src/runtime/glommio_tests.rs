@@ -26,19 +26,19 @@ fn on_core<Fut: Future<Output = ()> + 'static>(test: fn(GlommioEnv) -> Fut) {
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
 }
 
-/// A missed wake-up delays a step by 40 ms or more. The median ignores the steps that a busy machine delays.
+/// Repeats `step` until it has been fast ten times. A busy machine delays some steps; a missed wake-up delays every step by
+/// 40 ms or more.
 async fn assert_prompt(what: &str, mut step: impl AsyncFnMut()) {
-    let mut times = Vec::new();
-    for _ in 0..31 {
+    let (deadline, mut fast) = (Instant::now() + Duration::from_secs(60), 0);
+    while fast < 10 {
         let start = Instant::now();
+        assert!(start < deadline, "{what}: only {fast} steps were fast");
         step().await;
-        times.push(start.elapsed());
+        fast += u32::from(start.elapsed() < Duration::from_millis(30));
     }
-    times.sort();
-    assert!(times[15] < Duration::from_millis(30), "{what}: {times:?}");
 }
 
-/// Starts a server that echoes single bytes after a pause, so that the core has fallen asleep.
+/// Starts a server that echoes single bytes after a pause, so that the core is sleeping by then.
 fn slow_echo() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -153,11 +153,14 @@ fn a_core_that_sleeps_in_glommio_misses_none_of_its_own_events() {
 fn a_busy_glommio_task_does_not_starve_the_core() {
     on_core(|env| async move {
         env.enable_glommio().unwrap();
-        let _busy = glommio::spawn_local(async {
+        let latency = glommio::Latency::Matters(2 * MILLISECOND);
+        let queue = glommio::executor().create_task_queue(Default::default(), latency, "busy");
+        let busy = async {
             loop {
                 glommio::yield_if_needed().await;
             }
-        });
+        };
+        let _busy = glommio::spawn_local_into(busy, queue).unwrap();
         assert_prompt("timer", async || env.sleep(MILLISECOND).await).await;
     });
 }

@@ -429,7 +429,7 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
 /// Lets the calling thread run on all CPUs of the process. A thread that a pinned core starts inherits that core's CPU.
 pub(crate) fn unpin() {
     if let Some(cpus) = process_cpus() {
-        // SAFETY: reads the set, whose size it is told. If the call fails, the thread stays where it is.
+        // SAFETY: reads the set within the given size. If the call fails, the thread stays where it is.
         unsafe { libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus) };
     }
 }

@@ -1,0 +1,42 @@
+"""Nodes and clients in the child of a fork."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+PROGRAM = """
+import coracle, os, signal, socket
+
+class Echo(coracle.StateMachine):
+    def apply(self, payload): return payload
+    def query(self, request): return request
+
+def start(name):
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        member = f"1=127.0.0.1:{first.getsockname()[1]},127.0.0.1:{second.getsockname()[1]}"
+    node = coracle.Node(lambda shard: Echo(), id=1, data_dir=name, members=[member], shards=1, segment_mib=16)
+    client = node.client(timeout=60)
+    assert client.propose(0, b"hello") == b"hello"
+    return node, client
+
+node, client = start("parent")
+if os.fork() == 0:
+    signal.alarm(100)
+    for call in (lambda: client.propose(0, b""), lambda: node.leader(0), lambda: node.snapshot(0)):
+        try:
+            call()
+        except coracle.CoracleError as error:
+            assert "parent process" in str(error), error
+        else:
+            raise AssertionError("an inherited object worked")
+    assert coracle.Client.connect(node.address, timeout=60).propose(0, b"remote") == b"remote"
+    start("child")[0].stop()
+    node.stop()
+else:
+    assert os.wait()[1] == 0
+    assert client.propose(0, b"still") == b"still"
+"""
+
+
+def test_inherited_objects_fail_and_a_child_starts_its_own(tmp_path: Path) -> None:
+    assert subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, timeout=200).returncode == 0
