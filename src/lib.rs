@@ -50,6 +50,7 @@
 mod acceptor;
 pub mod admin;
 mod admin_address;
+mod affinity;
 mod client;
 pub mod config;
 mod credentials;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use futures_channel::oneshot;
 
-use crate::uring::preflight;
+use crate::affinity;
 
 /// Threads of one pool: twice the operations that a disk has in flight. Further jobs wait in the queue.
 const THREADS_MAX: usize = 64;
@@ -84,7 +84,7 @@ impl Pool {
 
 impl Shared {
     fn work(&self, is_first: bool) {
-        preflight::unpin();
+        affinity::unpin();
         let retire = |spare: isize| (spare > 0).then_some(spare - 1);
         loop {
             let next = match is_first {

@@ -25,7 +25,6 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 
 use super::waiter::Waiter;
 use super::{Core, with_core};
-use crate::uring::preflight::{self, Io};
 
 /// The interval at which glommio runs in exclusive mode. It exceeds glommio's time slice of 100 ms, so glommio polls its
 /// reactor in each probe.
@@ -49,13 +48,13 @@ thread_local! {
 /// Creates the glommio executor of this thread, or returns `None` if glommio cannot run here.
 ///
 /// Call this before pinning the thread: glommio starts a helper thread, which would inherit the CPU.
-pub(crate) fn start(name: &str, io_memory_bytes: usize) -> Option<LocalExecutor> {
+pub(crate) fn start(name: &str, io_memory_bytes: usize, uses_uring: bool) -> Option<LocalExecutor> {
     // Any other placement makes glommio read `/sys`, and panic without it.
     let builder =
         LocalExecutorBuilder::new(Placement::Unbound).name(name).io_memory(io_memory_bytes);
-    let made = match preflight::io() {
-        Io::Threads => Err("this process does not use io_uring".to_owned()),
-        Io::Rings => contain_panic(|| builder.make())
+    let made = match uses_uring {
+        false => Err("this process does not use io_uring".to_owned()),
+        true => contain_panic(|| builder.make())
             .and_then(|made| made.map_err(|error| error.to_string()))
             .inspect_err(|reason| tracing::info!(core = name, "running without glommio: {reason}")),
     };

@@ -132,7 +132,11 @@ where
         .name(spec.name.clone())
         .spawn(move || {
             #[cfg(feature = "glommio")]
-            let host = executor::host::start(&spec.name, spec.io_memory_bytes);
+            let host = executor::host::start(
+                &spec.name,
+                spec.io_memory_bytes,
+                preflight::io() == preflight::Io::Rings,
+            );
             let result = become_core(&spec);
             let runs = result.is_ok();
             let _ = started.send(result); // the other side waits for it
@@ -173,7 +177,7 @@ where
 fn become_core(spec: &CoreSpec) -> Result<(), RuntimeError> {
     let refused = |reason| RuntimeError::Start { name: spec.name.clone(), reason };
     match spec.cpu {
-        Some(cpu) => preflight::pin(cpu)
+        Some(cpu) => crate::affinity::pin(cpu)
             .map_err(|error| refused(format!("{error} (pinned to CPU {cpu})")))?,
         None if spec.spin.is_some() => {
             tracing::warn!(core = spec.name, "an unpinned core does not spin");

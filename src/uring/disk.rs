@@ -95,7 +95,7 @@ impl Operations {
             }
         };
         ring.hold(lock.as_raw_fd())?;
-        if let Some(cpus) = preflight::worker_cpus()
+        if let Some(cpus) = crate::affinity::worker_cpus()
             && let Err(error) = ring.spread_workers(&cpus)
         {
             // Linux before 5.14: flushes may wait while the core computes.

@@ -1,0 +1,70 @@
+//! The CPUs on which threads may run.
+
+#![allow(unsafe_code, reason = "io_uring takes CPU sets in the form that libc uses")]
+
+use std::{io, mem};
+
+/// Has the calling thread run on `cpu` and no other.
+///
+/// # Errors
+/// The CPU is not there, or not allowed.
+pub(crate) fn pin(cpu: usize) -> io::Result<()> {
+    if cpu >= libc::CPU_SETSIZE as usize {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    // SAFETY: a CPU set is plain bits, for which all zeros is a value; the number is within it.
+    let result = unsafe {
+        let mut cpus: libc::cpu_set_t = mem::zeroed();
+        libc::CPU_SET(cpu, &mut cpus);
+        libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Lets the calling thread run on all CPUs of the process. A thread that a pinned core starts inherits that core's CPU.
+pub(crate) fn unpin() {
+    if let Some(cpus) = process_cpus() {
+        // SAFETY: reads the set within the given size. If the call fails, the thread stays where it is.
+        unsafe { libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus) };
+    }
+}
+
+/// Returns the CPUs for the kernel's I/O workers of the calling thread, or `None` if the default is right.
+///
+/// These are all CPUs of the process except the one that the thread is pinned to. If that one were included, the kernel
+/// would intersect the set with the thread's own, and every flush would wait for the core.
+pub(crate) fn worker_cpus() -> Option<libc::cpu_set_t> {
+    let (mut cpus, own) = (process_cpus()?, cpus_of(0)?);
+    // SAFETY: reads and clears bits of initialised sets, within their size.
+    unsafe {
+        for cpu in (0..libc::CPU_SETSIZE as usize).filter(|cpu| libc::CPU_ISSET(*cpu, &own)) {
+            libc::CPU_CLR(cpu, &mut cpus);
+        }
+        (libc::CPU_COUNT(&cpus) > 0).then_some(cpus)
+    }
+}
+
+/// The CPUs that the process may run on: those of its first thread, which is never a pinned core.
+pub(crate) fn process_cpus() -> Option<libc::cpu_set_t> {
+    cpus_of(rustix::process::getpid().as_raw_pid())
+}
+
+/// Returns the CPUs that `thread` may run on; 0 is the calling thread.
+fn cpus_of(thread: libc::pid_t) -> Option<libc::cpu_set_t> {
+    // SAFETY: a CPU set is plain bits, for which all zeros is a value.
+    let mut cpus: libc::cpu_set_t = unsafe { mem::zeroed() };
+    // SAFETY: fills the set it is given, whose size it is told.
+    let result =
+        unsafe { libc::sched_getaffinity(thread, mem::size_of::<libc::cpu_set_t>(), &mut cpus) };
+    (result == 0).then_some(cpus)
+}
+
+/// Numbers of the CPUs that the process may run on; never empty.
+#[must_use]
+pub fn allowed_cpus() -> Vec<usize> {
+    let Some(cpus) = process_cpus() else { return vec![0] };
+    // SAFETY: reads bits of an initialised set, within its size.
+    let is_allowed = |cpu: &usize| unsafe { libc::CPU_ISSET(*cpu, &cpus) };
+    let allowed: Vec<usize> = (0..libc::CPU_SETSIZE as usize).filter(is_allowed).collect();
+    if allowed.is_empty() { vec![0] } else { allowed }
+}
