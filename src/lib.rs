@@ -50,12 +50,14 @@
 mod acceptor;
 pub mod admin;
 mod admin_address;
+mod affinity;
 mod client;
 pub mod config;
 mod credentials;
 #[doc(hidden)]
 pub mod data_dir;
 mod executor;
+mod fork;
 mod layer_record;
 pub mod limits;
 mod local_cluster;
@@ -79,6 +81,7 @@ mod slots;
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
 pub mod tls;
+mod tuning;
 #[doc(hidden)]
 pub mod uring;
 mod wait;
@@ -115,6 +118,9 @@ pub use coracle_engine::{
 pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
 pub use credentials::{CredentialsError, Secret};
 pub use data_dir::DataDirError;
+/// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
+#[cfg(feature = "glommio")]
+pub use glommio;
 pub use local_cluster::{LocalCluster, LocalClusterConfig};
 pub use memory::MemoryLimit;
 pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
@@ -122,6 +128,7 @@ pub use panics::{abort_on_panic, silence_request_panics};
 pub use runtime::preflight::{KernelVersion, PreflightError};
 pub use runtime::{ResolveError, RuntimeError};
 pub use session::{SessionClient, SessionError};
+pub use tuning::tune_process;
 pub use uring::{SyncMethod, UnknownSyncMethod};
 
 /// Failure detectors, for [`NodeBuilder::failure_detector`].

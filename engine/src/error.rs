@@ -62,7 +62,7 @@ pub enum ProposeError {
         in_log: bool,
     },
     /// The node is stopping; the proposal was not accepted.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -103,7 +103,7 @@ pub enum QueryError {
         reason: String,
     },
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -134,7 +134,7 @@ pub enum SnapshotRequestError {
     #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -167,7 +167,7 @@ pub enum AddMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -202,7 +202,7 @@ pub enum RemoveMemberError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
 }
 
@@ -241,7 +241,7 @@ pub enum ReconfigureError {
     #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
     StorageFailed(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]
@@ -312,7 +312,7 @@ pub enum TransferError {
     #[error("the replica of this shard has stopped: {0}")]
     Stopped(String),
     /// The node is stopping.
-    #[error("the node is shutting down")]
+    #[error("{}", crate::origin::shutting_down())]
     ShuttingDown,
     /// There is no such shard on this core or node.
     #[error("there is no shard {0} here")]

@@ -19,6 +19,8 @@ pub mod limits;
 pub mod log;
 mod memory;
 mod on_demand;
+#[doc(hidden)]
+pub mod origin;
 mod pending;
 pub mod raft;
 mod replica;

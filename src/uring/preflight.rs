@@ -15,12 +15,12 @@
 use std::fmt;
 use std::fs;
 use std::io;
-use std::mem;
 use std::sync::OnceLock;
 
 use io_uring::{IoUring, Probe, opcode};
 use thiserror::Error;
 
+pub use crate::affinity::allowed_cpus;
 use crate::executor::Sockets;
 
 /// The oldest kernel that has every operation used here (`renameat` and `unlinkat` came last).
@@ -232,7 +232,7 @@ fn locked_memory(limit: u64, cores: usize, io_memory_bytes: usize) -> PreflightE
 }
 
 /// Locked memory with which every core can register all of its memory, in bytes.
-fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
+pub(crate) fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
     let per_core = RING_BYTES_PER_CORE + RINGS_PER_CORE * io_memory_bytes as u64;
     (cores as u64 * per_core).max(MEMLOCK_MIN_BYTES)
 }
@@ -301,18 +301,13 @@ fn choose_io(
     }
 }
 
-/// Checks the host for `cores` cores and raises the limit on locked memory as far as is allowed.
-/// Where the kernel does not count rings as locked, cores run with less than this asks for: the
-/// runtime then uses unregistered memory. Where io_uring is denied, they do [without](Io::Threads), and the log says so
+/// Checks the host for `cores` cores. Where io_uring is denied, they do [without](Io::Threads), and the log says so
 /// once. Blocking: for start-up only.
 ///
 /// # Errors
 /// The first thing that must be mended, if `CORACLE_IO=uring` asks for io_uring.
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightError> {
-    give_large_buffers_back();
-    raise_open_files();
-    raise_memlock(wanted(cores, io_memory_bytes));
     if IO.get().is_none() {
         let io = find_io(cores, io_memory_bytes)?;
         IO.get_or_init(|| io);
@@ -320,19 +315,9 @@ pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightErro
     Ok(())
 }
 
-/// Allocations from this size on are given back at once when they are freed.
-#[cfg(target_env = "gnu")]
-const LARGE_BUFFER_BYTES: i32 = 128 << 10;
-
-/// Has the allocator give buffers of entries and chunks back to the system when they are freed. By default it
-/// learns to keep them, and they leave holes between what lives longer: a node then needs about a quarter
-/// more than its budget.
-fn give_large_buffers_back() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: sets a parameter of the allocator; it may be called at any time.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES);
-    }
+/// Returns true if the environment forbids doing without io_uring.
+pub(crate) fn is_uring_required() -> bool {
+    std::env::var(IO_VARIABLE).is_ok_and(|wanted| wanted == "uring")
 }
 
 fn memlock() -> (u64, u64) {
@@ -351,33 +336,6 @@ pub(crate) fn open_files_max() -> u64 {
     // SAFETY: fills the structure it is given, which stays as it is if that fails.
     unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
     limit.rlim_cur
-}
-
-/// Raises the soft limit on open files, often 1,024, to the hard one. It is that low for programs that use `select`.
-fn raise_open_files() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the first call fills the structure, the second reads it.
-    unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_NOFILE, &limit);
-        }
-    }
-}
-
-/// Raises the soft limit to the hard one; a privileged process raises both to `wanted` at least.
-fn raise_memlock(wanted: u64) {
-    let (soft, hard) = memlock();
-    for hard in [hard.max(wanted), hard] {
-        if soft == hard {
-            return;
-        }
-        let limit = libc::rlimit { rlim_cur: hard, rlim_max: hard };
-        // SAFETY: reads the structure it is given.
-        if unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) } == 0 {
-            return;
-        }
-    }
 }
 
 /// Tries to make a ring and asks which operations it has.
@@ -438,7 +396,7 @@ pub(crate) struct Used {
 #[cfg(feature = "server")]
 pub(crate) fn used() -> Used {
     // SAFETY: numbers, for which zero is a value.
-    let mut usage: libc::rusage = unsafe { mem::zeroed() };
+    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: `usage` is written within its size.
     if unsafe { libc::getrusage(libc::RUSAGE_SELF, &mut usage) } != 0 {
         return Used::default();
@@ -449,44 +407,6 @@ pub(crate) fn used() -> Used {
     };
     let resident_bytes_max = usage.ru_maxrss.unsigned_abs() * 1024;
     Used { user: time(usage.ru_utime), system: time(usage.ru_stime), resident_bytes_max }
-}
-
-/// Has the calling thread run on `cpu` and no other.
-///
-/// # Errors
-/// The CPU is not there, or not allowed.
-pub(crate) fn pin(cpu: usize) -> io::Result<()> {
-    if cpu >= libc::CPU_SETSIZE as usize {
-        return Err(io::ErrorKind::InvalidInput.into());
-    }
-    // SAFETY: a CPU set is plain bits, for which all zeros is a value; the number is within it.
-    let result = unsafe {
-        let mut cpus: libc::cpu_set_t = mem::zeroed();
-        libc::CPU_SET(cpu, &mut cpus);
-        libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus)
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// The CPUs that the process may run on: those of its first thread, which is never a pinned core.
-pub(crate) fn process_cpus() -> Option<libc::cpu_set_t> {
-    // SAFETY: a CPU set is plain bits, for which all zeros is a value.
-    let mut cpus: libc::cpu_set_t = unsafe { mem::zeroed() };
-    // SAFETY: fills the set it is given, whose size it is told.
-    let result = unsafe {
-        libc::sched_getaffinity(libc::getpid(), mem::size_of::<libc::cpu_set_t>(), &mut cpus)
-    };
-    (result == 0).then_some(cpus)
-}
-
-/// Numbers of the CPUs that the process may run on; never empty.
-#[must_use]
-pub fn allowed_cpus() -> Vec<usize> {
-    let Some(cpus) = process_cpus() else { return vec![0] };
-    // SAFETY: reads bits of an initialised set, within its size.
-    let is_allowed = |cpu: &usize| unsafe { libc::CPU_ISSET(*cpu, &cpus) };
-    let allowed: Vec<usize> = (0..libc::CPU_SETSIZE as usize).filter(is_allowed).collect();
-    if allowed.is_empty() { vec![0] } else { allowed }
 }
 
 #[cfg(test)]
@@ -596,6 +516,6 @@ mod tests {
     fn this_host_is_seen() {
         let facts = probe();
         assert!(facts.kernel.is_some());
-        assert!(process_cpus().is_some());
+        assert!(crate::affinity::process_cpus().is_some());
     }
 }

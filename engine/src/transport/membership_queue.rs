@@ -13,6 +13,7 @@ use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
 use crate::limits::MEMBER_NEWS_MAX;
+use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::transport::members::{MemberRecord, PeerReport, Waiting};
 use crate::transport::wire::MemberList;
@@ -64,6 +65,7 @@ struct Inner {
     reports: ArrayQueue<PeerReport>,
     waker: AtomicWaker,
     closed: AtomicBool,
+    origin: Origin,
 }
 
 impl MembershipQueue {
@@ -75,6 +77,7 @@ impl MembershipQueue {
             reports: ArrayQueue::new(MEMBER_NEWS_MAX),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
+            origin: Origin::current(),
         }));
         (queue.clone(), MembershipEvents(queue))
     }
@@ -82,6 +85,9 @@ impl MembershipQueue {
     /// Puts news in. `false` if there is no room: they are dropped then.
     #[must_use]
     pub fn post(&self, news: MembershipEvent) -> bool {
+        if self.0.origin.is_inherited() {
+            return true; // dropped, as in a closed queue
+        }
         let posted = self.0.queue.push(news).is_ok();
         if self.0.closed.load(Ordering::SeqCst) {
             // Either we see that it is closed, or whoever closed it sees our news.
@@ -123,7 +129,7 @@ impl MembershipQueue {
         if !self.post(MembershipEvent::AskWaiting(answer)) {
             return None;
         }
-        waiting.await.ok().flatten()
+        self.0.origin.receive(waiting).await.flatten()
     }
 
     fn drop_all(&self) {
