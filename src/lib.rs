@@ -84,6 +84,9 @@ pub mod wal;
 
 pub use bytes;
 pub use client::{Client, ClientBuilder, ClientError};
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use client::{ClientEnv, LocalClient};
 pub use config::{Config, ConfigError, FailureDetector, Member, Pin};
 pub use coracle_engine::core::{
     ClusterEvent, Committed, Consistency, CoreCounters, CoreMetrics, CoreStatus, DrainReport,

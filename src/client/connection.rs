@@ -1,7 +1,7 @@
 //! The connection of a client to one core: many requests in flight, and a heartbeat that notices a silent node.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Instant;
 
 use bytes::BytesMut;
-use coracle_engine::env::{Env, StreamReader, StreamWriter};
+use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES, SILENCE_TIMEOUTS};
 use coracle_engine::wire::client::{Cause, Description, Request, Response};
 use coracle_engine::wire::is_tls;
@@ -17,19 +17,18 @@ use futures_channel::oneshot;
 use futures_util::future::try_join3;
 use futures_util::task::AtomicWaker;
 
-use super::router::before;
-use crate::executor;
+use super::env::{ClientEnv, before};
 use crate::limits::CLIENT_UNSENT_BYTES_MAX;
-use crate::runtime::{self, GlommioEnv, TcpReader, TcpWriter};
 
 /// The id of greetings and heartbeats.
 const DESCRIBE: u64 = 0;
 
-pub(super) struct Connection {
+pub(super) struct Connection<E: ClientEnv> {
+    env: E,
     /// The core, as it described itself first.
     pub(super) peer: Box<Description>,
     /// Until [`Connection::run`] takes it.
-    stream: Cell<Option<(TcpReader, TcpWriter)>>,
+    stream: Cell<Option<(E::Reader, E::Writer)>>,
     unsent: RefCell<BytesMut>,
     sender: AtomicWaker,
     last_id: Cell<u64>,
@@ -40,13 +39,11 @@ pub(super) struct Connection {
     ended: RefCell<Option<String>>,
 }
 
-impl Connection {
-    pub(super) async fn open(env: &GlommioEnv, host: &str, port: u16) -> io::Result<Self> {
-        let name = format!("{host}:{port}");
-        let addresses = blocking::unblock(move || runtime::resolve(&name)).await;
+impl<E: ClientEnv> Connection<E> {
+    pub(super) async fn open(env: &E, host: &str, port: u16) -> io::Result<Self> {
         let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
-        for address in addresses.map_err(io::Error::other)? {
-            stream = env.connect(&format!("{host}/{address}"), CONNECT_TIMEOUT).await;
+        for address in env.resolve(host, port).await? {
+            stream = env.connect(&address, CONNECT_TIMEOUT).await;
             // A refusal of TLS says more than the silence at another address would.
             if stream
                 .as_ref()
@@ -58,7 +55,7 @@ impl Connection {
         }
         let (mut reader, mut writer) = stream?;
         let greeted =
-            before(Instant::now() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer)).await;
+            before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer)).await;
         let peer = match greeted.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
             Ok(Response::Description(peer)) => peer,
             Ok(Response::Failed { text, .. }) => return Err(io::Error::other(text)),
@@ -71,6 +68,7 @@ impl Connection {
             }
         };
         Ok(Self {
+            env: env.clone(),
             peer,
             stream: Cell::new(Some((reader, writer))),
             unsent: RefCell::default(),
@@ -101,7 +99,7 @@ impl Connection {
         let (answer, response) = oneshot::channel();
         self.waiting.borrow_mut().insert(id, answer);
         self.push(id, request);
-        if let Some(Ok(response)) = before(deadline, response).await {
+        if let Some(Ok(response)) = before(&self.env, deadline, response).await {
             return response;
         }
         self.waiting.borrow_mut().remove(&id);
@@ -123,10 +121,11 @@ impl Connection {
             try_join3(self.receive(reader, learn), self.send(writer), self.watch()).await;
         self.ended.replace(Some(format!("connection lost: {error}")));
         self.unsent.take();
-        self.waiting.take();
+        // The callers wake up in the order of their requests, so that a simulation is repeatable.
+        drop(BTreeMap::from_iter(self.waiting.take()));
     }
 
-    async fn send(&self, mut writer: TcpWriter) -> io::Result<Infallible> {
+    async fn send(&self, mut writer: E::Writer) -> io::Result<Infallible> {
         loop {
             let unsent = poll_fn(|cx| {
                 self.sender.register(cx.waker());
@@ -139,7 +138,7 @@ impl Connection {
 
     async fn receive(
         &self,
-        mut reader: TcpReader,
+        mut reader: E::Reader,
         learn: impl Fn(&Description) -> Result<(), String>,
     ) -> io::Result<Infallible> {
         let mut received = BytesMut::new();
@@ -159,7 +158,7 @@ impl Connection {
 
     async fn watch(&self) -> io::Result<Infallible> {
         loop {
-            executor::sleep(self.peer.election_timeout).await;
+            self.env.sleep(self.peer.election_timeout).await;
             if self.unanswered.replace(self.unanswered.get() + 1) >= SILENCE_TIMEOUTS {
                 return Err(io::Error::other("the node is silent"));
             }
@@ -168,7 +167,10 @@ impl Connection {
     }
 }
 
-async fn greet(reader: &mut TcpReader, writer: &mut TcpWriter) -> io::Result<Response> {
+async fn greet(
+    reader: &mut impl StreamReader,
+    writer: &mut impl StreamWriter,
+) -> io::Result<Response> {
     let mut greeting = BytesMut::new();
     Request::Describe.encode(DESCRIBE, &mut greeting);
     writer.write_all(&mut vec![greeting.freeze()]).await?;
@@ -176,7 +178,7 @@ async fn greet(reader: &mut TcpReader, writer: &mut TcpWriter) -> io::Result<Res
 }
 
 async fn next_response(
-    reader: &mut TcpReader,
+    reader: &mut impl StreamReader,
     received: &mut BytesMut,
     on_bytes: impl Fn(),
 ) -> io::Result<(u64, Response)> {

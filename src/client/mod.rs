@@ -6,7 +6,10 @@
 
 mod connection;
 mod dispatch;
+mod env;
 mod error;
+#[cfg(feature = "internals")]
+mod local;
 mod router;
 mod session;
 
@@ -21,7 +24,10 @@ use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::session::Answer;
 use futures_channel::{mpsc, oneshot};
 
+pub use self::env::ClientEnv;
 pub use self::error::ClientError;
+#[cfg(feature = "internals")]
+pub use self::local::LocalClient;
 use self::router::Router;
 use crate::config::host_port;
 use crate::limits::{
@@ -95,18 +101,29 @@ impl ClientBuilder {
             addresses.into_iter().map(|text| host_port(&text).ok_or(ClientError::Address(text)));
         let seeds = seeds.collect::<Result<_, _>>()?;
         let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
-        let started = runtime::spawn_network_thread("coracle-client", move |env| async move {
-            let router = Router::new(env.with_tls(None, tls), seeds);
-            let shards = match router.bootstrap(Instant::now() + timeout).await {
-                Ok(shards) => shards,
-                Err(error) => return drop(answer.send(Err(error))),
-            };
-            let (jobs, queue) = mpsc::unbounded();
-            drop(answer.send(Ok(Client { jobs, queued_bytes: Arc::default(), shards, timeout })));
-            dispatch::run(router, queue).await;
+        let started = runtime::spawn_network_thread("coracle-client", move |env| {
+            run(env.with_tls(None, tls), seeds, timeout, answer)
         });
         started.map(|()| pending).map_err(|error| ClientError::Start(error.to_string()))
     }
+}
+
+/// Connects, sends the handle to `answer`, and serves it until all its clones are dropped.
+async fn run(
+    env: impl ClientEnv,
+    seeds: Vec<(String, u16)>,
+    timeout: Duration,
+    answer: Reply<Client>,
+) {
+    let deadline = env.instant() + timeout;
+    let router = Router::new(env, seeds);
+    let shards = match router.bootstrap(deadline).await {
+        Ok(shards) => shards,
+        Err(error) => return drop(answer.send(Err(error))),
+    };
+    let (jobs, queue) = mpsc::unbounded();
+    drop(answer.send(Ok(Client { jobs, queued_bytes: Arc::default(), shards, timeout })));
+    dispatch::run(router, queue).await;
 }
 
 const THREAD_ENDED: &str = "the thread of the client has ended";
@@ -201,12 +218,22 @@ impl Client {
         payload: Bytes,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
+        self.submit_at(Instant::now(), shard, payload, kind)
+    }
+
+    fn submit_at<T>(
+        &self,
+        now: Instant,
+        shard: ShardId,
+        payload: Bytes,
+        kind: impl FnOnce(Reply<T>) -> Kind,
+    ) -> Pending<T, ClientError> {
         let permit = match self.admit(shard, payload.len()) {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };
         let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        let deadline = Instant::now() + self.timeout;
+        let deadline = now + self.timeout;
         // If the thread has ended, the job is dropped, and that completes `pending`.
         drop(self.jobs.unbounded_send(Job {
             shard,

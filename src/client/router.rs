@@ -8,8 +8,7 @@
 //! | the deadline, after it was sent | outcome unknown | unavailable |
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
-use std::pin::pin;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -20,34 +19,37 @@ use coracle_engine::members::MemberTable;
 use coracle_engine::wire::client::{Cause, Description, Request, Response};
 use coracle_engine::{CoreId, NodeId, ShardId};
 use futures_util::FutureExt;
-use futures_util::future::{Either, LocalBoxFuture, Shared, select, select_ok};
+use futures_util::future::{LocalBoxFuture, Shared, select_ok};
 
 use super::ClientError;
 use super::connection::Connection;
-use crate::executor;
+use super::env::{ClientEnv, before};
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
-use crate::runtime::GlommioEnv;
 
 /// Host and port.
 type Address = (String, u16);
 /// One attempt to connect, shared by all requests that need it.
-type Dial = Shared<LocalBoxFuture<'static, Result<Rc<Connection>, String>>>;
+type Dial<E> = Shared<LocalBoxFuture<'static, Result<Rc<Connection<E>>, String>>>;
 
 /// The members of the cluster, and the connections to their cores.
-pub(super) struct Router {
-    env: GlommioEnv,
+pub(super) struct Router<E: ClientEnv> {
+    env: E,
     seeds: Vec<Address>,
     identity: Cell<Option<ClusterIdentity>>,
     members: RefCell<MemberTable>,
     /// The node that answered first; each route begins there.
     nearest: Cell<NodeId>,
-    dials: RefCell<HashMap<Address, Dial>>,
+    dials: RefCell<BTreeMap<Address, Dial<E>>>,
 }
 
-impl Router {
-    pub(super) fn new(env: GlommioEnv, seeds: Vec<Address>) -> Rc<Self> {
+impl<E: ClientEnv> Router<E> {
+    pub(super) fn new(env: E, seeds: Vec<Address>) -> Rc<Self> {
         let (identity, members, dials) = Default::default();
         Rc::new(Self { env, seeds, identity, members, nearest: Cell::new(NodeId(0)), dials })
+    }
+
+    pub(super) fn env(&self) -> &E {
+        &self.env
     }
 
     /// Waits until one of the seeds answers, and returns the number of shards.
@@ -56,11 +58,11 @@ impl Router {
         let insist = async |seed: &Address| {
             let mut backoff = Backoff::default();
             loop {
-                match before(deadline, self.dial(seed.clone())).await.ok_or(())? {
+                match before(&self.env, deadline, self.dial(seed.clone())).await.ok_or(())? {
                     Ok(connection) => return Ok(connection),
                     Err(text) => failure.replace(text),
                 };
-                backoff.pause(deadline).await;
+                backoff.pause(&self.env, deadline).await;
             }
         };
         let first = select_ok(self.seeds.iter().map(|seed| Box::pin(insist(seed)))).await;
@@ -69,11 +71,11 @@ impl Router {
         Ok(connection.peer.shards)
     }
 
-    fn dial(self: &Rc<Self>, address: Address) -> Dial {
+    fn dial(self: &Rc<Self>, address: Address) -> Dial<E> {
         let mut dials = self.dials.borrow_mut();
         let dial = dials.entry(address).or_insert_with_key(|address| {
             let dial = self.connect(address.clone()).boxed_local().shared();
-            executor::spawn(self.clone().maintain(address.clone(), dial.clone()));
+            self.env.spawn(self.clone().maintain(address.clone(), dial.clone()));
             dial
         });
         dial.clone()
@@ -82,7 +84,7 @@ impl Router {
     fn connect(
         self: &Rc<Self>,
         (host, port): Address,
-    ) -> impl Future<Output = Result<Rc<Connection>, String>> + use<> {
+    ) -> impl Future<Output = Result<Rc<Connection<E>>, String>> + use<E> {
         // The router owns this future, so a strong reference would keep both, and their sockets, for ever.
         let (env, router) = (self.env.clone(), Rc::downgrade(self));
         async move {
@@ -99,12 +101,12 @@ impl Router {
     }
 
     /// Runs a connection, and forgets it when it has ended.
-    async fn maintain(self: Rc<Self>, address: Address, dial: Dial) {
+    async fn maintain(self: Rc<Self>, address: Address, dial: Dial<E>) {
         if let Ok(connection) = dial.await {
             connection.run(|description| self.learn(description)).await;
         }
         // Requests see the failure meanwhile, and do not each dial a node that is down.
-        executor::sleep(CLIENT_PAUSE_MAX).await;
+        self.env.sleep(CLIENT_PAUSE_MAX).await;
         self.dials.borrow_mut().remove(&address);
     }
 
@@ -126,7 +128,7 @@ impl Router {
         self: &Rc<Self>,
         node: NodeId,
         shard: ShardId,
-    ) -> Result<Rc<Connection>, String> {
+    ) -> Result<Rc<Connection<E>>, String> {
         let member = self.members.borrow().get(node).cloned();
         let member =
             member.ok_or_else(|| format!("the address of node {node} is not known yet"))?;
@@ -151,25 +153,29 @@ impl Router {
 }
 
 /// The node to which a kind of request goes next.
-struct Target {
+struct Target<E: ClientEnv> {
     node: Cell<NodeId>,
-    connection: RefCell<Option<Rc<Connection>>>,
+    connection: RefCell<Option<Rc<Connection<E>>>>,
 }
 
 /// The way to one shard.
-pub(super) struct Route {
-    router: Rc<Router>,
+pub(super) struct Route<E: ClientEnv> {
+    router: Rc<Router<E>>,
     shard: ShardId,
-    leader: Target,
-    replica: Target,
+    leader: Target<E>,
+    replica: Target<E>,
     /// The latest failure since the last success, for requests that time out.
     failure: RefCell<Option<String>>,
 }
 
-impl Route {
-    pub(super) fn new(router: Rc<Router>, shard: ShardId) -> Self {
+impl<E: ClientEnv> Route<E> {
+    pub(super) fn new(router: Rc<Router<E>>, shard: ShardId) -> Self {
         let target = || Target { node: router.nearest.clone(), connection: RefCell::default() };
         Self { leader: target(), replica: target(), router, shard, failure: RefCell::default() }
+    }
+
+    pub(super) fn env(&self) -> &E {
+        &self.router.env
     }
 
     pub(super) fn shard(&self) -> ShardId {
@@ -220,14 +226,14 @@ impl Route {
 
     async fn call(
         &self,
-        target: &Target,
+        target: &Target<E>,
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, ClientError> {
         let mut backoff = Backoff::default();
         loop {
             let node = target.node.get();
-            let response = match before(deadline, self.connection(target, node)).await {
+            let response = match before(self.env(), deadline, self.connection(target, node)).await {
                 None => return Err(self.unavailable()),
                 Some(Ok(connection)) => connection.call(request, deadline).await,
                 Some(Err(text)) => Response::Failed { cause: Cause::Elsewhere, leader: None, text },
@@ -251,13 +257,17 @@ impl Route {
                     return Err(ClientError::OutcomeUnknown(text.into()));
                 }
                 Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => {
-                    backoff.pause(deadline).await
+                    backoff.pause(self.env(), deadline).await
                 }
             }
         }
     }
 
-    async fn connection(&self, target: &Target, node: NodeId) -> Result<Rc<Connection>, String> {
+    async fn connection(
+        &self,
+        target: &Target<E>,
+        node: NodeId,
+    ) -> Result<Rc<Connection<E>>, String> {
         let cached = target.connection.borrow().clone();
         if let Some(cached) = cached.filter(|cached| cached.peer.node == node && cached.is_open()) {
             return Ok(cached);
@@ -275,17 +285,8 @@ const MISMATCH: &str = "the response of the node does not fit the request";
 pub(super) struct Backoff(Duration);
 
 impl Backoff {
-    pub(super) async fn pause(&mut self, deadline: Instant) {
-        before(deadline, executor::sleep(self.0)).await;
+    pub(super) async fn pause(&mut self, env: &impl ClientEnv, deadline: Instant) {
+        before(env, deadline, env.sleep(self.0)).await;
         self.0 = (self.0 * 2).clamp(CLIENT_PAUSE_MIN, CLIENT_PAUSE_MAX);
-    }
-}
-
-/// Runs `work` until the deadline. After the deadline it is not started.
-pub(super) async fn before<T>(deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
-    let left = deadline.checked_duration_since(Instant::now())?;
-    match select(pin!(work), pin!(executor::sleep(left))).await {
-        Either::Left((result, _)) => Some(result),
-        Either::Right(_) => None,
     }
 }

@@ -14,7 +14,8 @@ use futures_util::future::join_all;
 use futures_util::lock::Mutex;
 
 use super::ClientError;
-use super::router::{Backoff, Route, before};
+use super::env::{ClientEnv, before};
+use super::router::{Backoff, Route};
 
 /// Room for the header of a request: a tag and three numbers.
 const HEADER_BYTES_MAX: usize = 32;
@@ -31,7 +32,7 @@ pub(super) struct SessionPool {
 impl SessionPool {
     pub(super) async fn propose(
         &self,
-        route: &Route,
+        route: &Route<impl ClientEnv>,
         payload: &[u8],
         deadline: Instant,
     ) -> Result<Answer, ClientError> {
@@ -49,14 +50,14 @@ impl SessionPool {
 
     async fn begin(
         &self,
-        route: &Route,
+        route: &Route<impl ClientEnv>,
         payload: &[u8],
         deadline: Instant,
     ) -> Result<Request, ClientError> {
         if let Some(request) = self.try_begin(payload) {
             return Ok(request);
         }
-        let opening = before(deadline, self.opening.lock()).await;
+        let opening = before(route.env(), deadline, self.opening.lock()).await;
         let _opening = opening.ok_or_else(|| route.unavailable())?;
         loop {
             if let Some(request) = self.try_begin(payload) {
@@ -83,7 +84,7 @@ impl SessionPool {
     }
 
     /// Frees the sessions on the shard. Those that it misses expire.
-    pub(super) async fn close(&self, route: &Route, deadline: Instant) {
+    pub(super) async fn close(&self, route: &Route<impl ClientEnv>, deadline: Instant) {
         let entries = self.sessions.take().into_iter().map(|session| session.borrow().close());
         join_all(entries.map(|entry| route.propose(entry, deadline))).await;
     }
@@ -100,7 +101,7 @@ impl Request {
     /// Sends it until it is answered. `None` if its session has expired and it was certainly not applied.
     async fn finish(
         mut self,
-        route: &Route,
+        route: &Route<impl ClientEnv>,
         deadline: Instant,
     ) -> Result<Option<Answer>, ClientError> {
         let unknown = |error: &dyn ToString| ClientError::OutcomeUnknown(error.to_string().into());
@@ -130,7 +131,7 @@ impl Request {
                 }
                 Err(error) => return Err(error),
             }
-            backoff.pause(deadline).await;
+            backoff.pause(route.env(), deadline).await;
         }
     }
 }

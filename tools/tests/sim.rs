@@ -10,11 +10,10 @@ use std::path::PathBuf;
 
 use coracle_tools::repository_root;
 use coracle_tools::sim::campaign::run_caught;
-use coracle_tools::sim::sessions::WithSessions;
-use coracle_tools::sim::{Campaign, Failed, Plan, Report, run};
+use coracle_tools::sim::{Campaign, Failed, Plan, Report, Scope};
 
 fn runner(plan: &Plan, story: bool) -> Report {
-    run(plan, &WithSessions::make, story)
+    Scope::Engine.run(plan, story)
 }
 
 fn simulate(plan: &Plan) -> Report {
@@ -102,18 +101,53 @@ fn what_a_stalled_leader_led_is_led_elsewhere_within_two_election_timeouts() {
 fn the_first_seeds_violate_nothing() {
     let mut campaign = Campaign::of(number_from_env("CORACLE_SEEDS").unwrap_or(150));
     campaign.first_seed = number_from_env("CORACLE_SEED").unwrap_or(0);
-    match campaign.check(WithSessions::make) {
-        Ok(total) => println!("{total}"),
-        Err(found) => panic!("\n{found}\nreplay: cargo sim --seed {}\n", found.failed.seed),
+    let runner = |plan: &Plan, story| Scope::of(plan.seed).run(plan, story);
+    let total = campaign.run_plans(&|seed| Scope::of(seed).draw(seed), &runner, &|_| {});
+    println!("{total}");
+    if let Some(failed) = total.failures.iter().min_by_key(|failed| failed.seed) {
+        panic!("\n{failed}\nreplay and shrink: cargo sim --first-seed {} --seeds 1\n", failed.seed);
     }
+    assert!(total.connection_seeds() >= total.seeds / 4);
+}
+
+/// A workload whose commands are all refused would violate nothing either.
+#[test]
+fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
+    let scope = Scope::Connections;
+    let mut missing = BTreeSet::from([
+        "resp.reads",
+        "resp.writes",
+        "resp.long_replies",
+        "resp.moved",
+        "resp.transactions",
+        "resp.watch_held",
+        "resp.watch_aborted",
+        "resp.watch_failed",
+        "resp.once_duplicate",
+        "kv.expired",
+        "kv.flushed",
+        "client.propose",
+        "client.propose_once",
+        "client.query",
+        "client.unknown",
+    ]);
+    for seed in 0..200 {
+        let counts = scope.run(&scope.draw(seed), false).faults;
+        missing.retain(|name| !counts.contains_key(name));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("never happened: {missing:?}");
 }
 
 #[test]
 fn the_same_seed_goes_the_same_way_whether_its_story_is_told_or_not() {
     let mut hashes = BTreeSet::new();
     for seed in 0..15 {
-        let plan = Plan::draw(seed);
-        let (first, second) = (simulate(&plan), run_caught(&plan, &runner, true));
+        let scope = Scope::of(seed);
+        let plan = scope.draw(seed);
+        let (first, second) = (scope.run(&plan, false), scope.run(&plan, true));
         assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} goes two ways");
         assert_eq!((first.polls, first.faults), (second.polls, second.faults), "seed {seed}");
         hashes.insert(first.trace_hash);

@@ -8,8 +8,7 @@ use std::time::Duration;
 use clap::Parser;
 use coracle_tools::sim::campaign::{Campaign, Failed, Total, run_caught};
 use coracle_tools::sim::plan::Plan;
-use coracle_tools::sim::run::{Report, run};
-use coracle_tools::sim::sessions::WithSessions;
+use coracle_tools::sim::scope::Scope;
 use coracle_tools::sim::shrink::shrink;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
@@ -36,6 +35,10 @@ struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     first_seed: u64,
+    /// Run the connection layer (the RESP server and the client library) for every seed, or for the plan. Without
+    /// this, one seed in four does.
+    #[arg(long)]
+    connections: bool,
     /// Begin no seed after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -56,10 +59,21 @@ struct Args {
     tail: Option<usize>,
 }
 
+impl Args {
+    /// What is run for a seed.
+    fn scope(&self, seed: u64) -> Scope {
+        match (self.connections, &self.plan) {
+            (true, _) => Scope::Connections,
+            (false, Some(_)) => Scope::Engine,
+            (false, None) => Scope::of(seed),
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
     let single = match (&args.seed, &args.plan) {
-        (Some(seed), _) => Some(Ok(Plan::draw(*seed))),
+        (Some(seed), _) => Some(Ok(args.scope(*seed).draw(*seed))),
         (None, Some(path)) => Some(read_plan(path)),
         (None, None) => None,
     };
@@ -73,10 +87,6 @@ fn main() -> ExitCode {
     }
 }
 
-fn runner(plan: &Plan, story: bool) -> Report {
-    run(plan, &WithSessions::make, story)
-}
-
 fn read_plan(path: &Path) -> Result<Plan, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
@@ -85,7 +95,7 @@ fn read_plan(path: &Path) -> Result<Plan, String> {
 
 fn tell(args: &Args, plan: &Plan) -> ExitCode {
     println!("{}", toml::to_string(plan).unwrap_or_default());
-    let report = run_caught(plan, &runner, true);
+    let report = run_caught(plan, &|plan, story| args.scope(plan.seed).run(plan, story), true);
     let skipped = args.tail.map_or(0, |tail| report.story.len().saturating_sub(tail));
     for line in &report.story[skipped..] {
         println!("{line}");
@@ -130,7 +140,9 @@ fn campaign(args: &Args) -> ExitCode {
     if !std::io::stderr().is_terminal() {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    let total = campaign.run(&runner, &|total| {
+    let draw = |seed| args.scope(seed).draw(seed);
+    let runner = |plan: &Plan, story| args.scope(plan.seed).run(plan, story);
+    let total = campaign.run_plans(&draw, &runner, &|total| {
         bar.set_position(total.seeds);
         bar.set_message(format!(
             "{:.0} a minute, {:.1} simulated hours, {} failed",
@@ -161,7 +173,13 @@ fn campaign(args: &Args) -> ExitCode {
             })
             .collect();
         let seconds = total.elapsed.as_secs_f64();
-        println!("{}", json!({ "seeds": total.seeds, "failures": list, "seconds": seconds }));
+        let summary = json!({
+            "seeds": total.seeds,
+            "connection_seeds": total.connection_seeds(),
+            "failures": list,
+            "seconds": seconds,
+        });
+        println!("{summary}");
     }
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -177,6 +195,7 @@ fn summarise(total: &Total) {
         total.hours_per_minute(),
         total.simulated.as_secs_f64() / 3600.0
     );
+    println!("{} seeds ran the connection layer", total.connection_seeds());
     let [replied, refused, unknown] = total.requests;
     println!("requests: {replied} answered, {refused} refused, {unknown} unknown");
     println!("faults:");
@@ -218,18 +237,21 @@ fn commit() -> String {
 fn explain(args: &Args, failed: &Failed) {
     let options: Vec<String> = std::env::args().skip(1).collect();
     println!("\ncommit: {}, options: {}", commit(), options.join(" "));
-    println!("replay: cargo sim --seed {}", failed.seed);
+    let scope = args.scope(failed.seed);
+    let flag = if scope == Scope::Connections { " --connections" } else { "" };
+    println!("replay: cargo sim{flag} --seed {}", failed.seed);
     if args.shrink_runs == 0 || failed.failure.invariant == "determinism" {
         return;
     }
-    let plan = Plan::draw(failed.seed);
+    let plan = scope.draw(failed.seed);
+    let runner = |plan: &Plan, story| scope.run(plan, story);
     let shrunk = shrink(&plan, &failed.failure, &runner, args.shrink_runs);
     let path = args.out.join(format!("seed-{}.toml", failed.seed));
     let text = shrunk.to_toml();
     let written = std::fs::create_dir_all(&args.out).and_then(|()| std::fs::write(&path, &text));
     match written {
         Ok(()) => println!(
-            "shrunk in {} runs to {} faults: cargo sim --plan {}",
+            "shrunk in {} runs to {} faults: cargo sim{flag} --plan {}",
             shrunk.runs,
             shrunk.plan.faults.len(),
             path.display()

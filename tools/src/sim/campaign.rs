@@ -130,6 +130,12 @@ impl Total {
         }
     }
 
+    /// Seeds that ran the connection layer.
+    #[must_use]
+    pub fn connection_seeds(&self) -> u64 {
+        self.faults.get(super::connections::RUNS).copied().unwrap_or(0)
+    }
+
     /// Seeds in a minute.
     #[must_use]
     pub fn seeds_per_minute(&self) -> f64 {
@@ -192,6 +198,16 @@ impl Campaign {
 
     /// Runs the seeds; `progress` is told after each one.
     pub fn run(&self, runner: &Runner<'_>, progress: &(dyn Fn(&Total) + Sync)) -> Total {
+        self.run_plans(&Plan::draw, runner, progress)
+    }
+
+    /// As [`Campaign::run`], with the plan that `draw` makes of each seed.
+    pub fn run_plans(
+        &self,
+        draw: &(dyn Fn(u64) -> Plan + Sync),
+        runner: &Runner<'_>,
+        progress: &(dyn Fn(&Total) + Sync),
+    ) -> Total {
         let began = Instant::now();
         let next = AtomicU64::new(0);
         let stop = AtomicBool::new(false);
@@ -207,7 +223,7 @@ impl Campaign {
                             break;
                         }
                         let seed = self.first_seed.wrapping_add(number);
-                        let (report, repeated) = run_seed(seed, runner);
+                        let (report, repeated) = run_seed(&draw(seed), runner);
                         if report.failure.is_some() && self.until_failure {
                             stop.store(true, Ordering::Relaxed);
                         }
@@ -224,12 +240,11 @@ impl Campaign {
     }
 }
 
-fn run_seed(seed: u64, runner: &Runner<'_>) -> (Report, bool) {
-    let plan = Plan::draw(seed);
-    let mut report = run_caught(&plan, runner, false);
-    let repeated = seed.is_multiple_of(REPEATED_ONE_IN) && report.failure.is_none();
+fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
+    let mut report = run_caught(plan, runner, false);
+    let repeated = plan.seed.is_multiple_of(REPEATED_ONE_IN) && report.failure.is_none();
     if repeated {
-        let again = run_caught(&plan, runner, false);
+        let again = run_caught(plan, runner, false);
         if again.trace_hash != report.trace_hash {
             report.failure = Some(Failure {
                 invariant: "determinism".to_owned(),

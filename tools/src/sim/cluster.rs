@@ -4,10 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle::server::{Server, ServerOptions};
 use coracle_engine::core::{
     Core, CoreConfig, CoreHandle, Mailbox, MemberUpdate, MembershipEvents, MembershipQueue,
     OpenError, RemoteCore,
 };
+use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
 use coracle_engine::{CoreId, NodeId, ShardId, StateMachine};
 use fastrand::Rng;
@@ -99,6 +101,8 @@ pub struct Cluster {
     checks: Checks,
     machines: Rc<dyn Fn(NodeId, ShardId) -> Box<dyn StateMachine>>,
     random: Rng,
+    /// Whether each core runs the RESP server.
+    serves: bool,
 }
 
 impl Cluster {
@@ -143,7 +147,13 @@ impl Cluster {
             checks: checks.clone(),
             machines,
             random: world.rng_for("cluster"),
+            serves: false,
         }
+    }
+
+    /// Runs the RESP server on every core that starts from now on.
+    pub fn serve_clients(&mut self) {
+        self.serves = true;
     }
 }
 
@@ -308,12 +318,15 @@ impl Cluster {
             let env = SimEnv::new(world, net, (host, process), node.clock.clone(), random);
             let disk = node.disks[core].clone();
             let (report, checks) = (node.report.clone(), self.checks.clone());
-            let (machines, id) = (self.machines.clone(), node.id);
+            let (machines, id, serves) = (self.machines.clone(), node.id, self.serves);
             self.world.spawn(process, async move {
-                match Core::open(env, disk, config, &|shard| machines(id, shard)).await {
+                match Core::open(env.clone(), disk, config, &|shard| machines(id, shard)).await {
                     Ok(mut opened) => {
                         opened.observe(checks.observer());
                         report.handles.borrow_mut()[core] = Some(opened.handle());
+                        if serves {
+                            env.spawn(serve(env.clone(), opened.handle()));
+                        }
                         opened.run().await;
                         report.ended.set(report.ended.get() + 1);
                     }
@@ -578,6 +591,11 @@ impl Cluster {
         }
         Ok(news)
     }
+}
+
+async fn serve(env: SimEnv, core: CoreHandle) {
+    let server = Server::bind(env, core.clone(), ServerOptions::default()).await;
+    server.expect("the client port of a core is free").run(core.stopping()).await;
 }
 
 fn refusal(error: &OpenError) -> Refusal {

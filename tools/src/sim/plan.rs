@@ -338,6 +338,23 @@ impl Plan {
         settings.seals_snapshots = has_room && rng.f64() < 0.4;
         Self { seed, settings, faults }
     }
+
+    /// Draws a plan for a run of the [connection layer](super::connections): a small cluster, a short time, and busy
+    /// clients.
+    #[must_use]
+    pub fn draw_for_connections(seed: u64) -> Self {
+        let rng = &mut Rng::with_seed(super::world::derive(seed, "connections"));
+        let settings = Settings::draw_for_connections(rng);
+        let mut faults = draw_faults(rng, &settings);
+        if settings.nodes > 1 && rng.bool() {
+            faults.extend(move_leadership(rng, &settings));
+        }
+        // With more, the clients would hardly get anything done.
+        rng.shuffle(&mut faults);
+        faults.truncate(8);
+        faults.sort_by_key(|timed| timed.at_ms);
+        Self { seed, settings, faults }
+    }
 }
 
 fn draw_faults(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {

@@ -36,6 +36,7 @@ use fastrand::Rng;
 use super::checks::decides;
 use super::client::{Clients, Tally};
 use super::cluster::{Cluster, Health, News};
+use super::connections::Users;
 use super::disk::SimDevice;
 use super::full_log;
 use super::net::{FrameRates, HostId, Net, NetWeather};
@@ -131,6 +132,8 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     clients: Rc<Clients<W>>,
+    /// In a run of the connection layer, these do the work in place of `clients`.
+    users: Option<Rc<Users>>,
     workload: Rc<RefCell<W>>,
     settings: Settings,
     agenda: BTreeMap<(Duration, u64), Due>,
@@ -155,7 +158,7 @@ pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, stor
         }
         alone.push(report);
     }
-    let mut report = run_cluster(plan, make, story);
+    let mut report = run_cluster(plan, make, &|_, _| None, story);
     for other in alone {
         report.trace_hash ^= other.trace_hash;
         report.polls += other.polls;
@@ -166,9 +169,11 @@ pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, stor
     report
 }
 
-fn run_cluster<W: Workload>(
+/// Runs the cluster of a plan. If `users` returns some, the nodes run the RESP server for them.
+pub(super) fn run_cluster<W: Workload>(
     plan: &Plan,
     make: &dyn Fn(&Settings, &World) -> W,
+    users: &dyn Fn(&W, &Net) -> Option<Rc<Users>>,
     story: bool,
 ) -> Report {
     let world = World::new(plan.seed);
@@ -179,6 +184,10 @@ fn run_cluster<W: Workload>(
         world.shuffle_tasks();
     }
     let mut driver = Driver::new(&world, plan, make);
+    driver.users = users(&driver.workload.borrow(), &driver.net);
+    if driver.users.is_some() {
+        driver.cluster.borrow_mut().serve_clients();
+    }
     if story {
         driver.net.tell_arrivals();
     }
@@ -192,7 +201,7 @@ fn run_cluster<W: Workload>(
         simulated: world.now(),
         polls: world.polls(),
         faults: world.counts(),
-        tally: driver.clients.tally(),
+        tally: driver.users.as_ref().map_or_else(|| driver.clients.tally(), |users| users.tally()),
         story: world.take_story(),
     };
     world.end();
@@ -246,6 +255,7 @@ impl<W: Workload> Driver<W> {
             programs,
             operators,
             clients,
+            users: None,
             workload,
             settings,
             agenda: BTreeMap::new(),
@@ -286,6 +296,9 @@ impl<W: Workload> Driver<W> {
     }
 
     fn start_clients(&self, first: u32, operations: u32, end: Duration) {
+        if let Some(users) = &self.users {
+            return users.start(first, operations, end);
+        }
         let think_max = Duration::from_millis(self.settings.think_ms_max);
         for client in first..first + self.settings.clients {
             self.clients.start(client, operations, think_max, end);
@@ -351,7 +364,10 @@ impl<W: Workload> Driver<W> {
         let deadline = self.world.now() + self.patience();
         self.start_clients(first_client, 3, deadline);
         self.clients.start_final_reads(first_client + 500);
-        if !self.advance(deadline, |driver| driver.clients.are_done())? {
+        let are_done = |driver: &Self| {
+            driver.clients.are_done() && driver.users.as_ref().is_none_or(|users| users.are_done())
+        };
+        if !self.advance(deadline, are_done)? {
             let message = format!(
                 "clients got no answer within {:?} although a majority was healthy and connected: {}",
                 self.patience(),
@@ -477,6 +493,9 @@ impl<W: Workload> Driver<W> {
             }
             if let Some(wrong) = self.clients.take_wrong() {
                 return Err(self.failure("answer", wrong));
+            }
+            if let Some(wrong) = self.users.as_ref().and_then(|users| users.take_wrong()) {
+                return Err(self.failure(wrong.invariant, wrong.message));
             }
             if step == Step::Stuck {
                 let message = "tasks wake each other without end".to_owned();

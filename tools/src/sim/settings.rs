@@ -275,6 +275,49 @@ impl Settings {
         }
     }
 
+    /// Draws the settings for a run of the connection layer.
+    pub(super) fn draw_for_connections(rng: &mut Rng) -> Self {
+        let usual = Self::draw(rng);
+        let nodes = one_of(rng, &[1, 2, 3, 3, 3, 3]);
+        let (cores, shards) = one_of(rng, &[(1, 1), (1, 1), (1, 1), (1, 2), (1, 2), (2, 2)]);
+        let election_timeout_ms = rng.u64(150..=400);
+        let chaos_ms = election_timeout_ms * rng.u64(8..=16);
+        let operations = rng.u32(15..=30);
+        let think_ms_max = 2 * chaos_ms / u64::from(operations);
+        let mut settings = Self {
+            nodes,
+            cores: vec![cores; nodes as usize],
+            shards,
+            election_timeout_ms,
+            heartbeat_interval_ms: election_timeout_ms / 3,
+            segment_bytes: 128 << 10,
+            spares: 1,
+            batch_bytes_max: 64 << 10,
+            wal_buffer_bytes_max: 128 << 10,
+            tight_limits: rng.f64() < 0.25,
+            clients: rng.u32(3..=5),
+            operations,
+            think_ms_max,
+            // Connections only race if they send at about the same time.
+            burst_ms: think_ms_max,
+            value_bytes_max: one_of(rng, &[2500, 2500, 2500, 17_000]),
+            chaos_ms,
+            flush_ms_max: one_of(rng, &[0, 2, 5, 10]),
+            tiers: TierSettings {
+                disk_bytes_max: 0,
+                snapshot_log_bytes: log_uniform(rng, 10_000, 200_000),
+                snapshot_interval_ms: 0,
+                transfer_bytes_per_s: 0,
+                chunk_bytes: 20_000,
+                ..usual.tiers.clone()
+            },
+            ..usual
+        };
+        settings.draw_leadership(rng);
+        settings.draw_liveness(rng);
+        settings
+    }
+
     /// Draws nodes that may join.
     pub fn draw_joiners(&mut self, rng: &mut Rng) {
         let most_cores = self.cores.iter().copied().max().unwrap_or(1);

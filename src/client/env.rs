@@ -1,0 +1,46 @@
+//! What a client needs from its surroundings, so that the simulator can run it.
+
+use std::io;
+use std::pin::pin;
+use std::time::Instant;
+
+use coracle_engine::env::Env;
+use futures_util::future::{Either, select};
+
+use crate::runtime::{self, GlommioEnv};
+
+/// An [`Env`] that also has a clock for deadlines and resolves names.
+#[allow(async_fn_in_trait)] // the futures stay on the thread of the client
+pub trait ClientEnv: Env {
+    /// The current time. It advances at the rate of [`Env::now`].
+    fn instant(&self) -> Instant;
+
+    /// The addresses of a host, in the form that [`Env::connect`] takes.
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>>;
+}
+
+impl ClientEnv for GlommioEnv {
+    fn instant(&self) -> Instant {
+        Instant::now()
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
+        let name = format!("{host}:{port}");
+        let addresses = blocking::unblock(move || runtime::resolve(&name)).await;
+        let addresses = addresses.map_err(io::Error::other)?;
+        Ok(addresses.iter().map(|address| format!("{host}/{address}")).collect())
+    }
+}
+
+/// Runs `work` until the deadline. From the deadline on it is not started.
+pub(super) async fn before<T>(
+    env: &impl ClientEnv,
+    deadline: Instant,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let left = deadline.checked_duration_since(env.instant()).filter(|left| !left.is_zero())?;
+    match select(pin!(work), pin!(env.sleep(left))).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(_) => None,
+    }
+}

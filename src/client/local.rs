@@ -1,0 +1,52 @@
+//! [`LocalClient`]: a [`Client`] without a thread of its own, for the simulator.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_engine::ShardId;
+use coracle_engine::core::{Committed, Consistency, Pending};
+use coracle_engine::session::Answer;
+
+use super::env::ClientEnv;
+use super::{Client, ClientError, Kind, THREAD_ENDED, run};
+
+/// A [`Client`] whose tasks, clock and network are those of `E`.
+pub struct LocalClient<E> {
+    env: E,
+    client: Client,
+}
+
+#[allow(clippy::missing_errors_doc)] // as the methods of `Client`
+impl<E: ClientEnv> LocalClient<E> {
+    /// As [`Client::connect`]; `seeds` are hosts and peer ports.
+    pub async fn connect(
+        env: E,
+        seeds: Vec<(String, u16)>,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let (answer, pending) = Pending::channel(ClientError::Start(THREAD_ENDED.to_owned()));
+        env.spawn(run(env.clone(), seeds, timeout, answer));
+        Ok(Self { env, client: pending.await? })
+    }
+
+    /// As [`Client::propose`].
+    pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ClientError> {
+        self.client.submit_at(self.env.instant(), shard, payload, Kind::Propose)
+    }
+
+    /// As [`Client::propose_once`].
+    pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
+        self.client.submit_at(self.env.instant(), shard, payload, Kind::ProposeOnce)
+    }
+
+    /// As [`Client::query`].
+    pub fn query(
+        &self,
+        shard: ShardId,
+        request: Bytes,
+        consistency: Consistency,
+    ) -> Pending<Bytes, ClientError> {
+        let kind = |answer| Kind::Query(consistency, answer);
+        self.client.submit_at(self.env.instant(), shard, request, kind)
+    }
+}

@@ -1,0 +1,130 @@
+//! Runs of the connection layer: the real RESP server on every core, and the real client library.
+//!
+//! Simulated Redis clients (`resp`) send the pipelines that `script` draws over the simulated network, and `library`
+//! calls [`coracle::Client`]. They share a few keys per shard (`model`). The state machines report every committed entry
+//! (`witness`), and `history` checks each entry and each reply against the order of the log.
+
+mod history;
+mod library;
+mod model;
+mod resp;
+mod script;
+mod witness;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use self::history::{History, Wrong};
+use self::script::Mix;
+use self::witness::Witnessed;
+use super::campaign::run_caught;
+use super::client::Tally;
+use super::cluster::CLIENTS;
+use super::env::SimEnv;
+use super::net::{HostId, Net};
+use super::plan::Plan;
+use super::run::{Report, run_cluster};
+use super::settings::Settings;
+use super::world::World;
+
+/// The counter of these runs.
+pub(super) const RUNS: &str = "connections.runs";
+
+/// The host of the first client; those of nodes are below it.
+const FIRST_HOST: u16 = 100;
+
+/// Runs a plan, usually one from [`Plan::draw_for_connections`]. `story` keeps a readable account.
+#[must_use]
+pub fn run(plan: &Plan, story: bool) -> Report {
+    let runner = |plan: &Plan, story| {
+        let users = |workload: &Witnessed, net: &Net| {
+            Some(Users::new(net, &plan.settings, workload.history()))
+        };
+        run_cluster(plan, &Witnessed::make, &users, story)
+    };
+    // The server keeps state per thread, such as the length of its longest value. No run may inherit it from another.
+    std::thread::scope(|scope| scope.spawn(|| run_caught(plan, &runner, story)).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// What all clients of a run share.
+pub(super) struct Users {
+    world: World,
+    net: Net,
+    settings: Settings,
+    mix: Mix,
+    history: Rc<RefCell<History>>,
+    tally: RefCell<Tally>,
+    /// Connections opened so far.
+    connections: Cell<u32>,
+    /// Clients that have not finished.
+    running: Cell<u32>,
+}
+
+impl Users {
+    fn new(net: &Net, settings: &Settings, history: Rc<RefCell<History>>) -> Rc<Self> {
+        let world = net.world().clone();
+        world.count(RUNS);
+        Rc::new(Self {
+            mix: Mix::draw(&mut world.rng_for("mix"), settings),
+            world,
+            net: net.clone(),
+            settings: settings.clone(),
+            history,
+            tally: RefCell::default(),
+            connections: Cell::new(0),
+            running: Cell::new(0),
+        })
+    }
+
+    /// Starts the RESP clients and one user of the library, numbered from `first`. Each begins up to `rounds` rounds
+    /// before `end`, and then keeps trying until one more request succeeds.
+    pub(super) fn start(self: &Rc<Self>, first: u32, rounds: u32, end: Duration) {
+        for nth in 0..=self.settings.clients {
+            let (users, number) = (self.clone(), first + nth);
+            let mut rng = self.world.rng_for(&format!("user/{number}"));
+            let place = (HostId(FIRST_HOST + nth as u16), CLIENTS);
+            let env =
+                SimEnv::new(self.world.clone(), self.net.clone(), place, Rc::default(), rng.fork());
+            self.running.set(self.running.get() + 1);
+            self.world.spawn(CLIENTS, async move {
+                match nth {
+                    0 => library::work(&users, env, rng, rounds, end).await,
+                    _ => resp::work(&users, env, rng, rounds, end).await,
+                }
+                users.running.set(users.running.get() - 1);
+            });
+        }
+    }
+
+    /// Whether all clients have finished.
+    pub(super) fn are_done(&self) -> bool {
+        self.running.get() == 0
+    }
+
+    /// Takes the first violation.
+    pub(super) fn take_wrong(&self) -> Option<Wrong> {
+        self.history.borrow_mut().take_wrong()
+    }
+
+    /// How the commands on keys have ended so far.
+    pub(super) fn tally(&self) -> Tally {
+        *self.tally.borrow()
+    }
+
+    /// Waits for the next round, which all clients begin within a few disk flushes of each other. False after `end`.
+    async fn next_round(&self, rng: &mut Rng, end: Duration) -> bool {
+        let period_ms = self.settings.burst_ms.max(2) / 2;
+        let next_ms = (self.world.now().as_millis() as u64 / period_ms + 1) * period_ms;
+        self.world.sleep_until(Duration::from_millis(next_ms) + self.mix.pause(rng)).await;
+        self.world.now() <= end
+    }
+
+    /// How long a client waits for a reply.
+    fn timeout(&self) -> Duration {
+        3 * self.settings.election_timeout()
+    }
+}

@@ -1,0 +1,204 @@
+//! The keys of a shard, and what commands do to them. It shares no code with the server's state machine.
+
+use std::fmt;
+
+use bytes::Bytes;
+use coracle::server::{shard_of_slot, slot_of};
+use coracle_engine::ShardId;
+
+/// A reply in RESP2.
+pub type Reply = coracle_testkit::resp::Reply<'static>;
+
+/// The keys that each shard has. They are all in one slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Key {
+    A,
+    B,
+    /// Only ever incremented or flushed.
+    Counter,
+    /// Written by the client library. Such writes bypass the server, so `WATCH` does not see them.
+    Library,
+}
+
+impl Key {
+    pub const ALL: [Self; 4] = [Self::A, Self::B, Self::Counter, Self::Library];
+}
+
+/// The names of the keys of all shards.
+#[derive(Clone, Debug)]
+pub struct Names(Vec<String>);
+
+impl Names {
+    pub fn new(shards: u32) -> Self {
+        let prefix = |shard| {
+            let mut prefixes = (0..u32::MAX).map(|number| format!("{{{number}}}"));
+            prefixes.find(|prefix| shard_of_slot(slot_of(prefix.as_bytes()), shards) == shard)
+        };
+        Self((0..shards).map(ShardId).filter_map(prefix).collect())
+    }
+
+    pub fn of(&self, shard: ShardId, key: Key) -> Bytes {
+        format!("{}{key:?}", self.0[shard.0 as usize]).into()
+    }
+
+    /// The command for a step.
+    pub fn command(&self, shard: ShardId, step: &Step) -> Vec<Bytes> {
+        let name = |key: &Key| self.of(shard, *key);
+        match step {
+            Step::Get(key) => vec!["GET".into(), name(key)],
+            Step::MGet(keys) => ["MGET".into()].into_iter().chain(keys.iter().map(name)).collect(),
+            Step::Set(key, value, None) => vec!["SET".into(), name(key), value.clone()],
+            Step::Set(key, value, Some(ms)) => {
+                vec!["SET".into(), name(key), value.clone(), "PX".into(), ms.to_string().into()]
+            }
+            Step::Append(key, value) => vec!["APPEND".into(), name(key), value.clone()],
+            Step::Del(key, id) => {
+                let absent = format!("{}{id}", self.0[shard.0 as usize]);
+                vec!["DEL".into(), name(key), absent.into()]
+            }
+            Step::Incr(id) => vec!["INCRBY".into(), name(&Key::Counter), id.0.to_string().into()],
+        }
+    }
+}
+
+/// Identifies a write, from 1. It is part of what is written, so the write can be recognised in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteId(pub usize);
+
+const MARK: &str = "<write ";
+
+impl fmt::Display for WriteId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{MARK}{}>", self.0)
+    }
+}
+
+impl WriteId {
+    /// A value that names this write and has at least so many bytes.
+    pub fn value(self, bytes: usize) -> Bytes {
+        let mut value = self.to_string().into_bytes();
+        value.resize(bytes.max(value.len()), b'.');
+        value.into()
+    }
+
+    /// The write that a log entry names, whatever the format of the entry.
+    pub fn find(payload: &[u8]) -> Option<Self> {
+        let start = payload.windows(MARK.len()).position(|bytes| bytes == MARK.as_bytes())?;
+        let digits = payload[start + MARK.len()..].split(|byte| *byte == b'>').next()?;
+        std::str::from_utf8(digits).ok()?.parse().ok().map(Self)
+    }
+}
+
+/// One command on keys.
+#[derive(Clone, Debug)]
+pub enum Step {
+    Get(Key),
+    MGet(Vec<Key>),
+    /// With the time to live in milliseconds, if it has one.
+    Set(Key, Bytes, Option<u64>),
+    Append(Key, Bytes),
+    /// Also deletes a key that never exists and whose name has the id.
+    Del(Key, WriteId),
+    /// Adds the id to the counter.
+    Incr(WriteId),
+}
+
+/// A value and when it expires.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Value {
+    pub bytes: Bytes,
+    pub deadline_ms: Option<u64>,
+}
+
+/// A shard between two entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct State {
+    /// The log time, by which keys expire.
+    pub time_ms: u64,
+    /// In the order of [`Key::ALL`].
+    pub values: [Option<Value>; 4],
+}
+
+impl State {
+    pub fn get(&self, key: Key) -> Option<&Value> {
+        self.values[key as usize].as_ref()
+    }
+
+    pub fn counter(&self) -> i64 {
+        let text = self.get(Key::Counter).and_then(|value| std::str::from_utf8(&value.bytes).ok());
+        text.and_then(|text| text.parse().ok()).unwrap_or(0)
+    }
+
+    /// The same state at a later log time.
+    pub fn at(&self, time_ms: u64) -> Self {
+        let lives = |value: &Value| value.deadline_ms.is_none_or(|deadline| deadline > time_ms);
+        Self { time_ms, values: self.values.clone().map(|value| value.filter(lives)) }
+    }
+
+    /// Runs the steps and returns their replies.
+    pub fn run(&mut self, steps: &[Step]) -> Vec<Reply> {
+        steps.iter().map(|step| self.step(step)).collect()
+    }
+
+    fn step(&mut self, step: &Step) -> Reply {
+        let read = |key: &Key| {
+            self.get(*key).map_or(Reply::Nil, |value| Reply::Bulk(value.bytes.to_vec().into()))
+        };
+        match step {
+            Step::Get(key) => read(key),
+            Step::MGet(keys) => Reply::Array(keys.iter().map(read).collect()),
+            Step::Set(key, bytes, ttl_ms) => {
+                let deadline_ms = ttl_ms.map(|ms| self.time_ms + ms);
+                self.values[*key as usize] = Some(Value { bytes: bytes.clone(), deadline_ms });
+                Reply::Simple("OK".into())
+            }
+            Step::Append(key, more) => {
+                let empty = Value { bytes: Bytes::new(), deadline_ms: None };
+                let value = self.values[*key as usize].get_or_insert(empty);
+                value.bytes = [&value.bytes[..], more].concat().into();
+                Reply::Integer(value.bytes.len() as i64)
+            }
+            Step::Del(key, _) => Reply::Integer(self.values[*key as usize].take().is_some().into()),
+            Step::Incr(id) => {
+                let sum = self.counter() + id.0 as i64;
+                let value = Value { bytes: sum.to_string().into(), deadline_ms: None };
+                self.values[Key::Counter as usize] = Some(value);
+                Reply::Integer(sum)
+            }
+        }
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let present = Key::ALL.into_iter().filter_map(|key| {
+            let Value { bytes, deadline_ms } = self.get(key)?;
+            let expiry = deadline_ms.map(|ms| format!(" until {ms}")).unwrap_or_default();
+            Some(format!("{key:?}={}{expiry}", brief(bytes)))
+        });
+        write!(f, "{{{}}}", present.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// A value without its padding.
+pub fn brief(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).replace('.', "")
+}
+
+/// Replies without the padding of their values.
+pub fn show(replies: &[Reply]) -> String {
+    let one = |reply: &Reply| match reply {
+        Reply::Array(items) => format!("[{}]", show(items)),
+        Reply::Bulk(bytes) => brief(bytes),
+        other => other.to_string(),
+    };
+    replies.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+/// The reply in these bytes; an error reply if they are no RESP.
+pub fn decode(bytes: &[u8]) -> Reply {
+    match coracle_testkit::resp::parse(bytes) {
+        Ok(Some((reply, length))) if length == bytes.len() => reply.into_owned(),
+        _ => Reply::Error(format!("not a reply: {}", bytes.escape_ascii()).into()),
+    }
+}

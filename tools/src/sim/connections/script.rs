@@ -1,0 +1,269 @@
+//! Draws the pipelines that RESP clients send.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle::server::limits::REPLY_SHORT_BYTES_MAX;
+use coracle_engine::ShardId;
+use fastrand::Rng;
+
+use super::history::History;
+use super::model::{Key, Names, Step, WriteId};
+use crate::sim::settings::{Settings, log_uniform, one_of};
+
+/// What the clients of a run prefer. A run that does few things finds more races between them than one that does all.
+pub struct Mix {
+    pub names: Names,
+    shards: u32,
+    /// Most commands of a plain pipeline.
+    pipeline_max: u32,
+    /// Shares of the rounds.
+    watches: f64,
+    flushes: f64,
+    /// Shares of the commands of a plain pipeline.
+    transactions: f64,
+    once: f64,
+    reads: f64,
+    /// Shares of the values.
+    long: f64,
+    expiring: f64,
+    long_bytes: usize,
+    /// About the time that a few commits take.
+    pause_us_max: u64,
+}
+
+impl Mix {
+    pub fn draw(rng: &mut Rng, settings: &Settings) -> Self {
+        let (watches, flushes) = one_of(rng, &[(0.0, 0.0), (0.2, 0.05), (0.5, 0.5)]);
+        Self {
+            names: Names::new(settings.shards),
+            shards: settings.shards,
+            pipeline_max: one_of(rng, &[3, 5, 12]),
+            watches,
+            flushes,
+            transactions: one_of(rng, &[0.0, 0.15]),
+            once: one_of(rng, &[0.0, 0.2]),
+            reads: one_of(rng, &[0.5, 0.75]),
+            long: one_of(rng, &[0.0, 0.3]),
+            expiring: one_of(rng, &[0.0, 0.4]),
+            long_bytes: settings.value_bytes_max,
+            pause_us_max: 2000 + 3000 * settings.flush_ms_max,
+        }
+    }
+
+    pub fn pause(&self, rng: &mut Rng) -> Duration {
+        Duration::from_micros(rng.u64(..self.pause_us_max))
+    }
+
+    fn key(&self, rng: &mut Rng) -> Key {
+        one_of(rng, &[Key::A, Key::A, Key::B])
+    }
+
+    fn read(&self, rng: &mut Rng) -> Step {
+        if rng.f64() < self.long / 2.0 {
+            // A key that is repeated makes a long reply out of a value that is cheap to store.
+            let times = (REPLY_SHORT_BYTES_MAX / self.long_bytes.max(1000)) + 1;
+            return Step::MGet(vec![self.key(rng); times]);
+        }
+        match rng.u8(..6) {
+            0 => Step::MGet(Key::ALL.to_vec()),
+            1 => Step::Get(Key::Counter),
+            _ => Step::Get(self.key(rng)),
+        }
+    }
+
+    fn set(&self, rng: &mut Rng, key: Key, id: WriteId) -> Step {
+        let bytes = if rng.f64() < self.long { self.long_bytes } else { 0 };
+        let ttl_ms = (rng.f64() < self.expiring).then(|| log_uniform(rng, 1, 300));
+        Step::Set(key, id.value(bytes), ttl_ms)
+    }
+
+    /// A write that changes any state, and has its id in its value.
+    fn store(&self, rng: &mut Rng, id: WriteId) -> Step {
+        let key = self.key(rng);
+        if rng.bool() { self.set(rng, key, id) } else { Step::Append(key, id.value(0)) }
+    }
+
+    fn write(&self, rng: &mut Rng, id: WriteId) -> Step {
+        match rng.u8(..8) {
+            0 => Step::Del(self.key(rng), id),
+            1 | 2 => Step::Incr(id),
+            _ => self.store(rng, id),
+        }
+    }
+}
+
+/// What a command or transaction does to keys.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    Read(Vec<Step>),
+    Write(WriteId),
+}
+
+/// How the reply to a command is checked.
+#[derive(Clone, Debug)]
+pub enum Kind {
+    Plain(Operation),
+    Exec(Operation),
+    Once(WriteId),
+    Watch(Key),
+    /// `MULTI`, or a command that is queued.
+    Queue,
+    Flush,
+    OpenSession,
+}
+
+#[derive(Clone, Debug)]
+pub struct Command {
+    pub shard: ShardId,
+    pub args: Vec<Bytes>,
+    pub kind: Kind,
+    /// If not zero, the commands before this one are sent by themselves, so much earlier.
+    pub pause: Duration,
+}
+
+impl Command {
+    pub fn write(&self) -> Option<WriteId> {
+        match self.kind {
+            Kind::Plain(Operation::Write(id))
+            | Kind::Exec(Operation::Write(id))
+            | Kind::Once(id) => Some(id),
+            _ => None,
+        }
+    }
+}
+
+/// A client's session with a shard.
+#[derive(Clone, Debug)]
+pub struct Session {
+    pub id: Bytes,
+    /// The number of its latest request.
+    pub request: u64,
+    /// That request, as long as it is to be sent again.
+    pub repeat: Option<WriteId>,
+}
+
+/// A pipeline that is being drawn.
+pub struct Script<'a> {
+    pub mix: &'a Mix,
+    pub rng: &'a mut Rng,
+    pub history: &'a mut History,
+    /// By shard.
+    pub sessions: &'a mut [Option<Session>],
+    pub commands: Vec<Command>,
+}
+
+impl Script<'_> {
+    /// One round of a client, mostly about `shard`.
+    pub fn round(mut self, shard: ShardId) -> Vec<Command> {
+        let choice = self.rng.f64();
+        if choice < self.mix.watches {
+            self.watch(shard);
+        } else if choice < self.mix.watches + self.mix.flushes {
+            self.push(shard, vec!["FLUSHALL".into()], Kind::Flush);
+            self.read(shard);
+        } else {
+            for _ in 0..self.rng.u32(2..=self.mix.pipeline_max) {
+                let other = ShardId(self.rng.u32(..self.mix.shards));
+                let shard = if self.rng.u8(..5) == 0 { other } else { shard };
+                self.any(shard);
+            }
+        }
+        self.commands
+    }
+
+    /// A single read.
+    pub fn probe(mut self, shard: ShardId) -> Vec<Command> {
+        self.read(shard);
+        self.commands
+    }
+
+    fn any(&mut self, shard: ShardId) {
+        if self.rng.f64() < self.mix.transactions {
+            self.transaction(shard);
+        } else if self.rng.f64() < self.mix.once {
+            self.once(shard);
+        } else if self.rng.f64() < self.mix.reads {
+            self.read(shard);
+        } else {
+            self.write(shard, Mix::write);
+        }
+    }
+
+    fn push(&mut self, shard: ShardId, args: Vec<Bytes>, kind: Kind) {
+        let pauses = self.rng.u8(..10) == 0;
+        let pause = if pauses { self.mix.pause(self.rng) } else { Duration::ZERO };
+        self.commands.push(Command { shard, args, kind, pause });
+    }
+
+    fn read(&mut self, shard: ShardId) {
+        let step = self.mix.read(self.rng);
+        self.read_step(shard, step);
+    }
+
+    fn read_step(&mut self, shard: ShardId, step: Step) {
+        let args = self.mix.names.command(shard, &step);
+        self.push(shard, args, Kind::Plain(Operation::Read(vec![step])));
+    }
+
+    fn write(&mut self, shard: ShardId, draw: impl FnOnce(&Mix, &mut Rng, WriteId) -> Step) {
+        let id = self.history.new_write(shard, |id| vec![draw(self.mix, self.rng, id)]);
+        let args = self.mix.names.command(shard, &self.history.steps(id)[0]);
+        self.push(shard, args, Kind::Plain(Operation::Write(id)));
+    }
+
+    fn transaction(&mut self, shard: ShardId) {
+        let (mix, rng) = (self.mix, &mut *self.rng);
+        let count = rng.u32(1..=3);
+        let (steps, operation) = if rng.u8(..4) == 0 {
+            let steps: Vec<Step> = (0..count).map(|_| mix.read(rng)).collect();
+            (steps.clone(), Operation::Read(steps))
+        } else {
+            let id = self.history.new_write(shard, |id| {
+                let step = |_| if rng.bool() { mix.read(rng) } else { mix.write(rng, id) };
+                let mut steps: Vec<Step> = (0..count).map(step).collect();
+                // So the state always tells whether the transaction was applied.
+                steps.push(mix.store(rng, id));
+                steps
+            });
+            (self.history.steps(id).to_vec(), Operation::Write(id))
+        };
+        self.push(shard, vec!["MULTI".into()], Kind::Queue);
+        for step in &steps {
+            self.push(shard, mix.names.command(shard, step), Kind::Queue);
+        }
+        self.push(shard, vec!["EXEC".into()], Kind::Exec(operation));
+    }
+
+    /// Check and set. The transaction is sent whatever `WATCH` answers.
+    fn watch(&mut self, shard: ShardId) {
+        let key = self.mix.key(self.rng);
+        if self.rng.u8(..3) > 0 {
+            self.write(shard, |mix, rng, id| mix.set(rng, key, id));
+        }
+        let mut args = vec!["WATCH".into(), self.mix.names.of(shard, key)];
+        if self.rng.u8(..16) == 0 {
+            args.push("a key of another slot".into());
+        }
+        self.push(shard, args, Kind::Watch(key));
+        self.read_step(shard, Step::Get(key));
+        self.transaction(shard);
+    }
+
+    fn once(&mut self, shard: ShardId) {
+        let (mix, rng) = (self.mix, &mut *self.rng);
+        let Some(session) = &mut self.sessions[shard.0 as usize] else {
+            let args = vec!["SESSION".into(), "OPEN".into(), mix.names.of(shard, Key::A)];
+            return self.push(shard, args, Kind::OpenSession);
+        };
+        let id = *session.repeat.get_or_insert_with(|| {
+            session.request += 1;
+            let step = |id| vec![if rng.bool() { Step::Incr(id) } else { mix.store(rng, id) }];
+            self.history.new_write(shard, step)
+        });
+        let request = Bytes::from(session.request.to_string());
+        let mut args = vec!["ONCE".into(), session.id.clone(), request.clone(), request];
+        args.extend(mix.names.command(shard, &self.history.steps(id)[0]));
+        self.push(shard, args, Kind::Once(id));
+    }
+}

@@ -1,0 +1,42 @@
+//! The two kinds of runs that `cargo sim` makes, and which seed gets which.
+
+use super::connections;
+use super::plan::Plan;
+use super::run::{Report, run};
+use super::sessions::WithSessions;
+
+/// Which part of the product a run is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scope {
+    /// The log and the engine. Clients call the cores directly.
+    Engine,
+    /// The RESP server and the client library on top of the engine; see [`connections`].
+    Connections,
+}
+
+impl Scope {
+    /// The default for a seed: one in four runs the connection layer.
+    #[must_use]
+    pub fn of(seed: u64) -> Self {
+        if seed % 4 == 3 { Self::Connections } else { Self::Engine }
+    }
+
+    /// Draws the plan of a seed.
+    #[must_use]
+    pub fn draw(self, seed: u64) -> Plan {
+        match self {
+            Self::Engine => Plan::draw(seed),
+            Self::Connections => Plan::draw_for_connections(seed),
+        }
+    }
+
+    /// Runs a plan with the built-in workload. `story` keeps a readable account.
+    #[must_use]
+    pub fn run(self, plan: &Plan, story: bool) -> Report {
+        match self {
+            Self::Engine => run(plan, &WithSessions::make, story),
+            Self::Connections => connections::run(plan, story),
+        }
+    }
+}
