@@ -300,7 +300,7 @@ impl Settings {
             think_ms_max,
             // Connections only race if they send at about the same time.
             burst_ms: think_ms_max,
-            value_bytes_max: one_of(rng, &[2500, 2500, 2500, 17_000]),
+            value_bytes_max: if rng.u8(..8) == 0 { 17_000 } else { 2500 },
             chaos_ms,
             flush_ms_max: one_of(rng, &[0, 2, 5, 10]),
             tiers: TierSettings {

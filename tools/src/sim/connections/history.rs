@@ -232,7 +232,7 @@ impl History {
     pub fn written(&mut self, call: Call, id: WriteId, replies: &[Reply], watched: &[Watched]) {
         let Some((position, expected)) = &self.writes[id.0 - 1].applied else {
             return self
-                .fail("effect", format!("{id} was answered {}, but not applied", show(replies)));
+                .fail("effect", format!("{id} was answered [{}], but not applied", show(replies)));
         };
         let position = *position;
         if replies != expected {

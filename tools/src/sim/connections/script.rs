@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use super::history::History;
 use super::model::{Key, Names, Step, WriteId};
-use crate::sim::settings::{Settings, log_uniform, one_of};
+use crate::sim::settings::{Settings, one_of};
 
 /// What the clients of a run prefer. A run that does few things finds more races between them than one that does all.
 pub struct Mix {
@@ -34,18 +34,18 @@ pub struct Mix {
 
 impl Mix {
     pub fn draw(rng: &mut Rng, settings: &Settings) -> Self {
-        let (watches, flushes) = one_of(rng, &[(0.0, 0.0), (0.2, 0.05), (0.5, 0.5)]);
+        let (watches, flushes) = one_of(rng, &[(0.0, 0.0), (0.0, 0.0), (0.3, 0.05), (0.5, 0.4)]);
         Self {
             names: Names::new(settings.shards),
             shards: settings.shards,
-            pipeline_max: one_of(rng, &[3, 5, 12]),
+            pipeline_max: one_of(rng, &[2, 4, 10]),
             watches,
             flushes,
             transactions: one_of(rng, &[0.0, 0.15]),
             once: one_of(rng, &[0.0, 0.2]),
-            reads: one_of(rng, &[0.5, 0.75]),
-            long: one_of(rng, &[0.0, 0.3]),
-            expiring: one_of(rng, &[0.0, 0.4]),
+            reads: one_of(rng, &[0.3, 0.6]),
+            long: one_of(rng, &[0.0, 0.7]),
+            expiring: one_of(rng, &[0.0, 0.3, 0.7]),
             long_bytes: settings.value_bytes_max,
             pause_us_max: 2000 + 3000 * settings.flush_ms_max,
         }
@@ -63,18 +63,23 @@ impl Mix {
         if rng.f64() < self.long / 2.0 {
             // A key that is repeated makes a long reply out of a value that is cheap to store.
             let times = (REPLY_SHORT_BYTES_MAX / self.long_bytes.max(1000)) + 1;
-            return Step::MGet(vec![self.key(rng); times]);
+            let mut keys = vec![self.key(rng); times - 1];
+            keys.extend(Key::ALL);
+            return Step::MGet(keys);
         }
         match rng.u8(..6) {
-            0 => Step::MGet(Key::ALL.to_vec()),
-            1 => Step::Get(Key::Counter),
+            // This one tells nearly all states apart.
+            0..3 => Step::MGet(Key::ALL.to_vec()),
+            3 => Step::Get(Key::Counter),
             _ => Step::Get(self.key(rng)),
         }
     }
 
     fn set(&self, rng: &mut Rng, key: Key, id: WriteId) -> Step {
         let bytes = if rng.f64() < self.long { self.long_bytes } else { 0 };
-        let ttl_ms = (rng.f64() < self.expiring).then(|| log_uniform(rng, 1, 300));
+        // It expires in this round, or before one of the next.
+        let ttl_ms_max = if rng.bool() { self.pause_us_max / 500 } else { 200 };
+        let ttl_ms = (rng.f64() < self.expiring).then(|| rng.u64(1..=ttl_ms_max));
         Step::Set(key, id.value(bytes), ttl_ms)
     }
 
@@ -162,8 +167,16 @@ impl Script<'_> {
         } else if choice < self.mix.watches + self.mix.flushes {
             self.push(shard, vec!["FLUSHALL".into()], Kind::Flush);
             self.read(shard);
+        } else if self.rng.u8(..5) < 2 {
+            // Reads that follow no write have the choice of all paths.
+            (0..self.rng.u32(2..=4)).for_each(|_| self.read(shard));
         } else {
-            for _ in 0..self.rng.u32(2..=self.mix.pipeline_max) {
+            if self.rng.bool() {
+                // From a write behind a read, the server learns to send the next reads through the log.
+                self.read(shard);
+                self.write(shard, Mix::write);
+            }
+            for _ in 0..self.rng.u32(1..=self.mix.pipeline_max) {
                 let other = ShardId(self.rng.u32(..self.mix.shards));
                 let shard = if self.rng.u8(..5) == 0 { other } else { shard };
                 self.any(shard);
@@ -247,7 +260,11 @@ impl Script<'_> {
         }
         self.push(shard, args, Kind::Watch(key));
         self.read_step(shard, Step::Get(key));
+        let multi = self.commands.len();
         self.transaction(shard);
+        if self.rng.bool() {
+            self.commands[multi].pause = self.mix.pause(self.rng);
+        }
     }
 
     fn once(&mut self, shard: ShardId) {
