@@ -283,7 +283,7 @@ impl Settings {
         let election_timeout_ms = rng.u64(150..=400);
         let chaos_ms = election_timeout_ms * rng.u64(8..=16);
         let operations = rng.u32(15..=30);
-        let think_ms_max = 2 * chaos_ms / u64::from(operations);
+        let think_ms_max = chaos_ms / u64::from(operations);
         let mut settings = Self {
             nodes,
             cores: vec![cores; nodes as usize],

@@ -8,11 +8,12 @@ use coracle_engine::ShardId;
 use fastrand::Rng;
 use futures_util::future::join_all;
 
-use super::Users;
 use super::model::{Key, Step, decode};
 use super::witness::encoder;
+use super::{FIRST_HOST, Users};
 use crate::sim::env::SimEnv;
 use crate::sim::members::PEER_PORT;
+use crate::sim::net::HostId;
 use crate::sim::settings::one_of;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,12 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
     for _ in 0..rounds {
         if !users.next_round(&mut rng, end).await {
             break;
+        }
+        if rng.u8(..4) == 0 {
+            // The faults of the plan only break connections between nodes.
+            let (net, node) = (users.net.clone(), rng.u32(1..=users.settings.nodes) as u16);
+            let reset = move || net.reset(HostId(FIRST_HOST), HostId(node));
+            users.world.call_in(users.mix.pause(&mut rng) / 2, reset);
         }
         let calls = (0..rng.u32(1..=3)).map(|_| {
             let query = Method::Query(one_of(&mut rng, &Key::ALL));

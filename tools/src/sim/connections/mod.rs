@@ -117,7 +117,7 @@ impl Users {
 
     /// Waits for the next round, which all clients begin within a few disk flushes of each other. False after `end`.
     async fn next_round(&self, rng: &mut Rng, end: Duration) -> bool {
-        let period_ms = self.settings.burst_ms.max(2) / 2;
+        let period_ms = self.mix.period_ms;
         let next_ms = (self.world.now().as_millis() as u64 / period_ms + 1) * period_ms;
         self.world.sleep_until(Duration::from_millis(next_ms) + self.mix.pause(rng)).await;
         self.world.now() <= end

@@ -30,6 +30,8 @@ pub struct Mix {
     long_bytes: usize,
     /// About the time that a few commits take.
     pause_us_max: u64,
+    /// The time from one round to the next.
+    pub period_ms: u64,
 }
 
 impl Mix {
@@ -48,6 +50,7 @@ impl Mix {
             expiring: one_of(rng, &[0.0, 0.3, 0.7]),
             long_bytes: settings.value_bytes_max,
             pause_us_max: 2000 + 3000 * settings.flush_ms_max,
+            period_ms: settings.burst_ms.max(1),
         }
     }
 
@@ -59,13 +62,15 @@ impl Mix {
         one_of(rng, &[Key::A, Key::A, Key::B])
     }
 
+    /// A read whose reply is long if a value is. Repeated keys make a long reply out of values that are cheap to store.
+    fn long_read(&self) -> Step {
+        let times = REPLY_SHORT_BYTES_MAX / self.long_bytes.max(1000);
+        Step::MGet([[Key::A, Key::B].repeat(times), Key::ALL.to_vec()].concat())
+    }
+
     fn read(&self, rng: &mut Rng) -> Step {
-        if rng.f64() < self.long / 2.0 {
-            // A key that is repeated makes a long reply out of a value that is cheap to store.
-            let times = (REPLY_SHORT_BYTES_MAX / self.long_bytes.max(1000)) + 1;
-            let mut keys = vec![self.key(rng); times - 1];
-            keys.extend(Key::ALL);
-            return Step::MGet(keys);
+        if rng.f64() < self.long / 10.0 {
+            return self.long_read();
         }
         match rng.u8(..6) {
             // This one tells nearly all states apart.
@@ -77,9 +82,10 @@ impl Mix {
 
     fn set(&self, rng: &mut Rng, key: Key, id: WriteId) -> Step {
         let bytes = if rng.f64() < self.long { self.long_bytes } else { 0 };
-        // It expires in this round, or before one of the next.
-        let ttl_ms_max = if rng.bool() { self.pause_us_max / 500 } else { 200 };
-        let ttl_ms = (rng.f64() < self.expiring).then(|| rng.u64(1..=ttl_ms_max));
+        // It expires during this round, or shortly before the next, when the server may not have noticed yet.
+        let jitter_ms = rng.u64(1..=self.pause_us_max / 500);
+        let ttl_ms = if rng.bool() { jitter_ms } else { self.period_ms.saturating_sub(jitter_ms) };
+        let ttl_ms = (rng.f64() < self.expiring).then_some(ttl_ms.max(1));
         Step::Set(key, id.value(bytes), ttl_ms)
     }
 
@@ -169,6 +175,9 @@ impl Script<'_> {
             self.read(shard);
         } else if self.rng.u8(..5) < 2 {
             // Reads that follow no write have the choice of all paths.
+            if self.rng.f64() < self.mix.long / 2.0 {
+                (0..3).for_each(|_| self.read_step(shard, self.mix.long_read()));
+            }
             (0..self.rng.u32(2..=4)).for_each(|_| self.read(shard));
         } else {
             if self.rng.bool() {
