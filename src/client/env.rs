@@ -1,4 +1,4 @@
-//! What a client needs from its surroundings, so that the simulator can run it.
+//! The clock, network and name resolution of a client, as a trait that the simulator can implement.
 
 use std::io;
 use std::pin::pin;

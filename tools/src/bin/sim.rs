@@ -60,7 +60,7 @@ struct Args {
 }
 
 impl Args {
-    /// What is run for a seed.
+    /// The kind of run that a seed gets.
     fn scope(&self, seed: u64) -> Scope {
         match (self.connections, &self.plan) {
             (true, _) => Scope::Connections,

@@ -176,7 +176,7 @@ impl History {
             Some(id) => self.apply_write(id, &before, &after),
             None if after == before || is_explained => {}
             None => {
-                let message = format!("nobody asked shard {shard} to go from {before} to {after}");
+                let message = format!("shard {shard} went from {before} to {after} unasked");
                 self.fail("effect", message);
             }
         }

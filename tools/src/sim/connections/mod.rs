@@ -50,7 +50,7 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// What all clients of a run share.
+/// The state that all clients of a run share.
 pub(super) struct Users {
     world: World,
     net: Net,

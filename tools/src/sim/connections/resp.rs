@@ -57,7 +57,7 @@ struct Client<'a> {
     /// By shard.
     leaders: Vec<Option<String>>,
     sessions: Vec<Option<Session>>,
-    /// What the current pipeline watches.
+    /// The keys that the current pipeline watches.
     watched: Vec<Watched>,
     watch_failed: bool,
     /// Whether a command on keys of the current pipeline has succeeded.
@@ -108,10 +108,10 @@ impl Client<'_> {
         (self.watched, self.watch_failed, self.succeeded) = (Vec::new(), false, false);
         // Now and then it hangs up while commands are under way.
         let hangs_up = self.rng.u8(..25) == 0;
-        let patience = if hangs_up { users.mix.pause(&mut self.rng) } else { users.timeout() };
+        let timeout = if hangs_up { users.mix.pause(&mut self.rng) } else { users.timeout() };
         let is_complete = {
             let exchange = pin!(self.exchange(&mut connection, &commands));
-            matches!(select(exchange, users.world.sleep(patience)).await, Either::Left((Ok(()), _)))
+            matches!(select(exchange, users.world.sleep(timeout)).await, Either::Left((Ok(()), _)))
         };
         if is_complete {
             self.connections.insert(address, connection);

@@ -11,7 +11,7 @@ use super::history::History;
 use super::model::{Key, Names, Step, WriteId};
 use crate::sim::settings::{Settings, one_of};
 
-/// What the clients of a run prefer. A run that does few things finds more races between them than one that does all.
+/// The command mix of a run. A run that does few things finds more races between them than one that does all.
 pub struct Mix {
     pub names: Names,
     shards: u32,
@@ -104,7 +104,7 @@ impl Mix {
     }
 }
 
-/// What a command or transaction does to keys.
+/// The effect of a command or transaction on keys.
 #[derive(Clone, Debug)]
 pub enum Operation {
     Read(Vec<Step>),

@@ -30,7 +30,7 @@ pub struct Witnessed {
     world: World,
     names: Names,
     history: Rc<RefCell<History>>,
-    /// What each client is reading.
+    /// The pending read of each client.
     reads: BTreeMap<u32, (Call, Key)>,
 }
 
