@@ -32,7 +32,9 @@ pub(crate) mod drain;
 pub(crate) mod event_queue;
 pub(crate) mod hooks;
 pub(crate) mod leader_balancer;
+pub(crate) mod leader_hints;
 pub(crate) mod log_maintenance;
+pub(crate) mod machines;
 pub(crate) mod membership;
 pub(crate) mod metrics;
 pub(crate) mod observe;
@@ -56,13 +58,14 @@ pub use crate::client::status::{CoreCounters, CoreStatus, DrainReport, ShardStat
 pub use crate::client::trace::{Span, Trace};
 pub use crate::log::config::{DISK_SEGMENTS_MIN, TRANSFER_BYTES_PER_S_MIN, TierConfig};
 pub use crate::pending::{CorePending, Pending};
-pub use crate::state_machine::machine::{contain_panic, is_panic_contained};
+pub use crate::state_machine::machine::{contain_panic, is_panic_contained, is_request_panic};
 pub use crate::transport::detector::{Detection, DetectorFactory, FailureDetector, Fixed, Phi};
 #[allow(deprecated)]
 pub use crate::transport::membership_queue::{MemberNews, NewsQueue, NewsReceiver};
 pub use crate::transport::membership_queue::{MembershipEvent, MembershipEvents, MembershipQueue};
 pub use crate::transport::view::{ClusterView, MemberView, Replicas};
 pub use crate::transport::view::{MemberStatus, MemberUpdate};
+pub use machines::{CheckedOpenError, CoreLayers, TryMachine};
 pub use observe::{CoreView, Observer, Queues, ShardView};
 pub use open::{CoreConfig, OpenError};
 
@@ -84,6 +87,7 @@ use crate::core::decommission::Decommission;
 use crate::core::drain::Drain;
 use crate::core::event_queue::{Event, EventQueue};
 use crate::core::leader_balancer::LeaderBalancer;
+use crate::core::leader_hints::LeaderHints;
 use crate::core::metrics::Meter;
 use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
@@ -134,6 +138,7 @@ pub struct Core<E: Env> {
     pub(crate) resting_entries: u64,
     pub(crate) connections: Connections,
     pub(crate) liveness: Liveness,
+    pub(crate) leader_hints: LeaderHints,
     /// Replaces the configured kind of failure detector.
     pub(crate) detectors: Option<DetectorFactory>,
     pub(crate) hooks: Hooks,
@@ -317,6 +322,7 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::Tick) => self.on_tick(),
                 Some(Event::ColdRead(read)) => self.on_cold_read(*read),
+                Some(Event::SnapshotProgress(shard)) => self.resume_applying(*shard),
                 Some(Event::SnapshotTaken(taken)) => self.on_snapshot_taken(&taken),
                 Some(Event::SnapshotPulled(pulled)) => self.on_snapshot_pulled(*pulled),
                 Some(Event::SnapshotRestored(restored)) => self.on_snapshot_restored(*restored),
@@ -335,6 +341,7 @@ impl<E: Env> Core<E> {
         self.maintain_log(now);
         self.restore_again(now);
         self.watch_peers(now);
+        self.exchange_leader_hints(now);
         self.tick_shards(now);
         self.call_hooks(now);
         self.watch_log(now);

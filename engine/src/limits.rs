@@ -38,6 +38,21 @@ pub const REMOTE_QUERIES_MAX: usize = 64;
 /// Largest reply that is sent to a remote client.
 pub const REMOTE_REPLY_BYTES_MAX: usize = 16 << 20;
 
+/// Time that a starting node waits for the other members to report their layers.
+pub const LAYER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Entries from which the layers of a shard without a record are inferred.
+pub const LAYER_SAMPLE_ENTRIES: usize = 256;
+
+/// Bytes of a core's log that are read to find those entries.
+pub const LAYER_SAMPLE_BYTES: usize = 64 << 20;
+
+/// Chunks of a snapshot in which layers are looked for.
+pub const LAYER_SAMPLE_CHUNKS: usize = 16;
+
+/// Bytes that are kept of the text of a panic that failed one request. The text may quote the whole request.
+pub const PANIC_TEXT_BYTES_MAX: usize = 400;
+
 /// Time after which a remote client that takes no responses is disconnected.
 pub const REMOTE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -262,6 +277,20 @@ pub const DETECTOR_PULSES_MISSED_MIN: u32 = 2;
 /// Pulses in a row that may say that other shards sleep than do: messages between the two sides are under way for
 /// less than that.
 pub const PULSES_UNLIKE_MAX: u32 = 3;
+
+/// Query intervals for which a leader that was learned through a peer stays valid: two answers may be lost or late.
+pub const LEADER_HINT_QUERIES: u32 = 3;
+
+/// Shards in one leader report: as many as a cluster can have, in a frame of 192 KiB.
+pub const REPORTED_LEADERS_MAX: usize = 16_384;
+
+/// Election timeouts that a replica may take to store and apply a committed entry before it counts as behind. Longer than
+/// the stalls of a busy disk, so that readiness does not flap.
+pub const BEHIND_TIMEOUTS: u32 = 4;
+
+/// Heartbeats after which a follower that knows no commit index of its leader asks for it. Usually an append or the
+/// request to quiesce comes first.
+pub const COMMIT_QUERY_HEARTBEATS: u8 = 6;
 
 /// Election timeouts that a read with a bound on staleness waits at most: a change of leaders takes less, mostly.
 pub const BOUNDED_READ_TIMEOUTS: u32 = 2;

@@ -27,6 +27,7 @@ use futures_channel::oneshot;
 use crate::answer;
 use crate::client::command::{Committed, Position};
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::layers::stack;
 use crate::limits::{
     COMMIT_HINT_BYTES, ENTRIES_PER_LOOK, ENTRY_COST_BYTES, Limits, PREFETCH_SHARE_MIN, PREFETCHED,
     RIDER_BYTES_MAX,
@@ -38,8 +39,9 @@ use crate::raft::{
 };
 use crate::replica::bounded_reads::BoundedReads;
 use crate::replica::hook::HookState;
+use crate::replica::lag::Lag;
 use crate::replica::transfers::Transfers;
-use crate::state_machine::machine::{Machine, MachineStream, Stopped, take_reply};
+use crate::state_machine::machine::{Machine, MachineStream, Stopped, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
 use crate::{
     Apply, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotError,
@@ -152,6 +154,7 @@ pub(crate) struct Replica {
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
+    lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: VecDeque<Entry>,
     /// Such a read is under way.
@@ -205,6 +208,7 @@ impl Replica {
             unhinted: 0,
             machine,
             applied,
+            lag: Lag::default(),
             cold: VecDeque::new(),
             cold_reading: false,
             restoring: false,
@@ -455,7 +459,7 @@ impl Replica {
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         let began = (self.applied.next() < last).then(&now);
         let mut count = 0_u64;
-        while self.applied < last {
+        while self.applied < last && !self.machine.is_snapshot_behind() {
             if count.is_multiple_of(PREFETCHED as u64) && share >= PREFETCH_SHARE_MIN {
                 self.prefetch_entries(last);
             }
@@ -475,7 +479,8 @@ impl Replica {
         self.answer_reads(counters);
         self.answer_fresh(counters);
         sometimes!(entries_left_over, self.applied < commit);
-        self.applied < commit && !self.lacks_next()
+        // A snapshot that is behind reports its progress, which brings the next turn.
+        self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
     /// Tells the state machine what comes next, if that is more than one entry.
@@ -560,11 +565,15 @@ impl Replica {
                 None => return false,
             },
         };
-        let term = entry.term;
+        let (term, payload) = (entry.term, &entry.payload);
         let scratch = &mut *self.scratch.borrow_mut();
         if entry.kind == EntryKind::Normal {
             let apply = Apply { shard: self.id, index, term, payload: &entry.payload };
-            if self.machine.apply(apply, scratch).is_err() {
+            let applied = match self.waiting.front() {
+                Some(first) if first.position.index <= index => self.machine.apply(apply, scratch),
+                _ => self.machine.apply_unanswered(apply, scratch),
+            };
+            if applied.is_err() {
                 scratch.clear();
                 return false;
             }
@@ -576,19 +585,35 @@ impl Replica {
                 answer.send(Err(self.not_leader()));
                 continue;
             }
-            if let Answer::Rider(payload, _) = &answer
-                && self.machine.read(payload, scratch).is_err()
-            {
-                // The core halts this replica at the end of the turn, and refuses all requests that wait.
-                scratch.clear();
-                answer.send(Err(ProposeError::OutcomeUnknown { shard: self.id }));
-                continue;
-            }
-            answer.send(Ok(Committed { term, index, reply: take_reply(scratch) }));
+            let reply = self.reply_to(payload, answer.rider(), scratch);
+            answer.send(reply.map(|reply| Committed { term, index, reply }));
         }
         scratch.clear();
         self.applied = index;
         true
+    }
+
+    /// Takes the reply to the entry that was just applied out of `scratch`, or answers a read that came with that entry.
+    #[inline]
+    fn reply_to(
+        &self,
+        applied: &Bytes,
+        read: Option<&Bytes>,
+        scratch: &mut BytesMut,
+    ) -> Result<Bytes, ProposeError> {
+        let shard = self.id;
+        let error = match read.map_or(Ok(()), |payload| self.machine.read(payload, scratch)) {
+            Ok(()) => {
+                match stack::dropped_by(self.machine.layers(), read.unwrap_or(applied), scratch) {
+                    None => return Ok(take_reply(scratch)),
+                    Some(layer) => ProposeError::rejected(shard, stack::why_dropped(layer)),
+                }
+            }
+            Err(Unanswered::Panicked(why)) => ProposeError::rejected(shard, &why),
+            Err(Unanswered::Stopped(_)) => ProposeError::OutcomeUnknown { shard },
+        };
+        scratch.clear();
+        Err(error)
     }
 
     fn take_cold(&mut self, index: LogIndex) -> Option<Entry> {
@@ -656,16 +681,19 @@ impl Replica {
         }
     }
 
-    /// Asks the state machine. If that is stopped, whoever asks is told why.
+    /// Asks the state machine.
     fn ask(&mut self, payload: &Bytes) -> Result<Bytes, QueryError> {
         let scratch = &mut *self.scratch.borrow_mut();
-        match self.machine.query(payload, scratch) {
-            Ok(()) => Ok(take_reply(scratch)),
-            Err(stopped) => {
-                scratch.clear();
-                Err(QueryError::Stopped { shard: self.id, reason: stopped.to_string() })
+        let Err(error) = self.machine.query(payload, scratch) else {
+            return Ok(take_reply(scratch));
+        };
+        scratch.clear();
+        Err(match error {
+            Unanswered::Panicked(why) => QueryError::rejected(self.id, &why),
+            Unanswered::Stopped(stopped) => {
+                QueryError::Stopped { shard: self.id, reason: stopped.to_string() }
             }
-        }
+        })
     }
 
     /// Bounds how long proposals of a lost leadership wait for their outcome. Whoever leads again
@@ -831,6 +859,7 @@ mod bounded;
 mod bounded_reads;
 mod halt;
 pub(crate) mod hook;
+mod lag;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;

@@ -84,6 +84,15 @@ pub trait SnapshotStream {
     /// # Errors
     /// Any [`SnapshotError`] ends the snapshot; the stream is then dropped.
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError>;
+
+    /// Returns whether the stream holds so much old state that writes should wait for it.
+    ///
+    /// While this is `true`, the replica applies no entries, and the snapshot is written without a rate limit. This
+    /// lets a snapshot finish in bounded memory under any write load. It is called before each entry, so it must be
+    /// cheap. A stream that wraps another one should forward the call. The default is `false`.
+    fn is_behind(&self) -> bool {
+        false
+    }
 }
 
 /// Nothing uses this: see [`StateMachine::fold`].
@@ -109,7 +118,13 @@ pub trait Fold: SnapshotStream {
 /// replica; time, randomness and configuration come in through the payload. It must not block. It should not panic
 /// either, whatever the payload.
 ///
-/// # When a machine refuses or panics
+/// # Panics while serving a request
+/// A panic in [`query`](Self::query) or [`read`](Self::read) fails that request only, with a
+/// [rejection](crate::QueryError::rejection). A panic in [`frees_space`](Self::frees_space) counts as `false`, and one in
+/// [`prefetch`](Self::prefetch) is ignored. The replica keeps serving, so these methods must not change replicated state
+/// through a `Cell` or `RefCell`.
+///
+/// # When a machine refuses a snapshot or panics elsewhere
 /// Its shard stops on that node, and nothing else: other shards, other nodes and the process go on. The log of the
 /// program, [`ShardStatus::halted`](crate::core::ShardStatus::halted) and the errors of requests tell why, with the
 /// entry's index and term. Nothing is removed or marked on the disk, so a program with a mended machine goes on from
@@ -190,12 +205,18 @@ pub trait StateMachine: 'static {
     /// at the call). On replicas that have nobody to answer, the reply is dropped.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
 
+    /// Applies an entry whose reply is dropped, as on a follower or during replay. It must change the state exactly as
+    /// [`StateMachine::apply`] does, but may skip building the reply. The default calls `apply`.
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        self.apply(entry, scratch);
+    }
+
     /// Answers a read and appends the answer to `reply` (empty at the call). Changes nothing.
     fn query(&self, request: &Bytes, reply: &mut BytesMut);
 
     /// Answers an entry that would change nothing as `apply` would if it came next, without the entry. Asked for reads
     /// [in order](crate::core::CoreHandle::read_in_order_here) only. As a [query](StateMachine::query) unless
-    /// implemented.
+    /// implemented. A read in order that has no proposal to go with becomes an entry, and goes to `apply` instead.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
         self.query(payload, reply);
     }
@@ -269,6 +290,10 @@ pub trait StateMachine: 'static {
 impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         (**self).apply(entry, reply);
+    }
+
+    fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
+        (**self).apply_unanswered(entry, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

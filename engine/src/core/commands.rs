@@ -16,6 +16,7 @@ impl<E: Env> Core<E> {
                 self.on_propose(shard, payload, accepted, answer.into());
             }
             Command::Snapshot { shard, answer } => self.on_snapshot_request(shard, answer),
+            Command::SnapshotDamaged(id) => self.on_snapshot_damaged(id),
             Command::Reconfigure { shard, change, answer } => {
                 let error = match self.position_of(shard) {
                     Some(_) if self.failed => ProposeError::StorageFailed(self.failure_text()),
@@ -133,10 +134,7 @@ impl<E: Env> Core<E> {
             return drop(answer.send(Err(error)));
         }
         match consistency {
-            Consistency::Stale => {
-                self.shards[at].query_stale(&payload, answer);
-                self.touch_stopped(at);
-            }
+            Consistency::Stale => self.shards[at].query_stale(&payload, answer),
             Consistency::Linearizable | Consistency::Bounded { .. } if self.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }
@@ -149,7 +147,6 @@ impl<E: Env> Core<E> {
                 if self.shards[at].query_bounded(payload, staleness, now, answer) {
                     self.touch(at);
                 }
-                self.touch_stopped(at);
             }
         }
     }
