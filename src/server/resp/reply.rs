@@ -44,7 +44,7 @@ mod tests {
             b":7\r\n",
         ];
         let reply = [b"*6\r\n", &elements.concat()[..]].concat();
-        assert_eq!(array_elements(&reply).unwrap(), elements);
+        assert_eq!(array_elements(&reply), Some(elements.to_vec()));
         for other in [&reply[..reply.len() - 1], b"*-1\r\n", b"_\r\n", b"-OOM 1\r\n", b""] {
             assert_eq!(array_elements(other), None);
         }
