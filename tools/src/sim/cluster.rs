@@ -11,7 +11,7 @@ use coracle_engine::core::{
 };
 use coracle_engine::env::Env;
 use coracle_engine::members::MembershipService;
-use coracle_engine::{CoreId, NodeId, ShardId, StateMachine};
+use coracle_engine::{CoreId, MemoryLimit, NodeId, ShardId, StateMachine};
 use fastrand::Rng;
 
 use super::clock::HostClock;
@@ -301,6 +301,11 @@ impl Cluster {
         let place = (host_of(node.id), process);
         let env =
             SimEnv::new(self.world.clone(), self.net.clone(), place, node.clock.clone(), random);
+        let memory_limit = MemoryLimit::default();
+        if self.serves && self.random.u8(..4) == 0 {
+            self.world
+                .spawn(process, vary_limit(env.clone(), self.world.clone(), memory_limit.clone()));
+        }
         let keeper =
             members::keep(env, service, node.members.clone(), heard, config.mailboxes.clone());
         self.world.spawn(process, keeper);
@@ -319,12 +324,14 @@ impl Cluster {
             let disk = node.disks[core].clone();
             let (report, checks) = (node.report.clone(), self.checks.clone());
             let (machines, id, serves) = (self.machines.clone(), node.id, self.serves);
+            let memory_limit = memory_limit.clone();
             self.world.spawn(process, async move {
                 match Core::open(env.clone(), disk, config, &|shard| machines(id, shard)).await {
                     Ok(mut opened) => {
                         opened.observe(checks.observer());
                         report.handles.borrow_mut()[core] = Some(opened.handle());
                         if serves {
+                            opened.limit_memory(memory_limit);
                             env.spawn(serve(env.clone(), opened.handle()));
                         }
                         opened.run().await;
@@ -591,6 +598,17 @@ impl Cluster {
         }
         Ok(news)
     }
+}
+
+/// Moves the memory limit of a node around its usage for some seconds, and then removes it.
+async fn vary_limit(env: SimEnv, world: World, limit: MemoryLimit) {
+    for _ in 0..8 {
+        let bytes = [0, 1, limit.used_bytes() + 200, limit.used_bytes() + 40_000];
+        limit.set_bytes(bytes[env.random() as usize % bytes.len()]);
+        world.count("memory.limit");
+        env.sleep(Duration::from_millis(env.random() % 600)).await;
+    }
+    limit.set_bytes(0);
 }
 
 async fn serve(env: SimEnv, core: CoreHandle) {

@@ -29,6 +29,14 @@ impl StateMachine for Sealed {
         self.0.frees_space(payload)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.0.memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        self.0.memory_growth(payload)
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(Sealing(self.0.snapshot()?)))
     }
@@ -61,6 +69,10 @@ impl SnapshotStream for Sealing {
             chunk.put(&checksum.to_le_bytes())?;
         }
         Ok(more)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.0.is_behind()
     }
 }
 

@@ -192,6 +192,14 @@ impl StateMachine for Watched {
         self.inner.frees_space(payload)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.inner.memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        self.inner.memory_growth(payload)
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if let Some(index) = self.applied {
             // What the stream must show, however long it takes and whatever is applied meanwhile.
@@ -260,5 +268,11 @@ impl SnapshotStream for WatchedStream {
             self.watch.feed(|checker| checker.digest(self.node, shard, index, digest));
         }
         Ok(more)
+    }
+
+    /// The states of a simulation are too small to hold up writes, so one snapshot in four does it for its first chunks.
+    fn is_behind(&self) -> bool {
+        let is_chosen = self.at.is_some_and(|(_, index)| index.0.is_multiple_of(4));
+        self.inner.is_behind() || is_chosen && self.image.len() < 2 * self.watch.0.chunk_bytes
     }
 }

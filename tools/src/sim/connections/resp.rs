@@ -27,11 +27,12 @@ use crate::sim::net::{SimReader, SimWriter};
 const UNKNOWN: [&str; 2] = ["UNKNOWN", "IOERR"];
 
 /// Errors which promise that nothing was done.
-const NOT_DONE: [&str; 10] = [
+const NOT_DONE: [&str; 11] = [
     "MOVED",
     "CLUSTERDOWN",
     "TRYAGAIN",
     "NOSPACE",
+    "OOM",
     "UPGRADE",
     "EXECABORT",
     "CROSSSLOT",

@@ -147,6 +147,14 @@ impl StateMachine for Witness {
         self.inner.frees_space(payload)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.inner.memory_bytes()
+    }
+
+    fn memory_growth(&self, payload: &Bytes) -> u64 {
+        self.inner.memory_growth(payload)
+    }
+
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.inner.snapshot()
     }
