@@ -6,6 +6,7 @@
 //! DIR/members.toml    where the members of the cluster are reached, as last known
 //! DIR/layers.toml     which layers the state machines of the shards have
 //! DIR/last-start.toml the --member and --join flags of the last start
+//! DIR/MOVING          present until all members have accepted a new address of this node
 //! DIR/FENCED          if present, why the directory must not be used
 //! DIR/*.copy          the second copies of these files
 //! DIR/LOCK            locked by the process that uses the directory
@@ -147,7 +148,9 @@ impl DataDir {
     /// [`DataDirError`]; nothing is changed then, except that missing directories and the lock file may
     /// be there.
     pub fn open(config: &Config) -> Result<Self, DataDirError> {
-        let path = config.data_dir.clone();
+        // The program may change its working directory later.
+        let path =
+            std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
         let fail = |what| {
             let path = path.clone();
             move |source| DataDirError::Io { path, what, source }

@@ -27,12 +27,15 @@ const FILE: &str = "last-start.toml";
 struct Flags {
     members: Vec<String>,
     join: Option<String>,
+    /// See [`replaced_versions`].
+    #[serde(default)]
+    replaced: Vec<(u64, u64)>,
 }
 
 impl Flags {
-    fn of(config: &Config) -> Self {
+    fn of(config: &Config, replaced: Vec<(u64, u64)>) -> Self {
         let members = config.members.iter().map(|member| member.record().to_string()).collect();
-        Self { members, join: config.join.clone() }
+        Self { members, join: config.join.clone(), replaced }
     }
 
     fn read(dir: &Path) -> Option<Self> {
@@ -112,9 +115,25 @@ pub(super) fn members_to_obey(
     Ok(named)
 }
 
+/// Returns the id and the version of each record that one of the `obeyed` flags has replaced, now or at an earlier start.
+/// Other nodes still have these records, and must not bring them back. Blocking.
+pub(super) fn replaced_versions(
+    config: &Config,
+    dir: &Path,
+    stored: Option<&Knowledge>,
+    obeyed: &[MemberRecord],
+) -> Vec<(u64, u64)> {
+    let earlier = Flags::read(dir).map(|last| last.replaced).unwrap_or_default();
+    let replaced = |flag: &MemberRecord| match stored?.book.get(flag.id)? {
+        known if known.version == 0 => earlier.iter().copied().find(|(id, _)| *id == flag.id.0),
+        known => (!known.has_addresses_of(flag)).then_some((flag.id.0, known.version)),
+    };
+    obeyed.iter().filter(|flag| flag.id != config.id).filter_map(replaced).collect()
+}
+
 /// Stores the flags for the next start. Call it once the member table reflects them. Blocking.
-pub(super) fn remember(config: &Config, dir: &Path) {
-    let flags = Flags::of(config);
+pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
+    let flags = Flags::of(config, replaced);
     let write = || -> io::Result<()> {
         let text = toml::to_string(&flags).map_err(io::Error::other)?;
         let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(dir)?;
@@ -155,6 +174,18 @@ mod tests {
     }
 
     #[test]
+    fn the_version_that_a_flag_replaced_is_remembered() {
+        let (dir, config, mut stored) = (tempfile::tempdir().unwrap(), config("a", "b"), stored());
+        let obeyed: Vec<_> = config.members.iter().map(Member::record).collect();
+        let replaced = replaced_versions(&config, dir.path(), Some(&stored), &obeyed);
+        assert_eq!(replaced, [(2, 1)]);
+        remember(&config, dir.path(), replaced);
+        stored.book = Default::default();
+        stored.book.merge(obeyed.clone());
+        assert_eq!(replaced_versions(&config, dir.path(), Some(&stored), &obeyed), [(2, 1)]);
+    }
+
+    #[test]
     fn a_changed_member_flag_is_obeyed_and_a_leftover_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let obeys = |own, other| {
@@ -164,7 +195,7 @@ mod tests {
         assert!(!obeys("a", "b"));
         assert!(obeys("copy-a", "copy-b"));
 
-        remember(&config("a", "b"), dir.path());
+        remember(&config("a", "b"), dir.path(), Vec::new());
         assert!(!obeys("a", "b"));
         assert!(obeys("a", "c"));
         assert!(obeys("a", "moved"));
@@ -180,7 +211,7 @@ mod tests {
             config
         };
         let start = |own, join| members_to_obey(&joining(own, join), dir.path(), Some(&stored()));
-        remember(&joining("a", "seed:2"), dir.path());
+        remember(&joining("a", "seed:2"), dir.path(), Vec::new());
         let message = start("copy-a", "copy-b:2").unwrap_err().to_string();
         assert!(message.contains("--join copy-b:2") && message.contains("2=moved"), "{message}");
         start("elsewhere", "seed:2").unwrap();

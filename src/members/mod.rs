@@ -17,6 +17,7 @@
 mod file;
 mod flags;
 mod founding;
+mod moves;
 mod names;
 pub(crate) mod stored;
 
@@ -136,12 +137,19 @@ impl MembershipHandle {
         let own = config.own_member().ok_or(crate::ConfigError::NotAMember(config.id))?.record();
         let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
         let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
+        let replaced = flags::replaced_versions(config, &dir, found.as_ref(), &named);
         named.extend(prospects.neighbours);
         let start = Start { own, named, alone: prospects.alone, found_after: prospects.wait };
         let mut service = MembershipService::new(found.clone(), voters, start);
         let join = config.join.as_deref().and_then(host_port);
         service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
-        service.advance_upgrade();
+        replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
+        // Before the member table forgets the old address.
+        if moves::is_marked(&dir) {
+            service.resume_move();
+        } else if service.is_move_unconfirmed() {
+            moves::mark(&dir)?;
+        }
         if is_removed(service.knowledge(), config.id) {
             tracing::error!(
                 "this node, {}, was removed from the cluster; it takes no part until it is added again",
@@ -178,7 +186,7 @@ impl MembershipHandle {
             tracing::warn!("changes to the member table are not stored yet: {error}");
             keeper.stored = found;
         } else {
-            flags::remember(config, &keeper.dir);
+            flags::remember(config, &keeper.dir, replaced);
         }
         keeper.update = Arc::new(keeper.current());
         Ok((keeper, queue))
@@ -235,11 +243,12 @@ impl MembershipHandle {
         waits.then_some(told)
     }
 
-    /// Starts the thread.
+    /// Starts the thread. Call it once the cores are open: a start that fails must not finish an upgrade.
     ///
     /// # Errors
     /// The system gives no thread.
-    pub(crate) fn start(self, news: MembershipQueue) -> std::io::Result<MembershipThread> {
+    pub(crate) fn start(mut self, news: MembershipQueue) -> std::io::Result<MembershipThread> {
+        self.decide(|_, _| {});
         let name = format!("coracle-{}-book", self.service.own().id);
         let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
         Ok(MembershipThread { news, thread: Some(thread) })
@@ -252,7 +261,11 @@ impl MembershipHandle {
         loop {
             let event = self.news.poll_next(&cx);
             while let Some(report) = self.news.next_report() {
+                let was_unconfirmed = self.service.is_move_unconfirmed();
                 self.decide(|service, _| service.report(report));
+                if was_unconfirmed && !self.service.is_move_unconfirmed() {
+                    moves::unmark(&self.dir);
+                }
             }
             match event {
                 Poll::Ready(MembershipEvent::Stop) => return,

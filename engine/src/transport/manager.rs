@@ -107,7 +107,6 @@ pub(crate) struct ConnectionManager {
     /// Refusals that were logged. A refused node tries again and again, and is logged once.
     refused: RefCell<BTreeSet<String>>,
     handshakes: Cell<usize>,
-    acceptance: Cell<Acceptance>,
     silence_max: Duration,
     /// Set when the core talks to nobody any more.
     closing: Cancel,
@@ -125,6 +124,7 @@ struct Peer {
     gone: Cell<bool>,
     /// It has told the same identity as ours, or speaks a version that has none.
     agrees: Cell<bool>,
+    acceptance: Cell<Acceptance>,
 }
 
 impl ConnectionManager {
@@ -147,7 +147,6 @@ impl ConnectionManager {
             leaving: RefCell::default(),
             refused: RefCell::default(),
             handshakes: Cell::new(0),
-            acceptance: Cell::default(),
             silence_max,
             closing: Cancel::default(),
         })
@@ -278,7 +277,7 @@ impl ConnectionManager {
                 format!("node id {} is this node; every node needs an id of its own", ours.node);
             return Some((RefuseReason::UnknownNode, text));
         }
-        let refused = self.other_cluster(hello, purpose).or_else(|| self.outdated(hello));
+        let refused = self.outdated(hello).or_else(|| self.other_cluster(hello, purpose));
         if refused.is_some() {
             return refused;
         }
@@ -561,7 +560,7 @@ async fn exchange_in<E: Env>(
                 Err(DialError::Refused { peer, reason, text })
             }
             None => {
-                manager.acceptance.set(Acceptance::Accepted);
+                manager.note_acceptance(theirs.node);
                 match manager.note_stage(&theirs, stage, purpose) {
                     Some(text) => Err(DialError::Busy(text)),
                     None => Ok((theirs, reader, writer, received)),

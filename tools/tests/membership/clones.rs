@@ -83,6 +83,24 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
 }
 
 #[test]
+fn copies_stop_although_they_were_restarted_and_reach_each_other() {
+    let _alone = wait::alone();
+    let (real, mut copies) = cluster_and_copies();
+    // The first start has stored the new address before it failed.
+    let taken = std::net::TcpListener::bind(copies.address(1)).unwrap();
+    let members = [copies.member(1), copies.member(2), real.member(3)];
+    let flags: Vec<_> = members.iter().flat_map(|it| ["--member".to_owned(), it.clone()]).collect();
+    copies.refuses_to_start(1, &flags, "in use");
+    drop(taken);
+    for id in [1, 2] {
+        copies.start_with(id, &flags);
+    }
+    for id in [1, 2] {
+        copies.wait_for_output(id, "this data directory is a copy");
+    }
+}
+
+#[test]
 fn a_leftover_member_flag_is_reported_and_does_not_undo_a_move() {
     let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);

@@ -13,31 +13,35 @@ use crate::transport::manager::{ConnectionManager, read_book};
 use crate::transport::members::Observed;
 use crate::transport::wire::{Hello, RefuseReason};
 
-/// How peers have answered this core since it started.
+/// How a member has answered this core since it started.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Acceptance {
     #[default]
     Unknown,
-    /// None has accepted it, and one first named another process with this node id at this time.
+    /// It has not accepted this core, and first named another process with this node id at this time.
     DuplicateSince(Duration),
     Accepted,
 }
 
 impl ConnectionManager {
+    /// Records that `member` has accepted a greeting.
+    pub(super) fn note_acceptance(&self, member: NodeId) {
+        if let Some(peer) = self.peers.borrow().get(&member)
+            && !matches!(peer.acceptance.replace(Acceptance::Accepted), Acceptance::Accepted)
+        {
+            self.endpoint.cluster.report(member, Observed::Accepted);
+        }
+    }
+
     /// Reacts to a failed attempt to greet `member`.
     pub(super) fn note_refusal(&self, member: NodeId, error: &DialError, now: Duration) {
         let DialError::Refused { reason, .. } = error else { return };
-        match (reason, self.acceptance.get()) {
+        let Some(peer) = self.peers.borrow().get(&member).cloned() else { return };
+        match (reason, peer.acceptance.get()) {
             // It may have lost its disk and founded a cluster. An introduction carries the table that shows it.
-            (RefuseReason::Cluster, _) => {
-                if let Some(peer) = self.peers.borrow().get(&member)
-                    && peer.agrees.replace(false)
-                {
-                    peer.meet.ring();
-                }
-            }
+            (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.ring(),
             (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
-                self.acceptance.set(Acceptance::DuplicateSince(now));
+                peer.acceptance.set(Acceptance::DuplicateSince(now));
             }
             // Peers consider a dead process live for half this time at most.
             (RefuseReason::DuplicateNode, Acceptance::DuplicateSince(since))

@@ -89,8 +89,11 @@ pub struct MembershipService {
     founded: bool,
     /// The upgrade stage of the new cluster has not been decided yet.
     just_founded: bool,
-    /// The data directory was last used at another peer address.
+    /// The data directory was used at another peer address, and not all members have accepted the new one.
     moved: bool,
+    accepted_by: BTreeSet<NodeId>,
+    /// For each member whose configured addresses take precedence, the version of the record that they replaced.
+    replaced: BTreeMap<NodeId, u64>,
     /// The stored member table was lost, so that this node cannot tell whether it is alone.
     table_lost: bool,
 }
@@ -108,6 +111,8 @@ pub(crate) enum Observed {
     Greeting(Greeting),
     /// The peer belongs to another cluster, which has this record under our node id.
     Claim(MemberRecord),
+    /// The peer has accepted our greeting.
+    Accepted,
     /// The peer keeps refusing us because it is connected to another process with our node id.
     Duplicate,
 }
@@ -179,6 +184,8 @@ impl MembershipService {
             founded: false,
             just_founded: false,
             moved,
+            accepted_by: BTreeSet::new(),
+            replaced: BTreeMap::new(),
             table_lost,
         };
         service.settle();
@@ -241,7 +248,7 @@ impl MembershipService {
                     (Comparison::Unsettled, None) if old && !own.settled => {}
                     (Comparison::Unsettled, _) => return,
                 }
-                self.knowledge.book.hear(from, list.records);
+                self.merge_table(from, list.records);
             }
         }
         self.settle();
@@ -253,12 +260,45 @@ impl MembershipService {
             Observed::Greeting(greeting) => {
                 return self.greetings.insert(from, greeting, &self.knowledge.book);
             }
+            Observed::Accepted => {
+                self.accepted_by.insert(from);
+                None
+            }
             Observed::Claim(record) => {
                 self.was_refounded(&record).then_some(Fence::Refounded { witness: from })
             }
-            Observed::Duplicate => self.moved.then_some(Fence::Copied { witness: from }),
+            Observed::Duplicate => {
+                self.is_move_unconfirmed().then_some(Fence::Copied { witness: from })
+            }
         };
         self.knowledge.book.fence = self.knowledge.book.fence.or(fence);
+    }
+
+    /// Returns whether this node has a new address that not all members have accepted yet, so that it may be a copy.
+    #[must_use]
+    pub fn is_move_unconfirmed(&self) -> bool {
+        let mut members = self.knowledge.book.members().map(|record| record.id);
+        self.moved && members.any(|id| id != self.start.own.id && !self.accepted_by.contains(&id))
+    }
+
+    /// Continues a move that was still [unconfirmed](Self::is_move_unconfirmed) when the last process ended.
+    pub fn resume_move(&mut self) {
+        self.moved = true;
+    }
+
+    /// Keeps the configured addresses of `member` although other nodes have a record of up to this version.
+    pub fn prefer_configured(&mut self, member: NodeId, version: u64) {
+        self.replaced.insert(member, version);
+    }
+
+    /// Merges the member table of a node of this cluster.
+    fn merge_table(&mut self, from: NodeId, mut records: Vec<MemberRecord>) {
+        let is_table = !records.is_empty();
+        records.retain(|it| self.replaced.get(&it.id).is_none_or(|version| it.version > *version));
+        self.knowledge.book.hear(from, records);
+        if is_table && self.is_member(from) {
+            self.greetings.note_table(from);
+        }
     }
 
     /// Returns whether another cluster's record of this node shows that this node founded its cluster by mistake.
@@ -321,7 +361,7 @@ impl MembershipService {
             }
         };
         self.knowledge.identity = Some(identity);
-        self.knowledge.book.hear(from, list.records);
+        self.merge_table(from, list.records);
     }
 
     /// Looks whether this node is to found a cluster now. `random` gives 128 random bits.

@@ -9,10 +9,12 @@
 //! | `Committed` | was in version [`FLOOR_VERSION`] | is `Committed` |
 //! | `Complete` | said `Committed` or `Complete` | is `Complete` |
 //!
+//! A greeting counts for the middle column only with that member's table, which may name members that this node has missed.
+//!
 //! A node that joins later, or has lost its disk, starts as `Reversible`. It opens no connection to a `Complete` node
 //! until it has stored that stage too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::NodeId;
 use crate::identity::ClusterUuid;
@@ -43,16 +45,25 @@ pub(crate) struct Greeting {
     pub(crate) stage: UpgradeStage,
 }
 
-/// The last greeting of each node since this process started.
+/// What the other nodes have sent since this process started.
 #[derive(Debug, Default)]
-pub(super) struct Greetings(BTreeMap<NodeId, Greeting>);
+pub(super) struct Greetings {
+    last: BTreeMap<NodeId, Greeting>,
+    /// The members whose table has been merged.
+    tables: BTreeSet<NodeId>,
+}
 
 impl Greetings {
     pub(super) fn insert(&mut self, from: NodeId, greeting: Greeting, table: &MemberTable) {
-        if self.0.len() >= 2 * BOOK_RECORDS_MAX {
-            self.0.retain(|id, _| table.get(*id).is_some());
+        if self.last.len() >= 2 * BOOK_RECORDS_MAX {
+            self.last.retain(|id, _| table.get(*id).is_some());
+            self.tables.retain(|id| table.get(*id).is_some());
         }
-        self.0.insert(from, greeting);
+        self.last.insert(from, greeting);
+    }
+
+    pub(super) fn note_table(&mut self, from: NodeId) {
+        self.tables.insert(from);
     }
 
     /// Returns the stage that these greetings justify for node `own` of `cluster`. `is_new` means that the cluster
@@ -63,8 +74,8 @@ impl Greetings {
         table: &MemberTable,
         is_new: bool,
     ) -> UpgradeStage {
-        let others = table.members().filter(|member| member.id != own);
-        let greetings: Vec<_> = others.map(|member| self.0.get(&member.id)).collect();
+        let others = || table.members().map(|member| member.id).filter(|id| *id != own);
+        let greetings: Vec<_> = others().map(|id| self.last.get(&id)).collect();
         if is_new && greetings.iter().flatten().all(|it| it.protocol >= FLOOR_VERSION) {
             return UpgradeStage::Complete;
         }
@@ -74,6 +85,7 @@ impl Greetings {
             greeting.filter(current).filter(|it| it.cluster == Some(cluster)).map(|it| it.stage)
         });
         let by_all = match stages.clone().min() {
+            _ if others().any(|id| !self.tables.contains(&id)) => UpgradeStage::Reversible,
             Some(None) => UpgradeStage::Reversible,
             Some(Some(UpgradeStage::Reversible)) => UpgradeStage::Committed,
             Some(Some(_)) | None => UpgradeStage::Complete,

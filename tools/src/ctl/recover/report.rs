@@ -124,7 +124,7 @@ pub(super) fn text(recovery: &Recovery) -> String {
 pub(super) fn done(recovery: &Recovery, cluster: ClusterUuid) -> String {
     let (node, target) = (recovery.first().node(), recovery.target.display());
     format!(
-        "done: node {node} is alone in cluster {cluster}; the old data are in {}\nStart it on {target} as before, and add new \
+        "done: node {node} is alone in cluster {cluster}; the old data are in {}\nStart it on {target} (a clone needs addresses of its own), and add new \
          nodes with empty data directories: coraclectl add\n",
         recovery.aside.display()
     )
