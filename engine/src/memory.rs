@@ -24,13 +24,15 @@ pub struct MemoryLimit(Arc<Counters>);
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
+    /// An estimate of what the entries add that the node has not applied again since its start.
+    unreplayed: AtomicU64,
 }
 
 impl MemoryLimit {
     /// Creates a limit of `bytes`. With 0, usage is counted but not limited.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
-        Self(Arc::new(Counters { limit: bytes.into(), used: 0.into() }))
+        Self(Arc::new(Counters { limit: bytes.into(), ..Counters::default() }))
     }
 
     /// Returns the limit in bytes, or 0 if there is none.
@@ -55,6 +57,16 @@ impl MemoryLimit {
         if before != after {
             self.0.used.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
         }
+    }
+
+    /// Returns an estimate of the usage that the replay of the logs will add.
+    pub(crate) fn unreplayed(&self) -> u64 {
+        self.0.unreplayed.load(Ordering::Relaxed)
+    }
+
+    /// Records that a part of [`MemoryLimit::unreplayed`] has changed from `before` to `after`.
+    pub(crate) fn record_unreplayed(&self, before: u64, after: u64) {
+        self.0.unreplayed.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Returns the bytes that may still be added, or `None` without a limit. Below the limit this includes some slack,
@@ -109,6 +121,9 @@ impl Budget {
     pub(crate) fn decide(&mut self, growth: u64) -> Verdict {
         if growth == 0 {
             Verdict::Admit
+        } else if self.outstanding == u64::MAX {
+            // The state is not current, and the proposal may be a retry that turns out to add nothing.
+            Verdict::Wait
         } else if growth > self.room.min(self.share.max(MEMORY_GROWTH_BYTES_MIN)) {
             Verdict::Refuse
         } else if self.outstanding >= self.share {
@@ -153,6 +168,13 @@ mod tests {
         let verdicts = [7, 31, 20, 1, 0].map(|growth| budget.decide(growth));
         use Verdict::{Admit, Refuse, Wait};
         assert_eq!(verdicts, [Admit, Refuse, Admit, Wait, Admit]);
+    }
+
+    #[test]
+    fn nothing_is_refused_while_the_state_is_not_current() {
+        let mut budget = Budget::new(0, 3, 0);
+        budget.exhaust();
+        assert_eq!([0, 1].map(|growth| budget.decide(growth)), [Verdict::Admit, Verdict::Wait]);
     }
 
     #[test]

@@ -6,17 +6,38 @@
 //! that are too long for an entry come in parts, which begin with `0xC0`. Outermost is the register, `0xC1`, in which
 //! shard 0 has the users.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
-use coracle_engine::layers::long::LongEntries;
+use coracle_engine::layers::long::{self, LongEntries};
 use coracle_engine::layers::register::Register;
+use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::session::Sessions;
 use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
 
 use super::kv::{Kv, Replies, op};
+use super::limits::PAYLOADS_PER_CORE_BYTES_MAX;
 
 /// A query of its own: how many sessions there are, and how many keys reads have found and not found, as three `u64`.
 pub(super) const COUNTS: &[u8] = &[0xe0];
+
+thread_local! {
+    /// The memory that this core's latest long payloads add, by id. A part alone does not show whether it adds or deletes.
+    static LONG_GROWTH: RefCell<BTreeMap<u64, u64>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// Records the memory that `payload` adds, before it is proposed in parts under `id`.
+pub(super) fn note_long_payload(id: u64, payload: &Bytes) {
+    let growth = layered(Kv::new()).memory_growth(payload);
+    LONG_GROWTH.with_borrow_mut(|noted| {
+        noted.insert(id, growth);
+        if noted.len() > PAYLOADS_PER_CORE_BYTES_MAX / PAYLOAD_BYTES_MAX {
+            noted.pop_first();
+        }
+    });
+}
 
 pub(super) type Layered<M> = Register<LongEntries<Sessions<M>>>;
 
@@ -85,7 +106,8 @@ impl StateMachine for KvSessions {
     }
 
     fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.0.memory_growth(payload)
+        let noted = |id| LONG_GROWTH.with_borrow(|noted| noted.get(&id).copied());
+        long::id_of(payload).and_then(noted).unwrap_or_else(|| self.0.memory_growth(payload))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

@@ -20,6 +20,7 @@ use super::limits::{
     ANONYMOUS_REQUEST_BYTES_MAX, BULK_BYTES_MAX, PAYLOADS_PER_CORE_BYTES_MAX,
     REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
 };
+use super::machine::note_long_payload;
 use super::once::Once;
 use super::order::Path;
 use super::record::Taken;
@@ -448,6 +449,7 @@ impl<E: Env> Session<E> {
             return core.propose_here(shard, payload);
         }
         let id = self.server.long_entries.replace(self.server.long_entries.get() + 1);
+        note_long_payload(id, &payload);
         // What becomes of the last part tells what becomes of all.
         let parts = long::parts(&payload, id).map(|part| core.propose_here(shard, part));
         parts.last().expect("a long payload has parts")

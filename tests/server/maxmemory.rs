@@ -58,6 +58,7 @@ fn above_the_limit_only_writes_that_add_data_are_refused() {
     let session = item(done(client, "SESSION OPEN k"), 1).text().unwrap();
     let once = |request: u64, command: &str| format!("ONCE {session} {request} 1 {command}");
     done(client, &once(1, "INCR {k}small"));
+    done(client, "SET {k}ttl 1 EX 1000");
 
     let stored = pipeline(client, &large_values("k", 200)).iter().filter(|it| !is_oom(it)).count();
     assert!((16..=19).contains(&stored), "{stored}");
@@ -72,9 +73,17 @@ fn above_the_limit_only_writes_that_add_data_are_refused() {
     assert_eq!(pipeline(client, &commands)[1].text().as_deref(), Some("2"));
     assert_eq!(item(done(client, &once(1, "INCR {k}small")), 0), Reply::Integer(2), "a retry");
     done(client, &format!("SESSION KEEPALIVE k {session}"));
-    for command in ["SESSION OPEN k", "EXPIRE {k}0 1000", "PERSIST {k}0", "RENAME {k}0 {k}new"] {
+    for command in ["SESSION OPEN k", "EXPIRE {k}ttl 2000", "PERSIST {k}ttl", "RENAME {k}0 {k}n"] {
         done(client, command);
     }
+    for command in ["EXPIRE {k}1 1000", "RENAME {k}1 {k}longer"] {
+        assert!(is_oom(&client.command(command).unwrap()), "{command}");
+    }
+    // This one is proposed in parts.
+    let keys: Vec<_> = (0..30_000).map(|n| format!("{{k}}{n:050}")).collect();
+    let words: Vec<&[u8]> =
+        std::iter::once("DEL").chain(keys.iter().map(|key| &**key)).map(str::as_bytes).collect();
+    assert_eq!(client.call(&words).unwrap(), Reply::Integer(0));
 
     node.end(true);
     let client = &mut node.start(stored + 1);
@@ -106,6 +115,18 @@ fn copies_count_in_full_even_if_their_source_is_still_in_flight() {
 
     assert!(is_oom(pipeline(client, &copies("0").collect::<Vec<_>>()).last().unwrap()));
     assert!(info(client, "used_memory_node_dataset") < 20 * MIB);
+}
+
+#[test]
+fn a_short_append_adds_little_memory() {
+    let data = tempfile::tempdir().unwrap();
+    let mut node = Single::new(data.path(), "");
+    let client = &mut node.start(0);
+    wait_for(client, "SETRANGE k 500000 x", |reply| reply.error().is_none());
+    for command in ["APPEND k y", "SETRANGE k 510000 z", "EXISTS k"] {
+        done(client, command);
+    }
+    assert!(info(client, "used_memory_node_dataset") < 520_000);
 }
 
 #[test]

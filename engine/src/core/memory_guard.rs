@@ -35,6 +35,10 @@ pub(crate) struct MemoryGuard {
     reservations: VecDeque<Reservation>,
     /// Total growth of `reservations`.
     reserved: u64,
+    /// The entries that were not applied at the start, with their size in the log as an estimate of their growth.
+    replays: Vec<Reservation>,
+    /// When `replays` is checked next, and when it stops counting, so that a shard without a leader cannot block others.
+    replay_times: (Duration, Duration),
     /// Positions of the replicas that have deferred proposals, possibly repeated.
     waiting: Vec<usize>,
     /// The time and the count of applied entries when deferred proposals were last retried.
@@ -82,7 +86,18 @@ impl MemoryGuard {
     }
 
     fn budget(&self, room: Room) -> Budget {
-        Budget::new(room.bytes, self.cores, self.reserved.max(self.admitted_since(room)))
+        let unreplayed = self.limit.as_ref().map_or(0, MemoryLimit::unreplayed);
+        let outstanding = self.reserved.max(self.admitted_since(room));
+        Budget::new(room.bytes, self.cores, outstanding.saturating_add(unreplayed))
+    }
+
+    /// Stops counting the replays for which `is_over` returns true.
+    fn end_replays(&mut self, is_over: impl Fn(&Reservation) -> bool) {
+        let ended = self.replays.extract_if(.., |replay| is_over(replay)).map(|it| it.growth).sum();
+        self.limit.iter().for_each(|limit| limit.record_unreplayed(ended, 0));
+        if self.replays.is_empty() {
+            self.replays = Vec::new();
+        }
     }
 
     fn reserve(&mut self, at: usize, last: LogIndex, growth: u64) {
@@ -129,6 +144,7 @@ impl MemoryGuard {
 impl Drop for MemoryGuard {
     /// The limit may outlive the node and be given to another one.
     fn drop(&mut self) {
+        self.end_replays(|_| true);
         self.used = 0;
         self.publish();
     }
@@ -146,6 +162,23 @@ impl<E: Env> Core<E> {
     /// Counts this core's state machines towards `limit`. All cores of a node get clones of the same limit.
     pub fn limit_memory(&mut self, limit: MemoryLimit) {
         self.commands.memory_limit.replace(Some(limit.clone()));
+        self.memory.end_replays(|_| true);
+        for (at, shard) in self.shards.iter().enumerate() {
+            let runs = self
+                .storage
+                .index()
+                .shard(shard.id)
+                .into_iter()
+                .flat_map(|it| it.runs.iter().rev());
+            let unapplied = runs.take_while(|run| run.last > shard.applied());
+            let growth = unapplied.map(|run| run.live_bytes()).sum();
+            if growth > 0 {
+                limit.record_unreplayed(0, growth);
+                self.memory.replays.push(Reservation { at, last: shard.raft.last_index(), growth });
+            }
+        }
+        let now = self.env.now();
+        self.memory.replay_times = (now, now + MEMORY_FULL_TIMEOUTS * self.config.election_timeout);
         if let Some(old) = self.memory.limit.replace(limit) {
             old.record(std::mem::take(&mut self.memory.published), 0);
         }
@@ -230,6 +263,16 @@ impl<E: Env> Core<E> {
         let guard = &mut self.memory;
         guard.publish();
         guard.release(&self.shards);
+        if let (check_at, end) = guard.replay_times
+            && !guard.replays.is_empty()
+            && now >= check_at
+        {
+            guard.replay_times.0 = now + MEMORY_RETRY_PAUSE;
+            guard.end_replays(|replay| {
+                let shard = &self.shards[replay.at];
+                now >= end || shard.applied() >= replay.last.min(shard.raft.last_index())
+            });
+        }
         let room = guard.limit.as_ref().and_then(MemoryLimit::room);
         if room == Some(0) && self.config.core == CoreId(0) && guard.may_warn(now) {
             let limit = guard.limit.as_ref().map(MemoryLimit::bytes);

@@ -60,6 +60,12 @@ pub fn place_of(entry: &[u8]) -> Option<(u64, usize, usize)> {
     Some((part.id, part.position, part.length))
 }
 
+/// Returns the id of the payload that `entry` is a part of, without reading the rest. `None` for other entries.
+#[must_use]
+pub fn id_of(entry: &[u8]) -> Option<u64> {
+    entry.strip_prefix(&[MARK])?.first_chunk().copied().map(u64::from_le_bytes)
+}
+
 /// An entry that carries a part.
 #[derive(Debug)]
 struct Part {

@@ -224,7 +224,7 @@ impl StateMachine for Kv {
     }
 
     fn memory_growth(&self, payload: &Bytes) -> u64 {
-        growth::of_payload(payload)
+        growth::of_payload(&self.state.borrow().keys, payload)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {

@@ -3,6 +3,7 @@
 
 use super::Replies;
 use super::float::Extended;
+use super::growth::SPARE_BYTES_MAX;
 use super::keyspace::Keyspace;
 use super::op::{Expiry, List, SetIf, SetReply, Write, expire_if};
 use super::record::Record;
@@ -104,6 +105,13 @@ pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> us
 /// The length that an entry allows for a value. None allows more than all versions take.
 pub(super) fn up_to(bytes_max: u64) -> usize {
     usize::try_from(bytes_max).map_or(LONG_VALUE_BYTES_MAX, |max| max.min(LONG_VALUE_BYTES_MAX))
+}
+
+/// Makes room for `bytes` in all. Doubling the capacity would let a write of one byte add as much memory as the value has.
+fn make_room(value: &mut Vec<u8>, bytes: usize) {
+    if bytes > value.capacity() {
+        value.reserve_exact(bytes - value.len() + (value.len() / 8).min(SPARE_BYTES_MAX));
+    }
 }
 
 struct Change<'k> {
@@ -211,7 +219,10 @@ impl Change<'_> {
         if bytes > bytes_max {
             return out.error(TOO_LONG);
         }
-        self.change_value(key, |value| value.extend_from_slice(tail));
+        self.change_value(key, |value| {
+            make_room(value, bytes);
+            value.extend_from_slice(tail);
+        });
         out.count(bytes);
     }
 
@@ -234,6 +245,7 @@ impl Change<'_> {
         let (offset, end) = (offset as usize, end as usize);
         self.change_value(key, |value| {
             if value.len() < end {
+                make_room(value, end);
                 value.resize(end, 0);
             }
             value[offset..end].copy_from_slice(part);

@@ -99,6 +99,8 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
     use crate::layers::session::{RequestId, SessionReply, Sessions};
     use crate::{Apply, LogIndex, ShardId, StateMachine, Term, restore_chunks, snapshot_chunks};
