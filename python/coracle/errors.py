@@ -9,6 +9,10 @@ class Unavailable(CoracleError):
     """Nothing was done, and the same call may succeed later."""
 
 
+class OutOfMemory(Unavailable):
+    """A node has reached `maxmemory`. Nothing was done; delete data or raise the limit."""
+
+
 class OutcomeUnknown(CoracleError):
     """The proposal may or may not be applied. Read before you repeat it."""
 

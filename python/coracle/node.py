@@ -62,7 +62,7 @@ class Node:
         data_dir: str | os.PathLike[str],
         members: Iterable[str],
         sessions: bool | Literal["over_old_log"] = True,
-        maxmemory: int = 0,
+        maxmemory: int | str | None = None,
         **settings: object,
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
@@ -70,7 +70,8 @@ class Node:
         Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
         `sessions` must be the same on all nodes and at every start, except that `"over_old_log"` adds sessions to data
         that was written without them. An exception in `machine` reaches the caller.
-        With `maxmemory`, proposals that add data raise `Unavailable` once the state machines report that many bytes.
+        With `maxmemory`, in bytes or as `"4gb"`, proposals that add data raise `OutOfMemory` once the state machines
+        report that size.
         """
         if isinstance(sessions, str) and sessions != "over_old_log":
             raise ValueError(f'sessions must be True, False or "over_old_log", not {sessions!r}')
@@ -82,11 +83,13 @@ class Node:
             # Such a machine would give up its log for snapshots that it cannot read.
             if type(made).snapshot is not StateMachine.snapshot and type(made).restore is StateMachine.restore:
                 raise TypeError(f"{type(made).__name__} has snapshot() but no restore()")
+            if maxmemory and type(made).memory_bytes is StateMachine.memory_bytes:
+                raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
             return made
 
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
-        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log", maxmemory)
+        self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log", str(maxmemory or 0))
         self._sessions = bool(sessions)
         atexit.register(self.stop)
 

@@ -18,6 +18,7 @@ use machine::PythonMachine;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
+pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Rejected);
 pyo3::import_exception!(coracle.errors, Unavailable);
 
@@ -30,7 +31,11 @@ fn raise(error: ClientError) -> PyErr {
         ClientError::Address(_)
         | ClientError::TooLarge { .. }
         | ClientError::UnknownShard { .. } => PyValueError::new_err(text),
-        ClientError::Rejected(_) | ClientError::NoSessions(_) => Rejected::new_err(text),
+        ClientError::Rejected(_) => Rejected::new_err(text),
+        ClientError::NoSessions(shard) => Rejected::new_err(format!(
+            "shard {shard} has no sessions: connect with `sessions=False`"
+        )),
+        ClientError::OutOfMemory => OutOfMemory::new_err(text),
         _ if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
         _ if error.is_retryable() => Unavailable::new_err(text),
         _ => CoracleError::new_err(text),
@@ -134,8 +139,10 @@ impl Node {
         factory: &Bound<'_, PyAny>,
         sessions: bool,
         over_old_log: bool,
-        maxmemory: u64,
+        maxmemory: &str,
     ) -> PyResult<Self> {
+        let maxmemory = coracle::memory::parse_size(maxmemory)
+            .map_err(|error| PyValueError::new_err(format!("maxmemory: {error}")))?;
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
         let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;

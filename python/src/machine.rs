@@ -8,8 +8,18 @@ use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
-/// Exceptions that `query` has raised in this process.
-static FAILED_QUERIES: AtomicU64 = AtomicU64::new(0);
+/// Counts an exception that does not stop a replica. Returns true for the 1st, 2nd, 4th ... of this process.
+fn is_worth_printing() -> bool {
+    static EXCEPTIONS: AtomicU64 = AtomicU64::new(0);
+    (EXCEPTIONS.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
+}
+
+fn report(py: Python<'_>, method: &str, error: &PyErr) {
+    if is_worth_printing() {
+        eprintln!("coracle: {method}() failed:");
+        error.display(py);
+    }
+}
 
 pub(crate) struct PythonMachine {
     object: Py<PyAny>,
@@ -48,14 +58,14 @@ impl StateMachine for PythonMachine {
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        let prints = || (FAILED_QUERIES.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two();
-        self.answer("query", request, reply, prints);
+        self.answer("query", request, reply, is_worth_printing);
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
         Python::attach(|py| {
             let answer = self.object.bind(py).call_method1("frees_space", (&payload[..],));
-            answer.and_then(|it| it.is_truthy()).inspect_err(|it| it.display(py)).unwrap_or(false)
+            let frees = answer.and_then(|it| it.is_truthy());
+            frees.inspect_err(|error| report(py, "frees_space", error)).unwrap_or(false)
         })
     }
 
@@ -63,7 +73,10 @@ impl StateMachine for PythonMachine {
     fn memory_bytes(&self) -> u64 {
         Python::attach(|py| {
             let answer = self.object.bind(py).call_method0("memory_bytes");
-            answer.and_then(|it| it.extract()).inspect_err(|it| it.display(py)).unwrap_or(0)
+            let bytes = answer.and_then(|it| it.extract::<f64>());
+            bytes
+                .inspect_err(|error| report(py, "memory_bytes", error))
+                .map_or(0, |bytes| bytes as u64)
         })
     }
 

@@ -117,10 +117,14 @@ def test_only_deletes_are_accepted_at_the_memory_limit(alone: dict[str, Any]) ->
         def frees_space(self, payload: bytes) -> bool:
             return not payload
 
-    with coracle.Node(lambda shard: Buffer(), maxmemory=1000, **alone) as node:
+    with pytest.raises(TypeError, match="memory_bytes"):
+        coracle.Node(Counter, maxmemory=1000, **alone)
+    with pytest.raises(ValueError, match="maxmemory"):
+        coracle.Node(lambda shard: Buffer(), maxmemory=-1, **alone)
+    with coracle.Node(lambda shard: Buffer(), maxmemory="1k", **alone) as node:
         client = node.client(timeout=60)
         client.propose(0, bytes(1000))
-        with pytest.raises(coracle.Unavailable, match="out of memory"):
+        with pytest.raises(coracle.OutOfMemory, match="out of memory"):
             client.propose(1, b"x")
         client.propose(0, b"")
         client.propose(1, b"x")
