@@ -26,6 +26,7 @@
 //! A log that has *failed* is different: the core reports the failure to all clients, closes its connections, gives up
 //! leadership of its shards and does nothing more.
 
+pub(crate) mod catch_up;
 pub(crate) mod commands;
 pub(crate) mod decommission;
 pub(crate) mod drain;

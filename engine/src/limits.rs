@@ -278,6 +278,10 @@ pub const DETECTOR_PULSES_MISSED_MIN: u32 = 2;
 /// less than that.
 pub const PULSES_UNLIKE_MAX: u32 = 3;
 
+/// Time without progress after which a follower that catches up from a snapshot no longer holds the log beyond its usual
+/// size. Restoring a large snapshot shows no progress to the leader.
+pub(crate) const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(60);
+
 /// Query intervals for which a leader that was learned through a peer stays valid: two answers may be lost or late.
 pub const LEADER_HINT_QUERIES: u32 = 3;
 

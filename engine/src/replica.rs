@@ -32,7 +32,7 @@ use crate::limits::{
     COMMIT_HINT_BYTES, ENTRIES_PER_LOOK, ENTRY_COST_BYTES, Limits, PREFETCH_SHARE_MIN, PREFETCHED,
     RIDER_BYTES_MAX,
 };
-use crate::on_demand::OnDemand;
+use crate::on_demand::{Empty, OnDemand};
 use crate::raft::membership::Reconfiguration;
 use crate::raft::{
     Entry, EntryKind, Event, Message, Raft, Ready, ReconfigureRefusal, Reconfigured, Refusal, Role,
@@ -132,6 +132,13 @@ struct ReadBatch {
     queries: Vec<Query>,
 }
 
+impl Empty for VecDeque<Entry> {
+    fn empty() -> &'static Self {
+        static EMPTY: VecDeque<Entry> = VecDeque::new();
+        &EMPTY
+    }
+}
+
 /// One replica.
 pub(crate) struct Replica {
     pub(crate) id: ShardId,
@@ -149,14 +156,14 @@ pub(crate) struct Replica {
     /// `None` if its machine has no hook.
     pub(crate) hook: Option<Box<HookState>>,
     /// Why this replica takes no part any more, if it does not.
-    halted: Option<Box<str>>,
+    halted: Option<Rc<String>>,
     /// Cost of the entries stored since the commit index was stored last.
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
     lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
-    cold: VecDeque<Entry>,
+    cold: OnDemand<VecDeque<Entry>>,
     /// Such a read is under way.
     cold_reading: bool,
     /// The state is being replaced by a snapshot.
@@ -209,7 +216,7 @@ impl Replica {
             machine,
             applied,
             lag: Lag::default(),
-            cold: VecDeque::new(),
+            cold: OnDemand::new(),
             cold_reading: false,
             restoring: false,
             refuses: false,
@@ -528,7 +535,7 @@ impl Replica {
     /// Such a read is over; `entries` is what it found.
     pub(crate) fn end_cold_read(&mut self, entries: Vec<Entry>) {
         self.cold_reading = false;
-        self.cold = entries.into();
+        self.cold = VecDeque::from(entries).into();
     }
 
     /// The state is about to be replaced by a snapshot; `None` if it is already.
@@ -543,7 +550,7 @@ impl Replica {
         self.restoring = false;
         self.refuses = false;
         self.applied = index;
-        self.cold.clear();
+        self.cold.free();
         while self.waiting.front().is_some_and(|first| first.position.index <= index) {
             let Some(Waiting { answer, .. }) = self.waiting.pop_front() else { break };
             // Committed or not: the snapshot does not tell.

@@ -185,7 +185,7 @@ fn without_a_record_the_log_or_the_snapshot_decides() {
 }
 
 #[test]
-fn a_wrapper_that_translates_payloads_is_not_refused() {
+fn a_wrapper_that_translates_payloads_starts_with_a_record() {
     let (configs, _place) = configs(1);
     let translating: Factory = |shard| Box::new(Wrapper::<1>(with_sessions(shard)));
     let (node, client) = start(&configs[0], translating);
@@ -193,6 +193,11 @@ fn a_wrapper_that_translates_payloads_is_not_refused() {
     client.propose(SHARD, payload).wait().unwrap();
     node.stop();
     remove_record(&configs[0].data_dir);
+    assert_refused(&configs[0], translating, "write `layers.toml`");
+    let last = configs[0].shards - 1;
+    let record =
+        format!("format = 1\n[[shards]]\nfirst = 0\nlast = {last}\nlayers = ['sessions']\n");
+    std::fs::write(configs[0].data_dir.join("layers.toml"), record).unwrap();
     let (_node, client) = start(&configs[0], translating);
     assert_eq!(total(&client), 1);
 }

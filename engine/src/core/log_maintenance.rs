@@ -196,7 +196,16 @@ impl<E: Env> Core<E> {
             index: follower.matched.next(),
             until: follower.contact.saturating_add(keep),
         });
-        let offered = shard.raft.catching_up().map(|(_, index)| Pin::catching_up(index));
+        let needed: Vec<LogIndex> = shard.raft.catching_up().map(|(_, index)| index).collect();
+        if needed.is_empty() {
+            self.snapshots.service.forget_progress(id);
+        }
+        let position = (needed.clone(), self.snapshots.service.progress(id));
+        let is_advancing = self.snapshots.catch_ups.is_advancing(id, position, now);
+        let offered = needed.into_iter().map(|index| match is_advancing {
+            true => Pin::catching_up(index),
+            false => Pin { index, until: now.saturating_add(keep) },
+        });
         let least = 2 * BLOCK_BYTES as u64; // a chunk and the manifest
         let next_bytes =
             self.snapshots.store.newest_disk_bytes(id).max(least).saturating_add(grown);

@@ -8,7 +8,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 use futures_util::future::join_all;
 use thiserror::Error;
@@ -22,7 +21,7 @@ use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIE
 use crate::log::fetcher;
 use crate::raft::{Entry, EntryKind};
 use crate::state_machine::machine::{Machine, contain_panic};
-use crate::{Apply, CoreId, LogIndex, ShardId, StateMachine};
+use crate::{CoreId, ShardId, StateMachine};
 
 /// Makes the state machine of a shard, or says why it cannot.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
@@ -110,7 +109,7 @@ impl<E: Env> Core<E> {
             |shard| made.borrow_mut().remove(&shard).map_or_else(|| make(factory, shard), Ok);
         let mut core = Self::open_log(env, disk, config, &machines, Some(&current)).await?;
         let checks = async {
-            core.check_data(&unrecorded, factory).await?;
+            core.check_data(&unrecorded).await?;
             // The peer port is open by now, so of two nodes that start together at least one sees the other.
             core.check_members(&unrecorded).await
         };
@@ -143,7 +142,6 @@ impl<E: Env> Core<E> {
     async fn check_data(
         &self,
         unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
-        factory: &TryMachine<'_>,
     ) -> Result<(), CheckedOpenError> {
         let mut without_snapshot = Vec::new();
         for (&shard, layers) in unrecorded {
@@ -166,12 +164,11 @@ impl<E: Env> Core<E> {
             let payloads = entries.iter().map(|entry| (entry.index, entry.payload.clone()));
             let evidence = match detect::in_log(layers, payloads.collect()) {
                 Some(Mismatch::Uses(layer)) => uses("log", layer),
-                Some(Mismatch::Lacks(layer, index))
-                    if is_dropped(factory, shard, &entries, index) =>
-                {
-                    format!("its log was written without {layer}")
-                }
-                _ => continue,
+                Some(Mismatch::Lacks(layer, index)) => format!(
+                    "its log was written without {layer} (entry {index}; if a wrapper of yours translates the payloads, \
+                     write `layers.toml` as the guide describes)"
+                ),
+                None => continue,
             };
             return Err(mismatch(shard, layers, evidence));
         }
@@ -261,22 +258,6 @@ fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpen
         Ok(machine) => Ok(Machine::with_layers(machine, layers)),
         Err(reason) => Err(CheckedOpenError::Factory { shard, reason }),
     }
-}
-
-/// Confirms on a spare machine that the entry at `last` is dropped. It may not be: a wrapper can translate payloads before
-/// the layer sees them. Without a spare machine, the evidence of the log stands.
-fn is_dropped(factory: &TryMachine<'_>, shard: ShardId, entries: &[Entry], last: LogIndex) -> bool {
-    let Ok(machine) = make(factory, shard) else { return true };
-    let mut is_dropped = true;
-    for Entry { index, term, payload, .. } in entries.iter().take_while(|entry| entry.index <= last)
-    {
-        let mut reply = BytesMut::new();
-        let applied =
-            machine.apply(Apply { shard, index: *index, term: *term, payload }, &mut reply);
-        is_dropped =
-            applied.is_err() || stack::dropped_by(machine.layers(), payload, &reply).is_some();
-    }
-    is_dropped
 }
 
 fn uses(data: &str, layer: Layer) -> String {

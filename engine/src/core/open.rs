@@ -367,6 +367,7 @@ impl<E: Env> Core<E> {
             scheduler: SnapshotScheduler::default(),
             installer: SnapshotInstaller::default(),
             service,
+            catch_ups: Default::default(),
             unreadable,
             rotten: BTreeMap::new(),
             transfers,

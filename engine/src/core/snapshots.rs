@@ -11,6 +11,7 @@ use coracle_wal::Disk;
 use crate::cancel::Cancel;
 use crate::client::events::ClusterEvent;
 use crate::core::Core;
+use crate::core::catch_up::CatchUps;
 use crate::core::event_queue::Event;
 use crate::env::Env;
 use crate::raft::{self, Role};
@@ -29,6 +30,7 @@ pub(crate) struct Snapshots<D: Disk> {
     pub(crate) scheduler: SnapshotScheduler,
     pub(crate) installer: SnapshotInstaller,
     pub(crate) service: Rc<SnapshotService<D>>,
+    pub(crate) catch_ups: CatchUps,
     /// Snapshots that could not be restored at start. Each is given up when its shard goes on without it.
     pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
     /// Snapshots that turned out damaged and are not replaced yet, and whether they were discarded.

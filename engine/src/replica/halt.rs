@@ -20,7 +20,7 @@ impl Replica {
     pub(crate) fn halt(&mut self, reason: &str) {
         if self.halted.is_none() {
             tracing::error!(shard = %self.id, "this replica stops: {reason}");
-            self.halted = Some(reason.into());
+            self.halted = Some(reason.to_owned().into());
         }
         let shard = self.id;
         let stopped = |in_log| ProposeError::Stopped { shard, reason: reason.to_owned(), in_log };
@@ -38,13 +38,13 @@ impl Replica {
         );
         self.fail(reason);
         self.ready.clear();
-        self.cold.clear();
+        self.cold.free();
         self.raft.become_damaged(self.applied, incarnation, &mut self.ready);
     }
 
     /// Why this replica takes no part any more.
     pub(crate) fn halted(&self) -> Option<&str> {
-        self.halted.as_deref()
+        self.halted.as_deref().map(String::as_str)
     }
 
     /// The log failed: nothing that waits can be acknowledged any more.

@@ -25,8 +25,10 @@ pub(crate) struct Lag {
     term: Term,
     /// The highest index that the replica knows it needs.
     target: LogIndex,
-    /// An earlier target that is not reached yet, and when it was set.
-    goal: Option<(LogIndex, Duration)>,
+    /// An earlier target that is not reached yet, or 0.
+    goal: LogIndex,
+    /// When `goal` was set. It wraps around, which keeps replicas small.
+    goal_set_ms: u32,
     /// Heartbeats that arrived while no target was known.
     heartbeats: u8,
     is_caught_up: bool,
@@ -37,7 +39,7 @@ impl Lag {
     fn announce(&mut self, term: Term, index: LogIndex) {
         if term > self.term {
             (self.term, self.target) = (term, index);
-            self.goal = self.goal.map(|(goal, since)| (goal.min(index), since));
+            self.goal = self.goal.min(index);
         } else {
             self.target = self.target.max(index);
         }
@@ -48,16 +50,19 @@ impl Lag {
         if self.term == Term(0) {
             return self;
         }
-        if let Some((goal, since)) = self.goal {
-            let age = now.saturating_sub(since);
-            if reached < goal {
+        let now_ms = now.as_millis() as u32;
+        if self.goal > LogIndex(0) {
+            let age = Duration::from_millis(now_ms.wrapping_sub(self.goal_set_ms).into());
+            if reached < self.goal {
                 self.is_caught_up &= age <= election_timeout * BEHIND_TIMEOUTS;
                 return self;
             }
             self.is_caught_up |= age <= election_timeout;
         }
-        self.goal = (reached < self.target).then_some((self.target, now));
-        self.is_caught_up |= self.goal.is_none();
+        let is_reached = reached >= self.target;
+        (self.goal, self.goal_set_ms) =
+            (if is_reached { LogIndex(0) } else { self.target }, now_ms);
+        self.is_caught_up |= is_reached;
         self
     }
 }

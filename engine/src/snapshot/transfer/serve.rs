@@ -101,6 +101,8 @@ pub struct SnapshotService<D: Disk> {
     /// Snapshots that are kept for a puller to come back, and until when: of each shard the last one that was
     /// served, or a leader that takes them often would fill its disk.
     lingering: RefCell<BTreeMap<ShardId, (Pin, Duration)>>,
+    /// For each shard, the furthest chunk that was served since [`SnapshotService::forget_progress`].
+    furthest: RefCell<BTreeMap<ShardId, (SnapshotId, u32)>>,
 }
 
 /// A snapshot that a connection has asked for.
@@ -128,6 +130,7 @@ impl<D: Disk> SnapshotService<D> {
             serving: Cell::new(0),
             counters: Cell::default(),
             lingering: RefCell::default(),
+            furthest: RefCell::default(),
         })
     }
 
@@ -314,6 +317,9 @@ impl<D: Disk> SnapshotService<D> {
         let chunk = held.reader.manifest().chunks.get(number as usize).copied();
         match (held.reader.chunk(number).await, chunk) {
             (Ok(buf), Some(chunk)) => {
+                let mut furthest = self.furthest.borrow_mut();
+                let known = furthest.entry(held.id.shard).or_insert((held.id, number));
+                *known = (held.id, number).max(*known);
                 let body = Bytes::from_owner(buf).slice(..chunk.bytes as usize);
                 (Answer::with_body(part, &body, chunk.checksum), body)
             }
@@ -380,6 +386,16 @@ impl<D: Disk> SnapshotService<D> {
             }
             Some(_) => {}
         }
+    }
+
+    /// Returns the furthest chunk of `shard` that was served. It does not change while a puller keeps starting over.
+    pub(crate) fn progress(&self, shard: ShardId) -> Option<(SnapshotId, u32)> {
+        self.furthest.borrow().get(&shard).copied()
+    }
+
+    /// Resets [`SnapshotService::progress`] for the next transfer.
+    pub(crate) fn forget_progress(&self, shard: ShardId) {
+        self.furthest.borrow_mut().remove(&shard);
     }
 
     /// Stops keeping a snapshot for pullers that may come back.
