@@ -86,7 +86,7 @@ fn above_the_limit_only_writes_that_add_data_are_refused() {
     assert_eq!(client.call(&words).unwrap(), Reply::Integer(0));
 
     node.end(true);
-    let client = &mut node.start(stored + 1);
+    let client = &mut node.start(stored + 2);
     wait_for(client, "SET {k}a 1", |reply| {
         assert!(reply.error().is_some(), "accepted after a restart");
         is_oom(reply)
