@@ -135,8 +135,11 @@ async fn resolve<E: Env>(
 fn repeat_queries<E: Env>(server: &Shared<E>, client: &Client, oldest: &mut Query) {
     let round = client.lanes.round(oldest.shard);
     let repeat = |query: &mut Query| {
-        query.pending =
-            server.core.query_here(query.shard, query.payload.clone(), query.consistency);
+        query.pending = server.core.query_here(
+            query.shard,
+            query.payload.clone(),
+            server.consistency(query.stale),
+        );
         query.round = round;
     };
     repeat(oldest);
@@ -156,7 +159,8 @@ async fn retry<E: Env>(
         client.lanes.start_round(asked.shard);
     }
     let place = (asked.shard, asked.slot);
-    let settling = fan::settle(server, place, &asked.payload, asked.consistency, first);
+    let settling =
+        fan::settle(server, place, &asked.payload, server.consistency(asked.stale), first);
     let reply = client.writer.unless(|| client.is_killed(), settling).await?;
     let reply = reply.unwrap_or_else(|refusal| refusal);
     let Some(bytes) = long_reply_bytes(&reply) else { return Some(reply) };
@@ -177,7 +181,8 @@ async fn ask_again<E: Env, P>(
     asked: &Asked<P>,
     payload: &Bytes,
 ) -> Option<Bytes> {
-    let asking = fan::ask(server, (asked.shard, asked.slot), payload, asked.consistency);
+    let asking =
+        fan::ask(server, (asked.shard, asked.slot), payload, server.consistency(asked.stale));
     let reply = client.writer.unless(|| client.is_killed(), asking).await?;
     Some(reply.unwrap_or_else(|refusal| refusal))
 }
@@ -209,7 +214,7 @@ async fn written<E: Env>(
 }
 
 fn finished<E: Env, P>(server: &Shared<E>, client: &Client, asked: &Asked<P>, is_write: bool) {
-    server.payload_bytes.set(server.payload_bytes.get() - asked.bytes);
+    server.payload_bytes.set(server.payload_bytes.get() - asked.bytes as usize);
     client.finished(asked, is_write);
 }
 

@@ -487,7 +487,12 @@ impl<E: Env> Session<E> {
             return self.client.push(Slot::Answered(reply));
         }
         let core = &self.server.core;
-        let (bytes, consistency) = (payload.len(), self.server.consistency(stale));
+        let bytes = payload.len();
+        let path = match kind {
+            Kind::Read => Path::Query(self.server.consistency(stale)),
+            _ => Path::Log,
+        };
+        self.client.begin(shard, bytes, path, !matches!(kind, Kind::Read | Kind::LoggedRead));
         let reply_bytes_max =
             if kind == Kind::Read { REPLY_SHORT_BYTES_MAX } else { reply_bytes_max };
         self.server.payload_bytes.set(self.server.payload_bytes.get() + bytes);
@@ -497,11 +502,11 @@ impl<E: Env> Session<E> {
                     pending: $pending,
                     shard,
                     slot,
-                    consistency,
+                    stale,
                     round: 0,
                     sets_expiry,
                     payload: $payload,
-                    bytes,
+                    bytes: bytes as u32,
                     reply_bytes_max,
                 }
             };
@@ -515,6 +520,7 @@ impl<E: Env> Session<E> {
                 Slot::LoggedRead(asked!(core.read_in_order_here(shard, payload.clone()), payload))
             }
             Kind::Read => {
+                let consistency = self.server.consistency(stale);
                 Slot::Read(asked!(core.query_here(shard, payload.clone(), consistency), payload))
             }
         });

@@ -235,15 +235,15 @@ pub(super) struct Asked<P> {
     pub(super) pending: P,
     pub(super) shard: ShardId,
     pub(super) slot: u16,
-    pub(super) consistency: Consistency,
+    pub(super) stale: bool,
     /// The [round](Lanes::round) in which `pending` was sent.
     pub(super) round: u32,
     /// Whether it may give a key a new deadline.
     pub(super) sets_expiry: bool,
     /// The request itself, for reads that must be asked again.
     pub(super) payload: Bytes,
-    /// Its size.
-    pub(super) bytes: usize,
+    /// Its size. Slots are moved often, and larger ones would be copied with calls of `memcpy`.
+    pub(super) bytes: u32,
     /// Upper bound of the reply. A query announces a longer reply instead of building it.
     pub(super) reply_bytes_max: usize,
 }
@@ -384,12 +384,6 @@ impl Client {
     }
 
     pub(super) fn push(&self, slot: Slot) {
-        match &slot {
-            Slot::Ready(_) | Slot::Answered(_) => {}
-            Slot::Read(asked) => self.begin(asked, Path::Query(asked.consistency), false),
-            Slot::LoggedRead(asked) => self.begin(asked, Path::Log, false),
-            Slot::Write(asked) | Slot::InSession(asked) => self.begin(asked, Path::Log, true),
-        }
         self.replace_reply_bytes(0, slot.reply_bytes_max());
         let mut slots = self.slots.borrow_mut();
         slots.push_back((slot, self.taken.get()));
@@ -415,14 +409,15 @@ impl Client {
         self.room.notify();
     }
 
-    fn begin<P>(&self, asked: &Asked<P>, path: Path, is_write: bool) {
-        self.waiting_bytes.set(self.waiting_bytes.get() + asked.bytes);
-        self.lanes.enter(asked.shard, path, is_write);
+    /// Records that a request of `bytes` was sent to `shard`, before its slot is pushed.
+    pub(super) fn begin(&self, shard: ShardId, bytes: usize, path: Path, is_write: bool) {
+        self.waiting_bytes.set(self.waiting_bytes.get() + bytes);
+        self.lanes.enter(shard, path, is_write);
     }
 
     /// Records that a request has its final result.
     pub(super) fn finished<P>(&self, asked: &Asked<P>, is_write: bool) {
-        self.waiting_bytes.set(self.waiting_bytes.get() - asked.bytes);
+        self.waiting_bytes.set(self.waiting_bytes.get() - asked.bytes as usize);
         self.lanes.leave(asked.shard, is_write);
     }
 

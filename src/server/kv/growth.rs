@@ -3,8 +3,8 @@
 //! The bounds do not look at values: writes in flight may change any key before this write is applied.
 
 use super::keyspace::Keyspace;
-use super::longest::longest_value;
-use super::op::{Expiry, Op, Payload, Step, Write};
+use super::longest::{SHORT_BYTES_MAX, longest_value};
+use super::op::{Expiry, HEAD_BYTES, Op, Payload, Step, Write, code};
 use crate::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 
 /// Memory of a key besides its name and value: its record, its index entry and its allocations.
@@ -18,6 +18,10 @@ pub(super) const SPARE_BYTES_MAX: usize = 4 << 10;
 
 /// Returns the most bytes that applying `payload` adds to `keys`. Deletes and reads add none.
 pub(super) fn of_payload(keys: &Keyspace, payload: &[u8]) -> u64 {
+    // The most common write is not worth decoding: its key, counted twice for a deadline, and its value are in the payload.
+    if payload.len() <= SHORT_BYTES_MAX && payload.get(HEAD_BYTES) == Some(&code::SET) {
+        return (KEY_OVERHEAD_BYTES + 2 * payload.len()) as u64;
+    }
     match Payload::decode(payload) {
         Some(Payload { head, op: Op::Write(write), .. }) => of_write(keys, head.now_ms, &write),
         _ => 0,
