@@ -53,7 +53,7 @@ pub(crate) fn process_cpus() -> Option<libc::cpu_set_t> {
 fn cpus_of(thread: libc::pid_t) -> Option<libc::cpu_set_t> {
     // SAFETY: a CPU set is plain bits, for which all zeros is a value.
     let mut cpus: libc::cpu_set_t = unsafe { mem::zeroed() };
-    // SAFETY: fills the set it is given, whose size it is told.
+    // SAFETY: the pointer and the size both describe `cpus`.
     let result =
         unsafe { libc::sched_getaffinity(thread, mem::size_of::<libc::cpu_set_t>(), &mut cpus) };
     (result == 0).then_some(cpus)

@@ -45,7 +45,7 @@ pub(crate) struct Greeting {
     pub(crate) stage: UpgradeStage,
 }
 
-/// What the other nodes have sent since this process started.
+/// The greetings received from other nodes since this process started.
 #[derive(Debug, Default)]
 pub(super) struct Greetings {
     last: BTreeMap<NodeId, Greeting>,
