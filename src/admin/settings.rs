@@ -70,6 +70,9 @@ pub fn parse(name: &str, value: &str) -> Result<Setting, String> {
 }
 
 fn unknown(name: &str) -> String {
+    if name == "maxmemory" {
+        return "change 'maxmemory' with CONFIG SET on the client port of each node".to_owned();
+    }
     let names: Vec<&str> = SETTINGS.iter().map(|(name, _)| *name).collect();
     format!(
         "'{name}' cannot be changed while the node runs; these can: {}. For others, change its \
