@@ -24,6 +24,8 @@ pub struct MemoryLimit(Arc<Counters>);
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
+    /// The highest usage since [`MemoryLimit::take_peak_bytes`] was last called.
+    peak: AtomicU64,
     /// An estimate of what the entries add that the node has not applied again since its start.
     unreplayed: AtomicU64,
 }
@@ -52,10 +54,20 @@ impl MemoryLimit {
         self.0.used.load(Ordering::Relaxed)
     }
 
+    /// Returns the highest usage since the previous call on any clone, and starts a new measurement.
+    #[must_use]
+    pub fn take_peak_bytes(&self) -> u64 {
+        self.0.peak.swap(0, Ordering::Relaxed).max(self.used_bytes())
+    }
+
     /// Records that a part of the usage has changed from `before` to `after`.
     pub(crate) fn record(&self, before: u64, after: u64) {
         if before != after {
-            self.0.used.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            let used = self.0.used.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            // Usage peaks just before it falls.
+            if after < before {
+                self.0.peak.fetch_max(used, Ordering::Relaxed);
+            }
         }
     }
 
@@ -140,6 +152,14 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_peak_between_two_readings_is_reported_once() {
+        let limit = MemoryLimit::new(0);
+        limit.record(0, 900);
+        limit.record(900, 100);
+        assert_eq!([limit.take_peak_bytes(), limit.take_peak_bytes()], [900, 100]);
+    }
 
     #[test]
     fn there_is_room_until_the_limit_is_reached() {

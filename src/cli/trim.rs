@@ -27,6 +27,8 @@ pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
         loop {
             std::thread::sleep(pause);
             let began = Instant::now();
+            // The data may have grown and shrunk again between two polls.
+            schedule.note_peak(limits.iter().map(MemoryLimit::take_peak_bytes).sum());
             if schedule.is_due(limits.iter().map(MemoryLimit::used_bytes).sum()) {
                 trim();
             }
@@ -53,8 +55,12 @@ struct Schedule {
 }
 
 impl Schedule {
+    fn note_peak(&mut self, bytes: u64) {
+        self.peak = self.peak.max(bytes);
+    }
+
     fn is_due(&mut self, used: u64) -> bool {
-        self.peak = self.peak.max(used);
+        self.note_peak(used);
         self.polls_since_decrease = self.polls_since_decrease.map(|polls| polls.saturating_add(1));
         if self.peak - used >= DECREASE_BYTES_MIN.max(self.peak / 8) {
             (self.peak, self.polls_since_decrease) = (used, Some(0));
