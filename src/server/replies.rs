@@ -79,7 +79,7 @@ pub(super) async fn write_replies<E: Env>(
     client.writer.until(|| client.is_killed() || client.lingering_since.get().is_none()).await;
 }
 
-/// The reply of a slot; earlier replies wait for it [briefly at most](Output::patience). `None` ends the connection.
+/// Waits for the reply of a slot, delaying earlier replies by at most [`Output::patience`]. `None` ends the connection.
 async fn resolve<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -187,7 +187,7 @@ async fn ask_again<E: Env, P>(
     Some(reply.unwrap_or_else(|refusal| refusal))
 }
 
-/// What the state machine replied to a proposal, or the error reply. `None` ends the connection.
+/// Returns the reply of the state machine to a proposal, or an error reply. `None` ends the connection.
 async fn written<E: Env>(
     server: &Shared<E>,
     client: &Client,
