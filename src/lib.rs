@@ -101,7 +101,9 @@ pub use coracle_engine::core::{
 pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
 pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
 pub use coracle_engine::layers::Layer;
-pub use coracle_engine::limits::PAYLOAD_BYTES_MAX;
+pub use coracle_engine::limits::{
+    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
+};
 pub use coracle_engine::members::{MemberRecord, Waiting};
 pub use coracle_engine::raft::quorum::VoteResult;
 pub use coracle_engine::raft::{
@@ -112,8 +114,9 @@ pub use coracle_engine::session::{self as sessions, ClientSession, Sessions};
 pub use coracle_engine::snapshot::{ChunkFull, ChunkSink, OpenError as SnapshotOpenError};
 pub use coracle_engine::timers::{self, Timers};
 pub use coracle_engine::{
-    AddMemberError, Apply, BufferedSnapshot, CoreId, LogIndex, NodeId, ProposeError, QueryError,
-    ReconfigureError, RemoveMemberError, Restore, ShardId, SnapshotBuffer, SnapshotError,
+    AddMemberError, Apply, ApplyRun, Batch, BatchError, BufferedSnapshot, CommittedBatch, CoreId,
+    LogIndex, NodeId, PayloadIter, Payloads, ProposeError, QueryError, ReconfigureError,
+    RemoveMemberError, Replies, Restore, ShardId, SnapshotBuffer, SnapshotError,
     SnapshotRequestError, SnapshotStream, StateMachine, Term, TransferError, restore_chunks,
     snapshot_chunks,
 };

@@ -6,6 +6,7 @@
 mod probe;
 
 mod answer;
+mod batch;
 mod cancel;
 mod client;
 pub mod core;
@@ -21,6 +22,7 @@ mod memory;
 mod on_demand;
 #[doc(hidden)]
 pub mod origin;
+mod payloads;
 mod pending;
 pub mod raft;
 mod replica;
@@ -33,17 +35,19 @@ pub mod stored;
 pub mod transport;
 mod types;
 
+pub use batch::{Batch, BatchError, CommittedBatch, Replies, SealedBatch};
 pub use error::{
     AddMemberError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
     SnapshotRequestError, TransferError,
 };
 pub use memory::MemoryLimit;
+pub use payloads::{PayloadIter, Payloads};
 pub use probe::probes;
 #[allow(deprecated)]
 pub use state_machine::Fold;
 pub use state_machine::{
-    Apply, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-    restore_chunks, snapshot_chunks,
+    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
+    StateMachine, restore_chunks, snapshot_chunks,
 };
 pub use types::{CoreId, LogIndex, NodeId, ShardId, Term};
 

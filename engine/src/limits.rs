@@ -6,6 +6,15 @@ use std::time::Duration;
 /// belong outside the log.
 pub const PAYLOAD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
+/// Commands in one [`Batch`](crate::Batch). Larger batches would be no faster.
+pub const BATCH_COMMANDS_MAX: usize = 64 << 10;
+
+/// Size of one [`Batch`](crate::Batch): its commands, and 4 bytes for each. This is as much as one durable write carries.
+pub const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// Size of the replies to one [`Batch`](crate::Batch), with 4 bytes for each. Further replies are dropped.
+pub const BATCH_REPLY_BYTES_MAX: usize = REMOTE_REPLY_BYTES_MAX;
+
 /// Largest payload that [long entries](crate::layers::long) take: a value of 16 MiB with a large key and other arguments.
 /// Each is held a second time while it is put together.
 pub const LONG_ENTRY_BYTES_MAX: usize = 20 << 20;

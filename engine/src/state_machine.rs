@@ -15,6 +15,7 @@
 
 mod buffered;
 pub(crate) mod machine;
+pub(crate) mod run;
 mod sink;
 
 use bytes::{Bytes, BytesMut};
@@ -24,6 +25,7 @@ use crate::hook::LeaderHook;
 use crate::{LogIndex, ShardId, Term};
 
 pub use buffered::{BufferedSnapshot, SnapshotBuffer, restore_chunks, snapshot_chunks};
+pub use run::ApplyRun;
 pub use sink::{ChunkFull, ChunkSink};
 
 /// One committed entry, as it is given to [`StateMachine::apply`].
@@ -211,6 +213,36 @@ pub trait StateMachine: 'static {
         self.apply(entry, scratch);
     }
 
+    /// Applies consecutive entries whose replies are dropped. The default passes each one to
+    /// [`apply_unanswered`](Self::apply_unanswered).
+    ///
+    /// Implement it to save the cost of a call and a [`Bytes`] handle per entry, or to work on many entries at once. It
+    /// must change the state exactly as `apply` would, because replicas split the log into runs differently, and any
+    /// entry may go to `apply` instead. Every entry that `run` has returned must be applied when the call returns.
+    /// Entries that were not taken come again. A panic is reported for the last entry that was taken.
+    ///
+    /// ```
+    /// # use bytes::{Bytes, BytesMut};
+    /// # use coracle_engine::{Apply, ApplyRun, StateMachine};
+    /// struct Total(usize);
+    ///
+    /// impl StateMachine for Total {
+    ///     fn apply(&mut self, entry: Apply<'_>, _reply: &mut BytesMut) {
+    ///         self.0 += entry.payload.len();
+    ///     }
+    ///
+    ///     fn apply_run(&mut self, run: &mut ApplyRun<'_>, _scratch: &mut BytesMut) {
+    ///         for (_index, payload) in run {
+    ///             self.0 += payload.len();
+    ///         }
+    ///     }
+    /// #   fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    /// }
+    /// ```
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        run.apply_each(self, scratch);
+    }
+
     /// Answers a read and appends the answer to `reply` (empty at the call). Changes nothing.
     fn query(&self, request: &Bytes, reply: &mut BytesMut);
 
@@ -310,6 +342,10 @@ impl<M: StateMachine + ?Sized> StateMachine for Box<M> {
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
         (**self).apply_unanswered(entry, scratch);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        (**self).apply_run(run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

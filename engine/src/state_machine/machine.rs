@@ -66,6 +66,19 @@ pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
+/// Runs a call of [`StateMachine::prefetch`]. It is only a hint, so its panic is logged and otherwise ignored.
+pub(super) fn contain_hint(prefetch: impl FnOnce()) {
+    let _ = contain_request("prefetch", prefetch);
+}
+
+/// Runs `method` of a state machine for one request.
+fn contain_request<T>(method: &'static str, code: impl FnOnce() -> T) -> Result<T, Unanswered> {
+    let before = IN_REQUEST.replace(true);
+    let result = contain_panic(code);
+    IN_REQUEST.set(before);
+    result.map_err(|text| request_panicked(method, &text))
+}
+
 fn text_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
@@ -160,10 +173,7 @@ impl Machine {
         if let Some(stopped) = self.0.stopped.get() {
             return Err(Unanswered::Stopped(stopped.clone()));
         }
-        let before = IN_REQUEST.replace(true);
-        let result = contain_panic(|| code(&**self.0.code.borrow()));
-        IN_REQUEST.set(before);
-        result.map_err(|text| request_panicked(method, &text))
+        contain_request(method, || code(&**self.0.code.borrow()))
     }
 
     pub(crate) fn query(&self, request: &Bytes, reply: &mut BytesMut) -> Result<(), Unanswered> {

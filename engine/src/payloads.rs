@@ -1,0 +1,236 @@
+//! [`Payloads`]: a sequence of byte strings in one shared buffer.
+//!
+//! In the *packed* form, each payload follows its length as a little-endian `u32`. Batches, log records and frames all
+//! use this form, so a run of entries is copied and checksummed as a whole. A single payload is held without its length,
+//! which lets a proposal become a run without a copy.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::limits::ENTRY_COST_BYTES;
+
+/// Bytes in front of each packed payload.
+pub(crate) const LENGTH_BYTES: usize = 4;
+
+/// A sequence of byte strings in one shared buffer, such as the replies to a [`Batch`](crate::Batch). Cloning is cheap.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Payloads {
+    count: u32,
+    /// The payload itself if `count` is 1, and the packed form otherwise.
+    bytes: Bytes,
+}
+
+impl Payloads {
+    /// Reads `count` payloads in the packed form. Returns `None` unless they fill `packed` exactly and none is longer
+    /// than `payload_bytes_max`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_packed(count: u32, packed: Bytes, payload_bytes_max: usize) -> Option<Self> {
+        is_packed(count, &packed, payload_bytes_max).then(|| Self::from_valid(count, packed))
+    }
+
+    /// Like [`Payloads::from_packed`], for bytes that are known to be valid.
+    #[inline]
+    pub(crate) fn from_valid(count: u32, mut packed: Bytes) -> Self {
+        if count == 1 {
+            packed.advance(LENGTH_BYTES);
+        }
+        Self { count, bytes: packed }
+    }
+
+    /// Takes the parts that [`Payloads::into_parts`] returned.
+    #[inline]
+    pub(crate) fn from_parts(count: u32, bytes: Bytes) -> Self {
+        Self { count, bytes }
+    }
+
+    #[inline]
+    pub(crate) fn into_parts(self) -> (u32, Bytes) {
+        (self.count, self.bytes)
+    }
+
+    /// Returns the number of payloads.
+    #[inline]
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.count as usize
+    }
+
+    /// Returns true if there are no payloads.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Iterates over the payloads in order.
+    #[inline]
+    pub fn iter(&self) -> PayloadIter<'_> {
+        PayloadIter::new(self.count, &self.bytes)
+    }
+
+    /// Iterates over the payloads as handles to the shared buffer.
+    pub fn iter_shared(&self) -> impl ExactSizeIterator<Item = Bytes> {
+        self.iter().map(|payload| self.bytes.slice_ref(payload))
+    }
+
+    /// Returns the length of the packed form.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn packed_bytes(&self) -> usize {
+        self.bytes.len() + if self.count == 1 { LENGTH_BYTES } else { 0 }
+    }
+
+    /// Appends the packed form to `out`.
+    #[doc(hidden)]
+    pub fn put_packed(&self, out: &mut BytesMut) {
+        if self.count == 1 { pack(&self.bytes, out) } else { out.put_slice(&self.bytes) }
+    }
+
+    /// Returns the sum of [`Entry::cost`](crate::raft::Entry::cost) over entries with these payloads.
+    #[inline]
+    pub(crate) fn cost(&self) -> usize {
+        cost(self.count, &self.bytes)
+    }
+
+    pub(crate) fn buffer(&self) -> &Bytes {
+        &self.bytes
+    }
+}
+
+impl From<Bytes> for Payloads {
+    /// Holds one payload, without copying it.
+    #[inline]
+    fn from(payload: Bytes) -> Self {
+        Self { count: 1, bytes: payload }
+    }
+}
+
+impl<P: AsRef<[u8]>> FromIterator<P> for Payloads {
+    /// # Panics
+    /// If a payload has 4 GiB or more.
+    fn from_iter<I: IntoIterator<Item = P>>(payloads: I) -> Self {
+        let (mut count, mut packed) = (0, BytesMut::new());
+        for payload in payloads {
+            pack(payload.as_ref(), &mut packed);
+            count += 1;
+        }
+        Self::from_valid(count, packed.freeze())
+    }
+}
+
+impl<'a> IntoIterator for &'a Payloads {
+    type Item = &'a [u8];
+    type IntoIter = PayloadIter<'a>;
+
+    fn into_iter(self) -> PayloadIter<'a> {
+        self.iter()
+    }
+}
+
+impl std::fmt::Debug for Payloads {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.iter_shared()).finish()
+    }
+}
+
+/// An iterator over [`Payloads`].
+#[derive(Clone, Debug)]
+pub struct PayloadIter<'a> {
+    rest: &'a [u8],
+    left: u32,
+    is_packed: bool,
+}
+
+impl<'a> PayloadIter<'a> {
+    /// Iterates over the parts of a [`Payloads`].
+    #[inline]
+    pub(crate) fn new(count: u32, bytes: &'a [u8]) -> Self {
+        Self { rest: bytes, left: count, is_packed: count != 1 }
+    }
+
+    /// Iterates over bytes that [`is_packed`] has accepted.
+    #[inline]
+    pub(crate) fn packed(count: u32, packed: &'a [u8]) -> Self {
+        Self { rest: packed, left: count, is_packed: true }
+    }
+
+    /// Returns the bytes that have not been visited.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+}
+
+impl<'a> Iterator for PayloadIter<'a> {
+    type Item = &'a [u8];
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        self.left = self.left.checked_sub(1)?;
+        if self.is_packed { unpack(&mut self.rest) } else { Some(std::mem::take(&mut self.rest)) }
+    }
+
+    #[inline]
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.left as usize, Some(self.left as usize))
+    }
+}
+
+impl ExactSizeIterator for PayloadIter<'_> {}
+
+/// Appends one payload in the packed form.
+#[inline]
+pub(crate) fn pack(payload: &[u8], out: &mut BytesMut) {
+    let length = u32::try_from(payload.len()).expect("a payload is shorter than 4 GiB");
+    out.reserve(LENGTH_BYTES + payload.len());
+    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(payload);
+}
+
+#[inline]
+fn unpack<'a>(packed: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = packed.split_first_chunk()?;
+    let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    *packed = rest;
+    Some(payload)
+}
+
+/// Returns true if `packed` consists of exactly `count` payloads of at most `payload_bytes_max` bytes each.
+pub(crate) fn is_packed(count: u32, mut packed: &[u8], payload_bytes_max: usize) -> bool {
+    (0..count).all(|_| unpack(&mut packed).is_some_and(|it| it.len() <= payload_bytes_max))
+        && packed.is_empty()
+}
+
+/// Computes [`Payloads::cost`] from its parts.
+#[inline]
+pub(crate) fn cost(count: u32, bytes: &[u8]) -> usize {
+    let lengths = if count == 1 { 0 } else { count as usize * LENGTH_BYTES };
+    bytes.len() - lengths + count as usize * ENTRY_COST_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn payloads_survive_packing(items: Vec<Vec<u8>>) {
+            let payloads: Payloads = items.iter().collect();
+            prop_assert!(payloads.iter().eq(items.iter().map(Vec::as_slice)));
+            let cost: usize = items.iter().map(|item| item.len() + ENTRY_COST_BYTES).sum();
+            prop_assert_eq!(payloads.cost(), cost);
+
+            let mut packed = BytesMut::new();
+            payloads.put_packed(&mut packed);
+            prop_assert_eq!(packed.len(), payloads.packed_bytes());
+            let (count, packed) = (items.len() as u32, packed.freeze());
+            prop_assert_eq!(Payloads::from_packed(count + 1, packed.clone(), usize::MAX), None);
+            if let Some(longest) = items.iter().map(Vec::len).max().filter(|bytes| *bytes > 0) {
+                prop_assert_eq!(Payloads::from_packed(count - 1, packed.clone(), usize::MAX), None);
+                prop_assert_eq!(Payloads::from_packed(count, packed.clone(), longest - 1), None);
+            }
+            prop_assert_eq!(Payloads::from_packed(count, packed, usize::MAX), Some(payloads));
+        }
+    }
+}
