@@ -31,6 +31,7 @@ use coracle_engine::limits::{Limits, SUBSCRIBERS_MAX};
 use coracle_engine::members::Waiting;
 use coracle_engine::raft::LeaseConfig;
 use coracle_engine::raft::membership::Reconfiguration;
+use coracle_engine::{Batch, BatchError, CommittedBatch};
 use futures_channel::oneshot;
 use futures_util::Stream;
 use futures_util::future::select;
@@ -549,6 +550,24 @@ impl NodeHandle {
         match self.core_of(shard) {
             Some(core) => core.propose(shard, payload.into()),
             None => Pending::ready(Err(ProposeError::UnknownShard(shard))),
+        }
+    }
+
+    /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest way to write: the
+    /// batch is handed over, logged, replicated and applied as a whole. Its commands get consecutive indexes. Resolves when
+    /// the last one is durable on a majority and applied here.
+    ///
+    /// # Errors
+    /// [`BatchError`]. A batch that is empty, too large or meets a limit is refused as a whole. After a change of leader
+    /// only a prefix may be applied, and the error says what is known.
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError> {
+        match self.core_of(shard) {
+            Some(core) => core.propose_batch(shard, batch),
+            None => Pending::ready(Err(BatchError::Failed(ProposeError::UnknownShard(shard)))),
         }
     }
 

@@ -258,7 +258,7 @@ pub enum BatchError<E = ProposeError> {
     /// The other commands were applied.
     #[error("command {position} of the batch was dropped: {reason}")]
     Rejected {
-        /// The position of the first dropped command, from 0.
+        /// The position of a dropped command, from 0. With [`Replies::Last`], only the last command is checked.
         position: usize,
         /// Why it was dropped, and what to do.
         reason: String,
@@ -271,7 +271,6 @@ impl<E> BatchError<E> {
     pub fn applied(&self) -> usize {
         match self {
             Self::Interrupted { applied, .. } => applied.count,
-            Self::Rejected { position, .. } => *position,
             _ => 0,
         }
     }

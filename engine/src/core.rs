@@ -71,7 +71,7 @@ pub use machines::{CheckedOpenError, CoreLayers, TryMachine};
 pub use observe::{CoreView, Observer, Queues, ShardView};
 pub use open::{CoreConfig, OpenError};
 
-pub use crate::log::{LogRecord, ReplayError, decode_record};
+pub use crate::log::{LogRecord, ReplayError, decode_record, decode_records};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -97,10 +97,10 @@ use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
 use crate::limits::{APPLY_TURN_MAX, SILENCE_TIMEOUTS};
-use crate::log::Storage;
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
+use crate::log::{RUN_RECORDS_SINCE, Storage};
 use crate::replica::Replica;
 use crate::replica::hook::Hooks;
 use crate::transport::cluster::Cluster;
@@ -275,7 +275,7 @@ impl<E: Env> Core<E> {
 
     /// Reports to Raft which writes are durable, and sends the messages that waited for them.
     fn release_synced(&mut self) {
-        while let Some(promise) = self.storage.next_synced() {
+        while let Some(mut promise) = self.storage.next_synced() {
             let at = self.position_of(promise.shard);
             let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else { continue };
             if let Some(mark) = promise.mark {
@@ -283,9 +283,10 @@ impl<E: Env> Core<E> {
             } else if self.shards[at].wants_cold().is_some() {
                 self.touch(at); // what was written again can be read now
             }
-            for (to, message) in promise.messages {
+            for (to, message) in promise.messages.drain(..) {
                 self.send(at, to, message);
             }
+            self.storage.recycle(promise);
         }
     }
 
@@ -315,8 +316,8 @@ impl<E: Env> Core<E> {
     fn take_events(&mut self) {
         for _ in 0..self.config.limits.events_per_turn_max {
             match self.events.pop() {
-                Some(Event::Peer(PeerEvent::Message { connection, shard, message })) => {
-                    self.on_message(&connection, shard, message);
+                Some(Event::Peer(PeerEvent::Message { connection, shard, envelope })) => {
+                    self.on_message(&connection, shard, envelope);
                 }
                 Some(Event::Peer(PeerEvent::Connected(connection))) => {
                     self.on_connected(connection)
@@ -378,6 +379,7 @@ impl<E: Env> Core<E> {
         // After everything that this turn took in: reads by lease are as of now.
         let now = self.env.now();
         self.collect_memory_rooms(now);
+        self.storage.allow_run_records(self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE));
         let mut next = 0;
         // A message of a shard to itself can touch more shards (itself) while we go.
         while let Some(&at) = self.touched.get(next) {
@@ -470,11 +472,10 @@ impl<E: Env> Core<E> {
     fn store(&mut self, at: usize) {
         let shard = &mut self.shards[at];
         if self.failed || shard.halted().is_some() {
-            shard.ready.clear();
-            return;
+            return shard.discard_ready();
         }
-        shard.hint_commit();
-        self.storage.take(shard.id, &mut shard.ready);
+        let runs = shard.take_unstored();
+        self.storage.take_with_runs(shard.id, runs, &mut shard.ready);
         let offered = shard.ready.offered.take();
         let leadership_changed = shard.ready.soft_state.take().is_some();
         self.meter.elections_won +=

@@ -397,6 +397,17 @@ pub const LEAVING_BEATS: u32 = 8;
 /// memory and on the wire.
 pub const ENTRY_COST_BYTES: usize = 64;
 
+/// Largest [cost](ENTRY_COST_BYTES) of a run of several entries. Finding an entry means walking over at most 4,096 lengths.
+/// It is part of the record and frame formats.
+pub const RUN_COST_BYTES_MAX: usize = 256 << 10;
+
+/// Size of the buffers into which the small proposals of a turn are merged.
+pub(crate) const MERGE_BUFFER_BYTES: usize = 64 << 10;
+
+/// Size from which a bundle takes no further message. A receiver copies a frame that straddles two of its buffers, so
+/// bundles are kept well below [`RECEIVE_CHUNK_BYTES`].
+pub(crate) const BUNDLE_BYTES_MAX: usize = 16 << 10;
+
 /// Smallest size the batch of one append message shrinks to: still large against its frame.
 pub const APPEND_BYTES_MIN: usize = 64 << 10;
 

@@ -37,12 +37,6 @@ impl Payloads {
         Self { count, bytes: packed }
     }
 
-    /// Takes the parts that [`Payloads::into_parts`] returned.
-    #[inline]
-    pub(crate) fn from_parts(count: u32, bytes: Bytes) -> Self {
-        Self { count, bytes }
-    }
-
     #[inline]
     pub(crate) fn into_parts(self) -> (u32, Bytes) {
         (self.count, self.bytes)

@@ -155,6 +155,20 @@ declare_probes! {
     log_truncated_in_flight,
     /// A log was cut more than once.
     log_truncated_again,
+    /// A conflict cut the log inside a run.
+    run_truncated,
+    /// A follower had the beginning of a run already.
+    run_partly_known,
+    /// A run was split to fit a message or a group of records.
+    run_split_by_limit,
+    /// The beginning of a run left memory, and its end stayed.
+    run_partly_evicted,
+    /// A start found a run whose beginning is covered by a base.
+    run_replayed_in_part,
+    /// A read of evicted entries began inside a run.
+    run_read_in_part,
+    /// A batch ended with only its first commands known to be applied.
+    batch_interrupted,
     /// A follower's log was cut below what it had in memory.
     cold_entries_cut,
     /// A follower was probed at a place whose entries are not in memory.

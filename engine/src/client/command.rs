@@ -17,8 +17,8 @@ use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
-    Term, TransferError,
+    BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError, ReconfigureError,
+    SealedBatch, ShardId, SnapshotRequestError, Term, TransferError,
 };
 
 /// What a read may return.
@@ -76,6 +76,11 @@ pub(crate) enum Command {
         accepted: Option<oneshot::Sender<Result<Position, ProposeError>>>,
         answer: oneshot::Sender<Result<Committed, ProposeError>>,
     },
+    ProposeBatch {
+        shard: ShardId,
+        batch: SealedBatch,
+        answer: oneshot::Sender<Result<CommittedBatch, BatchError>>,
+    },
     Query {
         shard: ShardId,
         payload: Bytes,
@@ -127,6 +132,7 @@ impl Command {
     pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::Propose { payload, .. } | Self::Query { payload, .. } => payload.len(),
+            Self::ProposeBatch { batch, .. } => batch.commands.cost(),
             Self::Reconfigure { .. } => CONFIGURATION_BYTES_MAX,
             _ => 0,
         }
@@ -140,6 +146,9 @@ impl Command {
                     let _ = accepted.send(Err(ProposeError::ShuttingDown));
                 }
                 let _ = answer.send(Err(ProposeError::ShuttingDown));
+            }
+            Self::ProposeBatch { answer, .. } => {
+                let _ = answer.send(Err(BatchError::Failed(ProposeError::ShuttingDown)));
             }
             Self::Query { answer, .. } => {
                 let _ = answer.send(Err(QueryError::ShuttingDown));
@@ -186,6 +195,16 @@ pub(crate) fn propose(
     let (answer, pending) = oneshot::channel();
     let request = Command::Propose { shard, payload, accepted, answer };
     Ok((request, Pending::waiting(pending, ProposeError::OutcomeUnknown { shard })))
+}
+
+/// Makes the proposal of a batch and the future of its answer.
+pub(crate) fn propose_batch(
+    shard: ShardId,
+    batch: SealedBatch,
+) -> (Command, Pending<CommittedBatch, BatchError>) {
+    let (answer, pending) = oneshot::channel();
+    let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
+    (Command::ProposeBatch { shard, batch, answer }, Pending::waiting(pending, gone))
 }
 
 /// Makes a query and the future of its answer.

@@ -16,8 +16,8 @@ use crate::raft::membership::Reconfiguration;
 use crate::transport::cluster::Cluster;
 use crate::transport::view::ClusterView;
 use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
-    TransferError,
+    Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
+    ReconfigureError, SealedBatch, ShardId, SnapshotRequestError, TransferError,
 };
 
 /// The way into a core from tasks that run on the same core. Cheap to clone.
@@ -50,6 +50,34 @@ impl CoreHandle {
         match self.0.submit(Request::Command(command)) {
             Ok(()) => pending,
             Err(refused) => Pending::ready(Err(refused.into())),
+        }
+    }
+
+    /// Proposes all commands of `batch` to `shard`, with consecutive indexes. Resolves when the last one is committed
+    /// durably and applied here.
+    ///
+    /// # Errors
+    /// [`BatchError`], which says what is known about each command.
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError> {
+        match batch.seal() {
+            Ok(batch) => self.propose_sealed(shard, batch),
+            Err(error) => Pending::ready(Err(error)),
+        }
+    }
+
+    pub(crate) fn propose_sealed(
+        &self,
+        shard: ShardId,
+        batch: SealedBatch,
+    ) -> Pending<CommittedBatch, BatchError> {
+        let (command, pending) = command::propose_batch(shard, batch);
+        match self.0.submit(Request::Command(command)) {
+            Ok(()) => pending,
+            Err(refused) => Pending::ready(Err(BatchError::Failed(refused.into()))),
         }
     }
 

@@ -27,8 +27,8 @@ use crate::raft::membership::Reconfiguration;
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
 use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotRequestError,
-    TransferError,
+    Batch, BatchError, CommittedBatch, LogIndex, NodeId, ProposeError, QueryError,
+    ReconfigureError, ShardId, SnapshotRequestError, TransferError,
 };
 
 /// The sending side; `Send`, `Sync`, cheap to clone.
@@ -181,6 +181,22 @@ impl RemoteCore {
         match command::propose(shard, payload, None) {
             Ok((command, pending)) => self.post_proposal(command, pending),
             Err(error) => Pending::ready(Err(error)),
+        }
+    }
+
+    /// Like [`CoreHandle::propose_batch`](crate::core::CoreHandle::propose_batch).
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError> {
+        let (command, pending) = match batch.seal() {
+            Ok(batch) => command::propose_batch(shard, batch),
+            Err(error) => return Pending::ready(Err(error)),
+        };
+        match self.0.post(command) {
+            Ok(()) => pending,
+            Err(_) => Pending::ready(Err(BatchError::Failed(ProposeError::Overloaded(FULL)))),
         }
     }
 

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use crate::client::command::{Command, Consistency};
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::RELIEF_BYTES;
+use crate::limits::{PAYLOAD_BYTES_MAX, RELIEF_BYTES};
+use crate::replica::waiting::BatchAnswer;
 use crate::replica::{AcceptedAnswer, ProposeAnswer, QueryAnswer};
-use crate::{NodeId, ProposeError, QueryError, ShardId, TransferError};
+use crate::{BatchError, NodeId, ProposeError, QueryError, SealedBatch, ShardId, TransferError};
 
 impl<E: Env> Core<E> {
     pub(crate) fn on_command(&mut self, command: Command) {
@@ -15,6 +16,7 @@ impl<E: Env> Core<E> {
             Command::Propose { shard, payload, accepted, answer } => {
                 self.on_propose(shard, payload, accepted, answer.into());
             }
+            Command::ProposeBatch { shard, batch, answer } => self.on_batch(shard, batch, answer),
             Command::Snapshot { shard, answer } => self.on_snapshot_request(shard, answer),
             Command::SnapshotDamaged(id) => self.on_snapshot_damaged(id),
             Command::Reconfigure { shard, change, answer } => {
@@ -88,6 +90,22 @@ impl<E: Env> Core<E> {
                 }
                 let _ = answer.send(Err(error));
             }
+        }
+    }
+
+    fn on_batch(&mut self, shard: ShardId, batch: SealedBatch, answer: BatchAnswer) {
+        // The batch has been checked against the highest limit already.
+        let max = self.config.limits.payload_bytes_max;
+        if max < PAYLOAD_BYTES_MAX
+            && let Some((position, command)) =
+                batch.commands.iter().enumerate().find(|(_, command)| command.len() > max)
+        {
+            let error = BatchError::CommandTooLarge { position, bytes: command.len(), max };
+            return drop(answer.send(Err(error)));
+        }
+        match self.proposed_to(shard, 0) {
+            Ok(at) => self.shards[at].propose_batch(batch, answer),
+            Err(error) => drop(answer.send(Err(BatchError::Failed(error)))),
         }
     }
 

@@ -9,7 +9,7 @@ use crate::ShardId;
 use crate::limits::Limits;
 use crate::log::fetcher::ColdRead;
 use crate::on_demand::give_back;
-use crate::raft::{Entry, Message};
+use crate::raft::cost_of;
 use crate::report::Report;
 use crate::signal::Signal;
 use crate::snapshot::installer::{Pulled, Restored};
@@ -42,7 +42,7 @@ pub(crate) struct EventQueue {
     limits: Limits,
     events: RefCell<VecDeque<Event>>,
     frames_queued: Cell<usize>,
-    /// [`Entry::cost`] of all entries in the queued frames.
+    /// The cost of all entries in the queued frames.
     frame_bytes_queued: Cell<usize>,
     /// Set when there is an event.
     pub(crate) arrived: Rc<Signal>,
@@ -83,9 +83,9 @@ impl EventQueue {
     /// The next event, in the order of arrival.
     pub(crate) fn pop(&self) -> Option<Event> {
         let event = self.events.borrow_mut().pop_front()?;
-        if let Event::Peer(PeerEvent::Message { message, .. }) = &event {
+        if let Event::Peer(PeerEvent::Message { envelope, .. }) = &event {
             self.frames_queued.set(self.frames_queued.get() - 1);
-            self.frame_bytes_queued.set(self.frame_bytes_queued.get() - cost(message));
+            self.frame_bytes_queued.set(self.frame_bytes_queued.get() - cost_of(&envelope.runs));
             if !self.is_full_of_frames() {
                 self.taken.set();
             }
@@ -121,18 +121,10 @@ impl Inbound for EventQueue {
     }
 
     fn put(&self, event: PeerEvent) {
-        if let PeerEvent::Message { message, .. } = &event {
+        if let PeerEvent::Message { envelope, .. } = &event {
             self.frames_queued.set(self.frames_queued.get() + 1);
-            self.frame_bytes_queued.set(self.frame_bytes_queued.get() + cost(message));
+            self.frame_bytes_queued.set(self.frame_bytes_queued.get() + cost_of(&envelope.runs));
         }
         self.push(Event::Peer(event));
-    }
-}
-
-/// What a queued message counts for besides itself.
-pub(crate) fn cost(message: &Message) -> usize {
-    match message {
-        Message::Append(append) => append.entries.iter().map(Entry::cost).sum(),
-        _ => 0,
     }
 }

@@ -14,7 +14,7 @@ use crate::limits::{
 };
 use crate::log::fetcher::Reader;
 use crate::log::{Action, Again, Pin, Pressure, Segment, ShardState, ShardStates, Situation};
-use crate::raft::{Base, Entry, VotingStatus};
+use crate::raft::{Base, EntryRun, Runs, VotingStatus};
 use crate::replica::Replica;
 use crate::{LogIndex, ShardId};
 
@@ -279,20 +279,25 @@ impl<E: Env> Core<E> {
     }
 
     /// Entries that are to be written again were read.
-    pub(crate) fn write_entries_again(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        if !self.maintenance.rewrote(shard, entries.last().map(|entry| entry.index)) {
+    pub(crate) fn write_entries_again(&mut self, shard: ShardId, runs: Runs) {
+        if !self.maintenance.rewrote(shard, runs.last().map(EntryRun::last)) {
             return;
         }
         if self.failed {
             return self.end_rewriting();
         }
         let index = self.storage.index().shard(shard);
-        let live =
-            |entry: &Entry| index.is_some_and(|index| index.is_live(entry.index, entry.term));
-        let entries: Vec<Entry> = entries.into_iter().filter(live).collect();
-        if !entries.is_empty()
-            && !self.storage.write_again(shard, Again { entries, ..Again::default() })
-        {
+        let live = |run: &EntryRun| {
+            let found =
+                index.into_iter().flat_map(|it| it.runs.overlapping(run.first(), run.last()));
+            let (first, last) = found
+                .filter(|found| found.term == run.term())
+                .map(|found| (found.first, found.last))
+                .reduce(|(_, last), (first, _)| (first, last))?;
+            run.slice(first, last)
+        };
+        let runs: Runs = runs.iter().filter_map(live).collect();
+        if !runs.is_empty() && !self.storage.rewrite(shard, runs) {
             return self.end_rewriting(); // decided again
         }
         self.rewrite_next();

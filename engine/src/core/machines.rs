@@ -18,7 +18,7 @@ use crate::env::Env;
 use crate::layers::detect::{self, Mismatch};
 use crate::layers::{Layer, LayerMap, stack};
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
-use crate::log::fetcher;
+use crate::log::run_of;
 use crate::raft::{Entry, EntryKind};
 use crate::state_machine::machine::{Machine, contain_panic};
 use crate::{CoreId, ShardId, StateMachine};
@@ -234,13 +234,17 @@ impl<E: Env> Core<E> {
                 let shard = ShardId(record.stream);
                 if let Some(sample) = samples.get_mut(&shard)
                     && sample.len() < LAYER_SAMPLE_ENTRIES
-                    && let Some(entry) = fetcher::entry_of(&record, batch.position)
-                    && entry.kind == EntryKind::Normal
-                    && index.shard(shard).is_some_and(|log| log.is_live(entry.index, entry.term))
-                    && sample.last().is_none_or(|last: &Entry| last.index < entry.index)
+                    && let Some(run) = run_of(&record).filter(|run| run.kind() == EntryKind::Normal)
+                    && let Some(log) = index.shard(shard)
                 {
-                    // A slice would keep the whole read buffer alive.
-                    sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
+                    for entry in run.entries().filter(|it| log.is_live(it.index, it.term)) {
+                        let is_new =
+                            sample.last().is_none_or(|last: &Entry| last.index < entry.index);
+                        if is_new && sample.len() < LAYER_SAMPLE_ENTRIES {
+                            // A slice would keep the whole read buffer alive.
+                            sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
+                        }
+                    }
                 }
             }
             if batch.next >= end || bytes >= LAYER_SAMPLE_BYTES {

@@ -8,8 +8,9 @@ use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 use crate::core::Core;
 use crate::env::Env;
 use crate::limits::COLD_APPLY_BYTES;
-use crate::log::fetcher::{self, ColdError, ColdRead, ReadRequest, Reader};
-use crate::raft::{self, Fetch};
+use crate::log::fetcher::{ColdError, ColdRead, ReadRequest, Reader};
+use crate::log::run_of;
+use crate::raft::{self, Fetch, Runs};
 use crate::replica::Replica;
 use crate::{LogIndex, NodeId, ShardId};
 
@@ -32,10 +33,8 @@ impl<E: Env> Core<E> {
             for record in batch.records() {
                 let Some(at) = self.position_of(ShardId(record.stream)) else { continue };
                 let shard = &mut self.shards[at];
-                if let Some(entry) =
-                    shard.wants_cold().and_then(|_| fetcher::entry_of(&record, batch.position))
-                {
-                    shard.apply_old(entry, &mut self.counters);
+                if let Some(run) = shard.wants_cold().and_then(|_| run_of(&record)) {
+                    shard.apply_old(run, &mut self.counters);
                 }
             }
             if batch.next >= end || self.shards.iter().all(|shard| shard.wants_cold().is_none()) {
@@ -168,7 +167,9 @@ impl<E: Env> Core<E> {
             }
             (_, None, _) => {}
             (Reader::Follower(to), Some(at), Ok(entries)) => {
-                self.step(at, raft::Event::Fetched { to, first: want.first, entries });
+                self.touch(at);
+                let shard = &mut self.shards[at];
+                shard.raft.fetched(to, want.first, entries, &mut shard.ready);
             }
             (Reader::Follower(to), Some(at), Err(error)) => {
                 if let ColdError::Damaged(_) = error {
@@ -181,7 +182,7 @@ impl<E: Env> Core<E> {
                 self.touch(at);
             }
             (Reader::Apply, Some(at), Err(error)) => {
-                self.shards[at].end_cold_read(Vec::new());
+                self.shards[at].end_cold_read(Runs::new());
                 if self.shards[at].wants_cold() != Some(want.first) {
                     // A snapshot has taken its place. The entries behind it may have to be read, too, and a sleeping
                     // shard has no other reason to wake.

@@ -8,13 +8,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::client::events::ClusterEvent;
-use crate::core::event_queue::cost;
+use crate::client::status::CoreCounters;
 use crate::core::{Core, silence_max};
 use crate::env::Env;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, Message};
+use crate::raft::{self, EntryRun, Envelope, Message, cost_of};
 use crate::transport::connection::{PeerConnection, PeerCore};
-use crate::transport::liveness::Found;
+use crate::transport::liveness::{Connections, Found};
+use crate::transport::view::ClusterView;
 use crate::{NodeId, ShardId};
 
 impl<E: Env> Core<E> {
@@ -22,22 +23,23 @@ impl<E: Env> Core<E> {
         &mut self,
         connection: &PeerConnection,
         shard: ShardId,
-        message: Message,
+        envelope: Envelope,
     ) {
+        let message = &envelope.message;
         let at = self.position_of(shard);
         let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else {
-            return self.note_leader_elsewhere(connection, shard, &message);
+            return self.note_leader_elsewhere(connection, shard, message);
         };
         // Also from messages that are dropped: a replica with a full disk falls behind.
-        if let Some(request) = self.shards[at].observe_leader(&message) {
+        if let Some(request) = self.shards[at].observe_leader(message) {
             self.send(at, connection.peer.node, request);
         }
-        if self.failed || !self.can_take(&message) {
+        if self.failed || !self.can_take(&envelope.runs) {
             self.counters.messages_dropped += 1;
             return;
         }
         self.touch(at);
-        self.shards[at].message(connection.peer.node, message);
+        self.shards[at].receive(connection.peer.node, envelope);
     }
 
     /// A replica that takes no part still knows whom to send its clients to.
@@ -59,9 +61,9 @@ impl<E: Env> Core<E> {
     /// pile up, and the leader sends them again. On a full disk there is a reserve for them, too: the leader refuses
     /// proposals that take space, and what gives space back must not wait for disks that are as full as its own. What
     /// room is left then is for votes, and for what the core writes to let go of its log.
-    pub(crate) fn can_take(&self, message: &Message) -> bool {
-        if message.has_entries() {
-            let has_room = !self.is_full() || self.has_reserve(cost(message));
+    pub(crate) fn can_take(&self, runs: &[EntryRun]) -> bool {
+        if !runs.is_empty() {
+            let has_room = !self.is_full() || self.has_reserve(cost_of(runs));
             let can = self.storage.is_accepting() && has_room;
             sometimes!(message_dropped_log_full, !can);
             can
@@ -128,27 +130,33 @@ impl<E: Env> Core<E> {
 
     /// Hands the connections what one shard has to say now.
     pub(crate) fn send_messages(&mut self, at: usize) {
-        let mut messages = std::mem::take(&mut self.shards[at].ready.messages);
-        for (to, message) in messages.drain(..) {
-            self.send(at, to, message);
+        let shard = &mut self.shards[at];
+        if shard.ready.messages.is_empty() {
+            return;
         }
-        self.shards[at].ready.messages = messages; // keeps its memory
+        let view = self.cluster.view.borrow();
+        let mut attached = shard.raft.take_attached().peekable();
+        for (position, (to, message)) in shard.ready.messages.drain(..).enumerate() {
+            debug_assert_ne!(to, self.config.node, "a replica's own vote waits for the log");
+            let runs = attached.next_if(|(of, _)| *of == position);
+            let runs = runs.as_ref().map_or(&[][..], |(_, runs)| runs);
+            let connection = connection_to(&self.connections, &view, to, shard.id);
+            count(
+                connection.is_some_and(|it| it.send(shard.id, &message, runs)),
+                &mut self.counters,
+            );
+        }
     }
 
+    /// Sends a message without entries.
     pub(crate) fn send(&mut self, at: usize, to: NodeId, message: Message) {
         if to == self.config.node {
             self.touch(at);
             return self.shards[at].message(to, message);
         }
         let shard = self.shards[at].id;
-        let core = self.cluster.view.borrow().core_of(to, shard);
-        let connection = core.and_then(|core| self.connections.get(&PeerCore { node: to, core }));
-        sometimes!(link_missing, connection.is_none());
-        if connection.is_some_and(|connection| connection.send(shard, &message)) {
-            self.counters.messages_out += 1;
-        } else {
-            self.counters.messages_dropped += 1;
-        }
+        let connection = connection_to(&self.connections, &self.cluster.view.borrow(), to, shard);
+        count(connection.is_some_and(|it| it.send(shard, &message, &[])), &mut self.counters);
     }
 
     /// With each tick: looks at the connections, and lets the peers hear from this core.
@@ -214,6 +222,23 @@ impl<E: Env> Core<E> {
             }
         }
     }
+}
+
+/// Returns the connection to the core of `node` that hosts `shard`.
+fn connection_to<'a>(
+    connections: &'a Connections,
+    view: &ClusterView,
+    node: NodeId,
+    shard: ShardId,
+) -> Option<&'a PeerConnection> {
+    let core = view.core_of(node, shard);
+    let connection = core.and_then(|core| connections.get(&PeerCore { node, core }));
+    sometimes!(link_missing, connection.is_none());
+    connection.map(Rc::as_ref)
+}
+
+fn count(is_sent: bool, counters: &mut CoreCounters) {
+    *if is_sent { &mut counters.messages_out } else { &mut counters.messages_dropped } += 1;
 }
 
 /// `lacks_space` returns whether the log of a node runs out of space, or `None` if the node is not connected.

@@ -203,8 +203,9 @@ pub fn replay<'a>(
 
 /// Kind and payload of the record of an entry.
 pub fn entry_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
-    let head = log::entry_head(entry);
-    let record = log::entry_record(shard, &head, entry);
+    let run = entry.clone().into();
+    let head = log::run_head(&run);
+    let record = log::run_record(shard, &head, &run, false);
     (record.kind, [record.head, record.body].concat())
 }
 
@@ -217,8 +218,9 @@ pub fn hard_state_record(shard: ShardId, state: &HardState) -> (u8, Vec<u8>) {
 
 /// Kind and payload of the record of an entry that is written again.
 pub fn kept_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
-    let head = log::entry_head(entry);
-    let record = log::kept_record(shard, &head, &entry.payload);
+    let run = entry.clone().into();
+    let head = log::run_head(&run);
+    let record = log::run_record(shard, &head, &run, true);
     (record.kind, [record.head, record.body].concat())
 }
 

@@ -6,8 +6,7 @@ use coracle_wal::{Lsn, Record, RecordView};
 
 use crate::log::place::Place;
 use crate::log::records::{
-    base_head, base_record, entry_head, entry_record, hard_state_head, hard_state_record,
-    kept_record,
+    base_head, base_record, hard_state_head, hard_state_record, run_head, run_record,
 };
 use crate::log::{Appended, Recovery};
 use crate::raft::{Base, Entry, EntryKind, HardState};
@@ -102,11 +101,13 @@ impl FakeLog {
             match given {
                 Given::Entry(entry) => {
                     appended.push(entry_of(entry, false));
-                    self.push(&entry_record(shard, &entry_head(entry), entry));
+                    let run = entry.clone().into();
+                    self.push(&run_record(shard, &run_head(&run), &run, false));
                 }
                 Given::Kept(entry) => {
                     appended.push(entry_of(entry, true));
-                    self.push(&kept_record(shard, &entry_head(entry), &entry.payload));
+                    let run = entry.clone().into();
+                    self.push(&run_record(shard, &run_head(&run), &run, true));
                 }
                 Given::HardState(state) => {
                     appended.push(Appended::HardState(*state));

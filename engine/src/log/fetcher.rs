@@ -36,9 +36,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_wal::{
-    ColdBatch, ColdRecord, Disk, LogReader, Lsn, ReadError, RecordView, Wal, is_unreadable,
-};
+use coracle_wal::{ColdBatch, Disk, LogReader, Lsn, ReadError, Wal, is_unreadable};
 use thiserror::Error;
 
 use crate::env::Env;
@@ -46,8 +44,8 @@ use crate::limits::{
     COLD_CURSORS_MAX, COLD_READS_MAX, COLD_RECENT_BYTES, COLD_RECENT_KEPT, COLD_RECENT_PARTS,
     COLD_RETRY_PAUSE, COLD_SKIP_BYTES_MAX, COLD_SWEEP_PATIENCE,
 };
-use crate::log::{LogRecord, decode_record};
-use crate::raft::Entry;
+use crate::log::run_of;
+use crate::raft::{EntryRun, Runs};
 use crate::report::Report;
 use crate::signal::Signal;
 use crate::{LogIndex, NodeId, ShardId, Term};
@@ -82,10 +80,9 @@ pub(crate) struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Whether an entry is the one at `next` that is wanted. Others are of an earlier time: overwritten since, or
-    /// read before.
-    fn is_for(&self, next: LogIndex, entry: &Entry) -> bool {
-        entry.index == next && entry.term == self.term
+    /// Whether `run` has the wanted entry at `next`. Other runs have been overwritten, or were read before.
+    fn is_for(&self, next: LogIndex, run: &EntryRun) -> bool {
+        (run.first()..=run.last()).contains(&next) && run.term() == self.term
     }
 }
 
@@ -110,7 +107,7 @@ pub(crate) enum ColdError {
 #[derive(Debug)]
 pub(crate) struct ColdRead {
     pub(crate) want: ReadRequest,
-    pub(crate) result: Result<Vec<Entry>, ColdError>,
+    pub(crate) result: Result<Runs, ColdError>,
 }
 
 /// Where a reader stopped within a run.
@@ -328,7 +325,7 @@ impl<D: Disk> LogFetcher<D> {
         self.cursors.borrow_mut().retain(|(of, _), _| *of != shard);
     }
 
-    async fn read(&self, want: &ReadRequest) -> Result<Vec<Entry>, ColdError> {
+    async fn read(&self, want: &ReadRequest) -> Result<Runs, ColdError> {
         let key = (want.shard, want.reader);
         let known = self.cursors.borrow_mut().remove(&key);
         let within = want.at..=want.end;
@@ -344,7 +341,7 @@ impl<D: Disk> LogFetcher<D> {
             },
             None => self.collect(want, want.at).await?,
         };
-        let next = entries.last().map_or(want.first, |entry| entry.index.next());
+        let next = entries.last().map_or(want.first, |run| run.last().next());
         self.reads.set(self.reads.get() + 1);
         self.keep(key, Cursor { next, position, used: self.reads.get() });
         Ok(entries)
@@ -366,8 +363,8 @@ impl<D: Disk> LogFetcher<D> {
         &self,
         want: &ReadRequest,
         mut position: Lsn,
-    ) -> Result<(Vec<Entry>, Lsn), ColdError> {
-        let mut entries = Vec::new();
+    ) -> Result<(Runs, Lsn), ColdError> {
+        let mut entries = Runs::new();
         let (mut next, mut cost) = (want.first, 0);
         while position < want.end {
             let durable = self.wal.durable();
@@ -401,14 +398,17 @@ impl<D: Disk> LogFetcher<D> {
                 }
             };
             let own = batch.records().filter(|record| record.stream == want.shard.0);
-            for entry in own.filter_map(|record| entry_of(&record, batch.position)) {
-                if !want.is_for(next, &entry) {
+            for run in own.filter_map(|record| run_of(&record)) {
+                if !want.is_for(next, &run) {
                     continue;
                 }
-                cost += entry.cost();
-                next = entry.index.next();
-                entries.push(entry);
-                if cost >= want.bytes_max || next > want.last {
+                sometimes!(run_read_in_part, next > run.first());
+                let Some(run) = run.slice(next, want.last) else { continue };
+                let (run, rest) = run.split_within(want.bytes_max.saturating_sub(cost));
+                cost += run.cost();
+                next = run.last().next();
+                entries.push(run);
+                if cost >= want.bytes_max || rest.is_some() || next > want.last {
                     return Ok((entries, position));
                 }
             }
@@ -453,19 +453,6 @@ impl<D: Disk> LogFetcher<D> {
         reader.seek(position);
         reader
     }
-}
-
-/// The entry that a record of the batch at `batch` holds, if it holds one. Its payload is a slice of what was
-/// read.
-pub(crate) fn entry_of(record: &ColdRecord, batch: Lsn) -> Option<Entry> {
-    let ColdRecord { stream, kind, lsn, .. } = *record;
-    let view = RecordView { stream, kind, payload: &record.payload, lsn, batch };
-    let (LogRecord::Entry { term, index, kind, payload }
-    | LogRecord::Kept { term, index, kind, payload }) = decode_record(&view).ok()?
-    else {
-        return None;
-    };
-    Some(Entry { term, index, kind, payload: record.payload.slice_ref(payload) })
 }
 
 #[cfg(test)]
@@ -546,7 +533,7 @@ mod tests {
         let want = ReadRequest { term: Term(3), ..want(Reader::Apply, 1, 1000) };
         let entry = |term, index| {
             let (kind, payload) = (crate::raft::EntryKind::Normal, bytes::Bytes::new());
-            Entry { term: Term(term), index: LogIndex(index), kind, payload }
+            crate::raft::Entry { term: Term(term), index: LogIndex(index), kind, payload }.into()
         };
         assert!(want.is_for(LogIndex(7), &entry(3, 7)));
         assert!(!want.is_for(LogIndex(7), &entry(2, 7)), "of a leader that was deposed");

@@ -186,19 +186,26 @@ impl Index {
 
     /// Takes one record.
     pub fn record(&mut self, shard: ShardId, record: &Appended, place: Place) {
-        let stretch = self.trail.step(place);
         let item = match *record {
-            Appended::Entry { index, term, kept, .. } => {
-                self.kept_bytes += if kept { record.record_bytes() } else { 0 };
+            Appended::Entry { index, term, kept, reconfigures, .. } => {
                 let run = Run::new(index, index, term, place, record.record_bytes());
-                Item::Run { shard, run, kept }
+                return self.entries(shard, run, kept, reconfigures);
             }
             Appended::HardState(state) => Item::HardState { shard, state, at: place.batch },
             Appended::Base(base) => Item::Base { shard, base, at: place.batch },
         };
+        let stretch = self.trail.step(place);
         self.take(&item, Some(stretch));
         self.summaries.collect(stretch, item);
-        if let Appended::Entry { reconfigures: true, .. } = record {
+    }
+
+    /// Takes the entries of one record. `kept` and `reconfigures` are as in [`Appended::Entry`].
+    pub(crate) fn entries(&mut self, shard: ShardId, run: Run, kept: bool, reconfigures: bool) {
+        let stretch = self.trail.step(Place { batch: run.batch, end: run.end });
+        self.kept_bytes += if kept { run.bytes } else { 0 };
+        self.shard_mut(shard).take_run(run, kept, Some(stretch));
+        self.summaries.collect(stretch, Item::Run { shard, run, kept });
+        if reconfigures {
             self.summaries.spoil(stretch);
         }
     }

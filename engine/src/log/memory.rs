@@ -12,8 +12,8 @@
 //! memory that the processor still has in its caches. They leave in the same order, because entries of all shards share
 //! allocations: a few that stayed behind would hold much more than they count for.
 //!
-//! Bytes are counted exactly: those of an entry are freed when it is evicted, truncated or compacted away,
-//! whichever comes first.
+//! The bytes of an entry are freed when it is evicted, truncated or compacted away, whichever comes first. The entries of
+//! a run share one buffer, so a run counts in full until its last entry is gone.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -49,16 +49,12 @@ struct Group {
 #[derive(Clone, Debug)]
 struct Held {
     first: LogIndex,
-    /// What each entry counts for, from `first` on.
-    costs: VecDeque<u32>,
+    /// The index after the last entry.
+    next: LogIndex,
+    /// The number of entries and the cost of each run, from `first` on.
+    runs: VecDeque<(u32, u32)>,
     /// In order of their indices, which is that of their numbers. They cover all entries.
     groups: VecDeque<Group>,
-}
-
-impl Held {
-    fn next(&self) -> LogIndex {
-        LogIndex(self.first.0 + self.costs.len() as u64)
-    }
 }
 
 /// The entries in memory, by what they cost. The entries themselves are with their shards.
@@ -114,28 +110,45 @@ impl Memory {
         costs: impl IntoIterator<Item = usize>,
         end: Lsn,
     ) {
-        self.truncate_from(shard, first);
-        if self.shards.get(shard).is_some_and(|held| held.next() != first) {
-            self.reset(shard);
+        self.admit_runs(shard, first, costs.into_iter().map(|cost| (1, cost)), end);
+    }
+
+    /// Like [`Memory::admit`], with the number of entries and the cost of each run.
+    pub(crate) fn admit_runs(
+        &mut self,
+        shard: ShardId,
+        first: LogIndex,
+        runs: impl Iterator<Item = (u32, usize)>,
+        end: Lsn,
+    ) {
+        if self.shards.get(shard).is_some_and(|held| held.next != first) {
+            self.truncate_from(shard, first);
+            if self.shards.get(shard).is_some_and(|held| held.next != first) {
+                self.reset(shard);
+            }
         }
-        let mut costs = costs.into_iter().map(|cost| u32::try_from(cost).unwrap_or(u32::MAX));
-        let Some(cost) = costs.next() else { return };
+        let mut runs = runs.peekable();
+        if runs.peek().is_none() {
+            return;
+        }
         let held = self.shards.slot(shard).get_or_insert_with(|| {
             Box::new(Held {
                 first,
+                next: first,
                 // Most shards have an entry or two in memory.
-                costs: VecDeque::with_capacity(1),
+                runs: VecDeque::with_capacity(1),
                 groups: VecDeque::with_capacity(1),
             })
         });
-        let mut bytes = u64::from(cost);
-        held.costs.push_back(cost);
-        for cost in costs {
+        let mut bytes = 0;
+        for (count, cost) in runs {
+            let cost = u32::try_from(cost).unwrap_or(u32::MAX);
             bytes += u64::from(cost);
-            held.costs.push_back(cost);
+            held.next.0 += u64::from(count);
+            held.runs.push_back((count, cost));
         }
         self.held += bytes;
-        let last = held.next().prev();
+        let last = held.next.prev();
         // What comes next from the same shard, with nothing in between, joins the group before: many
         // small ones would cost more than their entries.
         if let Some(group) = held.groups.back_mut()
@@ -209,11 +222,16 @@ impl Memory {
     /// The shard's log was cut: everything from `index` on is gone.
     pub fn truncate_from(&mut self, shard: ShardId, index: LogIndex) {
         let Some(held) = self.shards.get_mut(shard) else { return };
-        while held.next() > index
-            && let Some(cost) = held.costs.pop_back()
+        while held.next > index
+            && let Some((count, mut cost)) = held.runs.pop_back()
         {
+            let gone = u64::from(count).min(held.next.0 - index.0);
+            if gone < u64::from(count) {
+                held.runs.push_back((count - gone as u32, std::mem::take(&mut cost)));
+            }
+            held.next.0 -= gone;
             self.held -= u64::from(cost);
-            let last = held.next().prev();
+            let last = held.next.prev();
             let before = held.groups.len().checked_sub(2).and_then(|at| held.groups.get(at));
             let is_empty = last <= before.map_or(held.first.prev(), |group| group.last);
             if let Some(group) = held.groups.back_mut() {
@@ -232,16 +250,21 @@ impl Memory {
     pub fn compact_to(&mut self, shard: ShardId, index: LogIndex) {
         let Some(held) = self.shards.get_mut(shard) else { return };
         while held.first <= index
-            && let Some(cost) = held.costs.pop_front()
+            && let Some((count, cost)) = held.runs.pop_front()
             && let Some(group) = held.groups.front_mut()
         {
+            let last = LogIndex(held.first.0 + u64::from(count - 1));
+            held.first = last.min(index).next();
+            if last > index {
+                held.runs.push_front(((last.0 - index.0) as u32, cost));
+                break;
+            }
             self.held -= u64::from(cost);
             group.bytes -= u64::from(cost);
-            if group.last == held.first {
+            if group.last == last {
                 self.order.remove(&group.number);
                 held.groups.pop_front();
             }
-            held.first = held.first.next();
         }
         self.forget_if_empty(shard);
     }
@@ -252,7 +275,7 @@ impl Memory {
     }
 
     fn forget_if_empty(&mut self, shard: ShardId) {
-        if self.shards.get(shard).is_some_and(|held| held.costs.is_empty()) {
+        if self.shards.get(shard).is_some_and(|held| held.runs.is_empty()) {
             *self.shards.slot(shard) = None;
         }
     }

@@ -43,11 +43,11 @@ pub use compaction::{
 pub use index::{Appended, Index, ShardIndex};
 pub use memory::{Eviction, Memory};
 pub use place::{Place, Stretch, Trail};
+pub use records::{LogRecord, ReplayError, decode_record, decode_records};
 pub(crate) use records::{
-    ENTRY_HEAD_BYTES, base_head, base_record, entry_head, entry_record, hard_state_head,
-    hard_state_record, kept_record,
+    RUN_RECORDS_SINCE, base_head, base_record, hard_state_head, hard_state_record, run_head,
+    run_of, run_record, single_record,
 };
-pub use records::{LogRecord, ReplayError, decode_record};
 pub use recovery::{Recovered, RecoveredShard, Recovery, ShardError, Unusable};
 pub use runs::{Run, Runs};
 pub use storage::{Again, PendingSync, Storage};

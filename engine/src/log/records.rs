@@ -6,23 +6,28 @@
 //! seen before replaces that entry and all after it. The newest hard state counts. Hard state and entries
 //! that depend on it go into one group, hard state first, so that no crash can keep the entries alone.
 //!
+//! Several entries of one term are stored as one *run* record, which means the same as a record for each of them.
+//!
 //! A log that is trimmed loses its oldest records. What they held that still counts is written again
 //! before: entries as [kept](LogRecord::Kept) ones, which fill their place and truncate nothing, hard
 //! state and base as they are, but for `reset`: a base that is written again says nothing about the
 //! entries above it.
 
-use coracle_wal::{Record, RecordView};
+use coracle_wal::{ColdRecord, Record, RecordView};
 use thiserror::Error;
 
-use crate::limits::TERM_MAX;
+use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, TERM_MAX};
+use crate::payloads::{self, PayloadIter, Payloads};
 use crate::raft::membership::Configuration;
-use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
+use crate::raft::{Base, Entry, EntryKind, EntryRun, HardState, VotingStatus};
 use crate::{LogIndex, NodeId, ShardId, Term};
 
 const KIND_ENTRY: u8 = 1;
 const KIND_HARD_STATE: u8 = 2;
 const KIND_KEPT: u8 = 3;
 const KIND_BASE: u8 = 4;
+const KIND_RUN: u8 = 5;
+const KIND_KEPT_RUN: u8 = 6;
 const ENTRY_NORMAL: u8 = 0;
 const ENTRY_NOOP: u8 = 1;
 const ENTRY_READMISSION: u8 = 2;
@@ -30,23 +35,63 @@ const ENTRY_RECONFIGURATION: u8 = 3;
 const STANDING_MEMBER: u8 = 0;
 const STANDING_RETURNING: u8 = 1;
 pub(crate) const ENTRY_HEAD_BYTES: usize = 17;
+const RUN_HEAD_BYTES: usize = 20;
 pub(crate) const HARD_STATE_BYTES: usize = 33;
 /// A hard state without a standing, as earlier versions wrote it.
 const HARD_STATE_BYTES_OLD: usize = 24;
 const BASE_BYTES: usize = 17;
 
-/// The fixed part of an entry's record.
-pub(crate) fn entry_head(entry: &Entry) -> [u8; ENTRY_HEAD_BYTES] {
-    let mut head = [0; ENTRY_HEAD_BYTES];
-    head[..8].copy_from_slice(&entry.term.0.to_le_bytes());
-    head[8..16].copy_from_slice(&entry.index.0.to_le_bytes());
-    head[16] = match entry.kind {
+/// The version of the peer protocol whose nodes can read run records.
+pub(crate) const RUN_RECORDS_SINCE: u8 = 7;
+
+/// The fixed part of the record of an entry or of a run.
+pub(crate) struct RunHead {
+    bytes: [u8; RUN_HEAD_BYTES],
+    length: u8,
+}
+
+impl std::ops::Deref for RunHead {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.length.into()]
+    }
+}
+
+/// Returns the fixed part of the record of `run`. A run of one is stored as an entry.
+#[inline]
+pub(crate) fn run_head(run: &EntryRun) -> RunHead {
+    let mut head = head_of(run.term(), run.first(), run.kind());
+    if run.len() > 1 {
+        head.bytes[16..].copy_from_slice(&run.len().to_le_bytes());
+        head.length = RUN_HEAD_BYTES as u8;
+    }
+    head
+}
+
+#[inline]
+fn head_of(term: Term, index: LogIndex, kind: EntryKind) -> RunHead {
+    let mut bytes = [0; RUN_HEAD_BYTES];
+    bytes[..8].copy_from_slice(&term.0.to_le_bytes());
+    bytes[8..16].copy_from_slice(&index.0.to_le_bytes());
+    bytes[16] = match kind {
         EntryKind::Normal => ENTRY_NORMAL,
         EntryKind::Noop => ENTRY_NOOP,
         EntryKind::Readmission => ENTRY_READMISSION,
         EntryKind::Reconfiguration => ENTRY_RECONFIGURATION,
     };
-    head
+    RunHead { bytes, length: ENTRY_HEAD_BYTES as u8 }
+}
+
+/// Returns the kind and payload of a record that holds just this entry or rewritten entry.
+pub(crate) fn single_record(record: &LogRecord<'_>) -> Option<(u8, Vec<u8>)> {
+    let (LogRecord::Entry { term, index, kind, payload }
+    | LogRecord::Kept { term, index, kind, payload }) = *record
+    else {
+        return None;
+    };
+    let number = if matches!(record, LogRecord::Kept { .. }) { KIND_KEPT } else { KIND_ENTRY };
+    Some((number, [&head_of(term, index, kind)[..], payload].concat()))
 }
 
 /// The record of a hard state.
@@ -64,19 +109,26 @@ pub(crate) fn hard_state_head(state: &HardState) -> [u8; HARD_STATE_BYTES] {
     head
 }
 
-/// The log record of an entry whose head was made by [`entry_head`].
-pub(crate) fn entry_record<'a>(shard: ShardId, head: &'a [u8], entry: &'a Entry) -> Record<'a> {
-    Record { stream: shard.0, kind: KIND_ENTRY, head, body: &entry.payload }
+/// Returns the record of `run`, whose head was made by [`run_head`]. `kept` marks entries that are rewritten.
+#[inline]
+pub(crate) fn run_record<'a>(
+    shard: ShardId,
+    head: &'a [u8],
+    run: &'a EntryRun,
+    kept: bool,
+) -> Record<'a> {
+    let kind = match (run.len(), kept) {
+        (1, false) => KIND_ENTRY,
+        (1, true) => KIND_KEPT,
+        (_, false) => KIND_RUN,
+        (_, true) => KIND_KEPT_RUN,
+    };
+    Record { stream: shard.0, kind, head, body: run.buffer() }
 }
 
 /// The log record of a hard state whose head was made by [`hard_state_head`].
 pub(crate) fn hard_state_record(shard: ShardId, head: &[u8]) -> Record<'_> {
     Record { stream: shard.0, kind: KIND_HARD_STATE, head, body: &[] }
-}
-
-/// The log record of an entry that is written again; its head is that of [`entry_head`].
-pub(crate) fn kept_record<'a>(shard: ShardId, head: &'a [u8], payload: &'a [u8]) -> Record<'a> {
-    Record { stream: shard.0, kind: KIND_KEPT, head, body: payload }
 }
 
 /// The fixed part of a base's record.
@@ -143,10 +195,83 @@ pub enum LogRecord<'a> {
     Base(Base),
 }
 
-/// Reads a record of a core's log. Its [`stream`](RecordView::stream) is the shard.
+/// A record with two or more normal entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RunRecord<'a> {
+    pub(crate) term: Term,
+    pub(crate) first: LogIndex,
+    count: u32,
+    /// The entries are rewritten ones.
+    pub(crate) kept: bool,
+    packed: &'a [u8],
+}
+
+impl<'a> RunRecord<'a> {
+    /// Returns `None` unless `payload` is that of a valid run record.
+    pub(crate) fn decode(kind: u8, payload: &'a [u8]) -> Option<Self> {
+        if kind != KIND_RUN && kind != KIND_KEPT_RUN {
+            return None;
+        }
+        let (head, packed) = payload.split_first_chunk::<RUN_HEAD_BYTES>()?;
+        let (term, first) = (term_at(head)?, u64_at(head, 8)?);
+        let count = u32::from_le_bytes(*head.last_chunk()?);
+        let is_valid = first > 0
+            && count > 1
+            && first.checked_add(count.into()).is_some()
+            && payloads::is_packed(count, packed, PAYLOAD_BYTES_MAX)
+            && payloads::cost(count, packed) <= RUN_COST_BYTES_MAX;
+        let kept = kind == KIND_KEPT_RUN;
+        is_valid.then_some(Self { term, first: LogIndex(first), count, kept, packed })
+    }
+
+    pub(crate) fn last(&self) -> LogIndex {
+        LogIndex(self.first.0 + u64::from(self.count - 1))
+    }
+
+    fn entries(self) -> impl Iterator<Item = LogRecord<'a>> {
+        let (term, kind) = (self.term, EntryKind::Normal);
+        PayloadIter::packed(self.count, self.packed).zip(0..).map(move |(payload, at)| {
+            let index = LogIndex(self.first.0 + at);
+            match self.kept {
+                true => LogRecord::Kept { term, index, kind, payload },
+                false => LogRecord::Entry { term, index, kind, payload },
+            }
+        })
+    }
+}
+
+/// Returns the entries that a record holds, if it holds any. They share the buffer that was read.
+pub(crate) fn run_of(record: &ColdRecord) -> Option<EntryRun> {
+    let share = |part| record.payload.slice_ref(part);
+    if let Some(run) = RunRecord::decode(record.kind, &record.payload) {
+        let payloads = Payloads::from_valid(run.count, share(run.packed));
+        return Some(EntryRun::new(run.term, run.first, payloads));
+    }
+    let (LogRecord::Entry { term, index, kind, payload }
+    | LogRecord::Kept { term, index, kind, payload }) = decode(record.kind, &record.payload)?
+    else {
+        return None;
+    };
+    Some(Entry { term, index, kind, payload: share(payload) }.into())
+}
+
+/// Reads any record of a core's log. A run yields one item for each of its entries, and other records yield one item. The
+/// [`stream`](RecordView::stream) of the record is the shard.
 ///
 /// # Errors
 /// [`ReplayError::Unknown`] for what this version has not written.
+pub fn decode_records<'a>(
+    record: &RecordView<'a>,
+) -> Result<impl Iterator<Item = LogRecord<'a>> + use<'a>, ReplayError> {
+    let run = RunRecord::decode(record.kind, record.payload);
+    let single = if run.is_none() { Some(decode_record(record)?) } else { None };
+    Ok(single.into_iter().chain(run.into_iter().flat_map(RunRecord::entries)))
+}
+
+/// Reads a record that is not a run. Use [`decode_records`] for logs that may have runs.
+///
+/// # Errors
+/// [`ReplayError::Unknown`] for a run, and for what this version has not written.
 pub fn decode_record<'a>(record: &RecordView<'a>) -> Result<LogRecord<'a>, ReplayError> {
     let payload = record.payload;
     decode(record.kind, payload).ok_or(ReplayError::Unknown {
@@ -258,6 +383,10 @@ mod tests {
         }
     }
 
+    fn entry_head(entry: &Entry) -> RunHead {
+        run_head(&entry.clone().into())
+    }
+
     fn bytes_of(record: &Record<'_>) -> Vec<u8> {
         let payload = [record.head, record.body].concat();
         [&[record.kind][..], &record.stream.to_le_bytes(), &payload].concat()
@@ -270,11 +399,11 @@ mod tests {
         let written = entry(2, 0x0102, b"ab");
         let head = entry_head(&written);
         let golden = *b"\x01\x07\0\0\0\x02\0\0\0\0\0\0\0\x02\x01\0\0\0\0\0\0\0ab";
-        assert_eq!(bytes_of(&entry_record(shard, &head, &written)), golden);
+        assert_eq!(bytes_of(&run_record(shard, &head, &written.clone().into(), false)), golden);
 
         let mut golden = golden;
         golden[0] = 3;
-        assert_eq!(bytes_of(&kept_record(shard, &head, &written.payload)), golden);
+        assert_eq!(bytes_of(&run_record(shard, &head, &written.into(), true)), golden);
 
         let state = HardState {
             term: Term(3),
@@ -290,6 +419,29 @@ mod tests {
         let mut golden = [0; 22];
         (golden[0], golden[1], golden[5], golden[13], golden[21]) = (4, 7, 8, 9, 1);
         assert_eq!(bytes_of(&base_record(shard, &base_head(&base))), golden);
+    }
+
+    #[test]
+    fn a_run_record_has_the_documented_bytes_and_means_its_entries() {
+        let run = EntryRun::new(Term(2), LogIndex(9), ["ab", ""].into_iter().collect());
+        let mut golden =
+            *b"\x05\x07\0\0\0\x02\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x02\0\0\0\x02\0\0\0ab\0\0\0\0";
+        assert_eq!(bytes_of(&run_record(ShardId(7), &run_head(&run), &run, false)), golden);
+        golden[0] = 6;
+        assert_eq!(bytes_of(&run_record(ShardId(7), &run_head(&run), &run, true)), golden);
+
+        let (term, kind, payload) = (Term(2), EntryKind::Normal, &golden[5..]);
+        let entry =
+            |index, payload| LogRecord::Entry { term, index: LogIndex(index), kind, payload };
+        let entries = RunRecord::decode(KIND_RUN, payload).unwrap().entries();
+        assert!(entries.eq([entry(9, b"ab"), entry(10, b"")]));
+        for length in 0..payload.len() {
+            assert_eq!(RunRecord::decode(KIND_RUN, &payload[..length]), None);
+        }
+        for first in [0, u64::MAX - 1] {
+            let payload = [&payload[..8], &first.to_le_bytes(), &payload[16..]].concat();
+            assert_eq!(RunRecord::decode(KIND_RUN, &payload), None);
+        }
     }
 
     #[test]

@@ -30,18 +30,20 @@
 //! there, so that its votes are kept.
 //!
 //! The newest entries that fit the memory budget are in memory, as they were before: oldest first, in the
-//! order of the log, over all shards. What a summary names, and what was written again, is not.
+//! order of the log, over all shards. Entries that a summary names, rewritten entries and runs of several are not.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use coracle_wal::limits::RECORD_HEADER_BYTES;
 use coracle_wal::{Lsn, RecordView, SegmentInfo};
 use thiserror::Error;
 
 use crate::log::index::{Appended, Index, ShardIndex};
 use crate::log::memory::Memory;
 use crate::log::place::Place;
-use crate::log::records::{LogRecord, ReplayError, decode_record};
+use crate::log::records::{LogRecord, ReplayError, RunRecord, decode_record};
+use crate::log::runs::Run;
 use crate::log::summary::{self, Item};
 use crate::raft::membership::Configuration;
 use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
@@ -248,11 +250,15 @@ impl Recovery {
         if self.error.is_some() {
             return;
         }
+        let (shard, place) = (ShardId(record.stream), Place { batch, end: record.lsn });
+        if let Some(found) = RunRecord::decode(record.kind, record.payload) {
+            let bytes = (RECORD_HEADER_BYTES + record.payload.len()) as u64;
+            let run = Run::new(found.first, found.last(), found.term, place, bytes);
+            self.note_item(&Item::Run { shard, run, kept: found.kept });
+            return self.index.entries(shard, run, found.kept, false);
+        }
         match decode_record(record) {
-            Ok(decoded) => {
-                let place = Place { batch, end: record.lsn };
-                self.take(ShardId(record.stream), &decoded, place);
-            }
+            Ok(decoded) => self.take(shard, &decoded, place),
             Err(error) => self.error = Some(error),
         }
     }
@@ -266,17 +272,20 @@ impl Recovery {
         };
         self.index.interrupt();
         for item in &items {
-            self.take_item(item);
+            self.note_item(item);
+            self.index.item(item);
         }
         true
     }
 
-    fn take_item(&mut self, item: &Item) {
+    /// Updates everything but the index, which must get the item afterwards.
+    fn note_item(&mut self, item: &Item) {
         let shard = item.shard();
         let before = self.index.shard(shard).map_or(LogIndex(0), |index| index.base().0);
         match *item {
             Item::Run { run, kept, .. } if run.last > before => {
                 let first = run.first.max(before.next());
+                sometimes!(run_replayed_in_part, first > run.first);
                 if kept {
                     self.check_kept(shard, first, run.last, run.term);
                 }
@@ -289,7 +298,6 @@ impl Recovery {
             Item::HardState { state, .. } => self.pending(shard).hard_state = state,
             Item::Base { base, at, .. } => self.take_base(shard, &base, at),
         }
-        self.index.item(item);
     }
 
     fn take(&mut self, shard: ShardId, record: &LogRecord<'_>, place: Place) {

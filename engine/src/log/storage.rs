@@ -10,19 +10,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Context;
 
-use coracle_wal::{AppendError, Disk, Lsn, Wal};
+use coracle_wal::limits::RECORD_HEADER_BYTES;
+use coracle_wal::{AppendError, Disk, Lsn, Record, Wal};
+use smallvec::SmallVec;
 
-use crate::limits::Limits;
+use crate::limits::{Limits, QUEUE_KEPT};
 use crate::log::{
-    Appended, Base, ENTRY_HEAD_BYTES, Eviction, Index, Memory, Place, base_head, base_record,
-    entry_head, entry_record, hard_state_head, hard_state_record, kept_record,
+    Appended, Base, Eviction, Index, Memory, Place, Run, base_head, base_record, hard_state_head,
+    hard_state_record, run_head, run_record,
 };
 use crate::on_demand::give_back;
-use crate::raft::{Entry, EntryKind, HardState, Message, Ready, WriteMark};
+use crate::raft::{
+    Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, WriteMark, cost_of, fitting,
+};
 use crate::{LogIndex, NodeId, ShardId};
-
-/// What an entry takes in the log besides its payload, and a little more.
-const ENTRY_RECORD_BYTES: usize = 64;
 
 /// A message and whom it goes to.
 pub type Addressed = (NodeId, Message);
@@ -42,7 +43,7 @@ pub struct PendingSync {
 struct Group {
     base: Option<Base>,
     hard_state: Option<HardState>,
-    entries: Vec<Entry>,
+    runs: Runs,
     /// The entries are in the log already.
     kept: bool,
     promise: PendingSync,
@@ -69,10 +70,6 @@ struct Books {
     memory: Memory,
     /// The newest hard state of each shard.
     hard_states: BTreeMap<ShardId, HardState>,
-    /// Reused for the fixed parts of the records of a group.
-    heads: Vec<[u8; ENTRY_HEAD_BYTES]>,
-    /// Reused for what the index is told.
-    notes: Vec<Appended>,
 }
 
 /// The log of a core as its loop uses it.
@@ -84,6 +81,10 @@ pub struct Storage<D: Disk> {
     lacks_space: bool,
     /// Ordered by position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
+    /// Empty message lists of kept promises, for reuse.
+    spare_lists: Vec<Vec<Addressed>>,
+    /// Runs of several entries may be written as one record.
+    writes_runs: bool,
     books: Books,
     limits: Limits,
 }
@@ -97,19 +98,14 @@ impl<D: Disk> Storage<D> {
         hard_states: BTreeMap<ShardId, HardState>,
         limits: Limits,
     ) -> Self {
-        let books = Books {
-            appended: wal.durable(),
-            index,
-            memory,
-            hard_states,
-            heads: Vec::new(),
-            notes: Vec::new(),
-        };
+        let books = Books { appended: wal.durable(), index, memory, hard_states };
         Self {
             wal,
             refused: VecDeque::new(),
             lacks_space: false,
             pending_syncs: VecDeque::new(),
+            spare_lists: Vec::new(),
+            writes_runs: false,
             books,
             limits,
         }
@@ -148,37 +144,82 @@ impl<D: Disk> Storage<D> {
 
     /// Takes the durable part of a shard's ready.
     pub fn take(&mut self, shard: ShardId, ready: &mut Ready) {
-        let entries = std::mem::take(&mut ready.entries);
-        let messages = std::mem::take(&mut ready.after_durable);
-        let hard_state = ready.hard_state.take();
-        let base = ready.base.take();
-        if base.is_none() && hard_state.is_none() && entries.is_empty() && messages.is_empty() {
+        let runs = ready.entries.drain(..).map(EntryRun::from).collect();
+        self.take_with_runs(shard, runs, ready);
+    }
+
+    /// Sets whether runs are written as one record. Older releases cannot read such records, so by default each entry
+    /// gets its own.
+    pub(crate) fn allow_run_records(&mut self, is_allowed: bool) {
+        self.writes_runs = is_allowed;
+    }
+
+    /// Like [`Storage::take`], with `runs` in place of [`Ready::entries`].
+    pub(crate) fn take_with_runs(&mut self, shard: ShardId, runs: Runs, ready: &mut Ready) {
+        let runs = self.writable(runs);
+        let (base, hard_state) = (ready.base.take(), ready.hard_state.take());
+        let writes = base.is_some() || hard_state.is_some() || !runs.is_empty();
+        if !writes && ready.after_durable.is_empty() {
             return;
         }
         // What these replace is gone from memory, also while the log does not take them.
-        match (&base, entries.first()) {
+        match (&base, runs.first()) {
             (Some(Base { reset: true, .. }), _) => self.books.memory.reset(shard),
-            (_, Some(first)) => self.books.memory.truncate_from(shard, first.index),
+            (_, Some(run)) => self.books.memory.truncate_from(shard, run.first()),
             _ => {}
         }
         if let Some(base) = &base {
             self.books.memory.compact_to(shard, base.index);
         }
+        let mut messages = Vec::new();
+        if !ready.after_durable.is_empty() {
+            messages = self.spare_lists.pop().unwrap_or_default();
+            messages.append(&mut ready.after_durable);
+        }
         let promise = PendingSync { shard, mark: ready.write_mark.take(), messages };
-        let writes = base.is_some() || hard_state.is_some() || !entries.is_empty();
-        if writes || promise.mark.is_some() || !promise.messages.is_empty() {
-            self.push(Group { base, hard_state, entries, kept: false, promise });
+        self.push(Group { base, hard_state, runs, kept: false, promise });
+    }
+
+    /// Returns `runs` with one item for each record.
+    #[inline]
+    fn writable(&self, runs: Runs) -> Runs {
+        if self.writes_runs || runs.iter().all(|run| run.len() == 1) {
+            return runs;
+        }
+        runs.iter().flat_map(EntryRun::entries).map(EntryRun::from).collect()
+    }
+
+    /// Takes back a promise whose messages have been sent, to reuse its memory.
+    #[inline]
+    pub(crate) fn recycle(&mut self, promise: PendingSync) {
+        if promise.messages.capacity() > 0 && promise.messages.is_empty() {
+            self.spare_lists.push(promise.messages);
         }
     }
 
     /// Writes again what the log is about to lose, as it is in the log: ahead of groups that wait, for it may
     /// be what makes room for them. `false` if the log has no room for it either.
     pub fn write_again(&mut self, shard: ShardId, again: Again) -> bool {
-        let Again { base, hard_state, entries } = again;
+        let runs = again.entries.into_iter().map(EntryRun::from).collect();
+        self.append_again(shard, again.base, again.hard_state, runs)
+    }
+
+    /// Like [`Storage::write_again`], for runs of entries.
+    pub(crate) fn rewrite(&mut self, shard: ShardId, runs: Runs) -> bool {
+        self.append_again(shard, None, None, self.writable(runs))
+    }
+
+    fn append_again(
+        &mut self,
+        shard: ShardId,
+        base: Option<Base>,
+        hard_state: Option<HardState>,
+        runs: Runs,
+    ) -> bool {
         // Readers of these entries wait until the new copy is durable.
-        let reads = !entries.is_empty();
+        let reads = !runs.is_empty();
         let promise = PendingSync { shard, mark: None, messages: Vec::new() };
-        let mut group = Group { base, hard_state, entries, kept: true, promise };
+        let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
         let outcome = append(&self.wal, &mut group, &mut self.books, bytes_max);
         sometimes!(rewriting_refused, outcome.is_err());
@@ -192,6 +233,10 @@ impl<D: Disk> Storage<D> {
     pub fn give_back(&mut self) {
         give_back(&mut self.pending_syncs);
         give_back(&mut self.refused);
+        if self.pending_syncs.is_empty() {
+            self.spare_lists.truncate(QUEUE_KEPT);
+            self.spare_lists.shrink_to(QUEUE_KEPT);
+        }
     }
 
     /// The newest hard state of a shard that the log has taken.
@@ -303,8 +348,7 @@ impl<D: Disk> Storage<D> {
         };
         let (base, shard) = (*base, promise.shard);
         let touched = |group: &Group| {
-            let first = group.entries.first();
-            group.base.is_some() || first.is_some_and(|entry| entry.index <= base.index)
+            group.base.is_some() || group.runs.first().is_some_and(|run| run.first() <= base.index)
         };
         let mut before = self.refused.iter().take(at);
         if !before.any(|group| group.promise.shard == shard && touched(group))
@@ -345,82 +389,85 @@ fn append<D: Disk>(
     bytes_max: usize,
 ) -> Result<(), AppendError> {
     let shard = group.promise.shard;
-    while group.base.is_some() || group.hard_state.is_some() || !group.entries.is_empty() {
-        let count = piece(&group.entries, bytes_max);
-        sometimes!(group_split, count < group.entries.len());
-        let entries = &group.entries[..count];
-        if !group.kept && count > 0 && !wal.keeps_reserve(entries_bytes(entries)) {
+    while group.base.is_some() || group.hard_state.is_some() || !group.runs.is_empty() {
+        // The cost of entries is a little more than their records take.
+        let piece = (cost_of(&group.runs) > bytes_max)
+            .then(|| fitting(group.runs.iter().cloned(), bytes_max).0);
+        let runs = piece.as_ref().unwrap_or(&group.runs);
+        if !group.kept && !runs.is_empty() && !wal.keeps_reserve(cost_of(runs)) {
             return Err(AppendError::NoSpace);
         }
         let state = group.hard_state.map(|state| match group.kept {
             true => state,
-            false => hint(state, entries),
+            false => hint(state, runs),
         });
-        let noted = state;
-        let Books { appended, index, memory, hard_states, heads, notes } = books;
-        heads.clear();
-        heads.extend(entries.iter().map(entry_head));
-        notes.clear();
-        notes.extend(group.base.map(Appended::Base));
-        notes.extend(state.map(Appended::HardState));
-        notes.extend(entries.iter().map(|entry| Appended::Entry {
-            index: entry.index,
-            term: entry.term,
-            payload_bytes: entry.payload.len(),
-            kept: group.kept,
-            reconfigures: entry.kind == EntryKind::Reconfiguration,
-        }));
-        let base = group.base.as_ref().map(base_head);
-        let base = base.as_ref().map(|head| base_record(shard, head));
-        let state = state.as_ref().map(hard_state_head);
-        let state = state.as_ref().map(|head| hard_state_record(shard, head));
-        let records = entries.iter().zip(heads.iter()).map(|(entry, head)| match group.kept {
-            true => kept_record(shard, head, &entry.payload),
-            false => entry_record(shard, head, entry),
-        });
-        let list: Vec<_> = base.into_iter().chain(state).chain(records).collect();
-        let coracle_wal::Appended { batch, end } = wal.append(&list)?;
-        *appended = end;
-        index.appended(shard, notes, Place { batch, end });
-        // Entries of groups that had to wait may have come into memory after Raft gave them up.
-        match group.base {
-            Some(Base { reset: true, .. }) => memory.reset(shard),
-            Some(Base { index, .. }) => memory.compact_to(shard, index),
-            None => {}
-        }
-        if let (false, Some(first)) = (group.kept, entries.first()) {
-            memory.admit(shard, first.index, entries.iter().map(Entry::cost), end);
-        }
-        if let Some(noted) = noted {
-            hard_states.insert(shard, noted);
-        }
-        group.base = None;
-        group.hard_state = None;
-        group.entries.drain(..count);
+        append_records(wal, shard, (group.base, state), (runs, group.kept), books)?;
+        let written = runs.last().map_or(LogIndex(0), EntryRun::last);
+        (group.base, group.hard_state) = (None, None);
+        group.runs = match piece {
+            Some(_) => {
+                group.runs.iter().filter_map(|run| run.slice(written.next(), run.last())).collect()
+            }
+            None => Runs::new(),
+        };
+        sometimes!(group_split, !group.runs.is_empty());
     }
     Ok(())
 }
 
-/// The hard state as it is stored before `entries`: its commit index must not name entries that are
-/// not in the log yet, for a crash may come before they are.
-fn hint(state: HardState, entries: &[Entry]) -> HardState {
-    let before = entries.first().map_or(state.commit, |first| first.index.prev());
-    HardState { commit: state.commit.min(before), ..state }
-}
+/// Appends records of one shard atomically, and enters them in the books.
+fn append_records<D: Disk>(
+    wal: &Wal<D>,
+    shard: ShardId,
+    (base, state): (Option<Base>, Option<HardState>),
+    (runs, kept): (&[EntryRun], bool),
+    books: &mut Books,
+) -> Result<(), AppendError> {
+    let (base_bytes, state_bytes) =
+        (base.as_ref().map(base_head), state.as_ref().map(hard_state_head));
+    let heads: SmallVec<[_; 2]> = runs.iter().map(run_head).collect();
+    let mut records = SmallVec::<[Record<'_>; 4]>::new();
+    records.extend(base_bytes.as_ref().map(|head| base_record(shard, head)));
+    records.extend(state_bytes.as_ref().map(|head| hard_state_record(shard, head)));
+    records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
+    let coracle_wal::Appended { batch, end } = wal.append(&records)?;
 
-/// What entries take in the log, and a little more.
-fn entries_bytes(entries: &[Entry]) -> usize {
-    entries.iter().map(|entry| entry.payload.len() + ENTRY_RECORD_BYTES).sum()
-}
-
-/// How many of the first entries make one group: those of `bytes_max` bytes, but at least one.
-fn piece(entries: &[Entry], bytes_max: usize) -> usize {
-    let mut bytes = 0;
-    let fits = entries.iter().take_while(|entry| {
-        bytes += entry.payload.len() + ENTRY_RECORD_BYTES;
-        bytes <= bytes_max
+    let Books { appended, index, memory, hard_states } = books;
+    *appended = end;
+    let bytes_of = |it: &Record<'_>| (RECORD_HEADER_BYTES + it.head.len() + it.body.len()) as u64;
+    let mut position = end.0 - records.iter().map(bytes_of).sum::<u64>();
+    let mut places = records.iter().map(bytes_of).map(|bytes| {
+        position += bytes;
+        (Place { batch, end: Lsn(position) }, bytes)
     });
-    fits.count().max(1).min(entries.len())
+    let others = base.map(Appended::Base).into_iter().chain(state.map(Appended::HardState));
+    for (record, (place, _)) in others.zip(&mut places) {
+        index.record(shard, &record, place);
+    }
+    for (run, (place, bytes)) in runs.iter().zip(places) {
+        let located = Run::new(run.first(), run.last(), run.term(), place, bytes);
+        index.entries(shard, located, kept, run.kind() == EntryKind::Reconfiguration);
+    }
+    // Entries of groups that had to wait may have come into memory after Raft gave them up.
+    match base {
+        Some(Base { reset: true, .. }) => memory.reset(shard),
+        Some(Base { index, .. }) => memory.compact_to(shard, index),
+        None => {}
+    }
+    if let (false, Some(run)) = (kept, runs.first()) {
+        memory.admit_runs(shard, run.first(), runs.iter().map(|it| (it.len(), it.cost())), end);
+    }
+    if let Some(state) = state {
+        hard_states.insert(shard, state);
+    }
+    Ok(())
+}
+
+/// The hard state as it is stored before `runs`: its commit index must not name entries that are
+/// not in the log yet, for a crash may come before they are.
+fn hint(state: HardState, runs: &[EntryRun]) -> HardState {
+    let before = runs.first().map_or(state.commit, |run| run.first().prev());
+    HardState { commit: state.commit.min(before), ..state }
 }
 
 #[cfg(test)]

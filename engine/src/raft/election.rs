@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::raft::message::{
-    CommitMark, Entry, EntryKind, Message, PreVote, PreVoteReply, Vote, VoteReply, VotingStatus,
+    CommitMark, EntryKind, Message, PreVote, PreVoteReply, Vote, VoteReply, VotingStatus,
 };
 use crate::raft::progress::Progress;
 use crate::raft::quiescence::Quiescence;
@@ -159,10 +159,10 @@ impl Raft {
         for peer in &mut self.peers {
             *peer.progress = Progress::new(last, self.now, &self.config);
         }
-        self.uncommitted = self.log.range(commit.next(), last).map(Entry::cost).sum();
+        self.uncommitted = self.log.cost_between(commit.next(), last);
         self.term_start = last.next();
         self.lease.begin_term();
-        self.append_own(EntryKind::Noop, bytes::Bytes::new(), ready);
+        self.append_own(EntryKind::Noop, bytes::Bytes::new());
         self.replicate_to_all(ready);
     }
 

@@ -1,11 +1,11 @@
 //! The receiving side of replication: what a follower takes from a leader, and what it promises.
 
 use crate::raft::message::{
-    Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
-    VotingStatus,
+    Append, AppendOutcome, AppendReply, EntryKind, Heartbeat, HeartbeatReply, Message, VotingStatus,
 };
 use crate::raft::ready::{Fault, Ready, Role};
 use crate::raft::replica::Raft;
+use crate::raft::run::{EntryRun, Runs};
 use crate::{LogIndex, NodeId};
 
 impl Raft {
@@ -28,23 +28,23 @@ impl Raft {
         true
     }
 
-    pub(super) fn on_append(&mut self, from: NodeId, m: Append, ready: &mut Ready) {
+    pub(super) fn on_append(&mut self, from: NodeId, m: &Append, runs: Runs, ready: &mut Ready) {
         if !self.follow(from, ready) {
             return;
         }
-        if !follows_each_other(&m) {
+        if !follows_each_other(m, &runs) {
             Self::fault(ready, Fault::BrokenAppend { from, index: m.prev_index });
             return;
         }
         if m.prev_index >= self.log.base_index()
             && self.log.term_at(m.prev_index) != Some(m.prev_term)
         {
-            self.reject(from, &m, ready);
+            self.reject(from, m, ready);
             return;
         }
         // What this message proves equal to the leader's log; only so much is acknowledged.
-        let proven = LogIndex(m.prev_index.0 + m.entries.len() as u64);
-        if !self.take_entries(from, m.entries, ready) {
+        let proven = runs.last().map_or(m.prev_index, EntryRun::last);
+        if !self.take_entries(from, runs, ready) {
             return;
         }
         sometimes!(append_kept_suffix, proven < self.log.last_index());
@@ -52,10 +52,10 @@ impl Raft {
         let outcome = AppendOutcome::Accepted { matched: proven };
         let reply = AppendReply { term: self.term, outcome, standing: self.standing };
         let reply = Message::AppendReply(reply);
-        if self.is_durable(proven) && ready.entries.is_empty() {
+        if self.is_durable(proven) && !self.stores_entries(ready) {
             ready.send(from, reply);
         } else {
-            let stored = proven <= self.log.durable() && ready.entries.is_empty();
+            let stored = proven <= self.log.durable() && !self.stores_entries(ready);
             sometimes!(ack_waited_for_term, stored);
             self.send_after_durable(from, reply, ready);
         }
@@ -92,14 +92,18 @@ impl Raft {
 
     /// Appends what the log does not have yet. Entries are cut only where a term differs: a message
     /// that arrives late and ends earlier than the log must not shorten it.
-    fn take_entries(&mut self, from: NodeId, entries: Vec<Entry>, ready: &mut Ready) -> bool {
-        for entry in entries {
-            let (index, theirs) = (entry.index, entry.term);
+    fn take_entries(&mut self, from: NodeId, runs: Runs, ready: &mut Ready) -> bool {
+        for mut run in runs {
+            let (mut index, theirs) = (run.first().max(self.log.base_index().next()), run.term());
+            if self.log.term_at(index) == Some(theirs) {
+                index = self.log.term_end(index).next();
+            }
+            if index > run.first() {
+                let Some(new) = run.slice(index, run.last()) else { continue };
+                sometimes!(run_partly_known);
+                run = new;
+            }
             match self.log.term_at(index) {
-                _ if index <= self.log.base_index() => continue,
-                Some(own) if own == theirs => {
-                    continue;
-                }
                 Some(own) if index <= self.log.committed() => {
                     let fault = Fault::ConflictBelowCommit { from, index, own, theirs };
                     Self::fault(ready, fault);
@@ -114,9 +118,8 @@ impl Raft {
                 }
                 None => {}
             }
-            self.note_readmission(&entry);
-            ready.store(entry.clone());
-            self.log.append(entry);
+            run.as_entry().into_iter().for_each(|entry| self.note_readmission(entry));
+            self.log.append(run);
         }
         true
     }
@@ -136,14 +139,15 @@ impl Raft {
     }
 }
 
-fn follows_each_other(m: &Append) -> bool {
+fn follows_each_other(m: &Append, runs: &[EntryRun]) -> bool {
     let (mut index, mut term) = (m.prev_index, m.prev_term);
-    for entry in &m.entries {
-        let whole = entry.kind != EntryKind::Reconfiguration || entry.configuration().is_some();
-        if index.0 == u64::MAX || entry.index != index.next() || entry.term < term || !whole {
+    for run in runs {
+        let whole = run.kind() != EntryKind::Reconfiguration
+            || run.as_entry().is_some_and(|entry| entry.configuration().is_some());
+        if index.0 == u64::MAX || run.first() != index.next() || run.term() < term || !whole {
             return false;
         }
-        (index, term) = (entry.index, entry.term);
+        (index, term) = (run.last(), run.term());
     }
     term <= m.term
 }

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::limits::{ENTRY_COST_BYTES, RUN_COST_BYTES_MAX};
+use crate::payloads::Payloads;
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
     ReadIndexReply, VotingStatus,
@@ -10,48 +12,69 @@ use crate::raft::progress::State;
 use crate::raft::reads::Reader;
 use crate::raft::ready::{Fault, Proposed, Ready, Refusal, Role};
 use crate::raft::replica::Raft;
+use crate::raft::run::{EntryRun, Runs, fitting};
 use crate::{LogIndex, NodeId};
 
 impl Raft {
     pub(super) fn on_propose(&mut self, payloads: Vec<Bytes>, ready: &mut Ready) {
-        let mut proposed = Proposed {
-            term: self.term,
-            first: self.log.last_index().next(),
-            accepted: 0,
-            refusal: None,
-        };
+        let proposed = self.admit(payloads.iter().map(|payload| payload.len() + ENTRY_COST_BYTES));
+        ready.proposed = Some(proposed);
+        if matches!(proposed.refusal, None | Some(Refusal::UncommittedLimit)) {
+            for payload in payloads.into_iter().take(proposed.accepted) {
+                self.append_own(EntryKind::Normal, payload);
+            }
+            self.replicate_to_all(ready);
+        }
+    }
+
+    /// Decides how many of the first requests the log can take, given the cost of each. A request is taken whole or not at
+    /// all, and one without entries costs 0.
+    pub(crate) fn admit(&self, costs: impl Iterator<Item = usize>) -> Proposed {
+        let (term, first) = (self.term, self.log.last_index().next());
+        let outcome = |accepted, refusal| Proposed { term, first, accepted, refusal };
         if self.role != Role::Leader {
-            proposed.refusal = Some(Refusal::NotLeader { leader: self.leader });
-            ready.proposed = Some(proposed);
-            return;
+            return outcome(0, Some(Refusal::NotLeader { leader: self.leader }));
         }
         if let Some(to) = self.holds_proposals_for() {
             sometimes!(proposal_during_transfer);
-            proposed.refusal = Some(Refusal::Transferring { to });
-            ready.proposed = Some(proposed);
-            return;
+            return outcome(0, Some(Refusal::Transferring { to }));
         }
-        for payload in payloads {
-            let cost = payload.len() + crate::limits::ENTRY_COST_BYTES;
+        let (mut accepted, mut uncommitted) = (0, self.uncommitted);
+        for cost in costs {
             // An idle leader takes anything, or a limit below one payload would refuse it for ever.
-            if self.uncommitted > 0 && self.uncommitted + cost > self.config.uncommitted_bytes_max {
-                proposed.refusal = Some(Refusal::UncommittedLimit);
-                break;
+            if uncommitted > 0 && cost > 0 && uncommitted + cost > self.config.uncommitted_bytes_max
+            {
+                return outcome(accepted, Some(Refusal::UncommittedLimit));
             }
-            self.append_own(EntryKind::Normal, payload, ready);
-            proposed.accepted += 1;
+            (accepted, uncommitted) = (accepted + 1, uncommitted + cost);
         }
-        ready.proposed = Some(proposed);
+        outcome(accepted, None)
+    }
+
+    /// Appends and sends proposals that [`Raft::admit`] has just accepted. Otherwise like [`Raft::handle`].
+    pub(crate) fn propose(&mut self, proposals: impl Iterator<Item = Payloads>, ready: &mut Ready) {
+        assert_eq!(self.role, Role::Leader, "only a leader admits proposals");
+        let before = self.begin_step();
+        self.wake_leader(ready);
+        for payloads in proposals {
+            self.uncommitted += payloads.cost();
+            let mut rest = Some(EntryRun::new(self.term, self.log.last_index().next(), payloads));
+            while let Some(run) = rest.take() {
+                let (run, more) = run.split_within(RUN_COST_BYTES_MAX);
+                self.log.append(run);
+                rest = more;
+            }
+        }
         self.replicate_to_all(ready);
+        self.end_step(before, ready);
     }
 
     /// Appends one entry to the leader's own log. It counts for the commit index only once it is
     /// durable here, like everywhere.
-    pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes, ready: &mut Ready) {
+    pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes) {
         let index = self.log.last_index().next();
         let entry = Entry { term: self.term, index, kind, payload };
         self.uncommitted += entry.cost();
-        ready.store(entry.clone());
         self.log.append(entry);
     }
 
@@ -78,15 +101,15 @@ impl Raft {
             }
             let Some(budget) = progress.budget(&self.config) else { return };
             if next >= self.log.first_in_memory() {
-                let (entries, bytes) = self.log.batch(next, budget);
-                self.send_append(place, entries, bytes, ready);
+                let (runs, bytes) = fitting(self.log.runs(next, self.log.last_index()), budget);
+                self.send_append(place, runs, bytes, ready);
             } else if state == State::Replicate {
                 self.fetch(place, ready);
                 return;
             } else {
                 // Nothing is read for a question that can be asked without.
                 sometimes!(probe_without_entries);
-                self.send_append(place, Vec::new(), 0, ready);
+                self.send_append(place, Runs::new(), 0, ready);
             }
         }
     }
@@ -96,17 +119,20 @@ impl Raft {
     pub(super) fn send_append(
         &mut self,
         place: usize,
-        entries: Vec<Entry>,
+        runs: Runs,
         bytes: usize,
         ready: &mut Ready,
     ) {
         let peer = &mut self.peers[place];
         let prev_index = peer.progress.next.prev();
         let prev_term = self.log.term_at(prev_index).expect("next is above the base");
-        let last = LogIndex(prev_index.0 + entries.len() as u64);
+        let last = runs.last().map_or(prev_index, EntryRun::last);
         peer.progress.sent(last, bytes);
         let (term, commit) = (self.term, self.log.committed());
-        let append = Append { term, prev_index, prev_term, commit, entries };
+        let append = Append { term, prev_index, prev_term, commit, entries: Vec::new() };
+        if !runs.is_empty() {
+            self.attached.push((ready.messages.len(), runs));
+        }
         ready.send(peer.id, Message::Append(append));
     }
 
@@ -114,7 +140,7 @@ impl Raft {
     pub(super) fn send_question(&mut self, place: usize, ready: &mut Ready) {
         let progress = &self.peers[place].progress;
         if progress.state == State::Replicate && progress.next > self.log.base_index() {
-            self.send_append(place, Vec::new(), 0, ready);
+            self.send_append(place, Runs::new(), 0, ready);
         }
     }
 
@@ -258,7 +284,7 @@ impl Raft {
                 sometimes!(probe_repeated);
                 progress.resume();
                 if progress.next > last {
-                    self.send_append(place, Vec::new(), 0, ready);
+                    self.send_append(place, Runs::new(), 0, ready);
                 }
                 self.replicate_to(place, ready);
             }

@@ -14,9 +14,8 @@
 //!
 //! What lies at or below the base is part of a snapshot and was *compacted* away. What lies between the
 //! base and the first entry in memory was *evicted*: it is durable, and its owner reads it from disk when
-//! somebody needs it. Terms never decrease along the log, so that the first index of each term, a *run*,
-//! says the term of every entry in a few words, however long the log is. All questions about terms are
-//! answered from the runs; callers ask for entries by index and get "not there" for what is not in memory.
+//! somebody needs it. Terms never decrease along the log, so the first index of each term gives the term of every
+//! entry, however long the log is. Entries in memory are held as [`EntryRun`]s, which are split where a cursor needs it.
 //!
 //! Entries that were never durable can't be evicted. So whatever is cut from the end and has not reached
 //! the disk is in memory, but a cut may go below the first entry in memory: then none is left there.
@@ -27,6 +26,7 @@ use crate::raft::config::StartError;
 use crate::raft::configurations::Configurations;
 use crate::raft::membership::Configuration;
 use crate::raft::message::Entry;
+use crate::raft::run::EntryRun;
 use crate::{LogIndex, Term};
 
 /// The log of one replica.
@@ -38,11 +38,15 @@ pub struct RaftLog {
     terms: VecDeque<(LogIndex, Term)>,
     last: LogIndex,
     /// The newest entries, up to `last`.
-    entries: VecDeque<Entry>,
+    runs: VecDeque<EntryRun>,
+    /// The first index in `runs`, or the one after `last`.
+    first_in_memory: LogIndex,
     /// [`Entry::cost`] of all entries in memory.
     memory: usize,
     /// Where each configuration begins.
     configurations: Configurations,
+    /// The owner has been given the entries up to here to store.
+    handed_out: LogIndex,
     durable: LogIndex,
     committed: LogIndex,
     /// How often entries were overwritten.
@@ -96,7 +100,9 @@ impl RaftLog {
             base: (base_index, base_term),
             terms: terms.into(),
             last,
-            entries: VecDeque::new(),
+            runs: VecDeque::new(),
+            first_in_memory: LogIndex(before).next(),
+            handed_out: last,
             memory: entries.iter().map(Entry::cost).sum(),
             configurations: Configurations::default(),
             durable: last,
@@ -118,7 +124,7 @@ impl RaftLog {
             after = entry.index;
         }
         entries.iter().for_each(|entry| log.configurations.append(entry));
-        log.entries = entries.into();
+        log.runs = entries.into_iter().map(EntryRun::from).collect();
         Ok(log)
     }
 
@@ -171,7 +177,9 @@ impl RaftLog {
             base: (LogIndex(0), Term(0)),
             terms: VecDeque::new(),
             last: LogIndex(0),
-            entries: VecDeque::new(),
+            runs: VecDeque::new(),
+            first_in_memory: LogIndex(1),
+            handed_out: LogIndex(0),
             memory: 0,
             configurations: Configurations::default(),
             durable: LogIndex(0),
@@ -190,7 +198,7 @@ impl RaftLog {
     /// Nothing is appended for a while: gives back the memory for that.
     pub(super) fn rest(&mut self) {
         self.terms.shrink_to_fit();
-        self.entries.shrink_to_fit();
+        self.runs.shrink_to_fit();
         self.configurations.rest();
     }
 
@@ -257,7 +265,7 @@ impl RaftLog {
     /// Index of the oldest entry in memory; one beyond the last when there is none.
     #[must_use]
     pub fn first_in_memory(&self) -> LogIndex {
-        LogIndex(self.last.0 + 1 - self.entries.len() as u64)
+        self.first_in_memory
     }
 
     /// [`Entry::cost`] of all entries in memory, bytes.
@@ -284,11 +292,17 @@ impl RaftLog {
         self.last == LogIndex(0)
     }
 
-    /// The entry at `index`, if it is in memory.
+    /// Returns the entry at `index`, if it is in memory as a run of one. That holds for all entries that came through
+    /// [`Raft::step`](super::Raft::step). [`RaftLog::get`] also finds entries in longer runs.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.first_in_memory().0)?;
-        self.entries.get(usize::try_from(offset).ok()?)
+        self.overlapping(index, index).next()?.as_entry()
+    }
+
+    /// Returns the entry at `index`, if it is in memory.
+    #[must_use]
+    pub fn get(&self, index: LogIndex) -> Option<Entry> {
+        self.runs(index, index).next()?.as_entry().cloned()
     }
 
     /// The term at `index`: that of the entry, in memory or not, or of the base.
@@ -309,23 +323,64 @@ impl RaftLog {
         self.terms.get(place.checked_sub(1)?).map(|(_, term)| *term)
     }
 
-    /// Entries from `first` to `last`, both included, as far as they are in memory.
-    pub fn range(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
-        let here = self.first_in_memory();
-        let end = (last.min(self.last).0 + 1).saturating_sub(here.0) as usize;
-        let start = (first.max(here).0 - here.0).min(end as u64) as usize;
-        self.entries.range(start..end)
+    /// Returns the last index that has the same term as `index`, which is above the base.
+    pub(crate) fn term_end(&self, index: LogIndex) -> LogIndex {
+        let place = self.terms.partition_point(|(first, _)| *first <= index);
+        self.terms.get(place).map_or(self.last, |(next, _)| next.prev())
     }
 
-    /// Copies entries from `first` on, which is in memory, into a vector: as many as `cost_max` allows by
-    /// [`Entry::cost`], but at least one if there is one. Also gives their cost.
-    pub(super) fn batch(&self, first: LogIndex, cost_max: usize) -> (Vec<Entry>, usize) {
-        let (count, cost) = fitting(self.range(first, self.last), cost_max);
-        if count == 0 {
-            return (Vec::new(), 0);
+    /// Returns the entries from `first` to `last`, both included, that [`RaftLog::entry`] finds.
+    pub fn range(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
+        self.overlapping(first, last).filter_map(EntryRun::as_entry)
+    }
+
+    /// Returns the entries from `first` to `last`, both included, as far as they are in memory.
+    #[inline]
+    pub fn runs(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = EntryRun> {
+        self.overlapping(first, last).filter_map(move |run| run.slice(first, last))
+    }
+
+    /// Returns the sum of [`Entry::cost`] over the entries in memory from `first` to `last`.
+    pub(crate) fn cost_between(&self, first: LogIndex, last: LogIndex) -> usize {
+        let cost = |run: &EntryRun| match first <= run.first() && run.last() <= last {
+            true => run.cost(),
+            false => run.slice(first, last).map_or(0, |part| part.cost()),
+        };
+        self.overlapping(first, last).map(cost).sum()
+    }
+
+    /// Returns the runs that have an entry from `first` to `last`.
+    #[inline]
+    fn overlapping(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &EntryRun> {
+        let start = if first <= last { self.position(first) } else { self.runs.len() };
+        self.runs.range(start..).take_while(move |run| run.first() <= last)
+    }
+
+    /// Returns the position of the first run that ends at or after `index`.
+    #[inline]
+    fn position(&self, index: LogIndex) -> usize {
+        // Most indexes are near the end, and each run has at least one entry.
+        let tail = self.last.0.checked_sub(index.0).map_or(0, |after| after.saturating_add(1));
+        let mut high = self.runs.len();
+        let mut low = high.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.runs[middle].last() < index { low = middle + 1 } else { high = middle }
         }
-        let last = LogIndex(first.0 + count as u64 - 1);
-        (self.range(first, last).cloned().collect(), cost)
+        low
+    }
+
+    /// Returns true if entries were appended that the owner has not been given to store.
+    #[inline]
+    pub(crate) fn has_unstored(&self) -> bool {
+        self.handed_out < self.last
+    }
+
+    /// Hands out the entries that were appended since the last call. They replace stored entries from their first index on.
+    #[inline]
+    pub(super) fn take_unstored(&mut self) -> impl Iterator<Item = EntryRun> {
+        let first = std::mem::replace(&mut self.handed_out, self.last).next();
+        self.runs(first, self.last)
     }
 
     /// The last position at or below `index` whose term is at most `term`: where a log that has
@@ -345,17 +400,18 @@ impl RaftLog {
         }
     }
 
-    /// Appends one entry at the end.
-    pub(super) fn append(&mut self, entry: Entry) {
-        assert_eq!(entry.index, self.last.next(), "entries are appended in order");
-        assert!(entry.term >= self.last_term(), "terms never decrease along the log");
-        if self.terms.back().is_none_or(|(_, term)| *term != entry.term) {
-            self.terms.push_back((entry.index, entry.term));
+    /// Appends entries at the end.
+    pub(super) fn append(&mut self, run: impl Into<EntryRun>) {
+        let run = run.into();
+        assert_eq!(run.first(), self.last.next(), "entries are appended in order");
+        assert!(run.term() >= self.last_term(), "terms never decrease along the log");
+        if self.terms.back().is_none_or(|(_, term)| *term != run.term()) {
+            self.terms.push_back((run.first(), run.term()));
         }
-        self.last = entry.index;
-        self.memory += entry.cost();
-        self.configurations.append(&entry);
-        self.entries.push_back(entry);
+        self.last = run.last();
+        self.memory += run.cost();
+        run.as_entry().into_iter().for_each(|entry| self.configurations.append(entry));
+        self.runs.push_back(run);
     }
 
     /// How often entries were overwritten so far.
@@ -371,15 +427,19 @@ impl RaftLog {
             return;
         }
         sometimes!(cold_entries_cut, index < self.first_in_memory());
-        while self.last >= index {
-            match self.entries.pop_back() {
-                Some(entry) => {
-                    self.memory -= entry.cost();
-                    self.last = entry.index.prev();
-                }
-                None => self.last = index.prev(),
+        while self.runs.back().is_some_and(|run| run.last() >= index)
+            && let Some(run) = self.runs.pop_back()
+        {
+            self.memory -= run.cost();
+            if let Some(kept) = run.slice(run.first(), index.prev()) {
+                sometimes!(run_truncated);
+                self.memory += kept.cost();
+                self.runs.push_back(kept);
             }
         }
+        self.last = index.prev();
+        self.first_in_memory = self.first_in_memory.min(index);
+        self.handed_out = self.handed_out.min(self.last);
         while self.terms.back().is_some_and(|(first, _)| *first >= index) {
             self.terms.pop_back();
         }
@@ -393,9 +453,15 @@ impl RaftLog {
     /// Forgets the payloads of entries up to `index`, which its owner can read from disk.
     pub(super) fn evict_to(&mut self, index: LogIndex) {
         assert!(index <= self.durable, "evict {index}: only what is durable, {}", self.durable);
-        while self.entries.front().is_some_and(|first| first.index <= index) {
-            if let Some(entry) = self.entries.pop_front() {
-                self.memory -= entry.cost();
+        while self.first_in_memory <= index
+            && let Some(run) = self.runs.pop_front()
+        {
+            self.memory -= run.cost();
+            self.first_in_memory = run.last().min(index).next();
+            if let Some(kept) = run.slice(index.next(), run.last()) {
+                sometimes!(run_partly_evicted);
+                self.memory += kept.cost();
+                self.runs.push_front(kept);
             }
         }
     }
@@ -434,7 +500,8 @@ impl RaftLog {
     pub(super) fn begin_anew(&mut self, index: LogIndex, term: Term) {
         self.base = (index, term);
         self.terms.clear();
-        self.entries.clear();
+        self.runs.clear();
+        (self.first_in_memory, self.handed_out) = (index.next(), index);
         self.memory = 0;
         self.configurations.begin_anew(index);
         (self.last, self.durable, self.committed) = (index, index, index);
@@ -481,23 +548,6 @@ impl RaftLog {
         assert!(self.first_in_memory() > base, "nothing in memory is compacted: {self:?}");
         assert_eq!(self.terms.is_empty(), base == last, "a run for every entry: {self:?}");
     }
-}
-
-/// How many of the first entries `cost_max` allows by [`Entry::cost`], at least one if there is one; and
-/// their cost.
-pub(super) fn fitting<'a>(
-    entries: impl Iterator<Item = &'a Entry>,
-    cost_max: usize,
-) -> (usize, usize) {
-    let (mut count, mut cost) = (0, 0);
-    for entry in entries {
-        if count > 0 && cost + entry.cost() > cost_max {
-            break;
-        }
-        cost += entry.cost();
-        count += 1;
-    }
-    (count, cost)
 }
 
 #[cfg(test)]

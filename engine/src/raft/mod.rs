@@ -36,6 +36,11 @@
 //! Who belongs to the shard is an entry of the log, in force from when it is appended; who may change it and when
 //! is told in `reconfigure.rs`, what a change comes to in [`membership`].
 //!
+//! # Runs
+//! Inside, entries are held as [`EntryRun`]s. [`Raft::step`] takes and returns single entries. A core uses `Raft::handle`
+//! and its siblings instead, which do the same but leave runs whole: it takes the entries to store from the log, and the
+//! runs of appends from `Raft::take_attached`.
+//!
 //! # Restarts and late messages
 //! A process may stop at any time and come back, with its disk or without. A message may arrive in any later life of the
 //! process that sent it, or of the process it is addressed to. What was not durable is forgotten, and the **commit index**
@@ -122,6 +127,7 @@ mod ready;
 mod reconfigure;
 mod replica;
 mod returning;
+mod run;
 mod snapshots;
 mod transfer;
 
@@ -144,3 +150,5 @@ pub use ready::{
 };
 pub use reconfigure::{Membership, Readiness};
 pub use replica::{FollowerStatus, Raft, Status};
+pub use run::EntryRun;
+pub(crate) use run::{Envelope, Runs, cost_of, fitting};

@@ -257,7 +257,7 @@ impl Raft {
         }
     }
 
-    fn wake_leader(&mut self, ready: &mut Ready) {
+    pub(super) fn wake_leader(&mut self, ready: &mut Ready) {
         let slept = std::mem::take(&mut self.quiescence.asleep);
         let now = self.now;
         let mut others = false;

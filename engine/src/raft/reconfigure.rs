@@ -259,7 +259,7 @@ impl Raft {
         configuration: &Configuration,
         ready: &mut Ready,
     ) -> Reconfigured {
-        self.append_own(EntryKind::Reconfiguration, configuration.encode(), ready);
+        self.append_own(EntryKind::Reconfiguration, configuration.encode());
         self.follow_configuration(ready);
         self.replicate_to_all(ready);
         self.confirm_reads(ready); // those who did not answer may not be needed any more

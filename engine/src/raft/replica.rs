@@ -16,6 +16,7 @@ use crate::raft::reads::{Question, Reads};
 use crate::raft::ready::{Event, Fault, Ready, Role, SoftState, WriteMark};
 use crate::raft::reconfigure::{Leaving, Membership};
 use crate::raft::returning::Asking;
+use crate::raft::run::{EntryRun, Envelope, Runs};
 use crate::raft::transfer::Transfer;
 use crate::{LogIndex, NodeId, Term};
 
@@ -85,7 +86,12 @@ pub struct Raft {
     pub(super) preferred_due: Duration,
     /// While leadership is handed over.
     pub(super) transfer: Option<Box<Transfer>>,
+    /// The entries of the appends in [`Ready::messages`], by the position of their message.
+    pub(super) attached: Vec<(usize, Runs)>,
 }
+
+/// The state before a step, to find out what the step has changed.
+type Before = (Term, Option<NodeId>, SoftState);
 
 /// Another member, as this replica sees it.
 #[derive(Clone, Debug)]
@@ -223,6 +229,7 @@ impl Raft {
             wanted_priority: config.priority,
             preferred_due: now,
             transfer: None,
+            attached: Vec::new(),
             config: Arc::new(Config { blank: None, damaged: None, random_seed: 0, ..config }),
         };
         raft.find_readmission();
@@ -249,6 +256,7 @@ impl Raft {
         self.reads.rest();
         self.lease.rest();
         self.peers.shrink_to_fit();
+        self.attached.shrink_to_fit();
         for peer in &mut self.peers {
             match self.role {
                 Role::Leader => peer.progress.rest(),
@@ -257,9 +265,62 @@ impl Raft {
         }
     }
 
-    /// Takes in one event and adds to `effects` what is to be done.
+    /// Takes in one event and adds to `ready` what is to be done.
     pub fn step(&mut self, event: Event, ready: &mut Ready) {
-        let before = (self.term, self.vote, self.soft_state());
+        self.handle(event, ready);
+        for run in self.log.take_unstored() {
+            run.entries().for_each(|entry| ready.store(entry));
+        }
+        for (position, runs) in self.attached.drain(..) {
+            ready.messages[position].1.attach(&runs);
+        }
+    }
+
+    /// Like [`Raft::step`], but puts no entries into `ready`. The owner gets them as runs from [`Raft::take_unstored`]
+    /// and [`Raft::take_attached`].
+    pub(crate) fn handle(&mut self, event: Event, ready: &mut Ready) {
+        match event {
+            Event::Message { from, message } => self.receive(from, message.into(), ready),
+            Event::Fetched { to, first, entries } => {
+                self.fetched(to, first, entries.into_iter().map(EntryRun::from).collect(), ready);
+            }
+            event => self.handle_with(event, Runs::new(), ready),
+        }
+    }
+
+    /// Handles [`Event::Message`].
+    #[inline]
+    pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope, ready: &mut Ready) {
+        self.handle_with(Event::Message { from, message: envelope.message }, envelope.runs, ready);
+    }
+
+    /// Handles [`Event::Fetched`].
+    pub(crate) fn fetched(&mut self, to: NodeId, first: LogIndex, runs: Runs, ready: &mut Ready) {
+        self.handle_with(Event::Fetched { to, first, entries: Vec::new() }, runs, ready);
+    }
+
+    /// Hands out the entries to store, in place of [`Ready::entries`].
+    #[inline]
+    pub(crate) fn take_unstored(&mut self) -> Runs {
+        self.log.take_unstored().collect()
+    }
+
+    /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its message.
+    #[inline]
+    pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
+        self.attached.drain(..)
+    }
+
+    /// Clears `ready`, and forgets the entries that belong to it.
+    pub(crate) fn discard(&mut self, ready: &mut Ready) {
+        self.take_unstored();
+        self.attached.clear();
+        ready.clear();
+    }
+
+    /// Handles an event whose entries are in `runs`.
+    fn handle_with(&mut self, event: Event, runs: Runs, ready: &mut Ready) {
+        let before = self.begin_step();
         self.wake_for(&event, ready);
         match event {
             Event::Tick { now } => self.on_tick(now, ready),
@@ -267,7 +328,7 @@ impl Raft {
             Event::Reconfigure { change, only_if_ready } => {
                 self.on_reconfigure(&change, only_if_ready, ready);
             }
-            Event::Message { from, message } => self.on_message(from, message, ready),
+            Event::Message { from, message } => self.on_message(from, message, runs, ready),
             Event::Durable(mark) => self.on_durable(mark, ready),
             Event::ReadIndex { id } => self.on_read_index(id, ready),
             Event::LeaseRead { id, now } => self.on_lease_read(id, now, ready),
@@ -284,12 +345,20 @@ impl Raft {
             Event::Installed { index, term, configuration } => {
                 self.on_installed(index, term, configuration, ready);
             }
-            Event::Fetched { to, first, entries } => self.on_fetched(to, first, &entries, ready),
+            Event::Fetched { to, first, .. } => self.on_fetched(to, first, &runs, ready),
             Event::SnapshotPreferred { to, first } => {
                 self.on_snapshot_preferred(to, first, ready);
             }
             Event::FetchFailed { to, first } => self.on_fetched(to, first, &[], ready),
         }
+        self.end_step(before, ready);
+    }
+
+    pub(super) fn begin_step(&self) -> Before {
+        (self.term, self.vote, self.soft_state())
+    }
+
+    pub(super) fn end_step(&mut self, before: Before, ready: &mut Ready) {
         self.rejoin_if_readmitted(ready);
         self.settle_configuration(ready);
         self.follow_configuration(ready);
@@ -298,7 +367,7 @@ impl Raft {
         if (self.term, self.vote) != (before.0, before.1) {
             self.store_hard_state(ready);
         }
-        if ready.base.is_some() || ready.hard_state.is_some() || !ready.entries.is_empty() {
+        if ready.base.is_some() || ready.hard_state.is_some() || self.stores_entries(ready) {
             ready.write_mark = Some(WriteMark {
                 term: self.term,
                 index: self.log.last_index(),
@@ -346,13 +415,13 @@ impl Raft {
         self.log.last_index()
     }
 
-    /// The entry at `index`, if it is in memory.
+    /// See [`RaftLog::entry`].
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         self.log.entry(index)
     }
 
-    /// Entries from `first` to `last`, both included, as far as they are in memory.
+    /// See [`RaftLog::range`].
     pub fn entries(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
         self.log.range(first, last)
     }
@@ -431,7 +500,7 @@ impl Raft {
         peers.map(|peer| peer.progress.status(peer.id, self.membership_of(peer.id)))
     }
 
-    fn on_message(&mut self, from: NodeId, message: Message, ready: &mut Ready) {
+    fn on_message(&mut self, from: NodeId, message: Message, runs: Runs, ready: &mut Ready) {
         let own_vote = from == self.config.id && matches!(message, Message::VoteReply(_));
         if !own_vote && self.peer(from).is_none() && !self.hears_strangers(from, &message) {
             return; // its votes and acks must not count
@@ -455,7 +524,7 @@ impl Raft {
             Message::PreVoteReply(m) => self.on_pre_vote_reply(from, m, ready),
             Message::Vote(m) => self.on_vote(from, m, ready),
             Message::VoteReply(m) => self.on_vote_reply(from, m, ready),
-            Message::Append(m) => self.on_append(from, m, ready),
+            Message::Append(m) => self.on_append(from, &m, runs, ready),
             Message::AppendReply(m) => self.on_append_reply(from, m, ready),
             Message::Heartbeat(m) => self.on_heartbeat(from, m, ready),
             Message::HeartbeatReply(m) => self.on_heartbeat_reply(from, m, ready),
@@ -544,10 +613,15 @@ impl Raft {
     /// stored, the hard state is stored again: the log is written in order, so that the message
     /// then waits for earlier batches, too.
     pub(super) fn send_after_durable(&self, to: NodeId, message: Message, ready: &mut Ready) {
-        if ready.entries.is_empty() {
+        if !self.stores_entries(ready) {
             self.store_hard_state(ready);
         }
         ready.after_durable.push((to, message));
+    }
+
+    /// Returns true if the batch that `ready` describes has entries to store.
+    pub(super) fn stores_entries(&self, ready: &Ready) -> bool {
+        self.log.has_unstored() || !ready.entries.is_empty()
     }
 
     pub(super) fn store_hard_state(&self, ready: &mut Ready) {
@@ -568,8 +642,7 @@ impl Raft {
         }
         if self.role == Role::Leader {
             let first = self.log.committed().next();
-            let cost: usize = self.log.range(first, index).map(Entry::cost).sum();
-            self.uncommitted -= cost;
+            self.uncommitted -= self.log.cost_between(first, index);
         }
         self.log.commit_to(index);
         ready.committed = Some(index);

@@ -386,7 +386,7 @@ impl Raft {
         let payload = Readmission { node: peer.id, incarnation }.encode();
         let index = self.log.last_index().next();
         self.peers[place].progress.readmitting = Some(Readmitting { incarnation, index, beats: 0 });
-        self.append_own(EntryKind::Readmission, payload, ready);
+        self.append_own(EntryKind::Readmission, payload);
         self.replicate_to_all(ready);
     }
 

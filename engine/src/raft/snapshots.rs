@@ -34,12 +34,12 @@
 //! of the present log.
 
 use crate::limits::OFFER_SILENCE_TIMEOUTS;
-use crate::raft::log::fitting;
 use crate::raft::membership::Configuration;
-use crate::raft::message::{AppendOutcome, AppendReply, Entry, Message, SnapshotOffer};
+use crate::raft::message::{AppendOutcome, AppendReply, Message, SnapshotOffer};
 use crate::raft::progress::{Fetching, State};
 use crate::raft::ready::{Base, Fault, Fetch, Ready, Role};
 use crate::raft::replica::{Peer, Raft};
+use crate::raft::run::{EntryRun, fitting};
 use crate::{LogIndex, NodeId, Term};
 
 impl Raft {
@@ -229,7 +229,7 @@ impl Raft {
         &mut self,
         to: NodeId,
         first: LogIndex,
-        entries: &[Entry],
+        runs: &[EntryRun],
         ready: &mut Ready,
     ) {
         let Some(place) = self.peer(to) else { return };
@@ -239,25 +239,30 @@ impl Raft {
             return;
         }
         let log = &self.log;
-        let fits = entries.iter().zip(first.0..).take_while(|(entry, index)| {
-            entry.index.0 == *index && log.term_at(entry.index) == Some(entry.term)
+        let mut next = first;
+        let fits = runs.iter().take_while(|run| {
+            let follows = std::mem::replace(&mut next, run.last().next()) == run.first();
+            follows && [run.first(), run.last()].map(|at| log.term_at(at)) == [Some(run.term()); 2]
         });
-        let mut rest = &entries[..fits.count()];
+        let mut rest = &runs[..fits.count()];
         sometimes!(fetch_failed, rest.is_empty());
         progress.fetching = if rest.is_empty() { Fetching::Failed } else { Fetching::Idle };
         if first <= log.base_index() {
             rest = &[]; // compacted meanwhile
             progress.fetching = Fetching::Idle;
         }
-        while let Some(entry) = rest.first()
+        let mut next = first;
+        while !rest.is_empty()
             && let progress = &self.peers[place].progress
-            && (progress.next, progress.state) == (entry.index, State::Replicate)
+            && (progress.next, progress.state) == (next, State::Replicate)
             && let Some(budget) = progress.budget(&self.config)
         {
             sometimes!(cold_entries_sent);
-            let (count, bytes) = fitting(rest.iter(), budget);
-            self.send_append(place, rest[..count].to_vec(), bytes, ready);
-            rest = &rest[count..];
+            let unsent = rest.iter().filter_map(|run| run.slice(next, run.last()));
+            let (sent, bytes) = fitting(unsent, budget);
+            next = sent.last().map_or(next, |run| run.last().next());
+            self.send_append(place, sent, bytes, ready);
+            rest = &rest[rest.partition_point(|run| run.last() < next)..];
         }
         sometimes!(fetched_in_vain, !rest.is_empty());
         self.replicate_to(place, ready);
@@ -372,7 +377,7 @@ impl Raft {
         let outcome = AppendOutcome::Accepted { matched };
         let reply = AppendReply { term: self.term, outcome, standing: self.standing };
         let reply = Message::AppendReply(reply);
-        if self.is_durable(matched) && ready.entries.is_empty() {
+        if self.is_durable(matched) && !self.stores_entries(ready) {
             ready.send(leader, reply);
         } else {
             self.send_after_durable(leader, reply, ready);

@@ -1,6 +1,6 @@
 //! Replicas that do not serve: halted, damaged, without a state, or without a log. Whoever waits is answered.
 
-use crate::replica::{Query, Replica, Waiting, refuse};
+use crate::replica::{Query, Replica};
 use crate::{ProposeError, QueryError, TransferError};
 
 impl Replica {
@@ -26,7 +26,7 @@ impl Replica {
         let stopped = |in_log| ProposeError::Stopped { shard, reason: reason.to_owned(), in_log };
         let unanswered = QueryError::Stopped { shard, reason: reason.to_owned() };
         self.refuse_all(reason, &stopped(false), &stopped(true), &unanswered);
-        self.ready.clear();
+        self.discard_ready();
     }
 
     /// The log can't be read behind what is applied: see [`Raft::become_damaged`](crate::raft::Raft::become_damaged).
@@ -37,7 +37,7 @@ impl Replica {
              left of its log, and comes back as one that lost its data"
         );
         self.fail(reason);
-        self.ready.clear();
+        self.discard_ready();
         self.cold.free();
         self.raft.become_damaged(self.applied, incarnation, &mut self.ready);
     }
@@ -64,14 +64,11 @@ impl Replica {
         unanswered: &QueryError,
     ) {
         for incoming in std::mem::take(&mut self.incoming) {
-            refuse(incoming, refused.clone());
+            incoming.refuse(refused.clone());
         }
-        self.payloads.clear();
         self.held_bytes = 0;
         self.transfers.fail(&TransferError::Stopped(reason.to_owned()));
-        for Waiting { answer, .. } in self.waiting.drain(..) {
-            answer.send(Err(lost.clone()));
-        }
+        self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
         let reads = std::mem::take(&mut self.reads).into_iter().flat_map(|batch| batch.queries);
         let bounded = self.freshness.iter_mut().flat_map(|freshness| freshness.take_all());
         let bounded = bounded.map(|(payload, answer)| Query::State(payload, answer));

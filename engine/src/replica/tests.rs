@@ -5,13 +5,15 @@
 use futures_util::FutureExt;
 
 use super::*;
-use crate::StateMachine;
+use crate::limits::ENTRY_COST_BYTES;
+use crate::raft::EntryKind;
 use crate::raft::membership::{Change, Transition};
 use crate::raft::{
     Append, AppendOutcome, AppendReply, CommitMark, Config, Entry, HardState, Heartbeat,
     HeartbeatReply, Membership, PreVoteReply, RaftLog, ReadIndex, ReadIndexReply, Vote, VoteReply,
     VotingStatus,
 };
+use crate::{Apply, StateMachine};
 
 struct Nothing;
 
@@ -192,7 +194,7 @@ fn reconfigure(
 fn store(shard: &mut Replica) {
     let mark = shard.ready.write_mark.take();
     let own = std::mem::take(&mut shard.ready.after_durable);
-    shard.ready.clear();
+    shard.discard_ready();
     for (_, message) in own.into_iter().filter(|(to, _)| *to == OWN) {
         shard.message(OWN, message);
     }

@@ -25,7 +25,7 @@ use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layer::Layer;
 use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES};
 use crate::state_machine::ChunkSink;
-use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
@@ -137,17 +137,22 @@ impl Machine {
         doing: impl FnOnce() -> String,
         code: impl FnOnce() -> T,
     ) -> Result<T, Stopped> {
-        if let Some(stopped) = self.0.stopped.get() {
-            return Err(stopped.clone());
-        }
-        contain_panic(code).map_err(|text| {
-            let reason = format!(
-                "its state machine panicked while it {}: {text}; its log and its snapshots are as they were: start \
-                 this node with a program whose state machine does not",
-                doing()
-            );
-            self.0.stopped.get_or_init(|| Stopped(reason.into())).clone()
-        })
+        self.check_running()?;
+        contain_panic(code).map_err(|text| self.stop(&doing(), &text))
+    }
+
+    #[inline]
+    fn check_running(&self) -> Result<(), Stopped> {
+        self.0.stopped.get().map_or(Ok(()), |stopped| Err(stopped.clone()))
+    }
+
+    #[cold]
+    fn stop(&self, doing: &str, text: &str) -> Stopped {
+        let reason = format!(
+            "its state machine panicked while it {doing}: {text}; its log and its snapshots are as they were: start \
+             this node with a program whose state machine does not"
+        );
+        self.0.stopped.get_or_init(|| Stopped(reason.into())).clone()
     }
 
     pub(crate) fn apply(&self, entry: Apply<'_>, reply: &mut BytesMut) -> Result<(), Stopped> {
@@ -164,15 +169,31 @@ impl Machine {
         self.call(doing, || self.0.code.borrow_mut().apply_unanswered(entry, scratch))
     }
 
+    /// Offers the machine the next `count` entries of `run`.
+    pub(crate) fn apply_run(
+        &self,
+        run: &mut ApplyRun<'_>,
+        count: u64,
+        scratch: &mut BytesMut,
+    ) -> Result<(), Stopped> {
+        self.check_running()?;
+        let (first, count) = (run.next_index(), usize::try_from(count).unwrap_or(usize::MAX));
+        let apply = |run: &mut ApplyRun<'_>| self.0.code.borrow_mut().apply_run(run, scratch);
+        let outcome = contain_panic(|| run.narrow(count, 0, apply));
+        scratch.clear();
+        outcome.map(drop).map_err(|text| {
+            let index = run.next_index().prev().max(first);
+            self.stop(&format!("applied entry {index} of term {}", run.term()), &text)
+        })
+    }
+
     /// Runs `method` of the machine for one request. A panic does not stop the machine.
     fn serve<T>(
         &self,
         method: &'static str,
         code: impl FnOnce(&dyn StateMachine) -> T,
     ) -> Result<T, Unanswered> {
-        if let Some(stopped) = self.0.stopped.get() {
-            return Err(Unanswered::Stopped(stopped.clone()));
-        }
+        self.check_running().map_err(Unanswered::Stopped)?;
         contain_request(method, || code(&**self.0.code.borrow()))
     }
 
@@ -219,7 +240,12 @@ impl Machine {
         }))
     }
 
+    pub(crate) fn is_writing_snapshot(&self) -> bool {
+        self.0.stream.borrow().strong_count() > 0
+    }
+
     /// Returns whether entries have to wait for the snapshot in progress.
+    #[inline]
     pub(crate) fn is_snapshot_behind(&self) -> bool {
         let Some(stream) = self.0.stream.borrow().upgrade() else { return false };
         self.call(|| "wrote a snapshot".to_owned(), || stream.borrow().is_behind()).unwrap_or(false)
@@ -261,7 +287,11 @@ fn request_panicked(method: &str, text: &str) -> Unanswered {
 }
 
 /// Takes a reply out of the buffer that state machines write into, and leaves that empty, with room for the next.
+#[inline]
 pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
+    if scratch.is_empty() {
+        return Bytes::new();
+    }
     let reply = scratch.split().freeze();
     if scratch.capacity() < REPLY_SCRATCH_BYTES / 4 {
         scratch.reserve(REPLY_SCRATCH_BYTES);

@@ -32,7 +32,13 @@ impl<'a> ApplyRun<'a> {
     /// Creates a run of `payloads` whose first entry is at `first_index`, for example to test a state machine.
     #[must_use]
     pub fn new(shard: ShardId, term: Term, first_index: LogIndex, payloads: &'a Payloads) -> Self {
-        Self::paced(shard, (term, first_index), payloads.buffer(), payloads.iter(), Pace::UNLIMITED)
+        Self::paced(
+            shard,
+            (term, first_index),
+            payloads.buffer(),
+            payloads.iter(),
+            Pace::unlimited(),
+        )
     }
 
     /// `payloads` are slices of `buffer`.
@@ -79,6 +85,11 @@ impl<'a> ApplyRun<'a> {
     #[must_use]
     pub fn share(&self, payload: &[u8]) -> Bytes {
         self.buffer.slice_ref(payload)
+    }
+
+    /// Returns the payloads that were not taken.
+    pub(crate) fn into_rest(self) -> PayloadIter<'a> {
+        self.payloads
     }
 
     /// Runs `apply` with this run limited to its next `count` entries, each without its first `header_bytes` bytes.
@@ -161,19 +172,20 @@ pub(crate) struct Pace<'a> {
 }
 
 impl<'a> Pace<'a> {
-    pub(crate) const UNLIMITED: Self = Self {
-        limit: None,
-        admitted: 0,
-        check_at: u64::MAX,
-        is_over: false,
-        allows_prefetch: true,
-    };
+    pub(crate) fn unlimited() -> Self {
+        Self { limit: None, admitted: 0, check_at: u64::MAX, is_over: false, allows_prefetch: true }
+    }
 
     /// Admits entries for `share` from now on.
     pub(crate) fn new(clock: &'a dyn Fn() -> Duration, share: Duration) -> Self {
         let allows_prefetch = share >= crate::limits::PREFETCH_SHARE_MIN;
         let limit = Some((clock, clock().saturating_add(share)));
-        Self { limit, check_at: 1, allows_prefetch, ..Self::UNLIMITED }
+        Self { limit, check_at: 1, allows_prefetch, ..Self::unlimited() }
+    }
+
+    /// Takes over the progress that a copy has made.
+    pub(crate) fn follow(&mut self, copy: &Pace<'_>) {
+        (self.admitted, self.check_at, self.is_over) = (copy.admitted, copy.check_at, copy.is_over);
     }
 
     /// Returns true, and counts the entry, if there is time for another one.

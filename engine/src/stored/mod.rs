@@ -20,7 +20,7 @@ use coracle_wal::{Disk, ReadOnly, RecordView, Replay, SegmentInfo, StoredLog};
 use thiserror::Error;
 
 use crate::limits::STORED_IRREGULAR_MAX;
-use crate::log::{self, Index, LogRecord, RecoveredShard, ReplayError, Unusable, decode_record};
+use crate::log::{self, Index, LogRecord, RecoveredShard, ReplayError, Unusable, decode_records};
 use crate::raft::membership::Configuration;
 use crate::raft::{EntryKind, HardState};
 use crate::snapshot::{self, Manifest, Problem, ProblemKind, SnapshotId, SnapshotStore};
@@ -225,12 +225,14 @@ impl<D: Disk> StoredCore<D> {
                 if !goes_on.get() || record.stream != shard.0 || record.lsn > run.end {
                     return;
                 }
-                let wanted = |entry: &StoredEntry<'_>| {
-                    (next..=end).contains(&entry.index) && entry.term == run.term
-                };
-                if let Some(entry) = entry_of(&record).filter(wanted) {
-                    next = entry.index.next();
-                    goes_on.set(visit(entry));
+                for entry in entries_of(&record) {
+                    if goes_on.get()
+                        && (next..=end).contains(&entry.index)
+                        && entry.term == run.term
+                    {
+                        next = entry.index.next();
+                        goes_on.set(visit(entry));
+                    }
                 }
             };
             while let Some(at) = batches.next(&mut visit_record).await? {
@@ -261,9 +263,13 @@ impl<D: Disk> std::fmt::Debug for StoredCore<D> {
     }
 }
 
-/// The entry that a record holds, if it holds one.
-fn entry_of<'a>(record: &RecordView<'a>) -> Option<StoredEntry<'a>> {
-    match decode_record(record).ok()? {
+/// Returns the entries that a record holds.
+fn entries_of<'a>(record: &RecordView<'a>) -> impl Iterator<Item = StoredEntry<'a>> + use<'a> {
+    decode_records(record).into_iter().flatten().filter_map(|record| entry_of(&record))
+}
+
+fn entry_of<'a>(record: &LogRecord<'a>) -> Option<StoredEntry<'a>> {
+    match *record {
         LogRecord::Entry { term, index, kind, payload }
         | LogRecord::Kept { term, index, kind, payload } => {
             Some(StoredEntry { index, term, kind, payload })
@@ -308,9 +314,11 @@ impl Reading {
             self.flaw = Some(StoredError::UnknownShard { shard, shards });
             return false;
         }
-        if let Some(entry) = entry_of(record) {
+        let mut entries = entries_of(record);
+        if let Some(entry) = entries.next() {
             let here = (entry.index, entry.term);
-            let before = self.last.insert(record.stream, here);
+            let last = entries.last().unwrap_or(entry).index;
+            let before = self.last.insert(record.stream, (last, entry.term));
             let follows = before.is_some_and(|(at, term)| (at.next(), term) == here);
             let is_plain = follows && entry.kind != EntryKind::Reconfiguration;
             self.irregular += usize::from(!is_plain);

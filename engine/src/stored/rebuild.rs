@@ -20,7 +20,8 @@ use thiserror::Error;
 
 use crate::identity::ClusterUuid;
 use crate::log::{
-    base_head, base_record, entry_head, entry_record, hard_state_head, hard_state_record,
+    base_head, base_record, decode_records, hard_state_head, hard_state_record, run_head,
+    run_record, single_record,
 };
 use crate::raft::membership::Configuration;
 use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
@@ -155,7 +156,8 @@ impl<D: Disk> Rebuild<D> {
                 kind: EntryKind::Reconfiguration,
                 payload: start.configuration.encode(),
             };
-            self.append(&[entry_record(*shard, &entry_head(&entry), &entry)]).await?;
+            let run = entry.into();
+            self.append(&[run_record(*shard, &run_head(&run), &run, false)]).await?;
         }
         Ok(())
     }
@@ -167,18 +169,20 @@ impl<D: Disk> Rebuild<D> {
     ) -> Result<(), RebuildError> {
         let mut batches = from.log.batches(Lsn(0));
         loop {
-            // The records of one batch: 4 MiB at most.
+            // The entries of one batch of at most 4 MiB. Runs are unpacked, because a part of one may be dead.
             let mut records: Vec<(u32, u8, Vec<u8>)> = Vec::new();
             let mut visit = |record: RecordView<'_>| {
                 let Some((base, last, count)) = copied.get_mut(&ShardId(record.stream)) else {
                     return;
                 };
-                let entry = entry_of(&record).filter(|entry| {
-                    entry.index > *base && entry.index <= *last && from.is_live(&record, entry)
-                });
-                if entry.is_some() {
-                    *count += 1;
-                    records.push((record.stream, record.kind, record.payload.to_vec()));
+                for item in decode_records(&record).into_iter().flatten() {
+                    let is_wanted = entry_of(&item).is_some_and(|entry| {
+                        entry.index > *base && entry.index <= *last && from.is_live(&record, &entry)
+                    });
+                    if is_wanted && let Some((kind, payload)) = single_record(&item) {
+                        *count += 1;
+                        records.push((record.stream, kind, payload));
+                    }
                 }
             };
             let end = batches.next(&mut visit).await.map_err(StoredError::from)?;

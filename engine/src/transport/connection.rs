@@ -21,7 +21,7 @@ use futures_util::future::{Either, select};
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::identity::ClusterIdentity;
 use crate::limits::{LINK_RESERVE_BYTES, Limits};
-use crate::raft::Message;
+use crate::raft::{EntryRun, Envelope, Message};
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
@@ -52,7 +52,7 @@ pub(crate) enum PeerEvent {
     /// It was lost.
     Disconnected(Rc<PeerConnection>),
     /// A Raft message has come over it.
-    Message { connection: Rc<PeerConnection>, shard: ShardId, message: Message },
+    Message { connection: Rc<PeerConnection>, shard: ShardId, envelope: Envelope },
 }
 
 /// Receives the events of connections.
@@ -146,8 +146,8 @@ impl PeerConnection {
 
     /// Queues a message of a shard. False if it was dropped for lack of room; entries are dropped before
     /// anything else is.
-    pub(crate) fn send(&self, shard: ShardId, message: &Message) -> bool {
-        let reserve = if message.has_entries() { 0 } else { LINK_RESERVE_BYTES };
+    pub(crate) fn send(&self, shard: ShardId, message: &Message, runs: &[EntryRun]) -> bool {
+        let reserve = if runs.is_empty() { LINK_RESERVE_BYTES } else { 0 };
         if self.closed.get() || self.buffered() > self.out_bytes_max.saturating_add(reserve) {
             sometimes!(link_buffer_full, !self.closed.get());
             return false;
@@ -159,7 +159,7 @@ impl PeerConnection {
             return true; // it would answer without the candidacy; it is asked again when it may
         }
         let mut out = self.out.borrow_mut();
-        match out.push_message(shard, message) {
+        match out.push_with_runs(shard, message, runs) {
             Ok(()) => true,
             Err(error) => {
                 tracing::error!(peer = %self.peer, %shard, "message not sent: {error}");
@@ -329,6 +329,12 @@ async fn accept(
     let is_member = |node| own.cluster.view.borrow().member(node).is_some();
     let frame = match frame {
         AnyFrame::Basic(frame) => frame,
+        AnyFrame::Bundle(bundle) => {
+            for (shard, envelope) in bundle.0 {
+                queue(own, connection, shard, envelope).await;
+            }
+            return None;
+        }
         AnyFrame::LeaderQuery(node) => {
             if is_member(node) {
                 connection.leader_inbox.borrow_mut().queries.insert(node);
@@ -343,12 +349,7 @@ async fn accept(
         }
     };
     match frame {
-        Frame::Raft { shard, message } => {
-            // While too many are queued this waits, and TCP holds the peer back.
-            poll_fn(|cx| own.inbound.poll_room(cx)).await;
-            let connection = connection.clone();
-            own.inbound.put(PeerEvent::Message { connection, shard, message });
-        }
+        Frame::Raft { shard, message } => queue(own, connection, shard, message.into()).await,
         Frame::Members(list) => {
             if !own.cluster.hear_members(connection.peer.node, connection.protocol, list) {
                 return Some("more news of members than can be stored".to_owned());
@@ -367,6 +368,17 @@ async fn accept(
         }
     }
     None
+}
+
+/// Passes a message to the loop. While too many are queued this waits, and TCP holds the peer back.
+async fn queue(
+    own: &Endpoint,
+    connection: &Rc<PeerConnection>,
+    shard: ShardId,
+    envelope: Envelope,
+) {
+    poll_fn(|cx| own.inbound.poll_room(cx)).await;
+    own.inbound.put(PeerEvent::Message { connection: connection.clone(), shard, envelope });
 }
 
 /// On a disk that stays nearly full this changes again and again: only the first time is worth a warning.
@@ -446,7 +458,7 @@ mod tests {
             quiet_ms: 0,
             priority: 0,
         });
-        assert!(connection.send(ShardId(0), &message));
+        assert!(connection.send(ShardId(0), &message, &[]));
         let mut sending = std::pin::pin!(send(&connection, Deaf));
         assert_eq!(sending.as_mut().now_or_never(), None);
         connection.watch(Duration::from_secs(10), Duration::from_secs(1));
@@ -468,9 +480,10 @@ mod tests {
             prev_index: LogIndex(0),
             prev_term: Term(0),
             commit: LogIndex(0),
-            entries: vec![entry],
+            entries: Vec::new(),
         });
-        while connection.send(ShardId(0), &append) {}
+        let runs = [entry.into()];
+        while connection.send(ShardId(0), &append, &runs) {}
         let answer = Message::HeartbeatReply(HeartbeatReply {
             term: Term(1),
             round: 0,
@@ -479,7 +492,7 @@ mod tests {
             priority: 0,
         });
         let mut answers = 0;
-        while connection.send(ShardId(1), &answer) {
+        while connection.send(ShardId(1), &answer, &[]) {
             answers += 1;
         }
         assert!(answers > 1000, "{answers}");

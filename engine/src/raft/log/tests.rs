@@ -52,11 +52,12 @@ fn last_at_most_agrees_with_a_scan() {
 fn a_batch_has_at_least_one_entry_and_keeps_to_its_cost() {
     let log = log(&[1; 10]);
     let cost = entry(1, 1).cost();
-    assert_eq!(log.batch(LogIndex(3), 0).0.len(), 1);
-    let (entries, total) = log.batch(LogIndex(3), 3 * cost);
-    assert_eq!((entries.len(), total, entries[0].index), (3, 3 * cost, LogIndex(3)));
-    assert_eq!(log.batch(LogIndex(9), usize::MAX).0.len(), 2);
-    assert_eq!(log.batch(LogIndex(11), usize::MAX), (Vec::new(), 0));
+    let batch = |first, max| crate::raft::fitting(log.runs(LogIndex(first), log.last_index()), max);
+    assert_eq!(batch(3, 0).0.len(), 1);
+    let (runs, total) = batch(3, 3 * cost);
+    assert_eq!((runs.len(), total, runs[0].first()), (3, 3 * cost, LogIndex(3)));
+    assert_eq!(batch(9, usize::MAX).0.len(), 2);
+    assert_eq!(batch(11, usize::MAX), (crate::raft::Runs::new(), 0));
 }
 
 #[test]

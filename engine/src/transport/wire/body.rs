@@ -38,6 +38,7 @@ pub(crate) struct Problem(pub(crate) &'static str);
 
 impl Problem {
     pub(crate) const SHORT: Self = Self("the body ends too early");
+    pub(crate) const TERM: Self = Self("a term beyond all that can be");
 }
 
 pub(crate) fn kind_of(message: &Message) -> Kind {
@@ -177,12 +178,26 @@ fn encode_append(m: &Append, out: &mut BytesMut) {
     for entry in &m.entries {
         out.put_u64_le(entry.term.0);
         out.put_u32_le(entry.payload.len() as u32);
-        out.put_u32_le(match entry.kind {
-            EntryKind::Normal => 0,
-            EntryKind::Noop => 1,
-            EntryKind::Readmission => 2,
-            EntryKind::Reconfiguration => 3,
-        });
+        out.put_u32_le(entry_kind_number(entry.kind).into());
+    }
+}
+
+pub(super) fn entry_kind_number(kind: EntryKind) -> u8 {
+    match kind {
+        EntryKind::Normal => 0,
+        EntryKind::Noop => 1,
+        EntryKind::Readmission => 2,
+        EntryKind::Reconfiguration => 3,
+    }
+}
+
+pub(super) fn entry_kind(number: u32) -> Result<EntryKind, Problem> {
+    match number {
+        0 => Ok(EntryKind::Normal),
+        1 => Ok(EntryKind::Noop),
+        2 => Ok(EntryKind::Readmission),
+        3 => Ok(EntryKind::Reconfiguration),
+        _ => Err(Problem("unknown kind of entry")),
     }
 }
 
@@ -224,6 +239,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         | Kind::Members
         | Kind::LeaderQuery
         | Kind::LeaderReport
+        | Kind::Bundle
         | Kind::NodeHeartbeat => return Ok(None),
         Kind::PreVote => {
             let (term, last_index, last_term) = decode_question(b)?;
@@ -249,17 +265,8 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         }
         Kind::Append => Message::Append(decode_append(b)?),
         Kind::AppendReply => Message::AppendReply(decode_append_reply(b)?),
-        Kind::Heartbeat => {
-            let (term, commit) = (begun_term(b)?, LogIndex(get_u64(b)?));
-            Message::Heartbeat(Heartbeat { term, commit, round: get_u64(b)? })
-        }
-        Kind::HeartbeatReply => {
-            let term = Term(get_u64(b)?);
-            let round = get_u64(b)?;
-            let (standing, quiet_ms) = (decode_standing(b)?, get_u32(b)?);
-            let priority = b.try_get_i8().map_err(|_| Problem::SHORT)?;
-            Message::HeartbeatReply(HeartbeatReply { term, round, standing, quiet_ms, priority })
-        }
+        Kind::Heartbeat => Message::Heartbeat(decode_heartbeat(b)?),
+        Kind::HeartbeatReply => Message::HeartbeatReply(decode_heartbeat_reply(b)?),
         Kind::SnapshotOffer => {
             let (term, index, snapshot_term) = decode_question(b)?;
             Message::SnapshotOffer(SnapshotOffer { term, index, snapshot_term })
@@ -288,9 +295,21 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
     };
     finish(&body)?;
     if message.term().0 > TERM_MAX {
-        return Err(Problem("a term beyond all that can be"));
+        return Err(Problem::TERM);
     }
     Ok(Some(message))
+}
+
+pub(super) fn decode_heartbeat(body: &mut impl Buf) -> Result<Heartbeat, Problem> {
+    let (term, commit) = (begun_term(body)?, LogIndex(get_u64(body)?));
+    Ok(Heartbeat { term, commit, round: get_u64(body)? })
+}
+
+pub(super) fn decode_heartbeat_reply(body: &mut impl Buf) -> Result<HeartbeatReply, Problem> {
+    let (term, round) = (Term(get_u64(body)?), get_u64(body)?);
+    let (standing, quiet_ms) = (decode_standing(body)?, get_u32(body)?);
+    let priority = body.try_get_i8().map_err(|_| Problem::SHORT)?;
+    Ok(HeartbeatReply { term, round, standing, quiet_ms, priority })
 }
 
 fn decode_question(body: &mut Bytes) -> Result<(Term, LogIndex, Term), Problem> {
@@ -348,15 +367,26 @@ fn decode_entry(
 ) -> Result<Entry, Problem> {
     let term = Term(get_u64(table)?);
     let length = get_u32(table)? as usize;
-    let kind = match get_u32(table)? {
-        0 => EntryKind::Normal,
-        1 => EntryKind::Noop,
-        2 => EntryKind::Readmission,
-        3 => EntryKind::Reconfiguration,
-        _ => return Err(Problem("unknown kind of entry")),
-    };
-    if length > PAYLOAD_BYTES_MAX || length > payloads.len() {
-        return Err(Problem("a payload is longer than allowed, or than the frame"));
+    let kind = entry_kind(get_u32(table)?)?;
+    if length > payloads.len() {
+        return Err(PAYLOAD_TOO_LONG);
+    }
+    checked_entry(term, index, kind, payloads.split_to(length))
+}
+
+const PAYLOAD_TOO_LONG: Problem = Problem("a payload is longer than allowed, or than the frame");
+
+/// Returns an entry if its payload is valid for its kind.
+#[inline]
+pub(super) fn checked_entry(
+    term: Term,
+    index: LogIndex,
+    kind: EntryKind,
+    payload: Bytes,
+) -> Result<Entry, Problem> {
+    let length = payload.len();
+    if length > PAYLOAD_BYTES_MAX {
+        return Err(PAYLOAD_TOO_LONG);
     }
     if kind == EntryKind::Noop && length > 0 {
         return Err(Problem("a no-op with a payload"));
@@ -364,14 +394,14 @@ fn decode_entry(
     if kind == EntryKind::Readmission && length != Readmission::BYTES {
         return Err(Problem("a readmission is of another length"));
     }
-    let entry = Entry { term, index, kind, payload: payloads.split_to(length) };
+    let entry = Entry { term, index, kind, payload };
     if kind == EntryKind::Reconfiguration && entry.configuration().is_none() {
         return Err(Problem("a configuration that is none"));
     }
     Ok(entry)
 }
 
-fn decode_append_reply(body: &mut Bytes) -> Result<AppendReply, Problem> {
+pub(super) fn decode_append_reply(body: &mut impl Buf) -> Result<AppendReply, Problem> {
     let term = Term(get_u64(body)?);
     let outcome = match body.try_get_u8() {
         Ok(ACCEPTED) => AppendOutcome::Accepted { matched: LogIndex(get_u64(body)?) },
@@ -386,9 +416,8 @@ fn decode_append_reply(body: &mut Bytes) -> Result<AppendReply, Problem> {
     Ok(AppendReply { term, outcome, standing: decode_standing(body)? })
 }
 
-fn decode_standing(body: &mut Bytes) -> Result<VotingStatus, Problem> {
-    let kind = body.try_get_u8().map_err(|_| Problem::SHORT)?;
-    match (kind, get_u64(body)?) {
+fn decode_standing(body: &mut impl Buf) -> Result<VotingStatus, Problem> {
+    match (get_u8(body)?, get_u64(body)?) {
         (MEMBER, 0) => Ok(VotingStatus::Member),
         (RETURNING, incarnation) => Ok(VotingStatus::Returning(incarnation)),
         _ => Err(Problem("neither a member nor returning")),
@@ -396,19 +425,23 @@ fn decode_standing(body: &mut Bytes) -> Result<VotingStatus, Problem> {
 }
 
 /// A term that somebody leads or wants to lead: 0 is before the first.
-fn begun_term(body: &mut Bytes) -> Result<Term, Problem> {
+pub(super) fn begun_term(body: &mut impl Buf) -> Result<Term, Problem> {
     match get_u64(body)? {
         0 => Err(Problem("term 0 has no leader and no candidate")),
         term => Ok(Term(term)),
     }
 }
 
-pub(crate) fn get_u64(body: &mut Bytes) -> Result<u64, Problem> {
+pub(crate) fn get_u64(body: &mut impl Buf) -> Result<u64, Problem> {
     body.try_get_u64_le().map_err(|_| Problem::SHORT)
 }
 
-pub(crate) fn get_u32(body: &mut Bytes) -> Result<u32, Problem> {
+pub(crate) fn get_u32(body: &mut impl Buf) -> Result<u32, Problem> {
     body.try_get_u32_le().map_err(|_| Problem::SHORT)
+}
+
+pub(super) fn get_u8(body: &mut impl Buf) -> Result<u8, Problem> {
+    body.try_get_u8().map_err(|_| Problem::SHORT)
 }
 
 pub(crate) fn get_u16(body: &mut Bytes) -> Result<u16, Problem> {

@@ -1,10 +1,11 @@
 //! Received bytes to frames.
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 
 use crate::raft::Message;
 use crate::transport::members::{MemberList, UpgradeStage};
 use crate::transport::wire::body::{self, Problem};
+use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
@@ -23,6 +24,8 @@ pub enum AnyFrame {
     LeaderQuery(NodeId),
     /// The answer to a leader query.
     LeaderReport(LeaderReport),
+    /// Raft messages of any number of shards.
+    Bundle(Bundle),
 }
 
 /// A valid frame of a type that all supported versions have.
@@ -90,6 +93,7 @@ impl FrameDecoder {
             Some(AnyFrame::Basic(frame)) => Ok(Some(frame)),
             Some(AnyFrame::LeaderQuery(_)) => unknown(Kind::LeaderQuery),
             Some(AnyFrame::LeaderReport(_)) => unknown(Kind::LeaderReport),
+            Some(AnyFrame::Bundle(_)) => unknown(Kind::Bundle),
         }
     }
 
@@ -117,8 +121,8 @@ impl FrameDecoder {
         }
         self.header = None;
         self.stage = header.stage;
-        let mut frame = received.split_to(HEADER_BYTES + header.length);
-        let body = frame.split_off(HEADER_BYTES);
+        received.advance(HEADER_BYTES);
+        let body = received.split_to(header.length);
         let computed = crc32fast::hash(&body);
         let Header { version, kind, shard, .. } = header;
         if computed != header.body_checksum {
@@ -175,6 +179,7 @@ fn decode_body(
         | Kind::Members
         | Kind::LeaderQuery
         | Kind::LeaderReport
+        | Kind::Bundle
         | Kind::NodeHeartbeat
             if shard != ShardId(0) =>
         {
@@ -194,6 +199,7 @@ fn decode_body(
         }),
         Kind::LeaderQuery => return leaders::decode_query(body).map(AnyFrame::LeaderQuery),
         Kind::LeaderReport => return LeaderReport::decode(body).map(AnyFrame::LeaderReport),
+        Kind::Bundle => return Bundle::decode(&body).map(AnyFrame::Bundle),
         _ => match body::decode(version, kind, body)? {
             Some(message) => Ok(Frame::Raft { shard, message }),
             None => Err(Problem("not a Raft message")),

@@ -3,6 +3,7 @@
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
 use crate::transport::members::UpgradeStage;
+use crate::transport::wire::bundle::BUNDLES_SINCE;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::hello::{stage_flags, stage_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
@@ -36,6 +37,7 @@ pub(crate) enum Kind {
     Members = 6,
     LeaderQuery = 7,
     LeaderReport = 8,
+    Bundle = 9,
     PreVote = 16,
     PreVoteReply = 17,
     Vote = 18,
@@ -57,7 +59,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn from_number(number: u8, version: u8) -> Option<Self> {
+    #[inline]
+    pub(super) fn from_number(number: u8, version: u8) -> Option<Self> {
         Some(match number {
             1 => Self::Hello,
             2 => Self::HelloReply,
@@ -66,6 +69,7 @@ impl Kind {
             6 => Self::Members,
             7 if version >= LEADERS_SINCE => Self::LeaderQuery,
             8 if version >= LEADERS_SINCE => Self::LeaderReport,
+            9 if version >= BUNDLES_SINCE => Self::Bundle,
             16 => Self::PreVote,
             17 => Self::PreVoteReply,
             18 => Self::Vote,
@@ -100,7 +104,7 @@ impl Kind {
             Self::LeaderQuery => QUERY_BYTES,
             Self::LeaderReport => REPORT_BYTES_MAX,
             Self::NodeHeartbeat => PULSE_BYTES,
-            Self::Append => FRAME_BYTES_MAX - HEADER_BYTES,
+            Self::Append | Self::Bundle => FRAME_BYTES_MAX - HEADER_BYTES,
             _ => 64,
         }
     }

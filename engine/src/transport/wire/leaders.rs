@@ -77,7 +77,7 @@ mod tests {
         match frame {
             AnyFrame::LeaderQuery(node) => out.push_leader_query(*node).unwrap(),
             AnyFrame::LeaderReport(report) => out.push_leader_report(report).unwrap(),
-            AnyFrame::Basic(_) => unreachable!(),
+            AnyFrame::Basic(_) | AnyFrame::Bundle(_) => unreachable!(),
         }
         out.take(&mut pieces);
         BytesMut::from(&pieces.concat()[..])

@@ -22,6 +22,7 @@
 //! `docs/wire-format.md` has the layout of every body.
 
 mod body;
+mod bundle;
 pub mod client;
 mod decoder;
 mod error;
@@ -34,6 +35,7 @@ mod pulse;
 
 pub use crate::transport::members::MemberList;
 pub(crate) use body::CANDIDACY_SINCE;
+pub use bundle::Bundle;
 pub use decoder::{AnyFrame, Frame, FrameDecoder};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};

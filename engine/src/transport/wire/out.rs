@@ -3,10 +3,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::identity::ClusterIdentity;
-use crate::limits::{GATHER_BYTES_MIN, OUT_BYTES_KEPT};
-use crate::raft::{Append, Message};
+use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN, OUT_BYTES_KEPT};
+use crate::raft::{Append, EntryRun, Message};
 use crate::transport::members::{MemberRecord, UpgradeStage};
 use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
+use crate::transport::wire::bundle::{self, BUNDLES_SINCE};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSION_MIN};
 use crate::transport::wire::hello::{self, Hello, HelloReply};
@@ -26,6 +27,8 @@ pub struct OutBuf {
     pieces: Vec<Bytes>,
     /// What comes after the last piece.
     tail: BytesMut,
+    /// The position in `tail` of a bundle that takes more messages. Its header is not written yet.
+    open_bundle: Option<usize>,
     bytes: usize,
 }
 
@@ -47,7 +50,14 @@ impl OutBuf {
     pub fn speaking(version: u8) -> Self {
         assert!((VERSION_MIN..=VERSION).contains(&version), "version {version}");
         let stage = UpgradeStage::Reversible;
-        Self { version, stage, pieces: Vec::new(), tail: BytesMut::new(), bytes: 0 }
+        Self {
+            version,
+            stage,
+            pieces: Vec::new(),
+            tail: BytesMut::new(),
+            open_bundle: None,
+            bytes: 0,
+        }
     }
 
     /// Sets the upgrade stage that greetings name from now on.
@@ -76,6 +86,7 @@ impl OutBuf {
 
     /// Moves everything to the end of `pieces`, for one gather write.
     pub fn take(&mut self, pieces: &mut Vec<Bytes>) {
+        self.close_bundle(&[]);
         self.cut();
         pieces.append(&mut self.pieces);
         self.bytes = 0;
@@ -194,6 +205,55 @@ impl OutBuf {
         self.finish(start, kind_of(message), shard)
     }
 
+    /// Adds a message of `shard` in the most compact form that the receiver understands. The entries of an append are
+    /// given as `runs`, and its own list must be empty.
+    ///
+    /// # Errors
+    /// As for [`OutBuf::push_message`].
+    pub fn push_with_runs(
+        &mut self,
+        shard: ShardId,
+        message: &Message,
+        runs: &[EntryRun],
+    ) -> Result<(), EncodeError> {
+        if self.version < BUNDLES_SINCE || !bundle::carries(message) {
+            let mut message = message.clone();
+            message.attach(runs);
+            return self.push_message(shard, &message);
+        }
+        check_length(Kind::Bundle, BUNDLE_BYTES_MAX + bundle::append_bytes(runs))?;
+        let start = self.open_bundle.unwrap_or_else(|| {
+            self.bytes += HEADER_BYTES;
+            self.begin()
+        });
+        self.open_bundle = Some(start);
+        let before = self.tail.len();
+        bundle::encode_head(shard, message, runs, &mut self.tail);
+        let is_copied = runs.iter().all(|run| run.buffer().len() < GATHER_BYTES_MIN);
+        if is_copied {
+            runs.iter().for_each(|run| self.tail.extend_from_slice(run.buffer()));
+        }
+        self.bytes += self.tail.len() - before;
+        if !is_copied || self.tail.len() - start >= BUNDLE_BYTES_MAX {
+            self.close_bundle(if is_copied { &[] } else { runs });
+        }
+        Ok(())
+    }
+
+    /// Completes the open bundle, if there is one, with the buffers of `runs` at its end.
+    fn close_bundle(&mut self, runs: &[EntryRun]) {
+        let Some(start) = self.open_bundle.take() else { return };
+        let body = &self.tail[start + HEADER_BYTES..];
+        let buffers: usize = runs.iter().map(|run| run.buffer().len()).sum();
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(body);
+        runs.iter().for_each(|run| checksum.update(run.buffer()));
+        // The header must be complete before the first reference closes the piece it lies in.
+        self.put_header(start, Kind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
+        runs.iter().for_each(|run| self.put_payload(run.buffer()));
+        self.bytes += buffers;
+    }
+
     fn push_append(
         &mut self,
         shard: ShardId,
@@ -233,6 +293,7 @@ impl OutBuf {
 
     /// Leaves room for a header; gives its place in the tail.
     fn begin(&mut self) -> usize {
+        self.close_bundle(&[]);
         let start = self.tail.len();
         self.tail.put_bytes(0, HEADER_BYTES);
         start

@@ -1,0 +1,201 @@
+//! Gives committed entries to a replica's state machine, run by run.
+//!
+//! Entries whose replies nobody needs go to [`StateMachine::apply_run`](crate::StateMachine::apply_run), and the others
+//! to `apply`, one by one. Evicted entries come from the log's segments: the loop reads them when
+//! [`Replica::wants_cold`] says so, and they wait in `cold` until they are applied.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use smallvec::SmallVec;
+
+use super::Replica;
+use super::waiting::Waiting;
+use crate::client::command::Position;
+use crate::client::status::CoreCounters;
+use crate::limits::PREFETCHED;
+use crate::on_demand::Empty;
+use crate::raft::{EntryKind, EntryRun, Runs};
+use crate::state_machine::run::Pace;
+use crate::{Apply, ApplyRun, LogIndex};
+
+impl Empty for VecDeque<EntryRun> {
+    fn empty() -> &'static Self {
+        static EMPTY: VecDeque<EntryRun> = VecDeque::new();
+        &EMPTY
+    }
+}
+
+impl Replica {
+    /// Applies committed entries and answers the requests and reads that waited for them. Returns true if entries are
+    /// left for the next turn, because there were too many or they took longer than `share` by the clock `now`.
+    pub(crate) fn apply(
+        &mut self,
+        counters: &mut CoreCounters,
+        now: impl Fn() -> Duration,
+        share: Duration,
+    ) -> bool {
+        let commit = self.raft.commit();
+        if self.restoring || self.halted.is_some() {
+            return false;
+        }
+        assert!(self.applied <= commit, "applied {} > commit {commit}", self.applied);
+        let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
+        if self.applied < last {
+            // One entry is always applied, so it needs no clock.
+            let is_single = self.applied.next() == last;
+            let mut pace = if is_single { Pace::unlimited() } else { Pace::new(&now, share) };
+            self.apply_until(last, &mut pace, counters);
+            sometimes!(apply_paused, pace.is_over());
+        }
+        self.confirm_reads();
+        self.answer_reads(counters);
+        self.answer_fresh(counters);
+        sometimes!(entries_left_over, self.applied < commit);
+        // A snapshot that is behind reports its progress, which brings the next turn.
+        self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
+    }
+
+    /// Applies entries up to `last`, until one is missing, the time is up, or the state machine cannot go on.
+    fn apply_until(&mut self, last: LogIndex, pace: &mut Pace<'_>, counters: &mut CoreCounters) {
+        let before = self.applied;
+        let scratch = self.scratch.clone();
+        let scratch = &mut *scratch.replies.borrow_mut();
+        while self.applied < last
+            && let Some(run) = self.next_run(last)
+            && self.apply_run(&run, pace, scratch)
+        {}
+        scratch.clear();
+        counters.applied += self.applied.0 - before.0;
+        if !self.cold.is_empty() {
+            let applied = self.applied;
+            self.cold.retain(|run| run.last() > applied);
+        }
+    }
+
+    /// Returns the next entries to apply, up to `last`.
+    fn next_run(&self, last: LogIndex) -> Option<EntryRun> {
+        let (log, next) = (self.raft.log(), self.applied.next());
+        if next >= log.first_in_memory() {
+            return log.runs(next, last).next();
+        }
+        let run = self.cold.get(self.cold.partition_point(|run| run.last() < next))?;
+        run.slice(next, last).filter(|run| run.first() == next)
+    }
+
+    /// Applies `run`, which starts at the next entry. Returns false if it stopped before the end.
+    fn apply_run(&mut self, run: &EntryRun, pace: &mut Pace<'_>, scratch: &mut BytesMut) -> bool {
+        let term = run.term();
+        if let Some(entry) = run.as_entry() {
+            return self.apply_entry(run, &entry.payload, pace, scratch);
+        }
+        let mut payloads = run.payloads();
+        while self.applied < run.last() {
+            let unanswered = self.unanswered_until().0.saturating_sub(self.applied.0);
+            let mut count = PREFETCHED;
+            // A snapshot in progress may hold entries back, and is asked before each one.
+            if unanswered > 1 && !self.machine.is_writing_snapshot() {
+                let start = (term, self.applied.next());
+                let mut rest = ApplyRun::paced(self.id, start, run.buffer(), payloads, *pace);
+                let outcome = self.machine.apply_run(&mut rest, unanswered, scratch);
+                let taken = rest.next_index().prev();
+                pace.follow(&rest.pace);
+                payloads = rest.into_rest();
+                if outcome.is_err() {
+                    return false;
+                }
+                if taken > self.applied {
+                    self.applied = taken;
+                    self.settle(Position { term, index: taken }, &[], scratch);
+                    continue;
+                }
+                count = 1; // the machine took nothing, so it gets the next entry through `apply`
+            }
+            let window = payloads.by_ref().take(count).map(|it| run.buffer().slice_ref(it));
+            let window: SmallVec<[Bytes; PREFETCHED]> = window.collect();
+            if window.len() > 1 && pace.allows_prefetch {
+                self.prefetch(&window);
+            }
+            if !window.iter().all(|payload| self.apply_entry(run, payload, pace, scratch)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Applies the next entry, which is in `run`. Returns false if it was not applied.
+    #[inline]
+    fn apply_entry(
+        &mut self,
+        run: &EntryRun,
+        payload: &Bytes,
+        pace: &mut Pace<'_>,
+        scratch: &mut BytesMut,
+    ) -> bool {
+        if self.machine.is_snapshot_behind() || !pace.admit() {
+            return false;
+        }
+        let (term, index) = (run.term(), self.applied.next());
+        if run.kind() == EntryKind::Normal {
+            let entry = Apply { shard: self.id, index, term, payload };
+            let outcome = match index > self.unanswered_until() {
+                true => self.machine.apply(entry, scratch),
+                false => self.machine.apply_unanswered(entry, scratch),
+            };
+            if outcome.is_err() {
+                return false;
+            }
+        }
+        self.applied = index;
+        self.settle(Position { term, index }, payload, scratch);
+        true
+    }
+
+    /// Announces the next entries, and the reads that follow them, to the state machine.
+    fn prefetch(&self, payloads: &[Bytes]) {
+        self.machine.prefetch(&mut payloads.iter());
+        let last = LogIndex(self.applied.0 + payloads.len() as u64);
+        let next = self.waiting.iter().take_while(|waiting| waiting.position.index <= last);
+        let mut reads = next.filter_map(Waiting::read).peekable();
+        if reads.peek().is_some() {
+            self.machine.prefetch(&mut reads.take(PREFETCHED));
+        }
+    }
+
+    /// Whether the next committed entry is neither in memory nor read back yet.
+    fn lacks_next(&self) -> bool {
+        let next = self.applied.next();
+        next <= self.raft.commit()
+            && next < self.raft.log().first_in_memory()
+            && self.cold.back().is_none_or(|run| run.last() < next)
+    }
+
+    /// The first committed entry that has to be read back from the log, if no such read is under way.
+    pub(crate) fn wants_cold(&self) -> Option<LogIndex> {
+        (self.lacks_next() && !self.cold_reading && self.has_state()).then(|| self.applied.next())
+    }
+
+    /// Applies entries that were read back, if they include the one that [`Replica::wants_cold`] names. Entries that have
+    /// been replaced since they were written are left out.
+    pub(crate) fn apply_old(&mut self, run: EntryRun, counters: &mut CoreCounters) {
+        let (log, next) = (self.raft.log(), self.applied.next());
+        if (run.first()..=run.last()).contains(&next) && log.term_at(next) == Some(run.term()) {
+            let last = run.last().min(log.term_end(next)).min(self.raft.commit());
+            self.cold.push_back(run);
+            self.apply_until(last, &mut Pace::unlimited(), counters);
+            self.cold.clear();
+        }
+    }
+
+    /// A read for [`Replica::wants_cold`] begins.
+    pub(crate) fn begin_cold_read(&mut self) {
+        self.cold_reading = true;
+    }
+
+    /// Such a read is over; `runs` is what it found.
+    pub(crate) fn end_cold_read(&mut self, runs: Runs) {
+        self.cold_reading = false;
+        self.cold = VecDeque::from(runs.into_vec()).into();
+    }
+}

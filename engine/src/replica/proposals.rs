@@ -1,0 +1,248 @@
+//! The way of proposals into a replica's log.
+//!
+//! Requests gather in `incoming` until the end of the turn. Then Raft admits as many as it has room for, the small ones
+//! are merged into runs, and each request moves to [`waiting`](super::waiting).
+
+use bytes::{Bytes, BytesMut};
+use smallvec::SmallVec;
+
+use super::waiting::{Answer, BatchAnswer, PendingBatch, Waiting};
+use super::{AcceptedAnswer, ProposeAnswer, Replica};
+use crate::client::command::Position;
+use crate::client::status::CoreCounters;
+use crate::limits::{ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES, RIDER_BYTES_MAX};
+use crate::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::raft::{Refusal, Role};
+use crate::state_machine::machine::Machine;
+use crate::{BatchError, LogIndex, ProposeError, SealedBatch};
+
+/// A request that has not entered the log yet.
+pub(super) enum Incoming {
+    Proposal {
+        payload: Bytes,
+        accepted: AcceptedAnswer,
+        answer: ProposeAnswer,
+    },
+    Batch {
+        batch: SealedBatch,
+        answer: BatchAnswer,
+    },
+    /// A read that is answered right after the request before it, and needs no entry of its own.
+    Read {
+        payload: Bytes,
+        answer: ProposeAnswer,
+    },
+}
+
+impl Incoming {
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::Read { .. })
+    }
+
+    /// Returns the cost of its entries.
+    pub(super) fn cost(&self) -> usize {
+        match self {
+            Self::Proposal { payload, .. } => payload.len() + ENTRY_COST_BYTES,
+            Self::Batch { batch, .. } => batch.commands.cost(),
+            Self::Read { .. } => 0,
+        }
+    }
+
+    /// Returns an upper bound on the memory that its entries add to the state.
+    pub(super) fn growth(&self, machine: &Machine) -> u64 {
+        match self {
+            Self::Proposal { payload, .. } => machine.memory_growth(payload),
+            Self::Batch { batch, .. } => {
+                let each = batch.commands.iter_shared().map(|it| machine.memory_growth(&it));
+                each.fold(0, u64::saturating_add)
+            }
+            Self::Read { .. } => 0,
+        }
+    }
+
+    fn frees_space(&self, machine: &Machine) -> bool {
+        match self {
+            Self::Proposal { payload, .. } => machine.frees_space(payload),
+            Self::Batch { batch, .. } => {
+                batch.commands.iter_shared().all(|it| machine.frees_space(&it))
+            }
+            Self::Read { .. } => false,
+        }
+    }
+
+    pub(super) fn refuse(self, error: ProposeError) {
+        match self {
+            Self::Proposal { accepted, answer, .. } => {
+                if let Some(accepted) = accepted {
+                    let _ = accepted.send(Err(error.clone()));
+                }
+                let _ = answer.send(Err(error));
+            }
+            Self::Batch { answer, .. } => drop(answer.send(Err(BatchError::Failed(error)))),
+            Self::Read { answer, .. } => drop(answer.send(Err(error))),
+        }
+    }
+}
+
+impl Replica {
+    /// Takes a proposal, which enters the log at the end of the turn. A replica that does not lead refuses it at once.
+    #[inline]
+    pub(crate) fn propose(
+        &mut self,
+        payload: Bytes,
+        accepted: AcceptedAnswer,
+        answer: ProposeAnswer,
+    ) {
+        self.enqueue(Incoming::Proposal { payload, accepted, answer });
+    }
+
+    /// Like [`Replica::propose`], for a batch.
+    pub(crate) fn propose_batch(&mut self, batch: SealedBatch, answer: BatchAnswer) {
+        self.enqueue(Incoming::Batch { batch, answer });
+    }
+
+    #[inline]
+    fn enqueue(&mut self, incoming: Incoming) {
+        if self.raft.holds_clients() {
+            let bytes = self.held_bytes + incoming.cost();
+            if bytes > self.limits.uncommitted_bytes_max && self.held_bytes > 0 {
+                sometimes!(held_full);
+                let what = "too many proposals wait for a new leader of this shard";
+                return incoming.refuse(ProposeError::Overloaded(what));
+            }
+            sometimes!(proposal_held);
+            self.held_bytes = bytes;
+        } else if self.raft.role() != Role::Leader {
+            return incoming.refuse(self.not_leader());
+        }
+        self.incoming.push(incoming);
+    }
+
+    /// Takes an entry that changes nothing. If this turn has a proposal, the read is answered right after that proposal
+    /// and is not logged. It is as fresh as an entry would be, because no follower has seen the proposal yet.
+    pub(crate) fn read_in_order(&mut self, payload: Bytes, answer: ProposeAnswer) {
+        let waiting = self.waiting.len() + self.incoming.len();
+        let is_small = payload.len() <= RIDER_BYTES_MAX;
+        if self.incoming.is_empty() || !is_small || waiting >= self.limits.queries_per_shard_max {
+            return self.propose(payload, None, answer);
+        }
+        self.incoming.push(Incoming::Read { payload, answer });
+    }
+
+    /// Whether this turn has brought proposals.
+    pub(crate) fn has_incoming(&self) -> bool {
+        !self.incoming.is_empty()
+    }
+
+    /// Refuses the proposals of this turn. With `keep_freeing`, those that free space are kept.
+    pub(crate) fn refuse_incoming(
+        &mut self,
+        error: &ProposeError,
+        keep_freeing: bool,
+        counters: &mut CoreCounters,
+    ) {
+        self.held_bytes = 0;
+        for incoming in std::mem::take(&mut self.incoming) {
+            if keep_freeing && incoming.frees_space(&self.machine) {
+                sometimes!(relief_admitted);
+                self.held_bytes += incoming.cost();
+                self.incoming.push(incoming);
+            } else {
+                counters.refused += u64::from(!incoming.is_read());
+                incoming.refuse(error.clone());
+            }
+        }
+    }
+
+    /// Appends the proposals of this turn to the log, and refuses those that do not fit.
+    pub(super) fn submit_proposals(&mut self, counters: &mut CoreCounters) {
+        let admitted = self.raft.admit(self.incoming.iter().map(Incoming::cost));
+        if let Some(refusal) = admitted.refusal {
+            let error = match refusal {
+                Refusal::UncommittedLimit => {
+                    ProposeError::Overloaded("too many uncommitted bytes in this shard")
+                }
+                Refusal::Transferring { .. } => {
+                    ProposeError::Overloaded("leadership of this shard is being handed over")
+                }
+                Refusal::NotLeader { .. } => self.not_leader(),
+            };
+            for refused in self.incoming.drain(admitted.accepted..) {
+                counters.refused += 1;
+                refused.refuse(error.clone());
+            }
+        }
+        if admitted.accepted == 0 {
+            return;
+        }
+        self.drop_replaced(admitted.first);
+        let mut buffer = self.scratch.proposals.borrow_mut();
+        let mut merger = Merger { buffer: &mut buffer, count: 0, runs: SmallVec::new() };
+        let mut position = Position { term: admitted.term, index: admitted.first.prev() };
+        for incoming in self.incoming.drain(..) {
+            let answer = match incoming {
+                Incoming::Proposal { payload, accepted, answer } => {
+                    position.index = position.index.next();
+                    if let Some(accepted) = accepted {
+                        let _ = accepted.send(Ok(position));
+                    }
+                    if admitted.accepted > 1 && payload.len() < GATHER_BYTES_MIN {
+                        merger.copy(&payload);
+                    } else {
+                        merger.push(payload.into());
+                    }
+                    Answer::Proposal(answer)
+                }
+                Incoming::Batch { batch: SealedBatch { commands, replies }, answer } => {
+                    let first = position.index.next();
+                    position.index = LogIndex(position.index.0 + commands.len() as u64);
+                    merger.push(commands);
+                    let has_layers = !self.machine.layers().is_empty();
+                    Answer::Batch(PendingBatch::new(first, replies, has_layers, answer))
+                }
+                Incoming::Read { payload, answer } => {
+                    sometimes!(read_rode);
+                    Answer::Read(payload, answer)
+                }
+            };
+            self.waiting.push_back(Waiting { position, answer });
+        }
+        merger.end_run();
+        counters.proposals += position.index.next().0 - admitted.first.0;
+        self.raft.propose(merger.runs.into_iter(), &mut self.ready);
+    }
+}
+
+/// Collects the payloads of a turn, in order, in as few runs as possible.
+struct Merger<'a> {
+    /// Holds the run that is being packed. All shards of a core cut their runs from it.
+    buffer: &'a mut BytesMut,
+    count: u32,
+    runs: SmallVec<[Payloads; 2]>,
+}
+
+impl Merger<'_> {
+    /// Adds a small payload to the run that is being packed.
+    #[inline]
+    fn copy(&mut self, payload: &[u8]) {
+        if self.buffer.capacity() - self.buffer.len() < LENGTH_BYTES + payload.len() {
+            self.end_run();
+            *self.buffer = BytesMut::with_capacity(MERGE_BUFFER_BYTES);
+        }
+        payloads::pack(payload, self.buffer);
+        self.count += 1;
+    }
+
+    /// Adds payloads without copying them.
+    fn push(&mut self, payloads: Payloads) {
+        self.end_run();
+        self.runs.push(payloads);
+    }
+
+    fn end_run(&mut self) {
+        if self.count > 0 {
+            let count = std::mem::take(&mut self.count);
+            self.runs.push(Payloads::from_valid(count, self.buffer.split().freeze()));
+        }
+    }
+}

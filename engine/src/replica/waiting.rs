@@ -1,0 +1,255 @@
+//! Requests that are in a replica's log and wait for their outcome.
+//!
+//! When leadership is lost, their entries may still be committed by the next leader, so they keep waiting for a bounded
+//! time. If an entry is applied, its request gets the result. If another entry is applied in its place, the request is
+//! known to be lost and may be sent again. If neither happens, or this replica leads again without the entry, the client
+//! is told that the outcome is unknown.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_channel::oneshot;
+
+use super::{ChangeAnswer, ProposeAnswer, Replica};
+use crate::client::command::{Committed, Position};
+use crate::layers::stack;
+use crate::limits::BATCH_REPLY_BYTES_MAX;
+use crate::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::raft::Role;
+use crate::state_machine::machine::{Unanswered, take_reply};
+use crate::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, Term};
+
+pub(crate) type BatchAnswer = oneshot::Sender<Result<CommittedBatch, BatchError>>;
+
+pub(super) struct Waiting {
+    /// The last entry of the request.
+    pub(super) position: Position,
+    pub(super) answer: Answer,
+}
+
+pub(super) enum Answer {
+    Proposal(ProposeAnswer),
+    Batch(Box<PendingBatch>),
+    Change(ChangeAnswer),
+    /// A read that is answered after the entry is applied, and before the next one is.
+    Read(Bytes, ProposeAnswer),
+}
+
+/// The progress of a batch.
+pub(super) struct PendingBatch {
+    first: LogIndex,
+    /// Commands that are known to be applied.
+    applied: usize,
+    wanted: Replies,
+    /// The machine has layers, whose replies show whether they dropped a command.
+    has_layers: bool,
+    dropped: Option<(usize, &'static str)>,
+    replies: BytesMut,
+    reply_count: u32,
+    answer: BatchAnswer,
+}
+
+impl PendingBatch {
+    pub(super) fn new(
+        first: LogIndex,
+        wanted: Replies,
+        has_layers: bool,
+        answer: BatchAnswer,
+    ) -> Box<Self> {
+        let (replies, dropped) = (BytesMut::new(), None);
+        Box::new(Self {
+            first,
+            applied: 0,
+            wanted,
+            has_layers,
+            dropped,
+            replies,
+            reply_count: 0,
+            answer,
+        })
+    }
+
+    /// Returns the first entry whose reply is needed, which is beyond `last` if there is none.
+    fn first_reply(&self, last: LogIndex) -> LogIndex {
+        match self.wanted {
+            Replies::None if !self.has_layers => last.next(),
+            Replies::None | Replies::All => self.first,
+            Replies::Last => last,
+        }
+    }
+
+    /// Keeps the reply to the command that was just applied, if it is wanted and fits.
+    fn keep(&mut self, reply: &[u8]) {
+        let is_next = match self.wanted {
+            Replies::None => false,
+            Replies::All => self.reply_count as usize + 1 == self.applied,
+            Replies::Last => true,
+        };
+        if is_next && self.replies.len() + LENGTH_BYTES + reply.len() <= BATCH_REPLY_BYTES_MAX {
+            payloads::pack(reply, &mut self.replies);
+            self.reply_count += 1;
+        }
+    }
+
+    /// Sends the outcome. `cause` applies to the commands that are not known to be applied.
+    fn finish(self, term: Term, cause: Option<ProposeError>) {
+        let replies = Payloads::from_valid(self.reply_count, self.replies.freeze());
+        let applied = CommittedBatch::new(term, self.first, self.applied, replies);
+        let _ = self.answer.send(match (cause, self.dropped) {
+            (None, None) => Ok(applied),
+            (None, Some((position, reason))) => {
+                Err(BatchError::Rejected { position, reason: reason.to_owned() })
+            }
+            (Some(cause), _) if applied.count == 0 => Err(BatchError::Failed(cause)),
+            (Some(cause), _) => {
+                sometimes!(batch_interrupted);
+                Err(BatchError::Interrupted { applied, cause })
+            }
+        });
+    }
+}
+
+impl Waiting {
+    /// Returns the first entry of the request.
+    fn first(&self) -> LogIndex {
+        match &self.answer {
+            Answer::Batch(batch) => batch.first,
+            _ => self.position.index,
+        }
+    }
+
+    pub(super) fn read(&self) -> Option<&Bytes> {
+        match &self.answer {
+            Answer::Read(payload, _) => Some(payload),
+            _ => None,
+        }
+    }
+
+    pub(super) fn fail(self, error: ProposeError) {
+        match self.answer {
+            Answer::Proposal(answer) | Answer::Read(_, answer) => drop(answer.send(Err(error))),
+            Answer::Batch(batch) => batch.finish(self.position.term, Some(error)),
+            Answer::Change(answer) => drop(answer.send(Err(error.into()))),
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the last index up to which entries can be applied without replies and without answering anything in
+    /// between.
+    #[inline]
+    pub(super) fn unanswered_until(&self) -> LogIndex {
+        let Some(Waiting { position, answer }) = self.waiting.front() else {
+            return LogIndex(u64::MAX);
+        };
+        match answer {
+            Answer::Batch(batch) => batch.first_reply(position.index).prev(),
+            _ => position.index.prev(),
+        }
+    }
+
+    /// Answers the requests that end with the entry at `applied`, which was just applied. `payload` and `reply` are those
+    /// of that entry. They are not used if it was applied unanswered.
+    #[inline]
+    pub(super) fn settle(&mut self, applied: Position, payload: &[u8], reply: &mut BytesMut) {
+        let Position { term, index } = applied;
+        while let Some(next) = self.waiting.front_mut().filter(|next| next.first() <= index) {
+            let last = next.position.index;
+            let is_ours = next.position.term == term && last >= index;
+            if let (true, Answer::Batch(batch)) = (is_ours, &mut next.answer) {
+                batch.applied = (index.next().0 - batch.first.0) as usize;
+                if batch.first_reply(last) <= index {
+                    if let Some(layer) = stack::dropped_by(self.machine.layers(), payload, reply) {
+                        batch.dropped.get_or_insert((batch.applied - 1, stack::why_dropped(layer)));
+                    }
+                    batch.keep(reply);
+                }
+                reply.clear();
+                if index < last {
+                    break;
+                }
+            }
+            let Some(next) = self.waiting.pop_front() else { break };
+            if !is_ours {
+                sometimes!(proposal_replaced);
+                next.fail(self.not_leader());
+                continue;
+            }
+            let committed = |reply| Committed { term, index, reply };
+            match next.answer {
+                Answer::Proposal(answer) => {
+                    drop(answer.send(self.reply(payload, reply).map(committed)))
+                }
+                Answer::Read(read, answer) => {
+                    drop(answer.send(self.read(&read, reply).map(committed)))
+                }
+                Answer::Batch(batch) => batch.finish(term, None),
+                Answer::Change(answer) => drop(answer.send(Ok(applied))),
+            }
+        }
+        reply.clear();
+    }
+
+    /// Takes the reply to `payload` out of `scratch`.
+    #[inline]
+    fn reply(&self, payload: &[u8], scratch: &mut BytesMut) -> Result<Bytes, ProposeError> {
+        let Some(layer) = stack::dropped_by(self.machine.layers(), payload, scratch) else {
+            return Ok(take_reply(scratch));
+        };
+        scratch.clear();
+        Err(ProposeError::rejected(self.id, stack::why_dropped(layer)))
+    }
+
+    /// Answers a read from the current state.
+    fn read(&self, payload: &Bytes, scratch: &mut BytesMut) -> Result<Bytes, ProposeError> {
+        let shard = self.id;
+        let Err(error) = self.machine.read(payload, scratch) else {
+            return self.reply(payload, scratch);
+        };
+        scratch.clear();
+        Err(match error {
+            Unanswered::Panicked(why) => ProposeError::rejected(shard, &why),
+            Unanswered::Stopped(_) => ProposeError::OutcomeUnknown { shard },
+        })
+    }
+
+    /// Ends the requests that a snapshot at `index` covers. It does not show whether their entries were committed.
+    pub(super) fn drop_restored(&mut self, index: LogIndex) {
+        while self.waiting.front().is_some_and(|next| next.first() <= index)
+            && let Some(covered) = self.waiting.pop_front()
+        {
+            covered.fail(ProposeError::OutcomeUnknown { shard: self.id });
+        }
+    }
+
+    /// Ends the requests of an earlier leadership that a truncation has cut. A copy may live on in another log.
+    pub(super) fn drop_replaced(&mut self, first: LogIndex) {
+        while self.waiting.back().is_some_and(|last| last.position.index >= first)
+            && let Some(replaced) = self.waiting.pop_back()
+        {
+            sometimes!(proposal_cut);
+            replaced.fail(ProposeError::OutcomeUnknown { shard: self.id });
+        }
+    }
+
+    /// Bounds how long proposals of a lost leadership wait for their outcome. A replica that leads again commits what is in
+    /// its log, but requests whose entries another leader has cut meanwhile would wait for ever.
+    pub(crate) fn give_up_on_lost(&mut self, now: Duration, timeout: Duration) {
+        if self.waiting.is_empty() || self.raft.role() == Role::Leader {
+            self.give_up_at = None;
+            while let Some(Waiting { position, .. }) = self.waiting.back()
+                && self.raft.log().term_at(position.index) != Some(position.term)
+            {
+                self.drop_replaced(position.index);
+            }
+            return;
+        }
+        let give_up_at = *self.give_up_at.get_or_insert(now + timeout);
+        if now >= give_up_at {
+            sometimes!(proposals_given_up);
+            self.give_up_at = None;
+            let error = ProposeError::OutcomeUnknown { shard: self.id };
+            self.waiting.drain(..).for_each(|waiting| waiting.fail(error.clone()));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The body of a bundle: the appends, heartbeats and replies of many shards in one frame.
+//!
+//! ```text
+//! bundle  = message ...
+//! message = type u8 | shard u32 | body            a body is that of the frame of the same type, except:
+//! append  = term | previous index | previous term | commit | runs u32 | line ... | buffer ...
+//! line    = term u64 | entry kind u8 | entries u32 | bytes u32
+//! ```
+//! The buffer of a run of one is its payload, and that of a longer run is its [packed](crate::payloads) payloads. The
+//! receiver checks the lengths, and logs the buffer as it is.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, TERM_MAX};
+use crate::payloads::Payloads;
+use crate::raft::{Append, EntryKind, EntryRun, Envelope, Message, Runs};
+use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, get_u64};
+use crate::transport::wire::header::Kind;
+use crate::{LogIndex, ShardId, Term};
+
+/// The first version with bundles.
+pub(crate) const BUNDLES_SINCE: u8 = 7;
+
+const MESSAGE_HEAD_BYTES: usize = 5;
+const APPEND_HEAD_BYTES: usize = MESSAGE_HEAD_BYTES + 36;
+const LINE_BYTES: usize = 17;
+
+/// Raft messages of any number of shards that arrived in one frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bundle(pub(crate) Vec<(ShardId, Envelope)>);
+
+impl Bundle {
+    /// Returns the messages in order, with the entries of appends unpacked.
+    pub fn into_messages(self) -> impl Iterator<Item = (ShardId, Message)> {
+        self.0.into_iter().map(|(shard, Envelope { mut message, runs })| {
+            message.attach(&runs);
+            (shard, message)
+        })
+    }
+
+    pub(super) fn decode(frame: &Bytes) -> Result<Self, Problem> {
+        let (mut messages, rest) = (Vec::new(), &mut &frame[..]);
+        loop {
+            let (kind, shard) = (get_u8(rest)?, ShardId(get_u32(rest)?));
+            let mut runs = Runs::new();
+            let message = match Kind::from_number(kind, BUNDLES_SINCE) {
+                Some(Kind::Append) => Message::Append(decode_append(frame, rest, &mut runs)?),
+                Some(Kind::AppendReply) => Message::AppendReply(body::decode_append_reply(rest)?),
+                Some(Kind::Heartbeat) => Message::Heartbeat(body::decode_heartbeat(rest)?),
+                Some(Kind::HeartbeatReply) => {
+                    Message::HeartbeatReply(body::decode_heartbeat_reply(rest)?)
+                }
+                _ => return Err(Problem("this type of message is not sent in bundles")),
+            };
+            if message.term().0 > TERM_MAX {
+                return Err(Problem::TERM);
+            }
+            messages.push((shard, Envelope { message, runs }));
+            if rest.is_empty() {
+                return Ok(Self(messages));
+            }
+        }
+    }
+}
+
+/// Returns true for the frequent messages, which are sent in bundles.
+pub(super) fn carries(message: &Message) -> bool {
+    use Message::{Append, AppendReply, Heartbeat, HeartbeatReply};
+    matches!(message, Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_))
+}
+
+/// Returns the bytes that an append of `runs` takes in a bundle.
+pub(super) fn append_bytes(runs: &[EntryRun]) -> usize {
+    APPEND_HEAD_BYTES + runs.iter().map(|run| LINE_BYTES + run.buffer().len()).sum::<usize>()
+}
+
+/// Writes a message except for the buffers of its runs, which follow it.
+pub(super) fn encode_head(
+    shard: ShardId,
+    message: &Message,
+    runs: &[EntryRun],
+    out: &mut BytesMut,
+) {
+    let mut head = [0; APPEND_HEAD_BYTES];
+    let mut fields = &mut head[..];
+    fields.put_u8(body::kind_of(message) as u8);
+    fields.put_u32_le(shard.0);
+    let Message::Append(append) = message else {
+        out.extend_from_slice(&head[..MESSAGE_HEAD_BYTES]);
+        return body::encode_fixed(BUNDLES_SINCE, message, out);
+    };
+    debug_assert!(append.entries.is_empty(), "the entries are in the runs");
+    for number in [append.term.0, append.prev_index.0, append.prev_term.0, append.commit.0] {
+        fields.put_u64_le(number);
+    }
+    fields.put_u32_le(runs.len() as u32); // the length of the frame is checked, and is far below
+    out.extend_from_slice(&head);
+    for run in runs {
+        let mut line = [0; LINE_BYTES];
+        let mut fields = &mut line[..];
+        fields.put_u64_le(run.term().0);
+        fields.put_u8(body::entry_kind_number(run.kind()));
+        fields.put_u32_le(run.len());
+        fields.put_u32_le(run.buffer().len() as u32);
+        out.extend_from_slice(&line);
+    }
+}
+
+/// `rest` is a part of `frame`.
+fn decode_append(frame: &Bytes, rest: &mut &[u8], runs: &mut Runs) -> Result<Append, Problem> {
+    let term = begun_term(rest)?;
+    let (prev_index, prev_term) = (LogIndex(get_u64(rest)?), Term(get_u64(rest)?));
+    let commit = LogIndex(get_u64(rest)?);
+    let table_bytes = get_u32(rest)? as usize * LINE_BYTES;
+    let table = rest.split_off(..table_bytes).ok_or(Problem::SHORT)?;
+    let mut last = prev_index;
+    for mut line in table.chunks_exact(LINE_BYTES) {
+        let (term, kind) = (Term(line.get_u64_le()), body::entry_kind(line.get_u8().into())?);
+        let (count, bytes) = (line.get_u32_le(), line.get_u32_le() as usize);
+        let buffer = frame.slice_ref(rest.split_off(..bytes).ok_or(Problem::SHORT)?);
+        if last.0.checked_add(count.into()).is_none_or(|last| last == u64::MAX) {
+            return Err(Problem("log indexes overflow"));
+        }
+        let run = match count {
+            0 => return Err(Problem("a run without entries")),
+            1 => body::checked_entry(term, last.next(), kind, buffer)?.into(),
+            _ => Payloads::from_packed(count, buffer, PAYLOAD_BYTES_MAX)
+                .filter(|it| kind == EntryKind::Normal && it.cost() <= RUN_COST_BYTES_MAX)
+                .map(|payloads| EntryRun::new(term, last.next(), payloads))
+                .ok_or(Problem("a run is too long, or its lengths do not add up"))?,
+        };
+        last = run.last();
+        runs.push(run);
+    }
+    Ok(Append { term, prev_index, prev_term, commit, entries: Vec::new() })
+}
