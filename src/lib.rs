@@ -88,7 +88,7 @@ mod wait;
 pub mod wal;
 
 pub use bytes;
-pub use client::{Client, ClientBuilder, ClientError};
+pub use client::{Client, ClientBuilder, ClientError, Producer, ProducerError};
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub use client::{ClientEnv, LocalClient};

@@ -62,6 +62,40 @@ pub const CLIENT_REQUESTS_PER_SHARD_MAX: usize = 512;
 /// Bytes that may wait for one connection of a client before further requests back off.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 16 << 20;
 
+/// Size of the ordered proposals that a client has in flight to one shard; further ones wait in its queue.
+pub const CLIENT_ORDERED_BYTES_MAX: usize = 8 << 20;
+
+/// Interval at which a client checks whether an upgrade has finished, so that it can send ordered entries.
+pub const CLIENT_UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Default number of unacknowledged commands of a [`Producer`](crate::Producer).
+pub const PRODUCER_IN_FLIGHT: usize = 64 << 10;
+
+/// Size of the unacknowledged commands at which a producer waits, with 4 bytes for each.
+pub const PRODUCER_BYTES_MAX: usize = 8 << 20;
+
+/// Commands at which a batch of a producer is full.
+pub const PRODUCER_BATCH_COMMANDS: usize = 16 << 10;
+
+/// Size at which a batch of a producer is full.
+pub const PRODUCER_BATCH_BYTES: usize = 512 << 10;
+
+// A full batch has room for one more command of any size, and for the session header of each.
+const _: () = assert!(
+    PRODUCER_BATCH_BYTES + crate::PAYLOAD_BYTES_MAX + 32 * PRODUCER_BATCH_COMMANDS
+        <= crate::BATCH_BYTES_MAX
+        && PRODUCER_BATCH_COMMANDS <= crate::BATCH_COMMANDS_MAX
+);
+
+/// Batches that a producer has in flight.
+pub const PRODUCER_BATCHES_MAX: usize = 16;
+
+/// A batch is small if this many of its size would not fill the producer's window.
+pub const PRODUCER_BATCHES_PER_WINDOW: usize = 4;
+
+/// Batches in flight from which on a producer lets a small batch grow, unless its caller waits.
+pub const PRODUCER_SMALL_BATCHES_MAX: usize = 2;
+
 /// Shortest pause between two attempts of a client.
 pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 

@@ -44,6 +44,12 @@ pub const REMOTE_REQUESTS_MAX: usize = 1024;
 /// Queries of one remote client in a core. Fewer, because small queries often have large replies.
 pub const REMOTE_QUERIES_MAX: usize = 64;
 
+/// Size of the batches of one remote client in a core. No further request is read once it is reached.
+pub const REMOTE_BATCH_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
+
+/// Batches of one remote client in a core that ask for all replies. Each may get [`BATCH_REPLY_BYTES_MAX`].
+pub const REMOTE_ANSWERED_BATCHES_MAX: usize = 32;
+
 /// Largest reply that is sent to a remote client.
 pub const REMOTE_REPLY_BYTES_MAX: usize = 16 << 20;
 
@@ -554,6 +560,9 @@ pub const SESSION_IDLE_TIMEOUT_MS: u64 = 60 * 60 * 1000;
 
 /// Idle sessions that are freed with one entry: some ten microseconds.
 pub const SESSIONS_SWEPT_MAX: usize = 64;
+
+/// Entries that sessions check ahead and pass on as one run. The check is wasted for those that do not fit into the turn.
+pub const SESSION_RUN_ENTRIES_MAX: usize = 1024;
 
 /// How often the clock of the sessions is moved within their timeout: one is kept for up to a tenth longer, and may
 /// cost that many small entries.

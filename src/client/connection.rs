@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::task::Poll;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::BytesMut;
 use coracle_engine::env::{StreamReader, StreamWriter};
-use coracle_engine::limits::{CONNECT_TIMEOUT, RECEIVE_CHUNK_BYTES, SILENCE_TIMEOUTS};
-use coracle_engine::wire::client::{Cause, Description, Request, Response};
+use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read};
 use coracle_engine::wire::is_tls;
 use futures_channel::oneshot;
+use futures_util::FutureExt;
 use futures_util::future::try_join3;
 use futures_util::task::AtomicWaker;
 
@@ -32,7 +34,7 @@ pub(super) struct Connection<E: ClientEnv> {
     unsent: RefCell<BytesMut>,
     sender: AtomicWaker,
     last_id: Cell<u64>,
-    waiting: RefCell<HashMap<u64, oneshot::Sender<Response>>>,
+    waiting: RefCell<HashMap<u64, oneshot::Sender<AnyResponse>>>,
     /// Heartbeats since the core last sent a byte. Unlike a clock, this does not run on while the process is paused.
     unanswered: Cell<u32>,
     /// The reason why it has ended.
@@ -57,8 +59,8 @@ impl<E: ClientEnv> Connection<E> {
         let greeted =
             before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer)).await;
         let peer = match greeted.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(Response::Description(peer)) => peer,
-            Ok(Response::Failed { text, .. }) => return Err(io::Error::other(text)),
+            Ok(AnyResponse::Basic(Response::Description(peer))) => peer,
+            Ok(AnyResponse::Basic(Response::Failed { text, .. })) => return Err(io::Error::other(text)),
             Ok(_) => return Err(io::Error::other("unexpected response to the greeting")),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => {
@@ -85,31 +87,44 @@ impl<E: ClientEnv> Connection<E> {
     }
 
     /// Sends a request and waits for its response. Failures of the connection come as responses, too.
-    pub(super) async fn call(&self, request: &Request, deadline: Instant) -> Response {
-        let failed =
-            |cause, text: &str| Response::Failed { cause, leader: None, text: text.to_owned() };
+    pub(super) async fn call(&self, request: &AnyRequest, deadline: Instant) -> AnyResponse {
+        let mut call = self.start(request);
+        if let Call::Refused(response) = call {
+            return response.expect("it was not polled");
+        }
+        let response = before(&self.env, deadline, &mut call).await;
+        response.flatten().unwrap_or_else(|| self.abandon(&call))
+    }
+
+    /// Sends a request after all earlier ones.
+    pub(super) fn start(&self, request: &AnyRequest) -> Call {
         if let Some(reason) = &*self.ended.borrow() {
-            return failed(Cause::Elsewhere, reason);
+            return Call::Refused(Some(failed(Cause::Elsewhere, reason)));
         }
         if self.unsent.borrow().len() > CLIENT_UNSENT_BYTES_MAX {
-            return failed(Cause::Overloaded, "it does not keep up with the requests");
+            let text = "it does not keep up with the requests";
+            return Call::Refused(Some(failed(Cause::Overloaded, text)));
         }
-        let id = self.last_id.get() + 1;
-        self.last_id.set(id);
+        self.last_id.set(self.last_id.get() + 1);
+        let id = request.id(self.last_id.get());
         let (answer, response) = oneshot::channel();
         self.waiting.borrow_mut().insert(id, answer);
         self.push(id, request);
-        if let Some(Ok(response)) = before(&self.env, deadline, response).await {
-            return response;
+        Call::Sent(id, response)
+    }
+
+    /// Stops waiting for a response, and returns the failure that stands in for it.
+    pub(super) fn abandon(&self, call: &Call) -> AnyResponse {
+        if let Call::Sent(id, _) = call {
+            self.waiting.borrow_mut().remove(id);
         }
-        self.waiting.borrow_mut().remove(&id);
         failed(
             Cause::OutcomeUnknown,
             self.ended.borrow().as_deref().unwrap_or("no response in time"),
         )
     }
 
-    fn push(&self, id: u64, request: &Request) {
+    fn push(&self, id: u64, request: &AnyRequest) {
         request.encode(id, &mut self.unsent.borrow_mut());
         self.sender.wake();
     }
@@ -144,7 +159,7 @@ impl<E: ClientEnv> Connection<E> {
         let mut received = BytesMut::new();
         loop {
             match next_response(&mut reader, &mut received, || self.unanswered.set(0)).await? {
-                (DESCRIBE, Response::Description(peer)) => {
+                (DESCRIBE, AnyResponse::Basic(Response::Description(peer))) => {
                     learn(&peer).map_err(io::Error::other)?
                 }
                 (id, response) => {
@@ -162,15 +177,43 @@ impl<E: ClientEnv> Connection<E> {
             if self.unanswered.replace(self.unanswered.get() + 1) >= SILENCE_TIMEOUTS {
                 return Err(io::Error::other("the node is silent"));
             }
-            self.push(DESCRIBE, &Request::Describe);
+            self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
         }
     }
+}
+
+/// A request on a connection. It resolves to the response, or to `None` if the connection ends first.
+pub(super) enum Call {
+    Sent(u64, oneshot::Receiver<AnyResponse>),
+    Refused(Option<AnyResponse>),
+}
+
+impl Call {
+    pub(super) fn is_refused(&self) -> bool {
+        matches!(self, Self::Refused(_))
+    }
+}
+
+impl Future for Call {
+    type Output = Option<AnyResponse>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut *self {
+            Self::Sent(_, response) => response.poll_unpin(cx).map(Result::ok),
+            Self::Refused(response) => Poll::Ready(response.take()),
+        }
+    }
+}
+
+/// Returns a failure that the client has noticed itself, in the form of a response.
+pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
+    AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
 }
 
 async fn greet(
     reader: &mut impl StreamReader,
     writer: &mut impl StreamWriter,
-) -> io::Result<Response> {
+) -> io::Result<AnyResponse> {
     let mut greeting = BytesMut::new();
     Request::Describe.encode(DESCRIBE, &mut greeting);
     writer.write_all(&mut vec![greeting.freeze()]).await?;
@@ -181,7 +224,7 @@ async fn next_response(
     reader: &mut impl StreamReader,
     received: &mut BytesMut,
     on_bytes: impl Fn(),
-) -> io::Result<(u64, Response)> {
+) -> io::Result<(u64, AnyResponse)> {
     loop {
         if is_tls(received) {
             return Err(io::Error::new(
@@ -189,10 +232,10 @@ async fn next_response(
                 "this port requires TLS: give the client a certificate",
             ));
         }
-        if let Some(response) = Response::decode(received).map_err(io::Error::other)? {
+        if let Some(response) = AnyResponse::decode(received).map_err(io::Error::other)? {
             return Ok(response);
         }
-        received.reserve(RECEIVE_CHUNK_BYTES);
+        reserve_for_read(received);
         if reader.read(received).await? == 0 {
             return Err(io::Error::other("closed by the node"));
         }

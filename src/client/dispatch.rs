@@ -3,66 +3,86 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::time::Instant;
 
+use bytes::Bytes;
 use coracle_engine::ShardId;
 use futures_channel::mpsc;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 
 use super::env::ClientEnv;
+use super::once::{self, Proposal};
 use super::router::{Route, Router};
-use super::session::SessionPool;
-use super::{Job, Kind};
-use crate::limits::{CLIENT_CLOSE_TIMEOUT, CLIENT_REQUESTS_PER_SHARD_MAX};
+use super::{Job, Kind, Permit, Request, producer};
+use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
-    sessions: SessionPool,
-    queue: RefCell<VecDeque<Job>>,
+    /// Requests that have no order, with their deadlines.
+    queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
 }
 
-/// Runs until all handles of the client are dropped and their jobs are finished.
+/// Runs until all handles of the client and its producers are dropped, and their jobs are finished.
 pub(super) async fn run<E: ClientEnv>(
     router: Rc<Router<E>>,
     mut jobs: mpsc::UnboundedReceiver<Job>,
 ) {
     let mut shards: BTreeMap<ShardId, Rc<Shard<E>>> = BTreeMap::new();
-    // Each worker holds a sender, and sends nothing: the channel ends with the last of them.
+    let mut ordered: BTreeMap<ShardId, mpsc::UnboundedSender<Proposal>> = BTreeMap::new();
+    // Each task holds a sender, and sends nothing: the channel ends with the last of them.
     let (working, mut finished) = mpsc::channel::<()>(0);
-    while let Some(job) = jobs.next().await {
-        let shard = shards.entry(job.shard).or_insert_with(|| {
-            Rc::new(Shard {
-                route: Route::new(router.clone(), job.shard),
-                sessions: SessionPool::default(),
-                queue: RefCell::default(),
-                workers: Cell::new(0),
-            })
+    while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
+        let shard = shards.entry(id).or_insert_with(|| {
+            let route = Route::new(router.clone(), id);
+            Rc::new(Shard { route, queue: RefCell::default(), workers: Cell::new(0) })
         });
-        shard.queue.borrow_mut().push_back(job);
-        if shard.workers.get() < CLIENT_REQUESTS_PER_SHARD_MAX {
-            shard.workers.set(shard.workers.get() + 1);
-            router.env().spawn(work(shard.clone(), working.clone()));
+        match kind {
+            Kind::Unordered(request) => {
+                shard.queue.borrow_mut().push_back((request, payload, deadline, permit));
+                if shard.workers.get() < CLIENT_REQUESTS_PER_SHARD_MAX {
+                    shard.workers.set(shard.workers.get() + 1);
+                    router.env().spawn(work(shard.clone(), working.clone()));
+                }
+            }
+            Kind::ProposeOnce(answer) => {
+                let calls = ordered.entry(id).or_insert_with(|| {
+                    let ((sender, calls), shard, working) = (mpsc::unbounded(), shard.clone(), working.clone());
+                    router.env().spawn(async move {
+                        once::run(&shard.route, calls).await;
+                        drop(working);
+                    });
+                    sender
+                });
+                if let Some(proposal) = Proposal::new(payload, deadline, answer, permit) {
+                    drop(calls.unbounded_send(proposal));
+                }
+            }
+            Kind::Produce(outlet, timeout) => {
+                let (shard, working) = (shard.clone(), working.clone());
+                router.env().spawn(async move {
+                    producer::deliver(&shard.route, outlet, timeout).await;
+                    drop((working, permit));
+                });
+            }
         }
     }
-    drop(working);
+    drop((working, ordered));
     finished.next().await;
-    let deadline = router.env().instant() + CLIENT_CLOSE_TIMEOUT;
-    join_all(shards.values().map(|shard| shard.sessions.close(&shard.route, deadline))).await;
 }
 
 async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
-    let Shard { route, sessions, queue, workers } = &*shard;
+    let Shard { route, queue, workers } = &*shard;
     let next = || queue.borrow_mut().pop_front();
-    while let Some(Job { payload, deadline, kind, _permit, .. }) = next() {
+    while let Some((request, payload, deadline, _permit)) = next() {
         // The caller may have lost interest in the answer.
-        match kind {
-            Kind::Propose(answer) => drop(answer.send(route.propose(payload, deadline).await)),
-            Kind::ProposeOnce(answer) => {
-                drop(answer.send(sessions.propose(route, &payload, deadline).await));
+        match request {
+            Request::Propose(answer) => drop(answer.send(route.propose(payload, deadline).await)),
+            Request::Batch(batch, answer) => {
+                drop(answer.send(route.propose_batch(batch, deadline).await));
             }
-            Kind::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
-            Kind::Query(consistency, answer) => {
+            Request::Layers(answer) => drop(answer.send(route.layers(deadline).await)),
+            Request::Query(consistency, answer) => {
                 drop(answer.send(route.query(payload, consistency, deadline).await));
             }
         }

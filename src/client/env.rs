@@ -2,10 +2,12 @@
 
 use std::io;
 use std::pin::pin;
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use coracle_engine::env::Env;
-use futures_util::future::{Either, select};
+use futures_util::FutureExt;
+use futures_util::future::{Either, LocalBoxFuture, select};
 
 use crate::runtime::{self, GlommioEnv};
 
@@ -42,5 +44,31 @@ pub(super) async fn before<T>(
     match select(pin!(work), pin!(env.sleep(left))).await {
         Either::Left((result, _)) => Some(result),
         Either::Right(_) => None,
+    }
+}
+
+/// A timer for a deadline that keeps moving back. It is set again only when it has run out.
+pub(super) struct Alarm<E> {
+    env: E,
+    timer: Option<(Instant, LocalBoxFuture<'static, ()>)>,
+}
+
+impl<E: ClientEnv> Alarm<E> {
+    pub(super) fn new(env: E) -> Self {
+        Self { env, timer: None }
+    }
+
+    pub(super) fn poll_until(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        loop {
+            if let Some((_, timer)) = self.timer.as_mut().filter(|(end, _)| *end <= deadline) {
+                ready!(timer.poll_unpin(cx));
+            }
+            self.timer = None;
+            let (env, left) = (self.env.clone(), deadline.saturating_duration_since(self.env.instant()));
+            if left.is_zero() {
+                return Poll::Ready(());
+            }
+            self.timer = Some((deadline, async move { env.sleep(left).await }.boxed_local()));
+        }
     }
 }

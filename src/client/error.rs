@@ -63,6 +63,12 @@ pub enum ClientError {
     /// The shard keeps serving, and repeating the request does not help.
     #[error("{0}")]
     Rejected(String),
+    /// Batches and producers need a cluster in which no node runs an older release. Nothing was proposed.
+    #[error(
+        "batches and producers need all nodes to run this release: finish the upgrade of the cluster, or use \
+         `propose` and `propose_once` until then"
+    )]
+    UpgradeUnfinished,
 }
 
 impl ClientError {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::session::Answer;
+use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 
 use super::env::ClientEnv;
-use super::{Client, ClientError, Kind, THREAD_ENDED, run};
+use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
 
 /// A [`Client`] whose tasks, clock and network are those of `E`.
 pub struct LocalClient<E> {
@@ -31,12 +31,26 @@ impl<E: ClientEnv> LocalClient<E> {
 
     /// As [`Client::propose`].
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ClientError> {
-        self.client.submit_at(self.env.instant(), shard, payload, Kind::Propose)
+        self.client.submit_at(self.env.instant(), shard, payload, Kind::propose)
     }
 
     /// As [`Client::propose_once`].
     pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
         self.client.submit_at(self.env.instant(), shard, payload, Kind::ProposeOnce)
+    }
+
+    /// As [`Client::propose_batch`].
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError<ClientError>> {
+        self.client.propose_batch_at(self.env.instant(), shard, batch)
+    }
+
+    /// As [`Client::producer`].
+    pub fn producer(&self, shard: ShardId) -> Producer {
+        self.client.producer(shard)
     }
 
     /// As [`Client::query`].
@@ -46,7 +60,7 @@ impl<E: ClientEnv> LocalClient<E> {
         request: Bytes,
         consistency: Consistency,
     ) -> Pending<Bytes, ClientError> {
-        let kind = |answer| Kind::Query(consistency, answer);
+        let kind = |answer| Kind::query(consistency, answer);
         self.client.submit_at(self.env.instant(), shard, request, kind)
     }
 }

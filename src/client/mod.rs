@@ -1,8 +1,8 @@
 //! [`Client`]: proposals and queries from any process, carried to the core that leads the shard.
 //!
 //! A client has one thread. Callers reach it through a bounded queue, and get a [`Pending`] back. On the thread,
-//! `dispatch` runs the requests of each shard, `session` makes proposals safe to repeat, `router` chooses nodes and
-//! retries, and each `connection` talks to one core.
+//! `dispatch` runs the requests of each shard, `router` chooses nodes and retries, and each `connection` talks to one
+//! core. `once` and `producer` send ordered proposals through a `pipeline`, each in a `session`.
 
 mod connection;
 mod dispatch;
@@ -10,6 +10,9 @@ mod env;
 mod error;
 #[cfg(feature = "internals")]
 mod local;
+mod once;
+mod pipeline;
+mod producer;
 mod router;
 mod session;
 
@@ -18,17 +21,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::ShardId;
 use coracle_engine::core::{Committed, Consistency, Pending};
 use coracle_engine::limits::PAYLOAD_BYTES_MAX;
 use coracle_engine::origin::Origin;
 use coracle_engine::session::Answer;
+use coracle_engine::{Batch, BatchError, CommittedBatch, SealedBatch, ShardId};
 use futures_channel::{mpsc, oneshot};
 
 pub use self::env::ClientEnv;
 pub use self::error::ClientError;
 #[cfg(feature = "internals")]
 pub use self::local::LocalClient;
+use self::producer::Outlet;
+pub use self::producer::{Producer, ProducerError};
 use self::router::Router;
 use crate::config::host_port;
 use crate::limits::{
@@ -41,7 +46,9 @@ use crate::{runtime, slots};
 ///
 /// It learns members and leaders from the nodes, follows their changes, and retries a request for as long as that is safe
 /// and the [timeout](ClientBuilder::timeout) allows. Each call starts at once and returns a [`Pending`]: await it, or
-/// [`wait`](Pending::wait) on a plain thread. Requests that are in flight together may take effect in any order.
+/// [`wait`](Pending::wait) on a plain thread. Calls of [`propose_once`](Self::propose_once) to one shard keep their order,
+/// and so do the commands of a batch or a [`Producer`]. Other requests that are in flight together may take effect in any
+/// order.
 ///
 /// ```no_run
 /// use coracle::{Client, Consistency};
@@ -172,7 +179,7 @@ impl Client {
         shard: ShardId,
         payload: impl Into<Bytes>,
     ) -> Pending<Committed, ClientError> {
-        self.submit(shard, payload.into(), Kind::Propose)
+        self.submit(shard, payload.into(), Kind::propose)
     }
 
     /// Calls [`Client::propose`] for each payload. They share messages and durable writes.
@@ -187,8 +194,65 @@ impl Client {
         payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
     }
 
+    /// Proposes a [`Batch`] to `shard` as one request. Its commands get consecutive log indexes, and each is applied **at
+    /// most once**. Resolves when all are durable on a majority and applied on the leader.
+    ///
+    /// The batch is sent again only while none of it can be in the log. If the leader fails after a part of it, the rest
+    /// is not continued. Use a [`producer`](Self::producer) for that.
+    ///
+    /// # Errors
+    /// [`BatchError`], with the causes of [`Client::propose`] and [`ClientError::UpgradeUnfinished`].
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError<ClientError>> {
+        self.propose_batch_at(Instant::now(), shard, batch)
+    }
+
+    fn propose_batch_at(
+        &self,
+        now: Instant,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError<ClientError>> {
+        let bytes = batch.bytes();
+        let sealed = batch.seal().map_err(|error| {
+            error.map_cause(|cause| ClientError::Rejected(cause.to_string()))
+        });
+        let admit = |batch| Ok((batch, self.admit(shard, bytes).map_err(BatchError::Failed)?));
+        let (batch, permit) = match sealed.and_then(admit) {
+            Ok(admitted) => admitted,
+            Err(error) => return Pending::ready(Err(error)),
+        };
+        let gone = BatchError::Failed(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
+        let (answer, pending) = Pending::channel(gone);
+        let kind = Kind::Unordered(Request::Batch(batch, answer));
+        self.enqueue(now, shard, Bytes::new(), kind, permit);
+        pending
+    }
+
+    /// Creates a [`Producer`] for a shard whose state machine is wrapped in [`Sessions`](crate::Sessions). It opens its
+    /// session with the first command, and reports all errors from its own methods. It may outlive the client.
+    #[must_use]
+    pub fn producer(&self, shard: ShardId) -> Producer {
+        let (producer, outlet) = Producer::new();
+        match self.admit(shard, 0) {
+            Ok(permit) => {
+                let kind = Kind::Produce(outlet, self.timeout);
+                self.enqueue(Instant::now(), shard, Bytes::new(), kind, permit);
+            }
+            Err(error) => outlet.fail(error),
+        }
+        producer
+    }
+
     /// Proposes `payload` to a shard whose state machine is wrapped in [`Sessions`](crate::Sessions), and repeats it
     /// across failures until it is applied, **exactly once**. The client opens and renews sessions by itself.
+    ///
+    /// Calls to one shard are applied **in the order in which they were made**, through this client and its clones. A call
+    /// that fails does not hold later ones back, and is never applied after them. While the cluster has nodes of an
+    /// older release, the order holds only as long as no proposal has to be repeated.
     ///
     /// # Errors
     /// [`ClientError`]; [`ClientError::OutcomeUnknown`] only after the timeout, or if the shard has evicted the session
@@ -212,7 +276,7 @@ impl Client {
         request: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Pending<Bytes, ClientError> {
-        self.submit(shard, request.into(), |answer| Kind::Query(consistency, answer))
+        self.submit(shard, request.into(), |answer| Kind::query(consistency, answer))
     }
 
     /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the node that answers is too old
@@ -221,7 +285,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn layers(&self, shard: ShardId) -> Pending<Option<Vec<crate::Layer>>, ClientError> {
-        self.submit(shard, Bytes::new(), Kind::Layers)
+        self.submit(shard, Bytes::new(), |answer| Kind::Unordered(Request::Layers(answer)))
     }
 
     fn submit<T>(
@@ -240,21 +304,23 @@ impl Client {
         payload: Bytes,
         kind: impl FnOnce(Reply<T>) -> Kind,
     ) -> Pending<T, ClientError> {
-        let permit = match self.admit(shard, payload.len()) {
+        let admitted = match payload.len() {
+            bytes @ ..=PAYLOAD_BYTES_MAX => self.admit(shard, bytes),
+            bytes => Err(ClientError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX }),
+        };
+        let permit = match admitted {
             Ok(permit) => permit,
             Err(error) => return Pending::ready(Err(error)),
         };
         let (answer, pending) = Pending::channel(ClientError::OutcomeUnknown(THREAD_ENDED.into()));
-        let deadline = now + self.timeout;
-        // If the thread has ended, the job is dropped, and that completes `pending`.
-        drop(self.jobs.unbounded_send(Job {
-            shard,
-            payload,
-            deadline,
-            kind: kind(answer),
-            _permit: permit,
-        }));
+        self.enqueue(now, shard, payload, kind(answer), permit);
         pending
+    }
+
+    fn enqueue(&self, now: Instant, shard: ShardId, payload: Bytes, kind: Kind, permit: Permit) {
+        let deadline = now + self.timeout;
+        // If the thread has ended, the job is dropped, and that reports the failure to the caller.
+        drop(self.jobs.unbounded_send(Job { shard, payload, deadline, kind, permit }));
     }
 
     fn admit(&self, shard: ShardId, bytes: usize) -> Result<Permit, ClientError> {
@@ -263,9 +329,6 @@ impl Client {
         }
         if shard.0 >= self.shards {
             return Err(ClientError::UnknownShard { shard, shards: self.shards });
-        }
-        if bytes > PAYLOAD_BYTES_MAX {
-            return Err(ClientError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX });
         }
         let bytes = bytes + CLIENT_REQUEST_BYTES;
         let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -283,13 +346,32 @@ struct Job {
     payload: Bytes,
     deadline: Instant,
     kind: Kind,
-    _permit: Permit,
+    permit: Permit,
 }
 
 #[derive(Debug)]
 enum Kind {
-    Propose(Reply<Committed>),
+    Unordered(Request),
     ProposeOnce(Reply<Answer>),
+    /// Starts a producer with this timeout.
+    Produce(Outlet, Duration),
+}
+
+impl Kind {
+    fn propose(answer: Reply<Committed>) -> Self {
+        Self::Unordered(Request::Propose(answer))
+    }
+
+    fn query(consistency: Consistency, answer: Reply<Bytes>) -> Self {
+        Self::Unordered(Request::Query(consistency, answer))
+    }
+}
+
+/// A request that does not depend on others.
+#[derive(Debug)]
+enum Request {
+    Propose(Reply<Committed>),
+    Batch(SealedBatch, oneshot::Sender<Result<CommittedBatch, BatchError<ClientError>>>),
     Query(Consistency, Reply<Bytes>),
     Layers(Reply<Option<Vec<crate::Layer>>>),
 }

@@ -16,13 +16,13 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::members::MemberTable;
-use coracle_engine::wire::client::{Cause, Description, Request, Response};
-use coracle_engine::{CoreId, NodeId, ShardId};
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response};
+use coracle_engine::{BatchError, CommittedBatch, CoreId, NodeId, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, Shared, select_ok};
 
 use super::ClientError;
-use super::connection::Connection;
+use super::connection::{Connection, failed};
 use super::env::{ClientEnv, before};
 use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
 
@@ -40,12 +40,14 @@ pub(super) struct Router<E: ClientEnv> {
     /// The node that answered first; each route begins there.
     nearest: Cell<NodeId>,
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
+    /// The cluster that is known to take batches.
+    has_batches: Cell<Option<ClusterUuid>>,
 }
 
 impl<E: ClientEnv> Router<E> {
     pub(super) fn new(env: E, seeds: Vec<Address>) -> Rc<Self> {
-        let (identity, members, dials) = Default::default();
-        Rc::new(Self { env, seeds, identity, members, nearest: Cell::new(NodeId(0)), dials })
+        let (identity, members, dials, has_batches) = Default::default();
+        Rc::new(Self { env, seeds, identity, members, nearest: Cell::new(NodeId(0)), dials, has_batches })
     }
 
     pub(super) fn env(&self) -> &E {
@@ -196,7 +198,7 @@ impl<E: ClientEnv> Route<E> {
         &self,
         deadline: Instant,
     ) -> Result<Option<Vec<crate::Layer>>, ClientError> {
-        let response = self.call(None, &self.leader, &Request::Describe, deadline).await?;
+        let response = self.call(None, &self.leader, Request::Describe, deadline).await?;
         Ok(response.layers().and_then(|map| map.get(self.shard).map(<[_]>::to_vec)))
     }
 
@@ -223,7 +225,7 @@ impl<E: ClientEnv> Route<E> {
         deadline: Instant,
     ) -> Result<Committed, ClientError> {
         let request = Request::Propose(self.shard, payload);
-        match self.call(cluster, &self.leader, &request, deadline).await? {
+        match self.call(cluster, &self.leader, request, deadline).await? {
             Response::Committed(term, index, reply) => Ok(Committed { term, index, reply }),
             _ => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
         }
@@ -242,19 +244,109 @@ impl<E: ClientEnv> Route<E> {
             }
             Consistency::Stale => (&self.replica, Request::QueryReplica(self.shard, payload, None)),
         };
-        match self.call(None, target, &request, deadline).await? {
+        match self.call(None, target, request, deadline).await? {
             Response::Answer(reply) => Ok(reply),
             _ => Err(ClientError::Unavailable(MISMATCH.into())),
         }
+    }
+
+    /// Proposes a batch. It is sent again only if no part of it can be in the log.
+    pub(super) async fn propose_batch(
+        &self,
+        batch: SealedBatch,
+        deadline: Instant,
+    ) -> Result<CommittedBatch, BatchError<ClientError>> {
+        self.wait_for_batches(deadline).await.map_err(BatchError::Failed)?;
+        let request = AnyRequest::Batch(self.shard, batch);
+        match self.call_any(None, &self.leader, &request, deadline).await {
+            Ok(AnyResponse::Committed(applied)) => Ok(applied),
+            Ok(AnyResponse::Interrupted(applied, cause, text)) => {
+                let cause = match cause {
+                    Cause::OutcomeUnknown => ClientError::OutcomeUnknown(text.into()),
+                    _ => ClientError::Unavailable(text),
+                };
+                Err(BatchError::Interrupted { applied, cause })
+            }
+            Ok(AnyResponse::Dropped(position, reason)) => {
+                Err(BatchError::Rejected { position: position as usize, reason })
+            }
+            Ok(_) => Err(BatchError::Failed(ClientError::OutcomeUnknown(MISMATCH.into()))),
+            Err(error) => Err(BatchError::Failed(error)),
+        }
+    }
+
+    /// Returns whether all nodes take batches and ordered session entries, or `None` if the node that answers is too old
+    /// to know. Once true, it stays true for the cluster.
+    pub(super) async fn has_batches(&self, deadline: Instant) -> Result<Option<bool>, ClientError> {
+        if self.cluster().is_some() && self.router.has_batches.get() == self.cluster() {
+            return Ok(Some(true));
+        }
+        let response = self.call_any(None, &self.leader, &AnyRequest::IsUpgraded, deadline).await?;
+        if response.is_upgraded() == Some(true) {
+            self.router.has_batches.set(self.cluster());
+        }
+        Ok(response.is_upgraded())
+    }
+
+    /// Waits until [`has_batches`](Self::has_batches). The nodes need a moment to agree after the last one is upgraded.
+    pub(super) async fn wait_for_batches(&self, deadline: Instant) -> Result<(), ClientError> {
+        let (mut answer, mut backoff) = (self.has_batches(deadline).await?, Backoff::default());
+        while answer == Some(false) {
+            backoff.pause(self.env(), deadline).await;
+            answer = self.has_batches(deadline).await.unwrap_or(None);
+        }
+        answer.map(drop).ok_or(ClientError::UpgradeUnfinished)
+    }
+
+    /// Connects to the presumed leader, or to the next member that can be reached.
+    pub(super) async fn connect_to_leader(
+        &self,
+        deadline: Instant,
+    ) -> Result<Rc<Connection<E>>, ClientError> {
+        let mut backoff = Backoff::default();
+        loop {
+            let node = self.leader.node.get();
+            match before(self.env(), deadline, self.connection(&self.leader, node)).await {
+                None => return Err(self.unavailable()),
+                Some(Ok(connection)) if connection.is_open() => return Ok(connection),
+                Some(Ok(_)) => self.review_proposal(node, failed(Cause::Elsewhere, "connection lost")),
+                Some(Err(text)) => self.review_proposal(node, failed(Cause::Elsewhere, &text)),
+            }?;
+            backoff.pause(self.env(), deadline).await;
+        }
+    }
+
+    /// Calls [`review`](Self::review) for a proposal.
+    pub(super) fn review_proposal(
+        &self,
+        node: NodeId,
+        response: AnyResponse,
+    ) -> Result<Option<AnyResponse>, ClientError> {
+        self.review(&self.leader, node, response, true)
     }
 
     async fn call(
         &self,
         cluster: Option<ClusterUuid>,
         target: &Target<E>,
-        request: &Request,
+        request: Request,
         deadline: Instant,
     ) -> Result<Response, ClientError> {
+        let request = AnyRequest::Basic(request);
+        match self.call_any(cluster, target, &request, deadline).await? {
+            AnyResponse::Basic(response) => Ok(response),
+            _ if request.is_proposal() => Err(ClientError::OutcomeUnknown(MISMATCH.into())),
+            _ => Err(ClientError::Unavailable(MISMATCH.into())),
+        }
+    }
+
+    async fn call_any(
+        &self,
+        cluster: Option<ClusterUuid>,
+        target: &Target<E>,
+        request: &AnyRequest,
+        deadline: Instant,
+    ) -> Result<AnyResponse, ClientError> {
         let mut backoff = Backoff::default();
         loop {
             let node = target.node.get();
@@ -264,35 +356,46 @@ impl<E: ClientEnv> Route<E> {
                     return Err(ClientError::Unavailable("the cluster has a new identity".into()));
                 }
                 Some(Ok(connection)) => connection.call(request, deadline).await,
-                Some(Err(text)) => Response::Failed { cause: Cause::Elsewhere, leader: None, text },
+                Some(Err(text)) => failed(Cause::Elsewhere, &text),
             };
-            if let Some(text) = response.rejection() {
-                return Err(ClientError::Rejected(text.to_owned()));
+            match self.review(target, node, response, request.is_proposal())? {
+                Some(response) => return Ok(response),
+                None => backoff.pause(self.env(), deadline).await,
             }
-            let Response::Failed { cause, leader, text } = response else {
-                self.failure.take();
-                return Ok(response);
-            };
-            let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
-            let text = format!("node {node}: {text}");
-            self.failure.replace(Some(text.clone()));
-            // Many requests fail together, and only the first one moves the target on.
-            if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown)
-                && target.node.get() == node
-            {
-                target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
-            }
-            match cause {
-                Cause::NoSpace if is_out_of_memory => return Err(ClientError::OutOfMemory),
-                Cause::NoSpace => return Err(ClientError::NoSpace),
-                Cause::ReplyTooLarge => return Err(ClientError::ReplyTooLarge),
-                Cause::OutcomeUnknown if matches!(request, Request::Propose(..)) => {
-                    return Err(ClientError::OutcomeUnknown(text.into()));
-                }
-                Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => {
-                    backoff.pause(self.env(), deadline).await
-                }
-            }
+        }
+    }
+
+    /// Turns a failure at `node` into an error, or into `None` if the request should be sent again. Moves the target on
+    /// if another node has to be tried.
+    fn review(
+        &self,
+        target: &Target<E>,
+        node: NodeId,
+        response: AnyResponse,
+        is_proposal: bool,
+    ) -> Result<Option<AnyResponse>, ClientError> {
+        if let AnyResponse::Basic(response) = &response
+            && let Some(text) = response.rejection()
+        {
+            return Err(ClientError::Rejected(text.to_owned()));
+        }
+        let AnyResponse::Basic(Response::Failed { cause, leader, text }) = response else {
+            self.failure.take();
+            return Ok(Some(response));
+        };
+        let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
+        let text = format!("node {node}: {text}");
+        self.failure.replace(Some(text.clone()));
+        // Many requests fail together, and only the first one moves the target on.
+        if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
+            target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
+        }
+        match cause {
+            Cause::NoSpace if is_out_of_memory => Err(ClientError::OutOfMemory),
+            Cause::NoSpace => Err(ClientError::NoSpace),
+            Cause::ReplyTooLarge => Err(ClientError::ReplyTooLarge),
+            Cause::OutcomeUnknown if is_proposal => Err(ClientError::OutcomeUnknown(text.into())),
+            Cause::Elsewhere | Cause::Overloaded | Cause::OutcomeUnknown => Ok(None),
         }
     }
 
@@ -311,7 +414,7 @@ impl<E: ClientEnv> Route<E> {
     }
 }
 
-const MISMATCH: &str = "the response of the node does not fit the request";
+pub(super) const MISMATCH: &str = "the response of the node does not fit the request";
 
 /// Growing pauses between the attempts of one request. The first retry, usually a redirection, has none.
 #[derive(Default)]

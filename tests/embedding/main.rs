@@ -25,4 +25,5 @@ mod member_races;
 mod members;
 mod memory_limit;
 mod mistakes;
+mod producer;
 mod timers;

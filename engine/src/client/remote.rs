@@ -4,6 +4,7 @@
 //! It reads nothing while its window is full or the client does not take its responses, so TCP holds the client back.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -20,14 +21,17 @@ use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::layers::LayerMap;
 use crate::limits::{
-    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
+    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
     REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_WRITE_TIMEOUT,
 };
-use crate::pending::CorePending;
+use crate::pending::{CorePending, Pending};
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
-use crate::transport::wire::client::{Cause, Description, Request, Response};
-use crate::{NodeId, ProposeError, QueryError};
+use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read};
+use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError, Replies};
+
+/// The version of the peer protocol from which nodes take batches from clients, and sessions take ordered entries.
+const BATCHES_SINCE: u8 = 7;
 
 /// The remote clients of one core.
 pub(crate) struct ClientService {
@@ -79,17 +83,16 @@ impl ClientService {
         env: &E,
         reader: E::Reader,
         writer: &mut E::Writer,
-        mut received: BytesMut,
+        received: BytesMut,
     ) -> io::Result<()> {
-        let mut chunks = pin!(receive(reader));
+        let (mut arrivals, mut requests) = (pin!(receive(reader, received)), VecDeque::new());
         let (mut window, mut out) = (Window::new(self.core.view().node), BytesMut::new());
         let has_room = |out: &BytesMut| out.len() < RECEIVE_CHUNK_BYTES;
         loop {
             while has_room(&out) && window.respond(&mut out).now_or_never().is_some() {}
             while has_room(&out)
                 && !window.is_full()
-                && let Some((id, request)) =
-                    Request::decode(&mut received).map_err(io::Error::other)?
+                && let Some((id, request)) = requests.pop_front()
             {
                 self.submit(id, request, &mut window, &mut out);
             }
@@ -98,16 +101,29 @@ impl ClientService {
                 env.yield_now().await;
             } else if window.is_full() {
                 window.respond(&mut out).await;
-            } else if let Either::Right((chunk, _)) =
-                select(pin!(window.respond(&mut out)), chunks.next()).await
+            } else if let Either::Right((arrived, _)) =
+                select(pin!(window.respond(&mut out)), arrivals.next()).await
             {
-                let Some(chunk) = chunk else { return Ok(()) };
-                received.extend_from_slice(&chunk?);
+                let Some(arrived) = arrived else { return Ok(()) };
+                requests = arrived?;
             }
         }
     }
 
-    fn submit(&self, id: u64, request: Request, window: &mut Window, out: &mut BytesMut) {
+    fn submit(&self, id: u64, request: AnyRequest, window: &mut Window, out: &mut BytesMut) {
+        let request = match request {
+            AnyRequest::Basic(request) => request,
+            AnyRequest::IsUpgraded => {
+                let is_upgraded = self.core.view().all_support(BATCHES_SINCE);
+                return AnyResponse::upgraded(is_upgraded).encode(id, out);
+            }
+            AnyRequest::Batch(shard, batch) => {
+                let (bytes, replies) = (batch.commands().packed_bytes(), batch.replies());
+                let outcome = self.core.propose_sealed(shard, batch);
+                let is_answered = replies == Replies::All;
+                return window.push_batch(BatchCall { id, bytes, is_answered, outcome });
+            }
+        };
         let (shard, payload, consistency) = match request {
             Request::Describe => {
                 let response = match &self.layers {
@@ -163,12 +179,26 @@ pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<Lay
     }
 }
 
-/// The bytes of a connection. Unlike a read, a wait for the next item can be dropped without losing any.
-fn receive(reader: impl StreamReader) -> impl Stream<Item = io::Result<BytesMut>> {
-    stream::try_unfold((reader, BytesMut::new()), async |(mut reader, mut buffer)| {
-        buffer.reserve(RECEIVE_CHUNK_BYTES);
-        let bytes = reader.read(&mut buffer).await?;
-        Ok((bytes > 0).then(|| (buffer.split(), (reader, buffer))))
+/// The requests of a connection, as many at a time as one read completes. Unlike a read, a wait for the next item can be
+/// dropped without losing any.
+fn receive(
+    reader: impl StreamReader,
+    received: BytesMut,
+) -> impl Stream<Item = io::Result<VecDeque<(u64, AnyRequest)>>> {
+    stream::try_unfold((reader, received), async |(mut reader, mut received)| {
+        let mut requests = VecDeque::new();
+        loop {
+            while let Some(request) = AnyRequest::decode(&mut received).map_err(io::Error::other)? {
+                requests.push_back(request);
+            }
+            if !requests.is_empty() {
+                return Ok(Some((requests, (reader, received))));
+            }
+            reserve_for_read(&mut received);
+            if reader.read(&mut received).await? == 0 {
+                return Ok(None);
+            }
+        }
     })
 }
 
@@ -190,31 +220,52 @@ struct Window {
     node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
+    batches: FuturesUnordered<BatchCall>,
+    batch_bytes: usize,
+    /// Batches that ask for all replies.
+    answered_batches: usize,
 }
 
 impl Window {
     fn new(node: NodeId) -> Self {
-        Self { node, proposals: FuturesUnordered::new(), queries: FuturesUnordered::new() }
+        let (proposals, queries, batches) = Default::default();
+        Self { node, proposals, queries, batches, batch_bytes: 0, answered_batches: 0 }
     }
 
     fn is_full(&self) -> bool {
-        self.proposals.len() >= REMOTE_REQUESTS_MAX || self.queries.len() >= REMOTE_QUERIES_MAX
+        self.proposals.len() + self.batches.len() >= REMOTE_REQUESTS_MAX
+            || self.queries.len() >= REMOTE_QUERIES_MAX
+            || self.batch_bytes >= REMOTE_BATCH_BYTES_MAX
+            || self.answered_batches >= REMOTE_ANSWERED_BATCHES_MAX
+    }
+
+    fn push_batch(&mut self, call: BatchCall) {
+        self.batch_bytes += call.bytes;
+        self.answered_batches += usize::from(call.is_answered);
+        self.batches.push(call);
     }
 
     /// Waits for the next outcome and appends its response. Loses nothing when it is dropped.
     async fn respond(&mut self, out: &mut BytesMut) {
         let next = std::future::poll_fn(|cx| {
             if let Poll::Ready(Some((id, outcome))) = self.proposals.poll_next_unpin(cx) {
-                return Poll::Ready((id, of_proposal(outcome, self.node)));
+                return Poll::Ready((id, AnyResponse::Basic(of_proposal(outcome, self.node))));
+            }
+            if !self.batches.is_empty()
+                && let Poll::Ready(Some((id, bytes, is_answered, outcome))) = self.batches.poll_next_unpin(cx)
+            {
+                self.batch_bytes -= bytes;
+                self.answered_batches -= usize::from(is_answered);
+                return Poll::Ready((id, of_batch(outcome, self.node)));
             }
             match ready!(self.queries.poll_next_unpin(cx)) {
-                Some((id, outcome)) => Poll::Ready((id, of_query(outcome, self.node))),
+                Some((id, outcome)) => Poll::Ready((id, AnyResponse::Basic(of_query(outcome, self.node)))),
                 None => Poll::Pending,
             }
         });
         let (id, response) = next.await;
         match &response {
-            Response::Committed(.., reply) | Response::Answer(reply)
+            AnyResponse::Basic(Response::Committed(.., reply) | Response::Answer(reply))
                 if reply.len() > REMOTE_REPLY_BYTES_MAX =>
             {
                 failed(Cause::ReplyTooLarge, None, &"the reply is too large").encode(id, out);
@@ -232,6 +283,39 @@ impl<T, E> Future for Call<T, E> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.1.poll_unpin(cx).map(|outcome| (self.0, outcome))
+    }
+}
+
+/// A batch in the core, and its share of the window.
+struct BatchCall {
+    id: u64,
+    bytes: usize,
+    is_answered: bool,
+    outcome: Pending<CommittedBatch, BatchError>,
+}
+
+impl Future for BatchCall {
+    type Output = (u64, usize, bool, Result<CommittedBatch, BatchError>);
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.outcome.poll_unpin(cx).map(|outcome| (self.id, self.bytes, self.is_answered, outcome))
+    }
+}
+
+fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyResponse {
+    match outcome {
+        Ok(applied) => AnyResponse::Committed(applied),
+        Err(BatchError::Failed(error)) => AnyResponse::Basic(of_proposal(Err(error), node)),
+        Err(BatchError::Interrupted { applied, cause: error }) => {
+            let cause =
+                if error.outcome_is_unknown() { Cause::OutcomeUnknown } else { Cause::Elsewhere };
+            AnyResponse::Interrupted(applied, cause, error.to_string())
+        }
+        Err(BatchError::Rejected { position, reason }) => {
+            AnyResponse::Dropped(position as u32, reason)
+        }
+        // The batch exceeds a limit, so this is a rejection.
+        Err(error) => AnyResponse::Basic(failed(Cause::OutcomeUnknown, Some(node), &error)),
     }
 }
 

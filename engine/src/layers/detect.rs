@@ -96,7 +96,9 @@ fn meaning(layer: Layer, payload: &Bytes) -> Meaning {
                 Meaning::Refers(session.0, Some(payload))
             }
             Ok(_) => Meaning::Other,
-            Err(_) => Meaning::Foreign,
+            Err(_) => session::OrderedEntry::decode(payload).map_or(Meaning::Foreign, |entry| {
+                Meaning::Refers(entry.session().0, Some(entry.payload().clone()))
+            }),
         },
         Layer::Timers => match T::decode(payload) {
             Ok(T::Plain(inner)) => Meaning::Payload(inner),
@@ -143,6 +145,7 @@ mod tests {
     #[test]
     fn a_log_with_sessions_needs_them_and_may_have_dropped_payloads() {
         assert_eq!(check(&[], &[OPEN, REQUEST]), Some(Uses(Sessions)));
+        assert_eq!(check(&[], &[OPEN, b"\xe9\x01\x01\0\0\0\0\0\0\0x"]), Some(Uses(Sessions)));
         assert_eq!(check(&[Sessions], &[OPEN, REQUEST, b"a", b"b", b"c"]), None);
         assert_eq!(check(&[Sessions, Timers], &[OPEN, REQUEST]), Some(Lacks(Timers, LogIndex(2))));
     }

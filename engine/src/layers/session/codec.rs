@@ -11,6 +11,7 @@
 //!   6 configure                   | the six limits in their order
 //!   7 request in turn             | as request
 //!   8 owned                       | owner u64 LE | entry of kind 2, 3, 4 or 7, or of kind 1 followed by its session
+//!   9 command, 10 ordered request   see `ordered.rs`
 //! reply    = 0xE0 | status
 //!   0 applied                     | reply of the machine
 //!   1 applied before              | reply of the machine
@@ -48,10 +49,15 @@ mod kind {
     pub const CONFIGURE: u8 = 6;
     pub const REQUEST_IN_TURN: u8 = 7;
     pub const OWNED: u8 = 8;
+    pub const COMMAND: u8 = 9;
+    pub const ORDERED: u8 = 10;
 }
 
+pub(super) const PLAIN_BYTE: u8 = VERSION | kind::PLAIN;
 pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
 pub(super) const OWNED_BYTE: u8 = VERSION | kind::OWNED;
+pub(super) const COMMAND_BYTE: u8 = VERSION | kind::COMMAND;
+pub(super) const ORDERED_BYTE: u8 = VERSION | kind::ORDERED;
 
 mod status {
     pub const APPLIED: u8 = 0;
@@ -181,12 +187,7 @@ impl Entry {
             kind::PLAIN => return Ok(Self::Plain(bytes.slice(1..))),
             kind::OPEN => Self::Open,
             kind::REQUEST | kind::REQUEST_IN_TURN => {
-                let session = SessionId(positive(&mut rest)?);
-                let request = positive(&mut rest)?;
-                let behind = number(&mut rest)?;
-                let first = request.checked_sub(behind).filter(|first| *first > 0);
-                let first = first.ok_or(Malformed("the first request is below 1"))?;
-                let (request, first) = (RequestId(request), RequestId(first));
+                let (session, request, first) = take_request(&mut rest)?;
                 let payload = bytes.slice(bytes.len() - rest.len()..);
                 return Ok(match kind {
                     kind::REQUEST => Self::Request { session, request, first, payload },
@@ -225,7 +226,18 @@ pub(crate) fn encode_request(
     out.freeze()
 }
 
-fn put_request(
+/// Takes the session, the request and the first request off the front of `rest`.
+pub(super) fn take_request(
+    rest: &mut &[u8],
+) -> Result<(SessionId, RequestId, RequestId), Malformed> {
+    let session = SessionId(positive(rest)?);
+    let request = positive(rest)?;
+    let first = request.checked_sub(number(rest)?).filter(|first| *first > 0);
+    let first = first.ok_or(Malformed("the first request is below 1"))?;
+    Ok((session, RequestId(request), RequestId(first)))
+}
+
+pub(super) fn put_request(
     out: &mut BytesMut,
     kind: u8,
     session: SessionId,
@@ -264,7 +276,8 @@ pub enum SessionReply {
     UnknownSession,
     /// The client has said that it does not need the reply. Not applied by this entry.
     Acknowledged,
-    /// The id is too far from the lowest one that is not acknowledged. Not applied.
+    /// The id is too far from the lowest one that is not acknowledged, or an [ordered entry](super::OrderedEntry) came
+    /// before its predecessor. Not applied.
     WindowFull,
     /// The session keeps as many bytes of replies as it may. Not applied.
     RepliesFull,

@@ -5,12 +5,14 @@ use std::cell::Cell;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply};
+use crate::layers::session::codec::{APPLIED_BYTE, Entry, PLAIN_BYTE, SessionReply};
+use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
 use crate::layers::session::image::{SessionParse, SessionRecords};
 use crate::layers::session::table::{Admission, Table};
-use crate::layers::session::{Owner, SessionId, SessionLimits};
+use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::{Layers, pass};
-use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
+use crate::limits::SESSION_RUN_ENTRIES_MAX;
+use crate::{Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 /// Gives a state machine client sessions; see the [module](super).
 ///
@@ -125,12 +127,7 @@ impl<M: StateMachine> Sessions<M> {
                         self.table.applied(session, request, &reply[start..]);
                         return;
                     }
-                    Admission::Duplicate(Some(kept)) => SessionReply::Duplicate(kept),
-                    Admission::Duplicate(None) => SessionReply::ReplyGone,
-                    Admission::UnknownSession => SessionReply::UnknownSession,
-                    Admission::Acknowledged => SessionReply::Acknowledged,
-                    Admission::WindowFull => SessionReply::WindowFull,
-                    Admission::RepliesFull => SessionReply::RepliesFull,
+                    refused => refusal(refused),
                 }
             }
             Entry::Open => {
@@ -159,12 +156,86 @@ impl<M: StateMachine> Sessions<M> {
         };
         answer.encode(reply);
     }
+
+    fn apply_ordered(&mut self, entry: Apply<'_>, ordered: &OrderedEntry, reply: &mut BytesMut) {
+        let (index, session) = (entry.index, ordered.session());
+        if self.table.is_foreign(session, None) {
+            return SessionReply::UnknownSession.encode(reply);
+        }
+        let admission = match *ordered {
+            OrderedEntry::Command { sequence, .. } => {
+                let admission = self.table.check_command(session, sequence);
+                let next = if admission == Admission::Apply { sequence + 1 } else { 1 };
+                self.table.keep_alive(index, session, RequestId(next));
+                admission
+            }
+            OrderedEntry::Request { request, first, .. } => {
+                self.table.admit_ordered(index, session, request, first)
+            }
+        };
+        if admission != Admission::Apply {
+            return refusal(admission).encode(reply);
+        }
+        reply.put_u8(APPLIED_BYTE);
+        let start = pass(&mut self.machine, entry, ordered.payload(), reply);
+        if let OrderedEntry::Request { request, .. } = *ordered {
+            self.table.applied_in_order(session, request, &reply[start..]);
+        }
+    }
+
+    /// Returns the length of the header if `entry` goes to the machine without using a session.
+    fn plain_header_bytes(&self, entry: &[u8]) -> Option<usize> {
+        if entry.first() == Some(&PLAIN_BYTE) {
+            return Some(1);
+        }
+        (self.layers.takes_bare() && !Entry::is_one(entry)).then_some(0)
+    }
+
+    /// Applies the entries at the start of `run` that can be handled alike; `head` is the first of them. Returns true if
+    /// all of those were taken.
+    fn apply_alike(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
+        let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
+        let command = CommandHeader::decode(head)
+            .filter(|it| self.table.check_command(it.session, it.sequence) == Admission::Apply);
+        let (count, header_bytes) = if let Some(command) = command {
+            (command.count_consecutive(entries), command.bytes)
+        } else if let header @ Some(bytes) = self.plain_header_bytes(head) {
+            (entries.take_while(|entry| self.plain_header_bytes(entry) == header).count(), bytes)
+        } else {
+            return run.narrow(1, 0, |run| run.apply_each(self, scratch)) == 1;
+        };
+        let taken = run.narrow(count, header_bytes, |run| self.machine.apply_run(run, scratch));
+        scratch.clear();
+        if let Some(CommandHeader { session, sequence, .. }) = command.filter(|_| taken > 0) {
+            let last = LogIndex(run.next_index().0 - 1);
+            self.table.keep_alive(last, session, RequestId(sequence + taken as u64));
+        }
+        self.table.sweep_after(taken);
+        taken == count
+    }
+}
+
+/// Returns the reply to a request that is not applied.
+fn refusal(admission: Admission) -> SessionReply {
+    match admission {
+        Admission::Apply => unreachable!("the request was admitted"),
+        Admission::Duplicate(Some(kept)) => SessionReply::Duplicate(kept),
+        Admission::Duplicate(None) => SessionReply::ReplyGone,
+        Admission::UnknownSession => SessionReply::UnknownSession,
+        Admission::Acknowledged => SessionReply::Acknowledged,
+        Admission::WindowFull => SessionReply::WindowFull,
+        Admission::RepliesFull => SessionReply::RepliesFull,
+    }
 }
 
 impl<M: StateMachine> StateMachine for Sessions<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         if self.layers.takes_bare() && !Entry::is_one(entry.payload) {
             self.machine.apply(entry, reply);
+        } else if OrderedEntry::is_one(entry.payload)
+            && let Ok(ordered) = OrderedEntry::decode(entry.payload)
+        {
+            self.apply_ordered(entry, &ordered, reply);
         } else {
             match Entry::decode_owned(entry.payload) {
                 Ok(decoded) => self.apply_entry(entry, decoded, reply),
@@ -175,6 +246,13 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             }
         }
         self.table.sweep();
+    }
+
+    /// Consecutive commands of one session cost one lookup, and reach the machine as a run. So do plain entries.
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        while let Some(head) = run.peek().next()
+            && self.apply_alike(head, run, scratch)
+        {}
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
@@ -206,6 +284,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.frees_space(payload);
         }
+        if let Ok(ordered) = OrderedEntry::decode(payload) {
+            return self.machine.frees_space(ordered.payload());
+        }
         match Entry::decode_owned(payload).map(|(entry, _)| entry) {
             Ok(
                 Entry::Plain(payload)
@@ -226,6 +307,14 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.memory_growth(payload);
+        }
+        if let Ok(ordered) = OrderedEntry::decode(payload) {
+            let number = match ordered {
+                OrderedEntry::Command { sequence, .. } => RequestId(sequence),
+                OrderedEntry::Request { request, .. } => request,
+            };
+            let is_past = self.table.is_past(ordered.session(), number);
+            return if is_past { 0 } else { self.machine.memory_growth(ordered.payload()) };
         }
         match Entry::decode_owned(payload).map(|(entry, _)| entry) {
             Ok(Entry::Plain(payload)) => self.machine.memory_growth(&payload),

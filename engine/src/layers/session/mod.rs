@@ -17,6 +17,7 @@
 //! | close | drops a session |
 //! | tick | the leader's wall clock |
 //! | configure | new [`SessionLimits`] |
+//! | command, ordered request | like a request, but applied only after its predecessor: see [`OrderedEntry`] |
 //!
 //! **A session's id is the index of its entry**, not a name that the client chose. An index comes once in the life of
 //! a shard, so a late copy of a request of a session that is gone never meets another one of that name. The
@@ -118,6 +119,9 @@ mod image;
 mod machine;
 #[cfg(test)]
 mod model_tests;
+mod ordered;
+#[cfg(test)]
+mod ordered_tests;
 mod owner;
 mod table;
 
@@ -127,6 +131,7 @@ pub use bounds::SessionLimits;
 pub use client::{Answer, BeginError, ClientSession, OpenError, RequestError};
 pub use codec::{Entry, Malformed, SessionReply};
 pub use machine::Sessions;
+pub use ordered::OrderedEntry;
 pub use owner::Owner;
 
 /// A session of a shard: the index of the entry that opened it, unless it is [owned](SessionId::owned).

@@ -5,6 +5,7 @@
 //! used_ms <= clock_ms                    `kept_bytes` is the sum over all sessions
 //! ```
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
 use crate::layers::session::{Owner, RequestId, SessionId};
-use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSIONS_SWEPT_MAX};
+use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX};
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +40,11 @@ pub(crate) fn cost(reply: Option<&Bytes>) -> u64 {
 }
 
 impl Session {
+    /// Returns the highest number that an ordered entry can no longer have, because it is applied or acknowledged.
+    fn last_in_order(&self) -> RequestId {
+        self.replies.last_key_value().map_or(RequestId(self.first.0 - 1), |(last, _)| *last)
+    }
+
     /// Raises `first`; returns what the replies below counted for.
     fn acknowledge(&mut self, first: RequestId) -> u64 {
         self.first = self.first.max(first);
@@ -206,6 +212,64 @@ impl Table {
         session.replies.insert(request, kept);
     }
 
+    /// Returns true if an ordered entry with this number is applied or acknowledged.
+    pub(crate) fn is_past(&self, id: SessionId, number: RequestId) -> bool {
+        self.sessions.get(&id).is_some_and(|session| number <= session.last_in_order())
+    }
+
+    /// Decides about an ordered request, which is the entry at `index`.
+    ///
+    /// Applied requests have no gaps between them, so only the last one needs a slot if its reply was not kept. That is
+    /// why the window can be larger than the configured one.
+    pub(crate) fn admit_ordered(
+        &mut self,
+        index: LogIndex,
+        id: SessionId,
+        request: RequestId,
+        first: RequestId,
+    ) -> Admission {
+        let session_bytes = self.limits.session_bytes;
+        let Some(session) = self.find_used(index, id, first) else {
+            return Admission::UnknownSession;
+        };
+        let last = session.last_in_order();
+        if session.first > request {
+            Admission::Acknowledged
+        } else if request <= last {
+            Admission::Duplicate(session.replies.get(&request).cloned().flatten())
+        } else if request.0 - last.0 > 1 || request.0 - session.first.0 >= SESSION_WINDOW_MAX {
+            Admission::WindowFull
+        } else if session.kept_bytes >= session_bytes && request != session.first {
+            Admission::RepliesFull
+        } else {
+            Admission::Apply
+        }
+    }
+
+    /// Records the reply to an ordered request that was admitted.
+    pub(crate) fn applied_in_order(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
+        if let Some(session) = self.sessions.get_mut(&id).map(Rc::make_mut)
+            && let Some(last) = session.replies.last_entry()
+            && last.get().is_none()
+        {
+            last.remove();
+            session.kept_bytes -= cost(None);
+            self.kept_bytes -= cost(None);
+        }
+        self.applied(id, request, reply);
+    }
+
+    /// Decides about a command, without changing anything.
+    pub(crate) fn check_command(&self, id: SessionId, sequence: u64) -> Admission {
+        let session = self.sessions.get(&id).filter(|it| it.owner.is_none() && !self.is_due(it));
+        match session.map(|session| sequence.cmp(&session.first.0)) {
+            None => Admission::UnknownSession,
+            Some(Ordering::Less) => Admission::Duplicate(None),
+            Some(Ordering::Equal) => Admission::Apply,
+            Some(Ordering::Greater) => Admission::WindowFull,
+        }
+    }
+
     /// The entry at `index` keeps a session alive. False if there is none.
     pub(crate) fn keep_alive(&mut self, index: LogIndex, id: SessionId, first: RequestId) -> bool {
         self.find_used(index, id, first).is_some()
@@ -251,7 +315,12 @@ impl Table {
 
     /// Frees some sessions that are gone.
     pub(crate) fn sweep(&mut self) {
-        for _ in 0..SESSIONS_SWEPT_MAX {
+        self.sweep_after(1);
+    }
+
+    /// Frees as many sessions as a [sweep](Self::sweep) after each of `entries` entries would.
+    pub(crate) fn sweep_after(&mut self, entries: usize) {
+        for _ in 0..entries * SESSIONS_SWEPT_MAX {
             let Some((_, id)) = self.by_use.first_key_value() else { return };
             let id = *id;
             if !self.sessions.get(&id).is_some_and(|session| self.is_due(session)) {

@@ -7,13 +7,16 @@
 //! The client numbers its [`Request`]s, and each [`Response`] repeats the number; responses come in any order. A core
 //! recognises a client by the first two bytes of the connection. `docs/wire-format.md` has the layout of every body.
 
+mod batch;
+
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
+pub use self::batch::{AnyRequest, AnyResponse};
 use crate::layers::LayerMap;
-use crate::limits::{PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX};
+use crate::limits::{PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX};
 use crate::transport::members::MemberList;
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
@@ -32,10 +35,14 @@ mod kind {
     pub(super) const PROPOSE: u8 = 2;
     pub(super) const QUERY: u8 = 3;
     pub(super) const QUERY_REPLICA: u8 = 4;
+    pub(super) const BATCH: u8 = 5;
     pub(super) const DESCRIPTION: u8 = 129;
     pub(super) const COMMITTED: u8 = 130;
     pub(super) const ANSWER: u8 = 131;
     pub(super) const FAILED: u8 = 132;
+    pub(super) const BATCH_COMMITTED: u8 = 133;
+    pub(super) const BATCH_INTERRUPTED: u8 = 134;
+    pub(super) const BATCH_DROPPED: u8 = 135;
 }
 
 /// A request of a client.
@@ -117,6 +124,12 @@ impl Cause {
         Self::OutcomeUnknown,
         Self::ReplyTooLarge,
     ];
+
+    fn take(body: &mut Bytes) -> Result<Self, InvalidMessage> {
+        let number = get_u16(body)?;
+        let cause = Self::ALL.into_iter().find(|cause| *cause as u16 == number);
+        cause.ok_or(InvalidMessage("unknown cause of a failure"))
+    }
 }
 
 /// The stream does not follow the protocol, and must be closed.
@@ -154,10 +167,12 @@ impl Request {
     /// # Errors
     /// [`InvalidMessage`].
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let Some((id, kind, mut body)) = take_message(received, PAYLOAD_BYTES_MAX)? else {
-            return Ok(None);
-        };
-        let request = match kind {
+        let message = take_message(received, |_| PAYLOAD_BYTES_MAX)?;
+        message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
+    }
+
+    fn from_body(kind: u8, mut body: Bytes) -> Result<Self, InvalidMessage> {
+        Ok(match kind {
             kind::DESCRIBE => finish(&body).map(|()| Self::Describe)?,
             kind::PROPOSE => Self::Propose(ShardId(get_u32(&mut body)?), body),
             kind::QUERY => Self::Query(ShardId(get_u32(&mut body)?), body),
@@ -167,8 +182,7 @@ impl Request {
                 Self::QueryReplica(ShardId(get_u32(&mut body)?), body, staleness)
             }
             _ => return Err(InvalidMessage("unknown kind of request")),
-        };
-        Ok(Some((id, request)))
+        })
     }
 }
 
@@ -228,27 +242,26 @@ impl Response {
     /// # Errors
     /// [`InvalidMessage`].
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
-        let Some((id, kind, mut body)) = take_message(received, REMOTE_REPLY_BYTES_MAX)? else {
-            return Ok(None);
-        };
-        let response = match kind {
+        let message = take_message(received, |_| REMOTE_REPLY_BYTES_MAX)?;
+        message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
+    }
+
+    fn from_body(kind: u8, mut body: Bytes) -> Result<Self, InvalidMessage> {
+        Ok(match kind {
             kind::DESCRIPTION => Self::Description(Box::new(Description::decode(body)?)),
             kind::COMMITTED => {
                 Self::Committed(Term(get_u64(&mut body)?), LogIndex(get_u64(&mut body)?), body)
             }
             kind::ANSWER => Self::Answer(body),
             kind::FAILED => {
-                let number = get_u16(&mut body)?;
-                let cause = Cause::ALL.into_iter().find(|cause| *cause as u16 == number);
-                let cause = cause.ok_or(InvalidMessage("unknown cause of a failure"))?;
+                let cause = Cause::take(&mut body)?;
                 let leader = Some(NodeId(get_u64(&mut body)?)).filter(|leader| leader.0 != 0);
                 let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
                 finish(&body)?;
                 Self::Failed { cause, leader, text }
             }
             _ => return Err(InvalidMessage("unknown kind of response")),
-        };
-        Ok(Some((id, response)))
+        })
     }
 }
 
@@ -295,10 +308,27 @@ fn put_message(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut)
     checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
 }
 
-/// Takes id, kind and body of the next message off `received`.
+/// Makes room in `received` for the next read, after a call of `decode` has returned `None`.
+pub fn reserve_for_read(received: &mut BytesMut) {
+    // A large message has a buffer of its own size by now.
+    if received.capacity() <= RECEIVE_CHUNK_BYTES || !is_large(received) {
+        received.reserve(RECEIVE_CHUNK_BYTES);
+    }
+}
+
+/// Returns true if `received` starts with the header of a message whose body is larger than one read.
+fn is_large(received: &[u8]) -> bool {
+    let length = received.get(..HEADER_BYTES).map(|head| (&head[4..]).get_u32_le() as usize);
+    length.is_some_and(|length| length > RECEIVE_CHUNK_BYTES)
+}
+
+/// Takes id, kind and body of the next message off `received`. `content_bytes_max` gives the limit for a kind.
+///
+/// The start of a large message is moved to a buffer of the size of the message. The rest is then read in place, and the
+/// buffer becomes the body.
 fn take_message(
     received: &mut BytesMut,
-    content_bytes_max: usize,
+    content_bytes_max: impl FnOnce(u8) -> usize,
 ) -> Result<Option<(u64, u8, Bytes)>, InvalidMessage> {
     if received.first_chunk().is_some_and(|magic| *magic != MAGIC) {
         return Err(InvalidMessage("this is not the client protocol of Coracle"));
@@ -313,12 +343,22 @@ fn take_message(
     if version != VERSION {
         return Err(InvalidMessage("another version of the client protocol"));
     }
-    if length > content_bytes_max + FIELDS_BYTES_MAX {
+    if length > content_bytes_max(kind) + FIELDS_BYTES_MAX {
         return Err(InvalidMessage("the body is longer than allowed"));
     }
-    let Some(body) = rest.get(..length) else { return Ok(None) };
+    let has_own_buffer = received.capacity() == HEADER_BYTES + length;
+    let Some(body) = rest.get(..length) else {
+        if is_large(received) && !has_own_buffer {
+            let start = std::mem::replace(received, BytesMut::with_capacity(HEADER_BYTES + length));
+            received.extend_from_slice(&start);
+        }
+        return Ok(None);
+    };
     if crc32fast::hash(body) != body_checksum {
         return Err(InvalidMessage("wrong checksum of the body"));
+    }
+    if has_own_buffer && is_large(received) {
+        return Ok(Some((id, kind, std::mem::take(received).freeze().slice(HEADER_BYTES..))));
     }
     // A slice would keep the whole receive buffer alive for as long as the log holds a small payload.
     let body = Bytes::copy_from_slice(body);

@@ -5,7 +5,7 @@ use coracle::ShardId;
 use coracle::server::kv::op::{
     Expiry, Fence, List, Op, Payload, Read, SetIf, SetReply, Step, Write, expire_if,
 };
-use coracle::sessions::Entry as SessionEntry;
+use coracle::sessions::{Entry as SessionEntry, OrderedEntry};
 use coracle_engine::layers::{long, register};
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
@@ -59,8 +59,16 @@ pub fn time_ms(entry: &StoredEntry<'_>) -> Option<u64> {
             | SessionEntry::RequestInTurn { payload: inner, .. },
         ) => Some(Payload::decode(&inner)?.head.now_ms),
         Some(_) => None,
-        None => Some(Payload::decode(payload)?.head.now_ms),
+        None => match in_order(payload) {
+            Some(entry) => Some(Payload::decode(entry.payload())?.head.now_ms),
+            None => Some(Payload::decode(payload)?.head.now_ms),
+        },
     }
+}
+
+fn in_order(payload: &[u8]) -> Option<OrderedEntry> {
+    payload.first().filter(|first| **first >> 4 == 0xe)?;
+    OrderedEntry::decode(&Bytes::copy_from_slice(payload)).ok()
 }
 
 fn in_session(payload: &[u8]) -> Option<SessionEntry> {
@@ -81,7 +89,15 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
         return format!("a command of {length} bytes, number {id}: its part at {position}");
     }
     match in_session(payload) {
-        None => plain(payload),
+        None => match in_order(payload) {
+            Some(OrderedEntry::Command { session, sequence, payload }) => {
+                format!("command {sequence} of producer {shard}-{session}: {}", plain(&payload))
+            }
+            Some(OrderedEntry::Request { session, request, first, payload }) => {
+                format!("ONCE {shard}-{session} {request} {first} {}", plain(&payload))
+            }
+            _ => plain(payload),
+        },
         Some(SessionEntry::Plain(inner)) => plain(&inner),
         Some(
             SessionEntry::Request { session, request, first, payload }

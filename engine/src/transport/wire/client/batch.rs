@@ -1,0 +1,272 @@
+//! The messages for batches. They are used only in a cluster whose upgrade is complete, because an older node closes the
+//! connection on a kind of request that it does not know.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{Cause, InvalidMessage, Request, Response, kind, put_message, take_message};
+use crate::limits::{
+    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
+};
+use crate::transport::wire::body::{finish, get_u16, get_u32, get_u64};
+use crate::transport::wire::hello::{decode_text, encode_text};
+use crate::{CommittedBatch, LogIndex, Payloads, Replies, SealedBatch, ShardId, Term};
+
+/// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
+const IS_UPGRADED_BIT: u64 = 1 << 63;
+
+/// The replies that a batch can ask for, in the order of their numbers.
+const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
+
+/// A request of any version of the client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnyRequest {
+    /// A request that all nodes understand.
+    Basic(Request),
+    /// Asks whether all nodes support batches and ordered session entries: see [`AnyResponse::is_upgraded`]. It is safe
+    /// to send to any node.
+    IsUpgraded,
+    /// Proposes a batch to a shard.
+    Batch(ShardId, SealedBatch),
+}
+
+/// A response of any version of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnyResponse {
+    /// A response that all clients understand. A batch gets [`Response::Failed`] if no command is known to be applied.
+    Basic(Response),
+    /// The whole batch is applied.
+    Committed(CommittedBatch),
+    /// The first commands are applied. The cause and its text hold for the rest.
+    Interrupted(CommittedBatch, Cause, String),
+    /// The whole batch is committed, but a layer dropped the command at this position, for this reason.
+    Dropped(u32, String),
+}
+
+impl AnyRequest {
+    /// Returns the id under which to send this request as the `number`th of its connection.
+    #[must_use]
+    pub fn id(&self, number: u64) -> u64 {
+        if matches!(self, Self::IsUpgraded) { number | IS_UPGRADED_BIT } else { number }
+    }
+
+    /// Returns true if the request may change the state of a shard.
+    #[must_use]
+    pub fn is_proposal(&self) -> bool {
+        matches!(self, Self::Basic(Request::Propose(..)) | Self::Batch(..))
+    }
+
+    /// Appends this request to `out`, with an id from [`AnyRequest::id`].
+    pub fn encode(&self, id: u64, out: &mut BytesMut) {
+        match self {
+            Self::Basic(request) => request.encode(id, out),
+            Self::IsUpgraded => Request::Describe.encode(id, out),
+            Self::Batch(shard, batch) => put_message(id, out, |out| {
+                let replies = REPLIES.iter().position(|replies| *replies == batch.replies());
+                out.put_u32_le(shard.0);
+                out.put_u16_le(replies.expect("all are listed") as u16);
+                put_payloads(batch.commands(), out);
+                kind::BATCH
+            }),
+        }
+    }
+
+    /// Takes the next request and its id off `received`; `None` until it has arrived in full.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`].
+    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
+        let limit = |kind| if kind == kind::BATCH { BATCH_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+        let Some((id, kind, mut body)) = take_message(received, limit)? else { return Ok(None) };
+        let request = if kind == kind::BATCH {
+            let shard = ShardId(get_u32(&mut body)?);
+            let replies = REPLIES.get(usize::from(get_u16(&mut body)?));
+            let replies = *replies.ok_or(InvalidMessage("unknown choice of replies"))?;
+            let batch = SealedBatch::from_packed(get_u32(&mut body)?, body, replies);
+            Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
+        } else {
+            match Request::from_body(kind, body)? {
+                Request::Describe if id & IS_UPGRADED_BIT != 0 => Self::IsUpgraded,
+                request => Self::Basic(request),
+            }
+        };
+        Ok(Some((id, request)))
+    }
+}
+
+impl AnyResponse {
+    /// Creates the response to [`AnyRequest::IsUpgraded`].
+    #[must_use]
+    pub fn upgraded(is_upgraded: bool) -> Self {
+        Self::Basic(Response::Answer(Bytes::from_static(if is_upgraded { &[1] } else { &[0] })))
+    }
+
+    /// Reads the response to [`AnyRequest::IsUpgraded`]. Returns `None` if the node that answers is itself too old.
+    #[must_use]
+    pub fn is_upgraded(&self) -> Option<bool> {
+        let Self::Basic(Response::Answer(answer)) = self else { return None };
+        Some(answer[..] == [1])
+    }
+
+    /// Appends this response to `out`.
+    pub fn encode(&self, id: u64, out: &mut BytesMut) {
+        match self {
+            Self::Basic(response) => response.encode(id, out),
+            Self::Committed(applied) => put_message(id, out, |out| {
+                put_applied(applied, out);
+                kind::BATCH_COMMITTED
+            }),
+            Self::Interrupted(applied, cause, text) => put_message(id, out, |out| {
+                out.put_u16_le(*cause as u16);
+                encode_text(text, REFUSAL_TEXT_BYTES_MAX, out);
+                put_applied(applied, out);
+                kind::BATCH_INTERRUPTED
+            }),
+            Self::Dropped(position, text) => put_message(id, out, |out| {
+                out.put_u32_le(*position);
+                encode_text(text, REFUSAL_TEXT_BYTES_MAX, out);
+                kind::BATCH_DROPPED
+            }),
+        }
+    }
+
+    /// Takes the next response and its id off `received`; `None` until it has arrived in full.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`].
+    pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
+        let limit = |kind| match kind {
+            kind::BATCH_COMMITTED | kind::BATCH_INTERRUPTED => {
+                BATCH_REPLY_BYTES_MAX + 2 * REFUSAL_TEXT_BYTES_MAX
+            }
+            _ => REMOTE_REPLY_BYTES_MAX,
+        };
+        let Some((id, kind, mut body)) = take_message(received, limit)? else { return Ok(None) };
+        let response = match kind {
+            kind::BATCH_COMMITTED => Self::Committed(take_applied(body)?),
+            kind::BATCH_INTERRUPTED => {
+                let cause = Cause::take(&mut body)?;
+                let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
+                Self::Interrupted(take_applied(body)?, cause, text)
+            }
+            kind::BATCH_DROPPED => {
+                let position = get_u32(&mut body)?;
+                let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
+                finish(&body)?;
+                Self::Dropped(position, text)
+            }
+            _ => Self::Basic(Response::from_body(kind, body)?),
+        };
+        Ok(Some((id, response)))
+    }
+}
+
+fn put_payloads(payloads: &Payloads, out: &mut BytesMut) {
+    out.put_u32_le(payloads.len() as u32);
+    payloads.put_packed(out);
+}
+
+fn put_applied(applied: &CommittedBatch, out: &mut BytesMut) {
+    out.put_u64_le(applied.term.0);
+    out.put_u64_le(applied.first_index.0);
+    out.put_u32_le(applied.count as u32);
+    put_payloads(&applied.replies, out);
+}
+
+fn take_applied(mut body: Bytes) -> Result<CommittedBatch, InvalidMessage> {
+    let (term, first_index) = (Term(get_u64(&mut body)?), LogIndex(get_u64(&mut body)?));
+    let (count, replies) = (get_u32(&mut body)?, get_u32(&mut body)?);
+    if count as usize > BATCH_COMMANDS_MAX || replies > count {
+        return Err(InvalidMessage("too many commands or replies"));
+    }
+    let bytes = body.remaining();
+    let replies = Payloads::from_packed(replies, body, bytes);
+    let replies = replies.ok_or(InvalidMessage("malformed replies"))?;
+    Ok(CommittedBatch::new(term, first_index, count as usize, replies))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::Batch;
+    use crate::transport::wire::HEADER_BYTES;
+
+    fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
+        let mut out = BytesMut::new();
+        encode(&mut out);
+        out
+    }
+
+    fn request(batch: Batch) -> AnyRequest {
+        AnyRequest::Batch(ShardId(3), batch.with_replies(Replies::All).seal().unwrap())
+    }
+
+    #[test]
+    fn messages_match_the_golden_file_and_decode_again() {
+        let mut golden = include_str!("../../../../testdata/wire/client-v1-batches.txt").lines();
+        let mut compare = |bytes: &[u8]| {
+            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            assert_eq!(golden.next().unwrap().split_once(' ').unwrap().1, hex);
+        };
+        for request in [AnyRequest::IsUpgraded, request(["hi", ""].into_iter().collect())] {
+            let mut bytes = encoded(|out| request.encode(request.id(7), out));
+            compare(&bytes);
+            assert_eq!(AnyRequest::decode(&mut bytes), Ok(Some((request.id(7), request))));
+        }
+        let applied = CommittedBatch::new(Term(5), LogIndex(9), 2, ["hi"].into_iter().collect());
+        for response in [
+            AnyResponse::Committed(applied.clone()),
+            AnyResponse::Interrupted(applied, Cause::OutcomeUnknown, "hi".into()),
+            AnyResponse::Dropped(1, "hi".into()),
+        ] {
+            let mut bytes = encoded(|out| response.encode(7, out));
+            compare(&bytes);
+            assert_eq!(AnyResponse::decode(&mut bytes), Ok(Some((7, response))));
+        }
+    }
+
+    #[test]
+    fn the_largest_batch_is_received_into_one_buffer_and_not_copied() {
+        let request = request(std::iter::repeat_n(vec![7; (1 << 20) - 4], 4).collect());
+        let bytes = encoded(|out| request.encode(1, out));
+        let mut received = BytesMut::from(&bytes[..HEADER_BYTES + 100]);
+        assert_eq!(AnyRequest::decode(&mut received), Ok(None));
+        assert_eq!(received.capacity(), bytes.len());
+        received.extend_from_slice(&bytes[received.len()..]);
+        let place = received.as_ptr_range();
+        let (_, decoded) = AnyRequest::decode(&mut received).unwrap().unwrap();
+        let AnyRequest::Batch(_, batch) = &decoded else { panic!("not a batch") };
+        assert!(batch.commands().iter().all(|command| place.contains(&command.as_ptr())));
+        assert!(decoded == request && received.is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn a_changed_body_is_refused_or_encodes_the_same(
+            commands in prop::collection::vec(prop::collection::vec(0_u8..3, 0..3), 1..4),
+            (at, byte): (prop::sample::Index, u8),
+        ) {
+            let change = |mut message: BytesMut| {
+                let (kind, mut body) = (message[3], message.split_off(HEADER_BYTES));
+                *at.get_mut(&mut body) = byte;
+                encoded(|out| put_message(1, out, |out| { out.put_slice(&body); kind }))
+            };
+            let message = change(encoded(|out| request(commands.iter().collect()).encode(1, out)));
+            if let Ok(request) = AnyRequest::decode(&mut message.clone()) {
+                prop_assert_eq!(encoded(|out| request.unwrap().1.encode(1, out)), message);
+            }
+            let applied = CommittedBatch::new(Term(1), LogIndex(1), 3, commands.iter().collect());
+            let response = AnyResponse::Interrupted(applied, Cause::Elsewhere, String::new());
+            let message = change(encoded(|out| response.encode(1, out)));
+            if let Ok(response) = AnyResponse::decode(&mut message.clone()) {
+                prop_assert_eq!(encoded(|out| response.unwrap().1.encode(1, out)), message);
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Exactly-once proposals to one shard, applied in the order of their calls.
+//!
+//! They share one session and one [`Pipeline`]. Each is a request of its own on the wire, so that it has its own reply
+//! and can be refused alone; the leader merges them into runs. Until all nodes know ordered entries, plain session
+//! requests are sent instead. Those keep their order only as long as none has to be repeated.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use coracle_engine::limits::{SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX};
+use coracle_engine::session::{Answer, Entry, OrderedEntry, RequestId, SessionReply};
+use coracle_engine::wire::client::{AnyRequest, AnyResponse, Request, Response};
+use futures_channel::mpsc;
+use futures_util::StreamExt;
+
+use super::env::ClientEnv;
+use super::pipeline::Pipeline;
+use super::router::{MISMATCH, Route};
+use super::session::{EXPIRED, Session, check_size, in_doubt};
+use super::{ClientError, Permit, Reply};
+use crate::limits::{CLIENT_ORDERED_BYTES_MAX, CLIENT_UPGRADE_CHECK_INTERVAL};
+
+/// A call of [`Client::propose_once`](super::Client::propose_once).
+pub(super) struct Proposal {
+    payload: Bytes,
+    deadline: Instant,
+    /// `None` once the caller has its result.
+    answer: Option<Reply<Answer>>,
+    /// A copy may be applied, now or later.
+    is_in_doubt: bool,
+    _permit: Permit,
+}
+
+impl Proposal {
+    pub(super) fn new(
+        payload: Bytes,
+        deadline: Instant,
+        answer: Reply<Answer>,
+        permit: Permit,
+    ) -> Option<Self> {
+        if let Err(error) = check_size(payload.len()) {
+            drop(answer.send(Err(error)));
+            return None;
+        }
+        Some(Self { payload, deadline, answer: Some(answer), is_in_doubt: false, _permit: permit })
+    }
+
+    fn finish(&mut self, result: Result<Answer, ClientError>) {
+        // The caller may have lost interest.
+        drop(self.answer.take().map(|answer| answer.send(result)));
+    }
+
+    /// Gives up after `error`, which says nothing about earlier copies.
+    fn fail(&mut self, error: ClientError) {
+        self.finish(Err(if self.is_in_doubt { in_doubt(error) } else { error }));
+    }
+}
+
+/// Runs until the sender of `calls` is dropped and all proposals are finished.
+pub(super) async fn run(
+    route: &Route<impl ClientEnv>,
+    mut calls: mpsc::UnboundedReceiver<Proposal>,
+) {
+    let mut once = Once::new(route);
+    while let Some(proposal) = calls.next().await {
+        once.queue.push_back(proposal);
+        while let Some(deadline) = once.queue.front().map(|oldest| oldest.deadline) {
+            if once.pipeline.in_flight() > 0 || once.can_send(deadline) {
+                poll_fn(|cx| once.poll_exchange(cx, &mut calls)).await;
+            } else if let Err(error) = once.resume(deadline).await {
+                once.queue[0].fail(error);
+                once.pipeline.halt();
+            }
+            once.pop_finished();
+        }
+    }
+    if let Some(session) = once.session {
+        session.close(route).await;
+    }
+}
+
+struct Once<'a, E: ClientEnv> {
+    route: &'a Route<E>,
+    /// The tags are the number and the length of a proposal.
+    pipeline: Pipeline<'a, E, (u64, usize)>,
+    bytes_in_flight: usize,
+    session: Option<Session>,
+    /// The shard has answered that it does not know the session.
+    is_expired: bool,
+    /// Proposals from the oldest unfinished one on.
+    queue: VecDeque<Proposal>,
+    /// The number of `queue[0]`. Numbers serve as request ids, and go on in a new session.
+    first: u64,
+    /// The number of the proposal to send next.
+    next: u64,
+    /// `None` while ordered entries are used. Otherwise the time to check again whether they can be.
+    unordered_until: Option<Instant>,
+    /// A moving average of what a reply counts for in the session.
+    reply_cost: u64,
+}
+
+impl<'a, E: ClientEnv> Once<'a, E> {
+    fn new(route: &'a Route<E>) -> Self {
+        Self {
+            route,
+            pipeline: Pipeline::new(route),
+            bytes_in_flight: 0,
+            session: None,
+            is_expired: false,
+            queue: VecDeque::new(),
+            first: 1,
+            next: 1,
+            unordered_until: None,
+            reply_cost: SESSION_REPLY_COST_BYTES,
+        }
+    }
+
+    fn can_send(&self, deadline: Instant) -> bool {
+        !self.pipeline.is_halted() && self.route.env().instant() < deadline
+    }
+
+    fn pop_finished(&mut self) {
+        while self.queue.front().is_some_and(|oldest| oldest.answer.is_none()) {
+            self.queue.pop_front();
+            self.first += 1;
+        }
+    }
+
+    /// Makes the pipeline ready to send from the oldest proposal on, unless the session turns out to be gone.
+    async fn resume(&mut self, deadline: Instant) -> Result<(), ClientError> {
+        let route = self.route;
+        if self.session.is_none() {
+            self.session = Some(Session::open(route, deadline).await?);
+            self.unordered_until = Some(route.env().instant());
+        }
+        if self.unordered_until.is_some() {
+            // An ordered entry would take a gap that unordered ones have left for a duplicate.
+            let is_clean = self.queue.iter().all(|it| it.answer.is_some() && !it.is_in_doubt);
+            let is_ordered = is_clean && route.has_batches(deadline).await? == Some(true);
+            self.unordered_until =
+                (!is_ordered).then(|| route.env().instant() + CLIENT_UPGRADE_CHECK_INTERVAL);
+        }
+        self.pipeline.resume(deadline).await?;
+        self.next = self.first;
+        if self.is_expired || self.session.is_some_and(|session| !session.is_valid(route)) {
+            (self.session, self.is_expired) = (None, false);
+            self.pipeline.halt();
+            self.queue.iter_mut().filter(|it| it.is_in_doubt).for_each(|it| it.fail(EXPIRED));
+        }
+        Ok(())
+    }
+
+    /// Sends what the window allows, and takes the outcomes that have arrived.
+    fn poll_exchange(
+        &mut self,
+        cx: &mut Context<'_>,
+        calls: &mut mpsc::UnboundedReceiver<Proposal>,
+    ) -> Poll<()> {
+        while self.queue.len() < SESSION_WINDOW_MAX as usize
+            && let Poll::Ready(Some(proposal)) = calls.poll_next_unpin(cx)
+        {
+            self.queue.push_back(proposal);
+        }
+        self.send();
+        let mut has_outcomes = false;
+        while let Some(deadline) = self.queue.front().map(|oldest| oldest.deadline)
+            && let Poll::Ready(((number, bytes), outcome)) = self.pipeline.poll_outcome(cx, deadline)
+        {
+            self.bytes_in_flight -= bytes;
+            self.receive(number, outcome);
+            self.pop_finished();
+            has_outcomes = true;
+        }
+        if has_outcomes || self.pipeline.in_flight() == 0 { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn send(&mut self) {
+        let Some(Session { id: session, limits, .. }) = self.session else { return };
+        let window = if self.unordered_until.is_some() { limits.window } else { SESSION_WINDOW_MAX };
+        let window = window.min(limits.session_bytes / self.reply_cost).max(1);
+        if self.unordered_until.is_some_and(|until| self.route.env().instant() > until) {
+            self.pipeline.halt();
+        }
+        while !self.pipeline.is_halted()
+            && self.next - self.first < window
+            && self.bytes_in_flight < CLIENT_ORDERED_BYTES_MAX
+            && let Some(proposal) = self.queue.get((self.next - self.first) as usize)
+        {
+            let (request, first) = (RequestId(self.next), RequestId(self.first));
+            self.next += 1;
+            if proposal.answer.is_none() {
+                continue;
+            }
+            let (payload, bytes) = (proposal.payload.clone(), proposal.payload.len());
+            let entry = if self.unordered_until.is_none() {
+                OrderedEntry::Request { session, request, first, payload }.encode()
+            } else if self.route.is_upgraded() {
+                Entry::RequestInTurn { session, request, first, payload }.encode()
+            } else {
+                Entry::Request { session, request, first, payload }.encode()
+            };
+            let proposal = AnyRequest::Basic(Request::Propose(self.route.shard(), entry));
+            self.pipeline.send((request.0, bytes), &proposal);
+            self.bytes_in_flight += bytes;
+        }
+    }
+
+    fn receive(&mut self, number: u64, outcome: Result<Option<AnyResponse>, ClientError>) {
+        let proposal = &mut self.queue[(number - self.first) as usize];
+        let mismatch = Err(ClientError::OutcomeUnknown(MISMATCH.into()));
+        let answer = |reply, is_duplicate| Ok(Answer { reply, is_duplicate });
+        let result = match outcome {
+            Ok(Some(AnyResponse::Basic(Response::Committed(.., reply)))) => {
+                match SessionReply::decode(&reply) {
+                    Ok(SessionReply::Applied(reply)) => answer(Some(reply), false),
+                    Ok(SessionReply::Duplicate(reply)) => answer(Some(reply), true),
+                    Ok(SessionReply::ReplyGone) => answer(None, true),
+                    Ok(SessionReply::WindowFull | SessionReply::RepliesFull) => {
+                        return self.pipeline.halt();
+                    }
+                    Ok(SessionReply::UnknownSession) => {
+                        self.is_expired = true;
+                        return self.pipeline.halt();
+                    }
+                    _ => mismatch,
+                }
+            }
+            Ok(Some(_)) => mismatch,
+            Ok(None) => return,
+            Err(ClientError::OutcomeUnknown(_)) => return proposal.is_in_doubt = true,
+            // This copy was refused, which says nothing about the earlier one.
+            Err(ClientError::NoSpace | ClientError::OutOfMemory) if proposal.is_in_doubt => {
+                return self.pipeline.halt();
+            }
+            Err(error) => Err(error),
+        };
+        if let (Ok(answer), Some(session)) = (&result, &self.session) {
+            let bytes = answer.reply.as_ref().map_or(0, |reply| reply.len() as u64);
+            let kept = if bytes <= session.limits.reply_bytes { bytes } else { 0 };
+            self.reply_cost = (7 * self.reply_cost + SESSION_REPLY_COST_BYTES + kept) / 8;
+        }
+        proposal.finish(result);
+        self.pipeline.note_progress();
+    }
+}

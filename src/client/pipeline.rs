@@ -1,0 +1,99 @@
+//! [`Pipeline`]: proposals that are sent to the leader of a shard in order, many at a time.
+//!
+//! All proposals in flight share one connection. After a failure the pipeline *halts*: it sends nothing until it has
+//! every outstanding response. Its user then resumes it, and sends all that is unacknowledged again, in order. The
+//! session on the shard recognises duplicates and refuses gaps.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use coracle_engine::wire::client::{AnyRequest, AnyResponse};
+use futures_util::FutureExt;
+
+use super::ClientError;
+use super::connection::{Call, Connection};
+use super::env::{Alarm, ClientEnv};
+use super::router::{Backoff, Route};
+
+/// `T` tells the user which proposal a response belongs to.
+pub(super) struct Pipeline<'a, E: ClientEnv, T> {
+    route: &'a Route<E>,
+    connection: Option<Rc<Connection<E>>>,
+    in_flight: VecDeque<(T, Call)>,
+    is_halted: bool,
+    backoff: Backoff,
+    alarm: Alarm<E>,
+}
+
+impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
+    /// Creates a halted pipeline.
+    pub(super) fn new(route: &'a Route<E>) -> Self {
+        Self {
+            route,
+            connection: None,
+            in_flight: VecDeque::new(),
+            is_halted: true,
+            backoff: Backoff::default(),
+            alarm: Alarm::new(route.env().clone()),
+        }
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    pub(super) fn is_halted(&self) -> bool {
+        self.is_halted
+    }
+
+    pub(super) fn halt(&mut self) {
+        self.is_halted = true;
+    }
+
+    /// Reports that a proposal is finished, so that the next retry starts without a pause.
+    pub(super) fn note_progress(&mut self) {
+        self.backoff = Backoff::default();
+    }
+
+    /// Pauses, and connects to the presumed leader. Nothing may be in flight.
+    pub(super) async fn resume(&mut self, deadline: Instant) -> Result<(), ClientError> {
+        self.backoff.pause(self.route.env(), deadline).await;
+        self.connection = Some(self.route.connect_to_leader(deadline).await?);
+        self.is_halted = false;
+        Ok(())
+    }
+
+    /// Sends a proposal. The pipeline must not be halted.
+    pub(super) fn send(&mut self, tag: T, request: &AnyRequest) {
+        let call = self.connection.as_ref().expect("it has resumed").start(request);
+        self.is_halted |= call.is_refused();
+        self.in_flight.push_back((tag, call));
+    }
+
+    /// Polls for the outcome of the oldest proposal in flight, which is unknown from `deadline` on. `Ok(None)` means that
+    /// this copy was not applied and should be sent again. That and an unknown outcome halt the pipeline.
+    pub(super) fn poll_outcome(
+        &mut self,
+        cx: &mut Context<'_>,
+        deadline: Instant,
+    ) -> Poll<(T, Result<Option<AnyResponse>, ClientError>)> {
+        let (Some((_, call)), Some(connection)) = (self.in_flight.front_mut(), &self.connection)
+        else {
+            return Poll::Pending;
+        };
+        let response = match call.poll_unpin(cx) {
+            Poll::Ready(response) => response,
+            Poll::Pending => {
+                ready!(self.alarm.poll_until(cx, deadline));
+                None
+            }
+        };
+        let response = response.unwrap_or_else(|| connection.abandon(call));
+        let outcome = self.route.review_proposal(connection.peer.node, response);
+        self.is_halted |= matches!(outcome, Ok(None) | Err(ClientError::OutcomeUnknown(_)));
+        let (tag, _) = self.in_flight.pop_front().expect("it was polled");
+        Poll::Ready((tag, outcome))
+    }
+}

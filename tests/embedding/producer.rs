@@ -1,0 +1,108 @@
+//! Batches, producers and ordered proposals of a client.
+
+use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::sessions::{Entry, SessionLimits};
+use coracle::{
+    Apply, Batch, BatchError, ClientError, Consistency, LocalClusterConfig, Node,
+    PAYLOAD_BYTES_MAX, Replies, Sessions, ShardId, StateMachine,
+};
+
+use crate::client::{Fixture, SHARD, plain};
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+/// Counts the commands, and those that do not carry their own position.
+#[derive(Default)]
+struct Sequence([u64; 2]);
+
+impl StateMachine for Sequence {
+    fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
+        self.0[1] += u64::from(entry.payload[..] != self.0[0].to_le_bytes());
+        self.0[0] += 1;
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        self.0.iter().for_each(|number| reply.put_u64(*number));
+    }
+}
+
+fn sequence(_: ShardId) -> Box<dyn StateMachine> {
+    Box::new(Sessions::new(Sequence::default()))
+}
+
+fn counts(client: &coracle::Client, shard: ShardId) -> [u64; 2] {
+    let mut reply = client.query(shard, "", Consistency::Linearizable).wait().unwrap();
+    [reply.get_u64(), reply.get_u64()]
+}
+
+#[test]
+fn batches_have_replies_and_limits() {
+    let Fixture { client, .. } = &Fixture::start(1, plain);
+    let propose = |batch| client.propose_batch(SHARD, batch).wait();
+    assert_eq!(propose(Batch::new()), Err(BatchError::Empty));
+    let large = |count| std::iter::repeat_n(vec![0; 1_000_000], count).collect::<Batch>();
+    assert!(matches!(propose(large(5)), Err(BatchError::TooLarge { .. })));
+    let applied = propose(large(4).with_replies(Replies::All)).unwrap();
+    assert!(applied.replies.iter().map(|mut reply| reply.get_u64()).eq(1..=4));
+    let mut producer = client.producer(SHARD);
+    producer.blocking_send("x").unwrap();
+    assert_eq!(producer.blocking_flush().unwrap_err().cause, ClientError::NoSessions(SHARD));
+}
+
+#[test]
+fn a_producer_needs_no_flush_and_renews_its_session() {
+    let Fixture { client, .. } = &Fixture::start(1, sequence);
+    let limits = SessionLimits { sessions: 1, ..SessionLimits::default() };
+    client.propose(SHARD, Entry::Configure(limits).encode()).wait().unwrap();
+    let mut producer = client.producer(SHARD);
+    let refused = producer.blocking_send(vec![0; PAYLOAD_BYTES_MAX]).unwrap_err();
+    assert!(matches!(refused.cause, ClientError::TooLarge { .. }));
+    for number in 0..3_u64 {
+        producer.blocking_send(number.to_le_bytes()).unwrap();
+        wait::until("the acknowledgement", SOON, || {
+            (producer.acknowledged() > number).then_some(()).ok_or(String::new())
+        });
+        client.propose(SHARD, Entry::Open.encode()).wait().unwrap();
+    }
+    producer.blocking_send(3_u64.to_le_bytes()).unwrap();
+    drop(producer);
+    wait::until("the last command", SOON, || {
+        (counts(client, SHARD) == [4, 0]).then_some(()).ok_or(String::new())
+    });
+}
+
+/// `CORACLE_COMMANDS` sets the number of commands of the producer.
+#[test]
+fn order_holds_while_leaders_stop_and_restart() {
+    let total: u64 = std::env::var("CORACLE_COMMANDS").map_or(30_000, |it| it.parse().unwrap());
+    let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
+    let (port, data_dir) = (ports.base, dir.path().into());
+    let configs = LocalClusterConfig { nodes: 3, cores: 1, shards: 2, port, data_dir }.nodes();
+    let start = |at: usize| {
+        let mut config = configs[at].clone();
+        config.segment_mib = 16;
+        Node::builder(config, sequence).start().unwrap()
+    };
+    let mut nodes: Vec<_> = (0..3).map(start).collect();
+    let client = nodes[0].handle().client().timeout(SOON).connect().wait().unwrap();
+    let (mut producer, mut calls) = (client.producer(SHARD).max_in_flight(4096), Vec::new());
+    for round in 0..6 {
+        for number in total * round / 6..total * (round + 1) / 6 {
+            producer.blocking_send(number.to_le_bytes()).unwrap();
+        }
+        let once = |number: u64| client.propose_once(ShardId(1), number.to_le_bytes().to_vec());
+        calls.extend((round * 1500..(round + 1) * 1500).map(once));
+        if round < 5 {
+            let leader = wait::until("a leader", SOON, || {
+                let leads = |node: &Node| node.handle().shard_status(SHARD).wait().is_ok();
+                nodes.iter().position(leads).ok_or(String::new())
+            });
+            nodes.remove(leader).stop();
+            nodes.insert(leader, start(leader));
+        }
+    }
+    producer.blocking_flush().unwrap();
+    calls.into_iter().for_each(|call| drop(call.wait().unwrap()));
+    assert_eq!((producer.acknowledged(), counts(&client, SHARD)), (total, [total, 0]));
+    assert_eq!(counts(&client, ShardId(1)), [9000, 0]);
+}
