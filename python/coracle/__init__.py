@@ -3,14 +3,17 @@
 from .client import AsyncClient, Client
 from .errors import CoracleError, OutcomeUnknown, OutOfMemory, Rejected, Unavailable
 from .node import Node, StateMachine
+from .producer import AsyncProducer, Producer
 
 __all__ = [
     "AsyncClient",
+    "AsyncProducer",
     "Client",
     "CoracleError",
     "Node",
     "OutOfMemory",
     "OutcomeUnknown",
+    "Producer",
     "Rejected",
     "StateMachine",
     "Unavailable",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from . import _native
 from ._asyncio import result
 from .errors import CoracleError
+from .producer import AsyncProducer, Producer
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
 
@@ -60,6 +61,14 @@ class Client(_BaseClient):
         """Replicate a payload and return the reply of `apply`. With sessions it is applied exactly once."""
         return self._client.propose(shard, payload, self._sessions).wait()
 
+    def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+        """Apply commands in order, each at most once, and return their replies if `replies` is true."""
+        return self._client.propose_batch(shard, list(commands), self._sessions, replies).wait()
+
+    def producer(self, shard: int, *, max_in_flight: int = 65536) -> Producer:
+        """Create a producer, whose commands are applied exactly once and in order. It needs sessions."""
+        return Producer(self._client.producer(shard, max_in_flight))
+
     def query(self, shard: int, request: bytes, *, staleness: float | None = None) -> bytes:
         """Return the reply of `query`: linearizable, or from any replica at most `staleness` seconds old."""
         return self._client.query(shard, request, staleness).wait()
@@ -78,6 +87,14 @@ class AsyncClient(_BaseClient):
     async def propose(self, shard: int, payload: bytes) -> bytes:
         """As `Client.propose`."""
         return await result(self._client.propose(shard, payload, self._sessions))
+
+    async def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+        """As `Client.propose_batch`."""
+        return await result(self._client.propose_batch(shard, list(commands), self._sessions, replies))
+
+    def producer(self, shard: int, *, max_in_flight: int = 65536) -> AsyncProducer:
+        """As `Client.producer`."""
+        return AsyncProducer(self._client.producer(shard, max_in_flight))
 
     async def query(self, shard: int, request: bytes, *, staleness: float | None = None) -> bytes:
         """As `Client.query`."""

@@ -102,6 +102,10 @@ class Node:
         """Connect a client of this node's cluster."""
         return Client(self._node.client(timeout).wait(), self._sessions)
 
+    def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+        """As `Client.propose_batch`, but raises `Unavailable` unless this node leads the shard."""
+        return self._node.propose_batch(shard, list(commands), self._sessions, replies).wait()
+
     def leader(self, shard: int) -> int | None:
         """The id of the node that leads a shard, as far as this node knows."""
         return self._node.leader(shard).wait()

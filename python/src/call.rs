@@ -21,6 +21,7 @@ const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
     Bytes(Vec<u8>),
+    List(Vec<Vec<u8>>),
     Number(Option<u64>),
     Client(crate::Client),
 }

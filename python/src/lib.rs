@@ -1,5 +1,6 @@
 //! The native module `coracle._native`. The classes that users see are in `coracle/`, on top of it.
 
+mod batch;
 mod call;
 mod machine;
 
@@ -11,6 +12,7 @@ use coracle::tls::Connector;
 use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, Sessions, ShardId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
 use tracing_subscriber::EnvFilter;
 
 use call::{Call, Notifier, Value};
@@ -109,6 +111,33 @@ impl Client {
         })
     }
 
+    fn propose_batch(
+        &self,
+        shard: u32,
+        commands: Vec<PyBackedBytes>,
+        sessions: bool,
+        replies: bool,
+    ) -> Call {
+        let (client, shard) = (self.0.clone(), ShardId(shard));
+        let needs_check = sessions || batch::looks_like_sessions(&commands);
+        let batch = batch::pack(&commands, sessions, replies);
+        Call::new(async move {
+            if needs_check
+                && let Some(layers) = client.layers(shard).await.map_err(raise)?
+                && layers.iter().any(|layer| layer.is_sessions()) != sessions
+            {
+                return Err(Rejected::new_err(format!("`sessions` is not as on shard {shard}")));
+            }
+            batch::unpack(client.propose_batch(shard, batch).await, sessions, raise)
+        })
+    }
+
+    fn producer(&self, shard: u32, max_in_flight: usize) -> batch::Producer {
+        batch::Producer(
+            Mutex::new(self.0.producer(ShardId(shard)).max_in_flight(max_in_flight)).into(),
+        )
+    }
+
     fn query(&self, shard: u32, request: &[u8], staleness: Option<f64>) -> PyResult<Call> {
         let consistency = match staleness {
             None => Consistency::Linearizable,
@@ -188,6 +217,24 @@ impl Node {
         connect(self.handle.client(), timeout)
     }
 
+    fn propose_batch(
+        &self,
+        shard: u32,
+        commands: Vec<PyBackedBytes>,
+        sessions: bool,
+        replies: bool,
+    ) -> Call {
+        let pending =
+            self.handle.propose_batch(ShardId(shard), batch::pack(&commands, sessions, replies));
+        let raise = |error: coracle::ProposeError| match error.to_string() {
+            text if error == coracle::ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
+            text if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
+            text if error.is_retryable() => Unavailable::new_err(text),
+            text => CoracleError::new_err(text),
+        };
+        Call::new(async move { batch::unpack(pending.await, sessions, raise) })
+    }
+
     fn snapshot(&self, shard: u32) -> Call {
         let pending = self.handle.snapshot(ShardId(shard));
         Call::new(async {
@@ -231,5 +278,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
     module.add_class::<Node>()?;
+    module.add_class::<batch::Producer>()?;
     module.add_class::<Notifier>()
 }

@@ -207,3 +207,25 @@ def test_the_example_counts_exactly_while_each_process_is_killed(tmp_path: Path)
 
 def test_the_manual_shows_the_example() -> None:
     assert EXAMPLE.read_text() in (EXAMPLE.parents[2] / "docs" / "python.md").read_text()
+
+
+def test_batches_producers_and_proposals_keep_their_order(alone: dict[str, Any]) -> None:
+    async def produce(address: str) -> list[bytes]:
+        client = await coracle.AsyncClient.connect(address, timeout=60)
+        producer = client.producer(0, max_in_flight=2)
+        await asyncio.gather(*(producer.send(b"") for _ in range(10)))
+        await producer.flush()
+        replies = await client.propose_batch(0, [b""], replies=True)
+        return replies + await asyncio.gather(*(client.propose(0, b"") for _ in range(500)))
+
+    with coracle.Node(Counter, **alone) as node:
+        client = node.client(timeout=60)
+        assert client.propose_batch(0, [b"", b""], replies=True) == [b"1", b"2"]
+        assert node.propose_batch(0, [b""]) == []
+        with pytest.raises(ValueError, match="empty"):
+            client.propose_batch(0, [])
+        producer = client.producer(0)
+        producer.send(b"")
+        producer.flush()
+        assert producer.acknowledged == 1
+        assert [int(reply) for reply in asyncio.run(produce(node.address))] == list(range(15, 516))

@@ -12,7 +12,9 @@ use std::time::Instant;
 use bytes::BytesMut;
 use coracle_engine::env::{StreamReader, StreamWriter};
 use coracle_engine::limits::{CONNECT_TIMEOUT, SILENCE_TIMEOUTS};
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read};
+use coracle_engine::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read,
+};
 use coracle_engine::wire::is_tls;
 use futures_channel::oneshot;
 use futures_util::FutureExt;
@@ -60,7 +62,9 @@ impl<E: ClientEnv> Connection<E> {
             before(env, env.instant() + CONNECT_TIMEOUT, greet(&mut reader, &mut writer)).await;
         let peer = match greeted.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
             Ok(AnyResponse::Basic(Response::Description(peer))) => peer,
-            Ok(AnyResponse::Basic(Response::Failed { text, .. })) => return Err(io::Error::other(text)),
+            Ok(AnyResponse::Basic(Response::Failed { text, .. })) => {
+                return Err(io::Error::other(text));
+            }
             Ok(_) => return Err(io::Error::other("unexpected response to the greeting")),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => {

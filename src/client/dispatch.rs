@@ -47,7 +47,8 @@ pub(super) async fn run<E: ClientEnv>(
             }
             Kind::ProposeOnce(answer) => {
                 let calls = ordered.entry(id).or_insert_with(|| {
-                    let ((sender, calls), shard, working) = (mpsc::unbounded(), shard.clone(), working.clone());
+                    let ((sender, calls), shard, working) =
+                        (mpsc::unbounded(), shard.clone(), working.clone());
                     router.env().spawn(async move {
                         once::run(&shard.route, calls).await;
                         drop(working);

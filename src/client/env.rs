@@ -64,7 +64,8 @@ impl<E: ClientEnv> Alarm<E> {
                 ready!(timer.poll_unpin(cx));
             }
             self.timer = None;
-            let (env, left) = (self.env.clone(), deadline.saturating_duration_since(self.env.instant()));
+            let (env, left) =
+                (self.env.clone(), deadline.saturating_duration_since(self.env.instant()));
             if left.is_zero() {
                 return Poll::Ready(());
             }

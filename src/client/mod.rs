@@ -217,9 +217,9 @@ impl Client {
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError<ClientError>> {
         let bytes = batch.bytes();
-        let sealed = batch.seal().map_err(|error| {
-            error.map_cause(|cause| ClientError::Rejected(cause.to_string()))
-        });
+        let sealed = batch
+            .seal()
+            .map_err(|error| error.map_cause(|cause| ClientError::Rejected(cause.to_string())));
         let admit = |batch| Ok((batch, self.admit(shard, bytes).map_err(BatchError::Failed)?));
         let (batch, permit) = match sealed.and_then(admit) {
             Ok(admitted) => admitted,

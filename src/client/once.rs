@@ -167,7 +167,8 @@ impl<'a, E: ClientEnv> Once<'a, E> {
         self.send();
         let mut has_outcomes = false;
         while let Some(deadline) = self.queue.front().map(|oldest| oldest.deadline)
-            && let Poll::Ready(((number, bytes), outcome)) = self.pipeline.poll_outcome(cx, deadline)
+            && let Poll::Ready(((number, bytes), outcome)) =
+                self.pipeline.poll_outcome(cx, deadline)
         {
             self.bytes_in_flight -= bytes;
             self.receive(number, outcome);
@@ -179,7 +180,8 @@ impl<'a, E: ClientEnv> Once<'a, E> {
 
     fn send(&mut self) {
         let Some(Session { id: session, limits, .. }) = self.session else { return };
-        let window = if self.unordered_until.is_some() { limits.window } else { SESSION_WINDOW_MAX };
+        let window =
+            if self.unordered_until.is_some() { limits.window } else { SESSION_WINDOW_MAX };
         let window = window.min(limits.session_bytes / self.reply_cost).max(1);
         if self.unordered_until.is_some_and(|until| self.route.env().instant() > until) {
             self.pipeline.halt();

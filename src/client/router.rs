@@ -16,7 +16,9 @@ use bytes::Bytes;
 use coracle_engine::core::{Committed, Consistency};
 use coracle_engine::identity::{self, ClusterIdentity, ClusterUuid, Comparison};
 use coracle_engine::members::MemberTable;
-use coracle_engine::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response};
+use coracle_engine::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, Request, Response,
+};
 use coracle_engine::{BatchError, CommittedBatch, CoreId, NodeId, SealedBatch, ShardId};
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, Shared, select_ok};
@@ -47,7 +49,15 @@ pub(super) struct Router<E: ClientEnv> {
 impl<E: ClientEnv> Router<E> {
     pub(super) fn new(env: E, seeds: Vec<Address>) -> Rc<Self> {
         let (identity, members, dials, has_batches) = Default::default();
-        Rc::new(Self { env, seeds, identity, members, nearest: Cell::new(NodeId(0)), dials, has_batches })
+        Rc::new(Self {
+            env,
+            seeds,
+            identity,
+            members,
+            nearest: Cell::new(NodeId(0)),
+            dials,
+            has_batches,
+        })
     }
 
     pub(super) fn env(&self) -> &E {
@@ -309,7 +319,9 @@ impl<E: ClientEnv> Route<E> {
             match before(self.env(), deadline, self.connection(&self.leader, node)).await {
                 None => return Err(self.unavailable()),
                 Some(Ok(connection)) if connection.is_open() => return Ok(connection),
-                Some(Ok(_)) => self.review_proposal(node, failed(Cause::Elsewhere, "connection lost")),
+                Some(Ok(_)) => {
+                    self.review_proposal(node, failed(Cause::Elsewhere, "connection lost"))
+                }
                 Some(Err(text)) => self.review_proposal(node, failed(Cause::Elsewhere, &text)),
             }?;
             backoff.pause(self.env(), deadline).await;

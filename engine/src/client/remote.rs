@@ -21,13 +21,16 @@ use crate::client::handle::CoreHandle;
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::layers::LayerMap;
 use crate::limits::{
-    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX, REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE,
-    REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX, REMOTE_REQUESTS_MAX, REMOTE_WRITE_TIMEOUT,
+    LAYER_QUERY_TIMEOUT, RECEIVE_CHUNK_BYTES, REMOTE_ANSWERED_BATCHES_MAX, REMOTE_BATCH_BYTES_MAX,
+    REMOTE_CLIENTS_MAX, REMOTE_KEEP_ALIVE, REMOTE_QUERIES_MAX, REMOTE_REPLY_BYTES_MAX,
+    REMOTE_REQUESTS_MAX, REMOTE_WRITE_TIMEOUT,
 };
 use crate::pending::{CorePending, Pending};
 use crate::transport::manager::ServeClients;
 use crate::transport::members::MemberList;
-use crate::transport::wire::client::{AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read};
+use crate::transport::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, Request, Response, reserve_for_read,
+};
 use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError, Replies};
 
 /// The version of the peer protocol from which nodes take batches from clients, and sessions take ordered entries.
@@ -252,14 +255,17 @@ impl Window {
                 return Poll::Ready((id, AnyResponse::Basic(of_proposal(outcome, self.node))));
             }
             if !self.batches.is_empty()
-                && let Poll::Ready(Some((id, bytes, is_answered, outcome))) = self.batches.poll_next_unpin(cx)
+                && let Poll::Ready(Some((id, bytes, is_answered, outcome))) =
+                    self.batches.poll_next_unpin(cx)
             {
                 self.batch_bytes -= bytes;
                 self.answered_batches -= usize::from(is_answered);
                 return Poll::Ready((id, of_batch(outcome, self.node)));
             }
             match ready!(self.queries.poll_next_unpin(cx)) {
-                Some((id, outcome)) => Poll::Ready((id, AnyResponse::Basic(of_query(outcome, self.node)))),
+                Some((id, outcome)) => {
+                    Poll::Ready((id, AnyResponse::Basic(of_query(outcome, self.node))))
+                }
                 None => Poll::Pending,
             }
         });

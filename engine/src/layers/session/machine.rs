@@ -6,13 +6,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layers::session::codec::{APPLIED_BYTE, Entry, PLAIN_BYTE, SessionReply};
-use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
 use crate::layers::session::image::{SessionParse, SessionRecords};
+use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
 use crate::layers::session::table::{Admission, Table};
 use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
 use crate::layers::{Layers, pass};
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
-use crate::{Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
+use crate::{
+    Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
+};
 
 /// Gives a state machine client sessions; see the [module](super).
 ///

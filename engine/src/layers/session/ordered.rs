@@ -112,7 +112,8 @@ impl OrderedEntry {
     ) -> Option<SealedBatch> {
         let mut header = [&[0; LENGTH_BYTES][..], &command_prefix(session), &[0; 8]].concat();
         let (header_bytes, sequence_at) = (header.len() - LENGTH_BYTES, header.len() - 8);
-        let mut packed = Vec::with_capacity(payloads.packed_bytes() + payloads.len() * header_bytes);
+        let mut packed =
+            Vec::with_capacity(payloads.packed_bytes() + payloads.len() * header_bytes);
         for (payload, sequence) in payloads.iter().zip(sequence..) {
             let length = u32::try_from(header_bytes + payload.len()).ok()?;
             header[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());

@@ -4,7 +4,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 
-use super::SessionReply::{Acknowledged, Applied, Duplicate, ReplyGone, UnknownSession, WindowFull};
+use super::SessionReply::{
+    Acknowledged, Applied, Duplicate, ReplyGone, UnknownSession, WindowFull,
+};
 use super::{
     Entry, OrderedEntry, Owner, RequestId, SessionId, SessionLimits, SessionReply, Sessions,
 };

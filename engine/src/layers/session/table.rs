@@ -15,7 +15,9 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::layers::session::bounds::SessionLimits;
 use crate::layers::session::{Owner, RequestId, SessionId};
-use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX};
+use crate::limits::{
+    SESSION_REPLY_COST_BYTES, SESSION_TICKS_PER_TIMEOUT, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX,
+};
 
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]

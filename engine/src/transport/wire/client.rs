@@ -16,7 +16,9 @@ use thiserror::Error;
 
 pub use self::batch::{AnyRequest, AnyResponse};
 use crate::layers::LayerMap;
-use crate::limits::{PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX};
+use crate::limits::{
+    PAYLOAD_BYTES_MAX, RECEIVE_CHUNK_BYTES, REFUSAL_TEXT_BYTES_MAX, REMOTE_REPLY_BYTES_MAX,
+};
 use crate::transport::members::MemberList;
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::hello::{decode_text, encode_text};
