@@ -128,6 +128,8 @@ fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
         "kv.flushed",
         "client.propose",
         "client.propose_once",
+        "client.batch",
+        "client.producer",
         "client.query",
         "client.unknown",
     ]);

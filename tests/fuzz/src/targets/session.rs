@@ -1,7 +1,9 @@
 //! Client sessions: entries of the log, and sessions in snapshots.
 
 use bytes::Bytes;
-use coracle_engine::session::{ClientSession, Entry, RequestId, SessionId, SessionReply, Sessions};
+use coracle_engine::session::{
+    ClientSession, Entry, OrderedEntry, RequestId, SessionId, SessionReply, Sessions,
+};
 
 use super::echo::{self, Echo};
 use crate::{Memory, Seed, Target};
@@ -24,6 +26,9 @@ fn run(data: &[u8]) {
         if let Ok((entry, owned)) = Entry::decode_owned(&payload) {
             let encoded = owned.map_or(entry.encode(), |(owner, id)| entry.encode_as(owner, id));
             assert_eq!(encoded, payload, "an entry can be written in one way only");
+        }
+        if let Ok(entry) = OrderedEntry::decode(&payload) {
+            assert_eq!(entry.encode(), payload, "an entry can be written in one way only");
         }
         index += 1;
         let reply = echo::apply(machine, index, &payload);
@@ -62,5 +67,10 @@ fn seeds() -> Vec<Seed> {
         Entry::Close { session: SessionId(9) },
     ]
     .map(|entry| entry.encode());
+    let ordered = [
+        OrderedEntry::Command { session, sequence: 2, payload: "command".into() },
+        OrderedEntry::Request { session, request: RequestId(5), first, payload: "five".into() },
+    ];
+    let all = [&all[..], &ordered.map(|entry| entry.encode())].concat();
     echo::seeds(|| Sessions::new(Echo::default()), &all)
 }

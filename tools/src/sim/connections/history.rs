@@ -212,6 +212,13 @@ impl History {
         self.check_refusals(id);
     }
 
+    /// A write was acknowledged without a reply.
+    pub fn acknowledged(&mut self, id: WriteId) {
+        if self.writes[id.0 - 1].applied.is_none() {
+            self.fail("effect", format!("{id} was acknowledged, but not applied"));
+        }
+    }
+
     /// One copy of a write was answered with "not done".
     pub fn refused(&mut self, id: WriteId) {
         self.writes[id.0 - 1].refused += 1;

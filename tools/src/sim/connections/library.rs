@@ -1,14 +1,16 @@
-//! A program that uses the client library: proposals, proposals in sessions and queries, several at a time.
+//! A program that uses the client library: proposals, proposals in sessions, batches, producers and queries, several at a time.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle::server::kv::op::{Read, Write};
-use coracle::{ClientError, Consistency, LocalClient};
+use coracle::{Batch, BatchError, ClientError, Consistency, LocalClient, Replies};
 use coracle_engine::ShardId;
 use fastrand::Rng;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
-use super::model::{Key, Step, decode};
+use super::history::{Call, Origin};
+use super::model::{Key, Step, WriteId, decode};
 use super::witness::encoder;
 use super::{FIRST_HOST, Users};
 use crate::sim::env::SimEnv;
@@ -34,6 +36,7 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
         }
     };
     let shard = |rng: &mut Rng| ShardId(rng.u32(..users.settings.shards));
+    let connection = new_connection(users);
     for _ in 0..rounds {
         if !users.next_round(&mut rng, end).await {
             break;
@@ -47,17 +50,97 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
         let calls = (0..rng.u32(1..=3)).map(|_| {
             let query = Method::Query(one_of(&mut rng, &Key::ALL));
             let method = one_of(&mut rng, &[Method::Propose, Method::ProposeOnce, query]);
-            call(users, &client, shard(&mut rng), method)
+            call(users, &client, connection, shard(&mut rng), method)
         });
-        join_all(calls).await;
+        let calls = join_all(calls);
+        let (shard, count) = (shard(&mut rng), rng.usize(1..=4));
+        match rng.u8(..4) {
+            0 => drop(join(calls, batch(users, &client, shard, count)).await),
+            1 => drop(join(calls, produce(users, &client, shard, count, rng.fork())).await),
+            _ => drop(calls.await),
+        }
     }
-    while !call(users, &client, shard(&mut rng), Method::ProposeOnce).await {
+    while !call(users, &client, connection, shard(&mut rng), Method::ProposeOnce).await {
         users.next_round(&mut rng, end).await;
     }
 }
 
+/// Returns a number for requests that must keep their order.
+fn new_connection(users: &Users) -> u32 {
+    users.connections.replace(users.connections.get() + 1)
+}
+
+/// Registers an append that is sent now. An append shows if it is applied twice.
+fn append(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, Call, Bytes) {
+    let mut history = users.history.borrow_mut();
+    let id = history.new_write(shard, |id| vec![Step::Append(Key::Library, id.value(0))]);
+    let key = &users.mix.names.of(shard, Key::Library);
+    let payload = encoder().write(&Write::Append { key, value: &id.value(0) });
+    let origin = connection.map(|connection| Origin { connection, number: id.0 as u32 });
+    (id, history.send(shard, origin, Some(id)), payload)
+}
+
+/// Checks the error of writes that are not known to be applied.
+fn failed(users: &Users, ids: impl Iterator<Item = WriteId>, error: &ClientError) {
+    let mut history = users.history.borrow_mut();
+    if error.is_retryable() || *error == ClientError::UpgradeUnfinished {
+        ids.for_each(|id| history.refused(id));
+    } else if !error.outcome_is_unknown() {
+        history.fail("reply", format!("a batch failed: {error}"));
+    }
+}
+
+async fn batch(users: &Users, client: &LocalClient<SimEnv>, shard: ShardId, count: usize) {
+    let connection = Some(new_connection(users));
+    let writes: Vec<_> = (0..count).map(|_| append(users, shard, connection)).collect();
+    let batch: Batch = writes.iter().map(|(.., payload)| payload).collect();
+    let result = client.propose_batch(shard, batch.with_replies(Replies::All)).await;
+    if let Ok(applied) | Err(BatchError::Interrupted { applied, .. }) = &result {
+        users.world.count("client.batch");
+        for ((id, call, _), reply) in writes.iter().zip(applied.replies.iter_shared()) {
+            users.history.borrow_mut().written(*call, *id, &[decode(&reply)], &[]);
+        }
+    }
+    if let Err(error) = result {
+        let cause = error.cause().cloned().unwrap_or(ClientError::Rejected(error.to_string()));
+        failed(users, writes[error.applied()..].iter().map(|(id, ..)| *id), &cause);
+    }
+}
+
+async fn produce(
+    users: &Users,
+    client: &LocalClient<SimEnv>,
+    shard: ShardId,
+    count: usize,
+    mut rng: Rng,
+) {
+    let connection = Some(new_connection(users));
+    let (mut producer, mut ids) =
+        (client.producer(shard).max_in_flight(rng.usize(1..=8)), Vec::new());
+    for _ in 0..2 * count {
+        let (id, _, payload) = append(users, shard, connection);
+        ids.push(id);
+        // The flush reports a failure.
+        drop(producer.send(payload).await);
+        users.world.sleep_until(users.world.now() + users.mix.pause(&mut rng) / 4).await;
+    }
+    let result = producer.flush().await;
+    let (applied, rest) = ids.split_at(producer.acknowledged() as usize);
+    applied.iter().for_each(|id| users.history.borrow_mut().acknowledged(*id));
+    match result {
+        Ok(()) => users.world.count("client.producer"),
+        Err(error) => failed(users, rest.iter().copied(), &error.cause),
+    }
+}
+
 /// Makes one call and checks its result. Returns whether it has succeeded.
-async fn call(users: &Users, client: &LocalClient<SimEnv>, shard: ShardId, method: Method) -> bool {
+async fn call(
+    users: &Users,
+    client: &LocalClient<SimEnv>,
+    connection: u32,
+    shard: ShardId,
+    method: Method,
+) -> bool {
     let history = &users.history;
     let (write, result) = if let Method::Query(key) = method {
         let payload = encoder().read(&Read::Get { key: &users.mix.names.of(shard, key) });
@@ -67,13 +150,8 @@ async fn call(users: &Users, client: &LocalClient<SimEnv>, shard: ShardId, metho
         });
         (None, result)
     } else {
-        // An append shows if it is applied twice.
-        let id = history
-            .borrow_mut()
-            .new_write(shard, |id| vec![Step::Append(Key::Library, id.value(0))]);
-        let key = &users.mix.names.of(shard, Key::Library);
-        let payload = encoder().write(&Write::Append { key, value: &id.value(0) });
-        let call = history.borrow_mut().send(shard, None, Some(id));
+        let (id, call, payload) =
+            append(users, shard, (method == Method::ProposeOnce).then_some(connection));
         let reply = match method {
             Method::Propose => {
                 client.propose(shard, payload).await.map(|committed| committed.reply)

@@ -250,7 +250,7 @@ mod tests {
         #[test]
         fn a_changed_body_is_refused_or_encodes_the_same(
             commands in prop::collection::vec(prop::collection::vec(0_u8..3, 0..3), 1..4),
-            (at, byte): (prop::sample::Index, u8),
+            (at, byte) in any::<(prop::sample::Index, u8)>(),
         ) {
             let change = |mut message: BytesMut| {
                 let (kind, mut body) = (message[3], message.split_off(HEADER_BYTES));
