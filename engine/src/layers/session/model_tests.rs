@@ -272,7 +272,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (1..5_u64, 1..6_u64, 0..60_u64, 1..300_u64).prop_map(
             |(sessions, window, bytes, idle_ms)| Step::Configure { sessions, window, bytes, idle_ms }
         ),
-        1 => prop::collection::vec(any::<u8>(), 0..12).prop_map(Step::Garbage),
+        1 => prop::collection::vec(any::<u8>(), 0..12)
+            .prop_filter("ordered entries are valid, and have their own tests", |bytes| {
+                super::OrderedEntry::decode(&Bytes::from(bytes.clone())).is_err()
+            })
+            .prop_map(Step::Garbage),
         2 => (1..200_usize).prop_map(Step::Restore),
     ];
     prop::collection::vec(step, 1..120)
