@@ -21,7 +21,8 @@ use thiserror::Error;
 
 use crate::embedded::baseline::{Baseline, BaselineError, BaselineSummary};
 use crate::embedded::cluster::Cluster;
-use crate::embedded::drive::{Demand, DriveError, Driven, Target, block_on, drive};
+use crate::embedded::drive::{Demand, DriveError, Target, block_on, drive};
+use crate::embedded::meter::Driven;
 use crate::load::{LatencySummary, latency_histogram};
 use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
@@ -151,6 +152,7 @@ impl Future for Noted<'_> {
 
 impl<'a> Target for Watched<'a> {
     type Reply = Committed;
+    type Error = ProposeError;
     type Answer = Noted<'a>;
 
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Noted<'a> {

@@ -1,51 +1,25 @@
-//! The in-process cluster behind the benchmark, with a state machine that only counts.
+//! The in-process cluster behind the benchmark, as a target of proposals, batches and reads.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use coracle::{
-    Apply, BufferedSnapshot, Committed, Config, Consistency, LocalCluster, LocalClusterConfig,
-    Node, NodeHandle, NodeId, Pending, ProposeError, QueryError, Restore, ShardId, SnapshotBuffer,
-    SnapshotError, SnapshotStream, StateMachine,
+    Batch, BatchError, Committed, CommittedBatch, Config, Consistency, LocalCluster,
+    LocalClusterConfig, Node, NodeHandle, NodeId, Pending, ProposeError, QueryError, ShardId,
 };
 use futures_util::TryFutureExt;
 use futures_util::future::MapErr;
 
 use super::drive::{Target, block_on};
+use super::machine::{Reader, Tally};
 
 /// How long a leader may take to answer a query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-
-/// Counts what it is given, and says how much that was when queried: eight bytes, little-endian.
-#[derive(Default)]
-struct Counter {
-    applied: u64,
-    /// What has come of a snapshot.
-    restoring: SnapshotBuffer,
-}
-
-impl StateMachine for Counter {
-    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
-        self.applied += 1;
-    }
-
-    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
-        reply.put_u64_le(self.applied);
-    }
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        Ok(Box::new(BufferedSnapshot::new(self.applied.to_le_bytes().to_vec())))
-    }
-
-    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        if let Some(image) = self.restoring.take(part)? {
-            let damaged = |_| SnapshotError::Damaged("a counter has eight bytes".to_owned());
-            self.applied = u64::from_le_bytes(image[..].try_into().map_err(damaged)?);
-        }
-        Ok(())
-    }
-}
+/// How long all shards together may take to report their tallies.
+const TALLIES_WITHIN: Duration = Duration::from_secs(30);
+/// Pause before shards that did not report are asked again.
+const TALLY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A running cluster and the ways into its nodes.
 pub struct Cluster {
@@ -70,7 +44,7 @@ impl Cluster {
         let config = LocalClusterConfig { nodes, cores, shards, ..free };
         let nodes = LocalCluster::start_with(&config, |mut node| {
             adjust(&mut node);
-            Node::builder(node, |_| Box::new(Counter::default()))
+            Node::builder(node, |_| Box::new(Reader::default()))
         })?;
         let handles = nodes.handles();
         Ok(Self { nodes, handles })
@@ -81,19 +55,23 @@ impl Cluster {
         &self.handles
     }
 
-    /// Entries applied over all shards, read from their leaders; `None` for a shard whose leader
-    /// does not answer.
-    pub fn applied(&self, shards: u32) -> Option<u64> {
-        (0..shards).map(|shard| self.applied_in(ShardId(shard))).sum()
-    }
-
-    fn applied_in(&self, shard: ShardId) -> Option<u64> {
-        let ask = |handle: &NodeHandle| {
-            let answer = handle.query(shard, Bytes::new(), Consistency::Linearizable);
-            block_on(answer, Instant::now() + ANSWER_WITHIN)?.ok()
-        };
-        let answer = self.handles.iter().find_map(ask)?;
-        Some(u64::from_le_bytes(answer[..].try_into().ok()?))
+    /// Reads the tally of every shard from its leader. Returns `None` if a shard does not answer in time.
+    pub fn tallies(&self, shards: u32) -> Option<Vec<Tally>> {
+        let deadline = Instant::now() + TALLIES_WITHIN;
+        let mut tallies = vec![None; shards as usize];
+        for handle in self.handles.iter().cycle() {
+            let ask = |shard| handle.query(ShardId(shard), Bytes::new(), Consistency::Linearizable);
+            let missing = (0..).zip(&mut tallies).filter(|(_, tally)| tally.is_none());
+            let asked: Vec<_> = missing.map(|(shard, tally)| (ask(shard), tally)).collect();
+            for (answer, tally) in asked {
+                *tally = block_on(answer, deadline)?.ok().and_then(|bytes| Tally::decode(&bytes));
+            }
+            if tallies.iter().all(Option::is_some) || Instant::now() >= deadline {
+                break;
+            }
+            std::thread::sleep(TALLY_PAUSE);
+        }
+        tallies.into_iter().collect()
     }
 
     /// Stops all nodes.
@@ -104,6 +82,7 @@ impl Cluster {
 
 impl Target for Cluster {
     type Reply = Committed;
+    type Error = ProposeError;
     type Answer = Pending<Committed, ProposeError>;
 
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
@@ -116,6 +95,49 @@ impl Target for Cluster {
 
     fn nodes(&self) -> usize {
         self.handles.len()
+    }
+}
+
+/// Fills a batch with `commands` copies of `payload`, one by one as an application would.
+pub fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
+    let mut batch = Batch::with_capacity(commands, commands * payload.len());
+    for _ in 0..commands {
+        batch.push(payload);
+    }
+    batch
+}
+
+/// The cluster as a target of batches.
+pub struct Batches<'a> {
+    /// Which cluster.
+    pub cluster: &'a Cluster,
+    /// Commands in each batch.
+    pub commands: usize,
+}
+
+impl Target for Batches<'_> {
+    type Reply = CommittedBatch;
+    type Error = BatchError;
+    type Answer = Pending<CommittedBatch, BatchError>;
+
+    fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {
+        self.cluster.handles[node].propose_batch(shard, fill_batch(self.commands, &payload))
+    }
+
+    fn place(&self, id: NodeId) -> Option<usize> {
+        self.cluster.place(id)
+    }
+
+    fn nodes(&self) -> usize {
+        self.cluster.nodes()
+    }
+
+    fn commands(&self) -> u64 {
+        self.commands as u64
+    }
+
+    fn probe(&self, node: usize, shard: ShardId) -> Self::Answer {
+        self.cluster.handles[node].propose_batch(shard, fill_batch(1, &[]))
     }
 }
 
@@ -146,6 +168,7 @@ impl Cluster {
 
 impl Target for Reads<'_> {
     type Reply = Bytes;
+    type Error = ProposeError;
     type Answer = MapErr<Pending<Bytes, QueryError>, fn(QueryError) -> ProposeError>;
 
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer {

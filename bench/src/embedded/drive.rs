@@ -1,40 +1,51 @@
-//! Keeps a number of proposals, or of reads, in flight from one thread, and measures them.
+//! Keeps a number of proposals, batches or reads in flight from one thread, and measures them.
 //!
-//! Each place of the window has a waker of its own, made once, that puts the place's number into a
-//! queue; the thread takes numbers out of the queue, looks at the futures that they name, and sleeps
-//! when there are none. A proposal so costs no allocation beside its own, and a batch of commits that
-//! completes together costs one wake-up.
+//! The driver shares the processors with the cluster, so it does little per request:
+//! - A replica answers in order. The requests to one replica therefore wait in a queue, a *lane*, and only the oldest is
+//!   polled. Each lane has one waker, so answers that arrive together cost one wake-up.
+//! - The clock is read once per [`COMMANDS_PER_READING`] commands: after their answers are taken, and before the requests
+//!   that replace them are made. A latency can come out a few microseconds too long, but never too short.
+//! - Payloads are static, so threads share no reference count.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_engine::{NodeId, ProposeError, ShardId};
+use coracle::{NodeId, PAYLOAD_BYTES_MAX, ShardId};
 use crossbeam_queue::ArrayQueue;
-use hdrhistogram::Histogram;
 use thiserror::Error;
 
-use crate::load::latency_histogram;
+use super::failure::{Cause, Failure};
+use super::meter::{Driven, Mark, Meter};
 
-/// How long a proposal that was refused for now waits before it is tried again.
+/// How long a request that was refused for now waits before it is sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
+/// Pause between two rounds of probes for shards that have no leader yet.
+const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// How long all shards together may take to elect their first leaders.
 const LEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Longest sleep of the thread, so that the end of the run is seen.
 const PARK_MAX: Duration = Duration::from_millis(20);
+/// Answered commands after which the clock is read and new requests are sent.
+const COMMANDS_PER_READING: u64 = 32;
+
+/// Every payload is a prefix of this.
+static VALUE: LazyLock<Vec<u8>> = LazyLock::new(|| vec![b'v'; PAYLOAD_BYTES_MAX]);
 
 /// A cluster that takes requests of one kind; a fake in tests.
 pub trait Target {
-    /// What a request is answered with.
+    /// The answer to a request that succeeds.
     type Reply;
+    /// The answer to a request that fails.
+    type Error: Into<Failure> + ToString;
     /// A request on its way.
-    type Answer: Future<Output = Result<Self::Reply, ProposeError>> + Unpin;
+    type Answer: Future<Output = Result<Self::Reply, Self::Error>> + Unpin;
 
     /// Sends `payload` to `shard` through node number `node` (a place, counted from 0).
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer;
@@ -42,38 +53,31 @@ pub trait Target {
     fn place(&self, id: NodeId) -> Option<usize>;
     /// How many nodes there are.
     fn nodes(&self) -> usize;
+
+    /// Returns the number of commands in each request.
+    fn commands(&self) -> u64 {
+        1
+    }
+
+    /// Sends one empty command, to find out whether `node` leads `shard`.
+    fn probe(&self, node: usize, shard: ShardId) -> Self::Answer {
+        self.request(node, shard, Bytes::new())
+    }
 }
 
 /// What to do.
 #[derive(Clone, Copy, Debug)]
 pub struct Demand {
-    /// Shards to spread proposals over, evenly.
+    /// Shards to spread requests over, evenly.
     pub shards: u32,
-    /// Bytes of each proposal.
+    /// Bytes of each command.
     pub value_bytes: usize,
-    /// Proposals in flight.
+    /// Commands in flight: a multiple of [`Target::commands`].
     pub in_flight: usize,
     /// Not counted at the beginning.
     pub warmup: Duration,
     /// Counted.
     pub duration: Duration,
-}
-
-/// What came of it.
-#[derive(Clone, Debug)]
-pub struct Driven {
-    /// Proposals committed in the counted time.
-    pub committed: u64,
-    /// Proposals committed from beginning to end.
-    pub committed_ever: u64,
-    /// The counted time.
-    pub elapsed: Duration,
-    /// From proposal to answer, in nanoseconds.
-    pub latency: Histogram<u64>,
-    /// Proposals that ended without being committed, by reason.
-    pub errors: BTreeMap<String, u64>,
-    /// Redirections and refusals that were overcome.
-    pub retries: BTreeMap<String, u64>,
 }
 
 /// The run ended early.
@@ -92,305 +96,325 @@ pub enum DriveError {
     ShutDown,
 }
 
-/// The places whose futures may have made progress.
-struct Ready {
-    places: ArrayQueue<usize>,
-    /// Set while the thread sleeps or is about to.
-    asleep: AtomicBool,
+/// The lanes whose oldest request may have an answer.
+struct Woken {
+    lanes: ArrayQueue<usize>,
     thread: Thread,
 }
 
-struct PlaceWaker {
-    place: usize,
-    /// Whether the place is in the queue, so that it is there at most once.
+struct LaneWaker {
+    lane: usize,
+    /// Whether the lane is in the queue, so that it is there at most once.
     queued: AtomicBool,
-    ready: Arc<Ready>,
+    woken: Arc<Woken>,
 }
 
-impl Wake for PlaceWaker {
+impl Wake for LaneWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.queued.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let full = self.ready.places.push(self.place).is_err();
-        debug_assert!(!full, "the queue has room for every place once");
-        if self.ready.asleep.swap(false, Ordering::SeqCst) {
-            self.ready.thread.unpark();
+        if !self.queued.swap(true, Ordering::AcqRel) {
+            let full = self.woken.lanes.push(self.lane).is_err();
+            debug_assert!(!full, "the queue has room for every lane once");
+            self.woken.thread.unpark();
         }
     }
 }
 
-/// One proposal of the window.
-struct Place<A> {
-    shard: ShardId,
-    started: Instant,
-    answer: Option<A>,
-    handle: Arc<PlaceWaker>,
+/// The requests to one replica, oldest first, each with the time of its first attempt.
+struct Lane<A> {
+    requests: VecDeque<(Instant, A)>,
+    /// Whether the lane is in [`Driver::unpolled`].
+    is_unpolled: bool,
+    handle: Arc<LaneWaker>,
     waker: Waker,
 }
 
-/// The window and what is known about the cluster.
-struct Driver<'a, P: Target> {
-    cluster: &'a P,
-    payload: Bytes,
-    places: Vec<Place<P::Answer>>,
-    ready: Arc<Ready>,
-    /// Which node leads a shard, as far as answers told.
-    leaders: Vec<usize>,
-    /// Places that try again later.
-    paused: Vec<(Instant, usize)>,
-    next_shard: u32,
-    in_flight: usize,
-    counting: bool,
-    driven: Driven,
+/// A request that was refused and is sent again.
+struct Retry {
+    due: Instant,
+    shard: usize,
+    started: Instant,
 }
 
-/// Waits until every shard commits, then keeps `demand.in_flight` proposals in flight. `each_second`
-/// hears the commits of every second that passed.
+/// The requests in flight and what is known about the cluster.
+struct Driver<'a, T: Target> {
+    cluster: &'a T,
+    payload: &'static [u8],
+    /// One lane for each node and shard, at `node * shards + shard`.
+    lanes: Vec<Lane<T::Answer>>,
+    woken: Arc<Woken>,
+    /// Lanes to poll in the next turn, although they were not woken.
+    unpolled: Vec<usize>,
+    /// The node that is believed to lead each shard.
+    leaders: Vec<usize>,
+    retries: Vec<Retry>,
+    next_shard: usize,
+    /// Requests in the lanes.
+    in_flight: usize,
+    /// Requests that have ended and are not replaced yet.
+    vacant: u64,
+    /// Commands acknowledged since the clock was read, by the time at which they started.
+    acknowledged: Vec<(Instant, u64)>,
+    /// Set at the end of the run, when no more requests are sent.
+    is_draining: bool,
+    meter: Meter,
+}
+
+/// Waits until every shard commits, then keeps `demand.in_flight` commands in flight. Calls `each_second` with the number
+/// and the commits of every counted second.
 ///
 /// # Errors
 /// [`DriveError`].
-pub fn drive<P: Target>(
-    cluster: &P,
+pub fn drive<T: Target>(
+    cluster: &T,
     demand: Demand,
     mut each_second: impl FnMut(u64, u64),
 ) -> Result<Driven, DriveError> {
-    let mut driver = Driver::new(cluster, demand);
-    driver.await_leaders()?;
-    let start = Instant::now();
-    let from = start + demand.warmup;
-    let to = from + demand.duration;
-    let (mut second, mut counted) = (0, 0);
-    for place in 0..demand.in_flight {
-        driver.next(place)?;
-    }
-    loop {
-        let now = Instant::now();
-        if !driver.counting && now >= from {
-            driver.counting = true;
-            driver.driven.latency.reset();
-            driver.driven.committed = 0;
+    drive_with_marks(cluster, demand, |mark| {
+        if let Mark::Second { number, commits } = mark {
+            each_second(number, commits);
         }
-        if driver.counting && now >= from + Duration::from_secs(second + 1) {
-            second += 1;
-            each_second(second, driver.driven.committed - counted);
-            counted = driver.driven.committed;
-        }
-        if now >= to {
-            break;
-        }
-        driver.turn(true)?;
-    }
-    driver.driven.elapsed = demand.duration;
-    driver.counting = false;
-    driver.drain()?;
-    Ok(driver.driven)
+    })
 }
 
-impl<'a, P: Target> Driver<'a, P> {
-    fn new(cluster: &'a P, demand: Demand) -> Self {
-        let ready = Arc::new(Ready {
-            places: ArrayQueue::new(demand.in_flight),
-            asleep: AtomicBool::new(false),
-            thread: thread::current(),
-        });
-        let place = |number| {
-            let ready = Arc::clone(&ready);
-            let handle =
-                Arc::new(PlaceWaker { place: number, queued: AtomicBool::new(false), ready });
+/// Like [`drive`], but also reports the beginning and the end of the counted time.
+///
+/// # Errors
+/// [`DriveError`].
+pub fn drive_with_marks<T: Target>(
+    cluster: &T,
+    demand: Demand,
+    mut mark: impl FnMut(Mark),
+) -> Result<Driven, DriveError> {
+    let mut driver = Driver::new(cluster, demand);
+    driver.await_leaders()?;
+    let schedule = (Instant::now() + demand.warmup, demand.duration);
+    while driver.meter.advance(Instant::now(), schedule, &mut mark) {
+        driver.turn()?;
+    }
+    driver.drain()?;
+    Ok(driver.meter.driven)
+}
+
+impl<'a, T: Target> Driver<'a, T> {
+    fn new(cluster: &'a T, demand: Demand) -> Self {
+        let lanes = demand.shards as usize * cluster.nodes();
+        let woken = Arc::new(Woken { lanes: ArrayQueue::new(lanes), thread: thread::current() });
+        let new_lane = |lane| {
+            let woken = Arc::clone(&woken);
+            let handle = Arc::new(LaneWaker { lane, queued: AtomicBool::new(false), woken });
             let waker = Waker::from(Arc::clone(&handle));
-            Place { shard: ShardId(0), started: Instant::now(), answer: None, handle, waker }
+            Lane { requests: VecDeque::new(), is_unpolled: false, handle, waker }
         };
         Self {
             cluster,
-            payload: Bytes::from(vec![b'v'; demand.value_bytes]),
-            places: (0..demand.in_flight).map(place).collect(),
-            ready,
+            payload: &VALUE[..demand.value_bytes],
+            lanes: (0..lanes).map(new_lane).collect(),
+            woken,
+            unpolled: Vec::new(),
             leaders: vec![0; demand.shards as usize],
-            paused: Vec::new(),
+            retries: Vec::new(),
             next_shard: 0,
             in_flight: 0,
-            counting: false,
-            driven: Driven {
-                committed: 0,
-                committed_ever: 0,
-                elapsed: Duration::ZERO,
-                latency: latency_histogram(),
-                errors: BTreeMap::new(),
-                retries: BTreeMap::new(),
-            },
+            vacant: demand.in_flight as u64 / cluster.commands(),
+            acknowledged: Vec::new(),
+            is_draining: false,
+            meter: Meter::default(),
         }
     }
 
-    /// Commits one proposal in every shard, and so learns who leads it.
+    /// Commits one probe in every shard, all at the same time, and so learns their leaders.
     fn await_leaders(&mut self) -> Result<(), DriveError> {
         let deadline = Instant::now() + LEADERS_WITHIN;
-        for shard in 0..self.leaders.len() {
-            let shard = ShardId(shard as u32);
-            let mut last = "no answer".to_owned();
-            loop {
-                let node = self.leaders[shard.0 as usize];
-                let answer = self.cluster.request(node, shard, self.payload.clone());
-                let error = match block_on(answer, deadline) {
-                    Some(Ok(_)) => break,
-                    Some(Err(ProposeError::ShuttingDown)) => return Err(DriveError::ShutDown),
-                    Some(Err(error)) if Instant::now() < deadline => error,
-                    _ => return Err(DriveError::NoLeader { shard, last }),
+        let mut left: Vec<usize> = (0..self.leaders.len()).collect();
+        while !left.is_empty() {
+            let probe = |at: usize| (at, self.cluster.probe(self.leaders[at], ShardId(at as u32)));
+            let probes: Vec<_> = left.drain(..).map(probe).collect();
+            let mut must_pause = false;
+            for (at, answer) in probes {
+                let no_leader = |last| DriveError::NoLeader { shard: ShardId(at as u32), last };
+                let failure: Failure = match block_on(answer, deadline) {
+                    Some(Ok(_)) => {
+                        self.meter.driven.committed_ever += 1;
+                        continue;
+                    }
+                    Some(Err(error)) if Instant::now() < deadline => error.into(),
+                    Some(Err(error)) => return Err(no_leader(error.to_string())),
+                    None => return Err(no_leader("no answer".to_owned())),
                 };
-                last = error.to_string();
-                if !self.redirect(shard, &error) {
-                    thread::sleep(RETRY_PAUSE);
+                if failure.cause == Cause::ShuttingDown {
+                    return Err(DriveError::ShutDown);
                 }
+                self.meter.driven.unknown += u64::from(failure.cause == Cause::Unknown);
+                must_pause |= !self.redirect(at, self.leaders[at], failure.cause);
+                left.push(at);
             }
-            self.driven.committed_ever += 1;
+            if must_pause {
+                thread::sleep(PROBE_PAUSE);
+            }
         }
         Ok(())
     }
 
-    /// Takes a hint from a refusal. Returns whether to try again at once.
-    fn redirect(&mut self, shard: ShardId, error: &ProposeError) -> bool {
-        let ProposeError::NotLeader { leader, .. } = error else { return false };
-        let known = &mut self.leaders[shard.0 as usize];
-        match leader.and_then(|id| self.cluster.place(id)) {
-            Some(place) if place != *known => {
-                *known = place;
-                true
+    /// Learns from a refusal by the node `asked`. Returns whether to try again at once.
+    fn redirect(&mut self, shard: usize, asked: usize, cause: Cause) -> bool {
+        let Cause::NotLeader(hint) = cause else { return false };
+        let known = &mut self.leaders[shard];
+        let hint = hint.and_then(|id| self.cluster.place(id)).filter(|&node| node != asked);
+        // Otherwise an earlier refusal has redirected the shard already.
+        if *known == asked {
+            *known = hint.unwrap_or((asked + 1) % self.cluster.nodes());
+        }
+        hint.is_some()
+    }
+
+    /// Takes all answers that have arrived and replaces their requests. Sleeps if there are none.
+    fn turn(&mut self) -> Result<(), DriveError> {
+        // Lanes that are added meanwhile wait for the next turn, so that the caller gets to check the time.
+        let (unpolled, woken) = (self.unpolled.len(), self.woken.lanes.len());
+        for at in 0..unpolled {
+            let lane = self.unpolled[at];
+            self.lanes[lane].is_unpolled = false;
+            self.collect(lane)?;
+        }
+        self.unpolled.drain(..unpolled);
+        for _ in 0..woken {
+            let Some(lane) = self.woken.lanes.pop() else { break };
+            self.lanes[lane].handle.queued.swap(false, Ordering::AcqRel);
+            self.collect(lane)?;
+        }
+        self.refill();
+        self.resend();
+        if unpolled + woken == 0 && self.unpolled.is_empty() && self.woken.lanes.is_empty() {
+            thread::park_timeout(if self.retries.is_empty() { PARK_MAX } else { RETRY_PAUSE });
+        }
+        Ok(())
+    }
+
+    /// Takes the answers at the front of a lane.
+    fn collect(&mut self, number: usize) -> Result<(), DriveError> {
+        let commands = self.cluster.commands();
+        for _ in 0..self.lanes[number].requests.len() {
+            let Lane { requests, waker, .. } = &mut self.lanes[number];
+            let Some((started, answer)) = requests.front_mut() else { break };
+            let Poll::Ready(result) = Pin::new(answer).poll(&mut Context::from_waker(waker)) else {
+                return Ok(());
+            };
+            let started = *started;
+            requests.pop_front();
+            self.in_flight -= 1;
+            match result {
+                Ok(_) => self.finish(started, commands),
+                Err(error) => self.fail(number, started, &error.into())?,
             }
-            _ => {
-                *known = (*known + 1) % self.cluster.nodes();
-                false
+            if self.vacant * commands >= COMMANDS_PER_READING {
+                self.refill();
             }
+        }
+        if !self.lanes[number].requests.is_empty() {
+            self.poll_next_turn(number);
+        }
+        Ok(())
+    }
+
+    fn poll_next_turn(&mut self, lane: usize) {
+        if !std::mem::replace(&mut self.lanes[lane].is_unpolled, true) {
+            self.unpolled.push(lane);
         }
     }
 
-    /// Starts the next proposal of the run in `place`.
-    fn next(&mut self, place: usize) -> Result<(), DriveError> {
-        self.places[place].shard = ShardId(self.next_shard);
-        self.next_shard = (self.next_shard + 1) % self.leaders.len() as u32;
-        self.places[place].started = Instant::now();
-        self.send(place)
+    /// Ends a request of which `commands` were acknowledged.
+    fn finish(&mut self, started: Instant, commands: u64) {
+        self.vacant += 1;
+        match self.acknowledged.last_mut() {
+            Some((last, count)) if *last == started => *count += commands,
+            _ if commands == 0 => {}
+            _ => self.acknowledged.push((started, commands)),
+        }
     }
 
-    fn send(&mut self, place: usize) -> Result<(), DriveError> {
-        let shard = self.places[place].shard;
-        let node = self.leaders[shard.0 as usize];
-        let answer = self.cluster.request(node, shard, self.payload.clone());
-        self.places[place].answer = Some(answer);
+    #[cold]
+    fn fail(&mut self, lane: usize, started: Instant, failure: &Failure) -> Result<(), DriveError> {
+        let &Failure { applied, cause, kind } = failure;
+        let (node, shard) = (lane / self.leaders.len(), lane % self.leaders.len());
+        let pause = if self.redirect(shard, node, cause) { Duration::ZERO } else { RETRY_PAUSE };
+        let (rest, driven) = (self.cluster.commands() - applied, &mut self.meter.driven);
+        match cause {
+            Cause::ShuttingDown => return Err(DriveError::ShutDown),
+            Cause::NotLeader(_) | Cause::Overloaded => {
+                *driven.retries.entry(kind.to_owned()).or_default() += rest;
+                // The rest of a partly applied batch is proposed as part of the next one.
+                if applied == 0 {
+                    self.retries.push(Retry { due: Instant::now() + pause, shard, started });
+                    return Ok(());
+                }
+            }
+            Cause::Unknown | Cause::Refused => {
+                *driven.errors.entry(kind.to_owned()).or_default() += rest;
+                driven.unknown += if cause == Cause::Unknown { rest } else { 0 };
+            }
+        }
+        self.finish(started, applied);
+        Ok(())
+    }
+
+    /// Reads the clock, records the requests that have ended, and starts as many new ones.
+    fn refill(&mut self) {
+        if self.vacant == 0 {
+            return;
+        }
+        let (now, vacant) = (Instant::now(), std::mem::take(&mut self.vacant));
+        for (started, commands) in self.acknowledged.drain(..) {
+            self.meter.record(commands, started, now);
+        }
+        if self.is_draining {
+            return;
+        }
+        for _ in 0..vacant {
+            let shard = self.next_shard;
+            self.next_shard = if shard + 1 == self.leaders.len() { 0 } else { shard + 1 };
+            self.send(shard, now);
+        }
+    }
+
+    fn send(&mut self, shard: usize, started: Instant) {
+        let node = self.leaders[shard];
+        let payload = Bytes::from_static(self.payload);
+        let answer = self.cluster.request(node, ShardId(shard as u32), payload);
+        let lane = node * self.leaders.len() + shard;
+        if self.lanes[lane].requests.is_empty() {
+            self.poll_next_turn(lane);
+        }
+        self.lanes[lane].requests.push_back((started, answer));
         self.in_flight += 1;
-        self.look(place, true)
     }
 
-    /// Polls the future in `place`; when it is done, counts it and, if `go_on`, starts another.
-    fn look(&mut self, number: usize, go_on: bool) -> Result<(), DriveError> {
-        let place = &mut self.places[number];
-        let Some(answer) = &mut place.answer else { return Ok(()) };
-        let mut context = Context::from_waker(&place.waker);
-        let Poll::Ready(result) = Pin::new(answer).poll(&mut context) else { return Ok(()) };
-        place.answer = None;
-        self.in_flight -= 1;
-        let again = match result {
-            Ok(_) => {
-                let took = self.places[number].started.elapsed();
-                self.driven.committed_ever += 1;
-                self.driven.committed += u64::from(self.counting);
-                if self.counting {
-                    let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-                    self.driven.latency.saturating_record(ns);
-                }
-                None
-            }
-            Err(ProposeError::ShuttingDown) => return Err(DriveError::ShutDown),
-            Err(error @ (ProposeError::NotLeader { .. } | ProposeError::Overloaded(_))) => {
-                let kind = match &error {
-                    ProposeError::NotLeader { .. } => "not the leader",
-                    _ => "overloaded",
-                };
-                *self.driven.retries.entry(kind.to_owned()).or_default() += 1;
-                let is_known = self.redirect(self.places[number].shard, &error);
-                Some(if is_known { Duration::ZERO } else { RETRY_PAUSE })
-            }
-            Err(error) => {
-                *self.driven.errors.entry(kind_of(&error).to_owned()).or_default() += 1;
-                // An error that comes at once must not become a busy loop.
-                None
-            }
-        };
-        if !go_on {
-            return Ok(());
-        }
-        if let Some(pause) = again {
-            self.paused.push((Instant::now() + pause, number));
-        } else {
-            self.handle_of(number).wake_by_ref();
-        }
-        Ok(())
-    }
-
-    fn handle_of(&self, place: usize) -> &Arc<PlaceWaker> {
-        &self.places[place].handle
-    }
-
-    /// One turn: looks at all places that woke, resumes paused ones, sleeps if there was nothing.
-    fn turn(&mut self, go_on: bool) -> Result<(), DriveError> {
-        let mut worked = self.resume(go_on)?;
-        // As many as were there at the start, so that the caller gets to look at the clock.
-        for _ in 0..self.ready.places.len() {
-            let Some(number) = self.ready.places.pop() else { break };
-            self.places[number].handle.queued.swap(false, Ordering::AcqRel);
-            worked = true;
-            if self.places[number].answer.is_some() {
-                self.look(number, go_on)?;
-            } else if go_on {
-                self.next(number)?;
-            }
-        }
-        if !worked {
-            self.sleep();
-        }
-        Ok(())
-    }
-
-    /// Sends again what has waited long enough.
-    fn resume(&mut self, go_on: bool) -> Result<bool, DriveError> {
-        if self.paused.is_empty() {
-            return Ok(false);
+    /// Sends the refused requests that have waited long enough.
+    fn resend(&mut self) {
+        if self.retries.is_empty() || self.is_draining {
+            return;
         }
         let now = Instant::now();
-        let mut due = Vec::new();
-        self.paused.retain(|&(when, number)| {
-            let waits = when > now;
-            if !waits {
-                due.push(number);
-            }
-            waits
-        });
-        for &number in due.iter().filter(|_| go_on) {
-            self.send(number)?;
+        let due: Vec<_> = self.retries.extract_if(.., |retry| retry.due <= now).collect();
+        for Retry { shard, started, .. } in due {
+            self.send(shard, started);
         }
-        Ok(!due.is_empty())
     }
 
-    fn sleep(&self) {
-        self.ready.asleep.store(true, Ordering::SeqCst);
-        if self.ready.places.is_empty() {
-            thread::park_timeout(if self.paused.is_empty() { PARK_MAX } else { RETRY_PAUSE });
-        }
-        self.ready.asleep.store(false, Ordering::SeqCst);
-    }
-
-    /// Waits for what is still in flight, for a while.
+    /// Waits for the requests that are still in flight, for a while.
     fn drain(&mut self) -> Result<(), DriveError> {
+        self.is_draining = true;
         let deadline = Instant::now() + LEADERS_WITHIN;
         while self.in_flight > 0 && Instant::now() < deadline {
-            self.turn(false)?;
+            self.turn()?;
         }
         if self.in_flight > 0 {
-            let left = self.in_flight as u64;
-            self.driven.errors.insert("no answer after the end of the run".to_owned(), left);
+            let left = self.in_flight as u64 * self.cluster.commands();
+            self.meter.driven.unknown += left;
+            self.meter.driven.errors.insert("no answer after the end of the run".to_owned(), left);
         }
         Ok(())
     }
@@ -421,28 +445,13 @@ impl Wake for Unpark {
     }
 }
 
-fn kind_of(error: &ProposeError) -> &'static str {
-    match error {
-        ProposeError::NotLeader { .. } => "not the leader",
-        ProposeError::Overloaded(_) => "overloaded",
-        ProposeError::TooLarge { .. } => "too large",
-        ProposeError::OutcomeUnknown { .. } => "outcome unknown",
-        ProposeError::NoSpace => "no space",
-        ProposeError::StorageFailed(_) => "storage failed",
-        ProposeError::Stopped { .. } => "stopped",
-        ProposeError::ShuttingDown => "shutting down",
-        ProposeError::UnknownShard(_) => "unknown shard",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::cell::{Cell, RefCell};
     use std::sync::mpsc;
 
-    use coracle_engine::core::Committed;
-    use coracle_engine::{LogIndex, Term};
+    use coracle::{BatchError, Committed, CommittedBatch, LogIndex, Payloads, ProposeError, Term};
     use futures_channel::oneshot;
 
     use super::*;
@@ -488,17 +497,19 @@ mod tests {
 
     impl Target for FakeCluster {
         type Reply = Committed;
+        type Error = ProposeError;
         type Answer = Answer;
 
         fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Answer {
-            assert_eq!(payload.len(), 100);
+            let is_probe = self.accepted.borrow()[shard.0 as usize] == 0;
+            assert_eq!(payload.len(), if is_probe { 0 } else { 100 });
             let (sender, receiver) = oneshot::channel();
             let leader = shard.0 as usize % 3;
             if node != leader {
                 self.redirected.set(self.redirected.get() + 1);
                 let leader = Some(NodeId(leader as u64 + 1));
                 sender.send(Err(ProposeError::NotLeader { shard, leader })).unwrap();
-            } else if self.refuse.get() > 0 {
+            } else if self.refuse.get() > 0 && !is_probe {
                 self.refuse.set(self.refuse.get() - 1);
                 sender.send(Err(ProposeError::Overloaded("test"))).unwrap();
             } else {
@@ -542,7 +553,7 @@ mod tests {
         let (cluster, worker) = FakeCluster::new();
         cluster.refuse.set(10);
         let driven = drive(&cluster, demand(1, 4), |_, _| {}).unwrap();
-        assert_eq!(cluster.refuse.get(), 0);
+        assert_eq!((cluster.refuse.get(), driven.retries["overloaded"]), (0, 10));
         assert!(driven.committed > 0 && driven.errors.is_empty(), "{driven:?}");
         drop(cluster);
         worker.join().unwrap();
@@ -553,6 +564,7 @@ mod tests {
 
     impl Target for Instantly {
         type Reply = Committed;
+        type Error = ProposeError;
         type Answer = std::future::Ready<Result_>;
 
         fn request(&self, _: usize, shard: ShardId, _: Bytes) -> Self::Answer {
@@ -582,5 +594,55 @@ mod tests {
         assert!(unknown.abs_diff(all / 4) <= 1, "{unknown} of {all}");
         assert!(driven.committed + unknown < all && driven.committed > unknown, "{driven:?}");
         assert_eq!(seconds, 0, "no whole second passed");
+    }
+
+    /// Answers batches of 10 commands from a script, and with success after its end.
+    #[derive(Default)]
+    struct Scripted {
+        script: RefCell<VecDeque<BatchError>>,
+        /// The node of each batch.
+        asked: RefCell<Vec<usize>>,
+    }
+
+    impl Target for Scripted {
+        type Reply = ();
+        type Error = BatchError;
+        type Answer = std::future::Ready<Result<(), BatchError>>;
+
+        fn request(&self, node: usize, _: ShardId, _: Bytes) -> Self::Answer {
+            self.asked.borrow_mut().push(node);
+            std::future::ready(self.script.borrow_mut().pop_front().map_or(Ok(()), Err))
+        }
+
+        fn place(&self, id: NodeId) -> Option<usize> {
+            Some(id.0 as usize)
+        }
+
+        fn nodes(&self) -> usize {
+            3
+        }
+
+        fn commands(&self) -> u64 {
+            10
+        }
+    }
+
+    #[test]
+    fn batches_are_counted_in_commands_and_follow_the_leader() {
+        let shard = ShardId(0);
+        let moved = BatchError::Failed(ProposeError::NotLeader { shard, leader: Some(NodeId(2)) });
+        let applied = CommittedBatch::new(Term(1), LogIndex(1), 3, Payloads::default());
+        let cut =
+            BatchError::Interrupted { applied, cause: ProposeError::OutcomeUnknown { shard } };
+        let cluster = Scripted::default();
+        cluster.script.borrow_mut().extend([cut, moved.clone(), moved]);
+        let mut driver = Driver::new(&cluster, demand(1, 30));
+        driver.turn().unwrap();
+        driver.turn().unwrap();
+        driver.drain().unwrap();
+        assert_eq!(*cluster.asked.borrow(), [0, 0, 0, 2, 2, 2]);
+        let driven = driver.meter.driven;
+        assert_eq!((driven.committed_ever, driven.unknown), (33, 7));
+        assert_eq!((driven.errors["outcome unknown"], driven.retries["not the leader"]), (7, 20));
     }
 }

@@ -7,24 +7,34 @@
 pub mod baseline;
 pub mod cluster;
 pub mod drive;
+mod failure;
+mod floor;
+mod machine;
+pub mod meter;
+mod outcome;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use serde::Serialize;
+use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
 use thiserror::Error;
 
 use crate::flame::{FlameError, Profile};
-use crate::load::LatencySummary;
 use crate::page;
-use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
+use crate::report::{JsonError, Progress, grouped, write_json};
 use crate::scratch::{ScratchError, scratch};
-use baseline::{Baseline, BaselineError, BaselineSummary};
-use cluster::Cluster;
-use drive::{Demand, DriveError, Driven, drive};
+use baseline::{Baseline, BaselineError};
+use cluster::{Batches, Cluster, fill_batch};
+use drive::{Demand, DriveError, drive};
+use machine::Tally;
+use meter::{Driven, Rate};
+use outcome::{Mismatch, Outcome};
 
+/// Time before the floor's commits are counted.
+const FLOOR_WARMUP: Duration = Duration::from_millis(500);
+/// The floor is measured for as long as the cluster, up to this time.
+const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Most proposals in flight: more would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
 
@@ -40,12 +50,18 @@ pub struct EmbeddedArgs {
     /// Shards; proposals go to all of them in turn
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     shards: u32,
-    /// Bytes of each proposal
+    /// Bytes of each command
     #[arg(long, default_value_t = 256, value_parser = parse_bytes)]
     value_bytes: usize,
-    /// Proposals in flight at the same time
+    /// Commands in flight at the same time
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX))]
     in_flight: u32,
+    /// Propose batches of N commands instead of single commands; N must divide --in-flight
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=BATCH_COMMANDS_MAX as i64))]
+    batch: Option<u32>,
+    /// Do not measure the floor, the least that a durable commit costs on this machine
+    #[arg(long)]
+    no_floor: bool,
     /// Counted seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     seconds: u32,
@@ -64,6 +80,40 @@ pub struct EmbeddedArgs {
     json: Option<PathBuf>,
 }
 
+impl EmbeddedArgs {
+    /// Refuses options that do not fit together.
+    fn check(&self) -> Result<(), String> {
+        let Self { in_flight, value_bytes, .. } = *self;
+        let Some(batch) = self.batch else { return Ok(()) };
+        let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
+        if batch as usize > most {
+            Err(format!(
+                "--batch {batch} is too large: a batch holds {BATCH_BYTES_MAX} bytes, which is at most {most} \
+                 commands of {value_bytes} bytes"
+            ))
+        } else if !in_flight.is_multiple_of(batch) {
+            let next = in_flight.next_multiple_of(batch);
+            let fitting = if i64::from(next) <= IN_FLIGHT_MAX { next } else { next - batch };
+            Err(format!(
+                "--in-flight {in_flight} counts commands, so it must be a multiple of --batch {batch}: \
+                 try --in-flight {fitting}"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn demand(&self) -> Demand {
+        Demand {
+            shards: self.shards,
+            value_bytes: self.value_bytes,
+            in_flight: self.in_flight as usize,
+            warmup: Duration::from_secs(self.warmup.into()),
+            duration: Duration::from_secs(self.seconds.into()),
+        }
+    }
+}
+
 fn parse_bytes(text: &str) -> Result<usize, String> {
     let max = coracle_engine::limits::PAYLOAD_BYTES_MAX;
     match text.parse::<usize>() {
@@ -75,6 +125,9 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
 /// Why there is no result, or none that counts.
 #[derive(Debug, Error)]
 pub enum EmbeddedError {
+    /// The options do not fit together.
+    #[error("{0}")]
+    Options(String),
     /// The data directory cannot be made.
     #[error(transparent)]
     Dir(#[from] ScratchError),
@@ -90,41 +143,12 @@ pub enum EmbeddedError {
     /// No profile.
     #[error(transparent)]
     FlameGraph(#[from] FlameError),
-    /// Commits were acknowledged that the state machines do not have.
-    #[error("{committed} commits were acknowledged, but only {applied} entries are applied")]
-    Lost {
-        /// Acknowledged.
-        committed: u64,
-        /// Applied.
-        applied: u64,
-    },
+    /// The state machines have not applied what was acknowledged.
+    #[error(transparent)]
+    Mismatch(#[from] Mismatch),
     /// The results cannot be written.
     #[error(transparent)]
     Json(#[from] JsonError),
-}
-
-/// The result of a run.
-#[derive(Debug, Serialize)]
-struct Outcome {
-    nodes: u16,
-    cores: u16,
-    shards: u32,
-    value_bytes: usize,
-    in_flight: u32,
-    seconds: f64,
-    committed: u64,
-    commits_per_second: f64,
-    latency: LatencySummary,
-    /// Taken before and after the run, together.
-    raw: BaselineSummary,
-    /// Median latency divided by the raw bound; to be judged with one proposal in flight.
-    p50_to_raw: f64,
-    errors: BTreeMap<String, u64>,
-    retries: BTreeMap<String, u64>,
-    /// Entries that the state machines have applied at the end; absent if a leader did not answer.
-    applied: Option<u64>,
-    /// Commits acknowledged from beginning to end.
-    committed_ever: u64,
 }
 
 /// Runs the command: measures, prints the table, writes the JSON.
@@ -132,103 +156,65 @@ struct Outcome {
 /// # Errors
 /// [`EmbeddedError`].
 pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
+    args.check().map_err(EmbeddedError::Options)?;
     let dir = scratch(&args.dir)?;
     let progress = Progress::new("embedded", u64::from(args.seconds));
     progress.note("measuring the disk and the loopback interface");
     let mut raw = Baseline::measure(dir.path())?;
-    let (driven, applied) = run_cluster(args, dir.path(), &progress)?;
+    let (driven, tallies) = run_cluster(args, dir.path(), &progress)?;
     raw.add(&Baseline::measure(dir.path())?);
+    let floor = if args.no_floor { None } else { run_floor(args, dir.path(), &progress) };
     drop(progress);
-    let outcome = Outcome::new(args, &driven, &raw, applied);
+    let outcome = Outcome::new(args, &driven, tallies.as_deref(), &raw, floor);
     page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
     outcome.print();
     if let Some(path) = &args.json {
         write_json(path, &outcome)?;
     }
-    match applied {
-        Some(applied) if applied < driven.committed_ever => {
-            Err(EmbeddedError::Lost { committed: driven.committed_ever, applied })
-        }
-        _ => Ok(()),
-    }
+    Ok(outcome.check()?)
 }
 
-/// Starts the cluster, loads it, stops it. Also says how many entries were applied.
+/// Starts the cluster, loads it and stops it. Also returns the tally of each shard.
 fn run_cluster(
     args: &EmbeddedArgs,
     dir: &Path,
     progress: &Progress,
-) -> Result<(Driven, Option<u64>), EmbeddedError> {
-    let demand = Demand {
-        shards: args.shards,
-        value_bytes: args.value_bytes,
-        in_flight: args.in_flight as usize,
-        warmup: Duration::from_secs(args.warmup.into()),
-        duration: Duration::from_secs(args.seconds.into()),
-    };
+) -> Result<(Driven, Option<Vec<Tally>>), EmbeddedError> {
     progress.note("starting the cluster");
     let cluster = Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
         .map_err(EmbeddedError::Start)?;
     let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
-    let driven = drive(&cluster, demand, |second, commits| {
+    let driven = load(args, &cluster, |second, commits| {
         page::rate("commits", second, commits);
         progress.step(second, &format!("{:>9} commits/s", grouped(commits)));
     });
     let written = profile.map_or(Ok(()), Profile::write);
-    let applied = driven.is_ok().then(|| cluster.applied(args.shards)).flatten();
+    let tallies = driven.is_ok().then(|| cluster.tallies(args.shards)).flatten();
     cluster.stop();
     written?;
-    Ok((driven?, applied))
+    Ok((driven?, tallies))
 }
 
-impl Outcome {
-    fn new(args: &EmbeddedArgs, driven: &Driven, raw: &Baseline, applied: Option<u64>) -> Self {
-        let p50 = driven.latency.value_at_quantile(0.5);
-        Self {
-            nodes: args.nodes,
-            cores: args.cores,
-            shards: args.shards,
-            value_bytes: args.value_bytes,
-            in_flight: args.in_flight,
-            seconds: driven.elapsed.as_secs_f64(),
-            committed: driven.committed,
-            commits_per_second: driven.committed as f64 / driven.elapsed.as_secs_f64(),
-            latency: LatencySummary::from(&driven.latency),
-            raw: raw.summary(),
-            p50_to_raw: p50 as f64 / raw.commit_bound_ns() as f64,
-            errors: driven.errors.clone(),
-            retries: driven.retries.clone(),
-            applied,
-            committed_ever: driven.committed_ever,
-        }
-    }
+fn load(
+    args: &EmbeddedArgs,
+    cluster: &Cluster,
+    each_second: impl FnMut(u64, u64),
+) -> Result<Driven, EmbeddedError> {
+    let demand = args.demand();
+    Ok(match args.batch {
+        Some(batch) => drive(&Batches { cluster, commands: batch as usize }, demand, each_second)?,
+        None => drive(cluster, demand, each_second)?,
+    })
+}
 
-    fn print(&self) {
-        let title = format!(
-            "{} nodes of {} core(s), {} shard(s), {} B, {} in flight",
-            self.nodes, self.cores, self.shards, self.value_bytes, self.in_flight
-        );
-        let mut table = Table::new(title, &[]);
-        table.row(["commits".to_owned(), grouped(self.committed)]);
-        table.row(["commits/s".to_owned(), grouped(self.commits_per_second as u64)]);
-        let applied = self.applied.map_or("unknown".to_owned(), grouped);
-        table.row(["applied / acknowledged".to_owned(), applied, grouped(self.committed_ever)]);
-        table.row(["raw durable write + round trip".to_owned(), micros(self.raw.commit_bound_us)]);
-        table.row(["p50 / raw".to_owned(), format!("{:.2}", self.p50_to_raw)]);
-        for (kind, &count) in self.errors.iter() {
-            table.row([format!("failed: {kind}"), grouped(count)]);
-        }
-        for (kind, &count) in self.retries.iter() {
-            table.row([format!("tried again: {kind}"), grouped(count)]);
-        }
-        table.print();
-        let mut table = Table::new("", &LatencySummary::HEADS);
-        table.row(self.latency.row("commit"));
-        table.row(self.raw.flush.row("raw write + fdatasync, 3 at once"));
-        table.row(self.raw.dsync.row("raw RWF_DSYNC, 3 at once"));
-        table.row(self.raw.round_trip.row("raw loopback round trip"));
-        table.print();
-    }
+/// Measures the floor, or says why that is not possible.
+fn run_floor(args: &EmbeddedArgs, dir: &Path, progress: &Progress) -> Option<Rate> {
+    progress.note("measuring the floor");
+    let Demand { value_bytes, in_flight, warmup, duration, .. } = args.demand();
+    let (warmup, duration) = (warmup.min(FLOOR_WARMUP), duration.min(FLOOR_DURATION_MAX));
+    let load = floor::Load { nodes: args.nodes.into(), value_bytes, in_flight, warmup, duration };
+    let skip = |error: &_| progress.note(&format!("skipping the floor: {error}"));
+    floor::measure(dir, load).inspect_err(skip).ok()
 }
 
 #[cfg(test)]
@@ -257,7 +243,8 @@ mod tests {
         let _alone = crate::flame::ALONE.lock();
         let dir = tempfile::tempdir().unwrap();
         let (json, svg) = (dir.path().join("out.json"), dir.path().join("out.svg"));
-        let mut args = arguments(dir.path(), "--shards 3 --in-flight 20 --seconds 1 --warmup 0");
+        let options = "--shards 3 --in-flight 20 --batch 5 --seconds 1 --warmup 0 --no-floor";
+        let mut args = arguments(dir.path(), options);
         args.json = Some(json.clone());
         args.flamegraph = Some(svg.clone());
         run(&args).unwrap();
@@ -265,9 +252,26 @@ mod tests {
         assert!(found["committed"].as_u64().unwrap() > 0, "{found}");
         let applied = found["applied"].as_u64();
         assert!(applied >= found["committed_ever"].as_u64(), "{found}");
+        assert!(found["cpu_us_per_commit"].as_f64().unwrap() > 0.0, "{found}");
+        assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
         assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
         assert!(std::fs::read_to_string(&svg).unwrap().contains("<svg"));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the results are left");
+    }
+
+    #[test]
+    fn batches_that_do_not_fit_are_refused() {
+        let check = |options| arguments(Path::new("."), options).check();
+        assert_eq!(check("--batch 1023 --in-flight 1023 --value-bytes 4096"), Ok(()));
+        for (options, advice) in [
+            ("--batch 1024 --in-flight 1024 --value-bytes 4096", "at most 1023 commands"),
+            ("--batch 2048", "try --in-flight 2048"),
+            ("--batch 300 --in-flight 1000", "try --in-flight 1200"),
+            ("--batch 1000 --in-flight 65536", "try --in-flight 65000"),
+        ] {
+            let error = check(options).unwrap_err();
+            assert!(error.contains(advice), "{error}");
+        }
     }
 
     #[test]

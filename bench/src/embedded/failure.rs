@@ -1,0 +1,60 @@
+//! [`Failure`]: the errors of all kinds of requests, in the terms of the load driver.
+
+use coracle::{BatchError, NodeId, ProposeError};
+
+/// Why a request was not acknowledged as a whole.
+#[derive(Debug)]
+pub struct Failure {
+    /// Commands at the start of the request that are known to be applied.
+    pub applied: u64,
+    /// What happened to the others.
+    pub cause: Cause,
+    /// The kind of error, under which it is counted.
+    pub kind: &'static str,
+}
+
+/// What a [`Failure`] means for the load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The request can be sent again to the leader, which the node may know.
+    NotLeader(Option<NodeId>),
+    /// The request can be sent again later.
+    Overloaded,
+    /// The cluster is stopping.
+    ShuttingDown,
+    /// The commands may be applied.
+    Unknown,
+    /// The commands are not applied.
+    Refused,
+}
+
+impl From<ProposeError> for Failure {
+    fn from(error: ProposeError) -> Self {
+        let (cause, kind) = match error {
+            ProposeError::NotLeader { leader, .. } => (Cause::NotLeader(leader), "not the leader"),
+            ProposeError::Overloaded(_) => (Cause::Overloaded, "overloaded"),
+            ProposeError::TooLarge { .. } => (Cause::Refused, "too large"),
+            ProposeError::OutcomeUnknown { .. } => (Cause::Unknown, "outcome unknown"),
+            ProposeError::NoSpace => (Cause::Refused, "no space"),
+            ProposeError::StorageFailed(_) => (Cause::Unknown, "storage failed"),
+            ProposeError::Stopped { in_log: true, .. } => (Cause::Unknown, "stopped"),
+            ProposeError::Stopped { in_log: false, .. } => (Cause::Refused, "stopped"),
+            ProposeError::ShuttingDown => (Cause::ShuttingDown, "shutting down"),
+            ProposeError::UnknownShard(_) => (Cause::Refused, "unknown shard"),
+        };
+        Self { applied: 0, cause, kind }
+    }
+}
+
+impl<E: Into<Failure>> From<BatchError<E>> for Failure {
+    fn from(error: BatchError<E>) -> Self {
+        let applied = error.applied() as u64;
+        match error {
+            BatchError::Failed(cause) | BatchError::Interrupted { cause, .. } => {
+                Self { applied, ..cause.into() }
+            }
+            BatchError::Rejected { .. } => Self { applied, cause: Cause::Unknown, kind: "dropped" },
+            _ => Self { applied, cause: Cause::Refused, kind: "invalid batch" },
+        }
+    }
+}

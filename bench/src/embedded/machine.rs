@@ -1,0 +1,101 @@
+//! The state machine of the benchmark. It counts the commands and reads each of them.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use coracle::{
+    Apply, ApplyRun, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream,
+    StateMachine,
+};
+
+/// The state of a [`Reader`], which is also its answer to any query and its snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Applied commands.
+    pub applied: u64,
+    /// The sum of their first bytes.
+    sum: u64,
+}
+
+impl Tally {
+    fn encode(self, out: &mut impl BufMut) {
+        out.put_u64_le(self.applied);
+        out.put_u64_le(self.sum);
+    }
+
+    /// Reads the answer to a query.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&[applied, sum], []) = bytes.as_chunks() else { return None };
+        let [applied, sum] = [applied, sum].map(u64::from_le_bytes);
+        Some(Self { applied, sum })
+    }
+
+    #[inline]
+    fn read(&mut self, command: &[u8]) {
+        self.sum += u64::from(command.first().copied().unwrap_or(0));
+        self.applied += 1;
+    }
+}
+
+/// Does the same with each command as the [floor](super::floor).
+#[derive(Default)]
+pub struct Reader {
+    tally: Tally,
+    restoring: SnapshotBuffer,
+}
+
+impl StateMachine for Reader {
+    fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
+        self.tally.read(entry.payload);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, _: &mut BytesMut) {
+        let mut tally = self.tally;
+        run.for_each(|(_, command)| tally.read(command));
+        self.tally = tally;
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        self.tally.encode(reply);
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        let mut bytes = Vec::new();
+        self.tally.encode(&mut bytes);
+        Ok(Box::new(BufferedSnapshot::new(bytes)))
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        if let Some(bytes) = self.restoring.take(part)? {
+            let damaged = || SnapshotError::Damaged("the tally has the wrong length".to_owned());
+            self.tally = Tally::decode(&bytes).ok_or_else(damaged)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use coracle::{LogIndex, Payloads, ShardId, Term};
+
+    use super::*;
+
+    /// Applies `commands` as a run and one by one, and returns the result, which must be the same.
+    fn tally(new: fn() -> Reader, commands: &Payloads) -> Tally {
+        let (shard, term, index) = (ShardId(0), Term(1), LogIndex(1));
+        let (mut whole, mut single, mut reply) = (new(), new(), BytesMut::new());
+        whole.apply_run(&mut ApplyRun::new(shard, term, index, commands), &mut reply);
+        for payload in commands.iter_shared() {
+            single.apply(Apply { shard, index, term, payload: &payload }, &mut reply);
+        }
+        assert_eq!(whole.tally, single.tally);
+        whole.query(&Bytes::new(), &mut reply);
+        Tally::decode(&reply).unwrap()
+    }
+
+    #[test]
+    fn every_command_is_read() {
+        let commands = [&[3, 100][..], &[], &[4]].into_iter().collect();
+        let Tally { applied, sum, .. } = tally(Reader::default, &commands);
+        assert_eq!((applied, sum), (3, 7));
+    }
+}
