@@ -1,5 +1,7 @@
 //! Flame graphs of this process while it measures.
 
+mod symbols;
+
 use std::fmt::Display;
 use std::fs::File;
 use std::path::Path;
@@ -45,7 +47,7 @@ impl<'a> Profile<'a> {
     /// [`FlameError`] if the file can't be written.
     pub fn write(self) -> Result<(), FlameError> {
         let failed = |error: &dyn Display| failed(self.path, error);
-        let report = self.guard.report().build().map_err(|error| failed(&error))?;
+        let report = symbols::report(&self.guard).map_err(|error| failed(&error))?;
         let file = File::create(self.path).map_err(|error| failed(&error))?;
         report.flamegraph(file).map_err(|error| failed(&error))
     }

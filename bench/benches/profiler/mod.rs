@@ -1,6 +1,9 @@
 //! Flame graphs of criterion benches: `cargo bench --bench NAME -- --profile-time SECONDS` writes
 //! `flamegraph.svg` into the benchmark's directory under `target/criterion/`.
 
+#[path = "../../src/flame/symbols.rs"]
+mod symbols;
+
 use std::fs::File;
 use std::path::Path;
 
@@ -37,7 +40,7 @@ impl Profiler for FlameGraph {
 fn write(guard: &ProfilerGuard<'_>, dir: &Path) -> Result<String, Box<dyn std::error::Error>> {
     std::fs::create_dir_all(dir)?;
     let path = dir.join("flamegraph.svg");
-    guard.report().build()?.flamegraph(File::create(&path)?)?;
+    symbols::report(guard)?.flamegraph(File::create(&path)?)?;
     Ok(path.display().to_string())
 }
 
