@@ -45,6 +45,8 @@ enum Command {
     Load(Box<load::LoadArgs>),
     /// Load an in-process cluster through the embedding API
     Embedded(embedded::EmbeddedArgs),
+    #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
+    EmbeddedClient(embedded::remote::ChildArgs),
     /// Read from an in-process cluster by rounds of ReadIndex and by leases, side by side
     Reads(reads::ReadsArgs),
     /// Hand leadership from node to node under load, and measure how long nothing is committed
@@ -74,6 +76,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
     let result: Result<(), Box<dyn Error>> = match cli.command {
         Command::Load(args) => load::run(&args).map_err(Into::into),
         Command::Embedded(args) => embedded::run(&args).map_err(Into::into),
+        Command::EmbeddedClient(args) => embedded::remote::run_child(&args),
         Command::Reads(args) => reads::run(&args).map_err(Into::into),
         Command::Handover(args) => handover::run(&args).map_err(Into::into),
         Command::Wal(args) => wal::run(&args).map_err(Into::into),

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle::{
     Batch, BatchError, Committed, CommittedBatch, Config, Consistency, LocalCluster,
-    LocalClusterConfig, Node, NodeHandle, NodeId, Pending, ProposeError, QueryError, ShardId,
+    LocalClusterConfig, Node, NodeHandle, NodeId, Pending, ProposeError, QueryError, Sessions,
+    ShardId, StateMachine,
 };
 use futures_util::TryFutureExt;
 use futures_util::future::MapErr;
@@ -25,6 +26,7 @@ const TALLY_PAUSE: Duration = Duration::from_millis(10);
 pub struct Cluster {
     nodes: LocalCluster,
     handles: Vec<NodeHandle>,
+    addresses: Vec<String>,
 }
 
 impl Cluster {
@@ -40,14 +42,48 @@ impl Cluster {
         shards: u32,
         adjust: impl Fn(&mut Config),
     ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Self::start_with(dir, (nodes, cores, shards), adjust, |_| Box::new(Reader::default()))
+    }
+
+    /// Starts a cluster for producers: its state machines have sessions, and check the order of the commands.
+    ///
+    /// # Errors
+    /// As [`Cluster::start`].
+    pub fn start_ordered(
+        dir: &Path,
+        nodes: u16,
+        cores: u16,
+        shards: u32,
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Self::start_with(
+            dir,
+            (nodes, cores, shards),
+            |_| {},
+            |_| Box::new(Sessions::new(Reader::ordered())),
+        )
+    }
+
+    fn start_with(
+        dir: &Path,
+        (nodes, cores, shards): (u16, u16, u32),
+        adjust: impl Fn(&mut Config),
+        machine: fn(ShardId) -> Box<dyn StateMachine>,
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
         let free = LocalClusterConfig::on_free_ports(dir)?;
         let config = LocalClusterConfig { nodes, cores, shards, ..free };
         let nodes = LocalCluster::start_with(&config, |mut node| {
             adjust(&mut node);
-            Node::builder(node, |_| Box::new(Reader::default()))
+            Node::builder(node, machine)
         })?;
         let handles = nodes.handles();
-        Ok(Self { nodes, handles })
+        let address =
+            |member: &coracle::Member| format!("{}:{}", member.peer_host, member.peer_port);
+        Ok(Self { nodes, handles, addresses: config.members().iter().map(address).collect() })
+    }
+
+    /// Returns the peer addresses of the nodes, to which clients connect.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
     }
 
     /// The ways into the nodes, in the order of their ids.

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle::{NodeId, PAYLOAD_BYTES_MAX, ShardId};
 use crossbeam_queue::ArrayQueue;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::failure::{Cause, Failure};
@@ -31,7 +32,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// How long all shards together may take to elect their first leaders.
 const LEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Longest sleep of the thread, so that the end of the run is seen.
-const PARK_MAX: Duration = Duration::from_millis(20);
+pub const PARK_MAX: Duration = Duration::from_millis(20);
 /// Answered commands after which the clock is read and new requests are sent.
 const COMMANDS_PER_READING: u64 = 32;
 
@@ -66,7 +67,7 @@ pub trait Target {
 }
 
 /// What to do.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Demand {
     /// Shards to spread requests over, evenly.
     pub shards: u32,
@@ -423,7 +424,7 @@ impl<'a, T: Target> Driver<'a, T> {
 /// Waits for `future` on this thread, until `deadline` at the longest.
 pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
     let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = thread_waker();
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);
@@ -436,7 +437,11 @@ pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
     }
 }
 
-/// Wakes a thread that waits for one future.
+/// Returns a waker that unparks this thread.
+pub fn thread_waker() -> Waker {
+    Waker::from(Arc::new(Unpark(thread::current())))
+}
+
 struct Unpark(Thread);
 
 impl Wake for Unpark {

@@ -1,6 +1,6 @@
 //! [`Failure`]: the errors of all kinds of requests, in the terms of the load driver.
 
-use coracle::{BatchError, NodeId, ProposeError};
+use coracle::{BatchError, ClientError, NodeId, ProposeError};
 
 /// Why a request was not acknowledged as a whole.
 #[derive(Debug)]
@@ -41,6 +41,19 @@ impl From<ProposeError> for Failure {
             ProposeError::Stopped { in_log: false, .. } => (Cause::Refused, "stopped"),
             ProposeError::ShuttingDown => (Cause::ShuttingDown, "shutting down"),
             ProposeError::UnknownShard(_) => (Cause::Refused, "unknown shard"),
+        };
+        Self { applied: 0, cause, kind }
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        let (cause, kind) = match error {
+            ClientError::Overloaded => (Cause::Overloaded, "overloaded"),
+            ClientError::OutcomeUnknown(_) => (Cause::Unknown, "outcome unknown"),
+            ClientError::Unavailable(_) => (Cause::Refused, "unavailable"),
+            ClientError::NoSpace => (Cause::Refused, "no space"),
+            _ => (Cause::Refused, "refused"),
         };
         Self { applied: 0, cause, kind }
     }

@@ -6,6 +6,9 @@ use coracle::{
     StateMachine,
 };
 
+/// Size of the sequence number with which the commands of a producer start.
+pub const SEQUENCE_BYTES: usize = 8;
+
 /// The state of a [`Reader`], which is also its answer to any query and its snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
@@ -13,23 +16,29 @@ pub struct Tally {
     pub applied: u64,
     /// The sum of their first bytes.
     sum: u64,
+    /// Commands whose sequence number differed from their position.
+    pub misplaced: u64,
 }
 
 impl Tally {
     fn encode(self, out: &mut impl BufMut) {
         out.put_u64_le(self.applied);
         out.put_u64_le(self.sum);
+        out.put_u64_le(self.misplaced);
     }
 
     /// Reads the answer to a query.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (&[applied, sum], []) = bytes.as_chunks() else { return None };
-        let [applied, sum] = [applied, sum].map(u64::from_le_bytes);
-        Some(Self { applied, sum })
+        let (&[applied, sum, misplaced], []) = bytes.as_chunks() else { return None };
+        let [applied, sum, misplaced] = [applied, sum, misplaced].map(u64::from_le_bytes);
+        Some(Self { applied, sum, misplaced })
     }
 
     #[inline]
-    fn read(&mut self, command: &[u8]) {
+    fn read(&mut self, command: &[u8], checks_order: bool) {
+        if checks_order {
+            self.misplaced += u64::from(command.first_chunk() != Some(&self.applied.to_le_bytes()));
+        }
         self.sum += u64::from(command.first().copied().unwrap_or(0));
         self.applied += 1;
     }
@@ -39,17 +48,25 @@ impl Tally {
 #[derive(Default)]
 pub struct Reader {
     tally: Tally,
+    checks_order: bool,
     restoring: SnapshotBuffer,
+}
+
+impl Reader {
+    /// Creates a reader that also checks that the commands are numbered from 0, without gaps or repetitions.
+    pub fn ordered() -> Self {
+        Self { checks_order: true, ..Self::default() }
+    }
 }
 
 impl StateMachine for Reader {
     fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
-        self.tally.read(entry.payload);
+        self.tally.read(entry.payload, self.checks_order);
     }
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, _: &mut BytesMut) {
         let mut tally = self.tally;
-        run.for_each(|(_, command)| tally.read(command));
+        run.for_each(|(_, command)| tally.read(command, self.checks_order));
         self.tally = tally;
     }
 
@@ -90,6 +107,15 @@ mod tests {
         assert_eq!(whole.tally, single.tally);
         whole.query(&Bytes::new(), &mut reply);
         Tally::decode(&reply).unwrap()
+    }
+
+    #[test]
+    fn repeated_missing_and_swapped_commands_are_noticed() {
+        for (numbers, misplaced) in [([0, 1, 2], 0), ([0, 1, 1], 1), ([0, 1, 3], 1), ([0, 2, 1], 2)]
+        {
+            let commands = numbers.map(u64::to_le_bytes).into_iter().collect();
+            assert_eq!(tally(Reader::ordered, &commands).misplaced, misplaced, "{numbers:?}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::load::latency_histogram;
 
@@ -35,7 +35,7 @@ impl Rate {
 }
 
 /// The result of a load. All counts are of commands.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Driven {
     /// Commands committed in the counted time.
     pub committed: u64,
@@ -48,6 +48,7 @@ pub struct Driven {
     /// Processor time used in the counted time.
     pub processor_time: Duration,
     /// From proposal to answer, in nanoseconds.
+    #[serde(with = "latency_counts")]
     pub latency: Histogram<u64>,
     /// Commands that ended without being acknowledged, by reason.
     pub errors: BTreeMap<String, u64>,
@@ -70,8 +71,29 @@ impl Default for Driven {
     }
 }
 
+/// Serializes a latency histogram as pairs of a value and its count.
+mod latency_counts {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::{Histogram, latency_histogram};
+
+    pub fn serialize<S: Serializer>(latency: &Histogram<u64>, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(
+            latency.iter_recorded().map(|at| (at.value_iterated_to(), at.count_at_value())),
+        )
+    }
+
+    pub fn deserialize<'a, D: Deserializer<'a>>(input: D) -> Result<Histogram<u64>, D::Error> {
+        let mut latency = latency_histogram();
+        for (value, count) in Vec::<(u64, u64)>::deserialize(input)? {
+            latency.saturating_record_n(value, count);
+        }
+        Ok(latency)
+    }
+}
+
 /// A point in the counted time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mark {
     /// The warmup is over.
     Begin,

@@ -1,8 +1,8 @@
 //! `coracle-bench embedded`: what an in-process cluster commits through the embedding API, without
-//! RESP and without clients' connections, beside what the machine itself can do.
+//! RESP, beside what the machine itself can do.
 //!
-//! The whole cluster and the load are one process, so a profiler sees all of it: `--flamegraph FILE`
-//! samples the counted time and writes an SVG.
+//! The cluster and the load are one process, so `--flamegraph FILE` shows all of it. With `--via client`, the load comes
+//! from a child process, which the flame graph leaves out.
 
 pub mod baseline;
 pub mod cluster;
@@ -12,12 +12,15 @@ mod floor;
 mod machine;
 pub mod meter;
 mod outcome;
+mod produce;
+pub mod remote;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
+use serde::Serialize;
 use thiserror::Error;
 
 use crate::flame::{FlameError, Profile};
@@ -27,7 +30,7 @@ use crate::scratch::{ScratchError, scratch};
 use baseline::{Baseline, BaselineError};
 use cluster::{Batches, Cluster, fill_batch};
 use drive::{Demand, DriveError, drive};
-use machine::Tally;
+use machine::{SEQUENCE_BYTES, Tally};
 use meter::{Driven, Rate};
 use outcome::{Mismatch, Outcome};
 
@@ -59,6 +62,9 @@ pub struct EmbeddedArgs {
     /// Propose batches of N commands instead of single commands; N must divide --in-flight
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=BATCH_COMMANDS_MAX as i64))]
     batch: Option<u32>,
+    /// Where the load comes from
+    #[arg(long, value_enum, default_value_t = Via::Handle)]
+    via: Via,
     /// Do not measure the floor, the least that a durable commit costs on this machine
     #[arg(long)]
     no_floor: bool,
@@ -80,10 +86,34 @@ pub struct EmbeddedArgs {
     json: Option<PathBuf>,
 }
 
+/// The API through which commands are proposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum Via {
+    /// The handles of the nodes, in this process
+    Handle,
+    /// A client in another process: one producer per shard, or batches with --batch
+    Client,
+}
+
 impl EmbeddedArgs {
+    fn uses_producers(&self) -> bool {
+        self.via == Via::Client && self.batch.is_none()
+    }
+
     /// Refuses options that do not fit together.
     fn check(&self) -> Result<(), String> {
-        let Self { in_flight, value_bytes, .. } = *self;
+        let Self { in_flight, value_bytes, shards, .. } = *self;
+        if self.uses_producers() && value_bytes < SEQUENCE_BYTES {
+            return Err(format!(
+                "a producer's commands carry a sequence number: use --value-bytes {SEQUENCE_BYTES} or more"
+            ));
+        }
+        if self.uses_producers() && in_flight < shards {
+            return Err(format!(
+                "each shard has its own producer: use --in-flight {shards} or more"
+            ));
+        }
         let Some(batch) = self.batch else { return Ok(()) };
         let most = BATCH_BYTES_MAX / fill_batch(1, &vec![0; value_bytes]).bytes();
         if batch as usize > most {
@@ -140,6 +170,9 @@ pub enum EmbeddedError {
     /// The run ended early.
     #[error(transparent)]
     Drive(#[from] DriveError),
+    /// The process that makes the load failed.
+    #[error("the client process failed: {0}")]
+    Client(std::io::Error),
     /// No profile.
     #[error(transparent)]
     FlameGraph(#[from] FlameError),
@@ -181,8 +214,12 @@ fn run_cluster(
     progress: &Progress,
 ) -> Result<(Driven, Option<Vec<Tally>>), EmbeddedError> {
     progress.note("starting the cluster");
-    let cluster = Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
-        .map_err(EmbeddedError::Start)?;
+    let cluster = if args.uses_producers() {
+        Cluster::start_ordered(dir, args.nodes, args.cores, args.shards)
+    } else {
+        Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
+    };
+    let cluster = cluster.map_err(EmbeddedError::Start)?;
     let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
     let driven = load(args, &cluster, |second, commits| {
         page::rate("commits", second, commits);
@@ -201,6 +238,11 @@ fn load(
     each_second: impl FnMut(u64, u64),
 ) -> Result<Driven, EmbeddedError> {
     let demand = args.demand();
+    if args.via == Via::Client {
+        let job =
+            remote::Job { addresses: cluster.addresses().to_vec(), demand, batch: args.batch };
+        return remote::run_in_child(&job, each_second).map_err(EmbeddedError::Client);
+    }
     Ok(match args.batch {
         Some(batch) => drive(&Batches { cluster, commands: batch as usize }, demand, each_second)?,
         None => drive(cluster, demand, each_second)?,
@@ -255,16 +297,18 @@ mod tests {
         assert!(found["cpu_us_per_commit"].as_f64().unwrap() > 0.0, "{found}");
         assert_eq!(found["committed"].as_u64().unwrap() % 5, 0, "{found}");
         assert!(found["raw"]["commit_bound_us"].as_f64().unwrap() > 0.0, "{found}");
-        assert!(std::fs::read_to_string(&svg).unwrap().contains("<svg"));
+        assert!(std::fs::read_to_string(&svg).unwrap().contains("<title>coracle_engine::"));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "only the results are left");
     }
 
     #[test]
-    fn batches_that_do_not_fit_are_refused() {
+    fn options_that_do_not_fit_are_refused() {
         let check = |options| arguments(Path::new("."), options).check();
         assert_eq!(check("--batch 1023 --in-flight 1023 --value-bytes 4096"), Ok(()));
         for (options, advice) in [
             ("--batch 1024 --in-flight 1024 --value-bytes 4096", "at most 1023 commands"),
+            ("--via client --value-bytes 7", "use --value-bytes 8"),
+            ("--via client --shards 1000", "use --in-flight 1000"),
             ("--batch 2048", "try --in-flight 2048"),
             ("--batch 300 --in-flight 1000", "try --in-flight 1200"),
             ("--batch 1000 --in-flight 65536", "try --in-flight 65000"),

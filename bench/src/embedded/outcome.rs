@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use thiserror::Error;
 
-use super::EmbeddedArgs;
 use super::baseline::{Baseline, BaselineSummary};
 use super::floor::Comparison;
 use super::machine::Tally;
 use super::meter::{Driven, Rate};
+use super::{EmbeddedArgs, Via};
 use crate::load::LatencySummary;
 use crate::report::{Table, grouped, micros};
 
@@ -19,6 +19,9 @@ pub enum Mismatch {
     /// A leader did not answer.
     #[error("cannot check the run: a shard did not report how many commands it has applied")]
     Unchecked,
+    /// The commands of a producer did not arrive exactly once and in order.
+    #[error("{0} commands were applied out of sequence: some were lost, repeated or reordered")]
+    Misplaced(u64),
     /// Acknowledged commands are missing.
     #[error("{acknowledged} commands were acknowledged, but only {applied} are applied")]
     Lost {
@@ -50,6 +53,7 @@ pub struct Outcome {
     value_bytes: usize,
     in_flight: u32,
     batch: Option<u32>,
+    via: Via,
     seconds: f64,
     committed: u64,
     #[serde(flatten)]
@@ -69,6 +73,8 @@ pub struct Outcome {
     committed_ever: u64,
     /// Commands that were not acknowledged, but may be applied.
     unknown_outcomes: u64,
+    /// Commands of producers that were applied out of sequence.
+    misplaced: u64,
 }
 
 impl Outcome {
@@ -92,6 +98,7 @@ impl Outcome {
             value_bytes: args.value_bytes,
             in_flight: args.in_flight,
             batch: args.batch,
+            via: args.via,
             seconds: driven.elapsed.as_secs_f64(),
             committed: driven.committed,
             rate,
@@ -104,6 +111,7 @@ impl Outcome {
             applied: tallies.map(|tallies| tallies.iter().map(|tally| tally.applied).sum()),
             committed_ever: driven.committed_ever,
             unknown_outcomes: driven.unknown,
+            misplaced: tallies.into_iter().flatten().map(|tally| tally.misplaced).sum(),
         }
     }
 
@@ -112,6 +120,9 @@ impl Outcome {
     /// # Errors
     /// [`Mismatch`].
     pub fn check(&self) -> Result<(), Mismatch> {
+        if self.misplaced > 0 {
+            return Err(Mismatch::Misplaced(self.misplaced));
+        }
         check_counts(self.committed_ever, self.unknown_outcomes, self.applied)
     }
 
@@ -119,8 +130,9 @@ impl Outcome {
     pub fn print(&self) {
         let Self { nodes, cores, shards, value_bytes, in_flight, .. } = self;
         let batches = self.batch.map_or(String::new(), |batch| format!(" in batches of {batch}"));
+        let via = if self.via == Via::Client { ", from a client in another process" } else { "" };
         let title = format!(
-            "{nodes} nodes of {cores} core(s), {shards} shard(s), {value_bytes} B, {in_flight} in flight{batches}"
+            "{nodes} nodes of {cores} core(s), {shards} shard(s), {value_bytes} B, {in_flight} in flight{batches}{via}"
         );
         let mut table = Table::new(title, &[]);
         table.row(["commits".to_owned(), grouped(self.committed)]);

@@ -1,0 +1,30 @@
+//! `coracle-bench embedded --via client` starts the program as a child, so it is tested as a process.
+
+#![allow(clippy::unwrap_used)]
+
+use std::process::Command;
+
+fn run(options: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let line = "embedded --via client --shards 2 --in-flight 64 --seconds 1 --warmup 0 --no-floor --json out";
+    let output = Command::new(env!("CARGO_BIN_EXE_coracle-bench"))
+        .args(line.split(' ').chain(options.split(' ')))
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let found: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
+    assert_eq!(found["via"], "client");
+    assert!(found["applied"].as_u64().unwrap() > 2, "more than the probes: {found}");
+}
+
+#[test]
+fn producers_in_another_process_load_the_cluster() {
+    run("--value-bytes 8");
+}
+
+#[test]
+fn batches_from_another_process_load_the_cluster() {
+    run("--batch 16");
+}
