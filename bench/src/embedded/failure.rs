@@ -7,13 +7,13 @@ use coracle::{BatchError, ClientError, NodeId, ProposeError};
 pub struct Failure {
     /// Commands at the start of the request that are known to be applied.
     pub applied: u64,
-    /// What happened to the others.
+    /// The outcome of the other commands.
     pub cause: Cause,
     /// The kind of error, under which it is counted.
     pub kind: &'static str,
 }
 
-/// What a [`Failure`] means for the load.
+/// The consequence of a [`Failure`] for the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// The request can be sent again to the leader, which the node may know.

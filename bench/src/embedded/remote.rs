@@ -28,7 +28,7 @@ pub struct ChildArgs {
     job: String,
 }
 
-/// What the child does.
+/// The task of the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Job {
     /// The peer addresses of the nodes.

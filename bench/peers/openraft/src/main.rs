@@ -84,7 +84,7 @@ fn connect() -> io::Result<[Vec<(usize, TcpStream)>; NODES]> {
     Ok(streams)
 }
 
-/// What the nodes have reported so far.
+/// The events received so far.
 #[derive(Default)]
 struct Reports {
     started: usize,

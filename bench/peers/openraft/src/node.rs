@@ -27,7 +27,7 @@ const ELECTED_WITHIN: Duration = Duration::from_secs(30);
 /// How often its end is checked for.
 const ELECTION_POLL: Duration = Duration::from_millis(20);
 
-/// What the main thread shares with a node.
+/// State that the main thread shares with a node.
 #[derive(Default)]
 #[repr(align(128))]
 pub struct Control {
@@ -37,7 +37,7 @@ pub struct Control {
     pub stop: AtomicBool,
 }
 
-/// What a node reports to the main thread.
+/// A report from a node to the main thread.
 pub enum Event {
     /// The load has started.
     Started,
