@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
-use coracle_engine::{Apply, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_engine::{Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine};
 use serde::{Deserialize, Serialize};
 
 /// What is wrong with a program.
@@ -49,6 +49,19 @@ impl Programs {
     }
 }
 
+/// Passes the entries of a run to [`StateMachine::apply`], one by one.
+pub(super) fn apply_each(
+    machine: &mut impl StateMachine,
+    run: &mut ApplyRun<'_>,
+    scratch: &mut BytesMut,
+) {
+    let (shard, term) = (run.shard(), run.term());
+    while let Some((index, payload)) = run.next() {
+        machine.apply(Apply { shard, index, term, payload: &run.share(payload) }, scratch);
+        scratch.clear();
+    }
+}
+
 struct Programmed {
     programs: Programs,
     node: NodeId,
@@ -64,6 +77,13 @@ impl StateMachine for Programmed {
             resume_unwind(Box::new("a flaw of the program")); // without a report for each
         }
         self.inner.apply(entry, reply);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        match self.programs.flaw(self.node) {
+            Some(Flaw::Panics(_)) => apply_each(self, run, scratch),
+            _ => self.inner.apply_run(run, scratch),
+        }
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

@@ -5,7 +5,7 @@
 use bytes::{Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::snapshot::ChunkSink;
-use coracle_engine::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_engine::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 const PAGE_BYTES: usize = 16 << 10;
 
@@ -15,6 +15,10 @@ pub struct Sealed(pub Box<dyn StateMachine>);
 impl StateMachine for Sealed {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.0.apply(entry, reply);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        self.0.apply_run(run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

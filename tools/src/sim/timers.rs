@@ -25,7 +25,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::timers::{Entry, TimerId, TimerLimits, TimerReply, Timers};
 use coracle_engine::{
-    Apply, LogIndex, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine, Term,
+    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine, Term,
 };
 use fastrand::Rng;
 
@@ -437,6 +437,10 @@ struct Caller {
 impl StateMachine for Caller {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.timers.apply(entry, reply);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        self.timers.apply_run(run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

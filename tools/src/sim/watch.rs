@@ -8,13 +8,14 @@ use std::rc::Rc;
 use coracle_engine::core::{CoreView, Observer};
 use coracle_engine::raft::Role;
 use coracle_engine::raft::membership::Configuration;
+use coracle_engine::wire::Frame;
 use coracle_engine::{CoreId, LogIndex, NodeId, ShardId, StateMachine};
 use coracle_wal::follow::DurableFiles;
 
 use super::checks::{Change, Checker, Contact, DurableView, Violation, Watch};
 use super::disk::{DurableChange, SimDevice, SimDisk};
 use super::net::{HostId, Net};
-use super::settings::Settings;
+use super::settings::{Settings, one_of};
 use super::world::World;
 
 /// All checks of a run. Clones are the same checks.
@@ -69,9 +70,13 @@ impl Checks {
                 checker.set_disk(*node, core, log_id(*node, core), Some(Box::new(disk)));
             }
         }
+        let watch = Watch::new(checker, settings.tiers.chunk_bytes);
+        let mut rng = world.rng_for("whole runs");
+        let share = one_of(&mut rng, &[0.0, 0.5, 0.5, 1.0]);
+        nodes.iter().filter(|_| rng.f64() < share).for_each(|(node, _)| watch.pass_runs(*node));
         Self(Rc::new(Inner {
             world: world.clone(),
-            watch: Watch::new(checker, settings.tiers.chunk_bytes),
+            watch,
             shards: settings.shards,
             progress: RefCell::default(),
             contact: RefCell::new(Contact::new(settings.election_timeout())),
@@ -173,11 +178,13 @@ impl Checks {
     pub fn tap(&self, net: &Net) {
         let watch = self.0.watch.clone();
         net.set_tap(Rc::new(move |sent| {
-            if !sent.is_raft() {
-                return;
-            }
-            if let Ok(Some(frame)) = sent.decode() {
-                watch.sent(NodeId(sent.from.0.into()), NodeId(sent.to.0.into()), &frame);
+            let (from, to) = (NodeId(sent.from.0.into()), NodeId(sent.to.0.into()));
+            // A frame that the checks cannot read would escape all of them.
+            let messages = sent.messages().unwrap_or_else(|problem| {
+                panic!("node {from} sends an unreadable frame to node {to}: {problem}")
+            });
+            for (shard, message) in messages {
+                watch.sent(from, to, &Frame::Raft { shard, message });
             }
         }));
     }
@@ -191,8 +198,9 @@ impl Checks {
             if frame.is_pulse() {
                 inner.contact.borrow_mut().pulsed(from, to, now);
             }
-            if frame.is_raft() {
-                inner.contact.borrow_mut().heard(from, to, frame.shard(), now);
+            // The network damages frames, and their receivers do not hear those either.
+            for (shard, _) in frame.messages().unwrap_or_default() {
+                inner.contact.borrow_mut().heard(from, to, shard, now);
             }
         }));
     }

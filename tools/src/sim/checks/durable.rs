@@ -11,7 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use coracle_engine::core::{LogRecord, decode_record};
+use coracle_engine::core::LogRecord;
+use coracle_engine::log::decode_records;
 use coracle_engine::raft::{HardState, VotingStatus};
 use coracle_engine::snapshot::Manifest;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
@@ -331,9 +332,10 @@ impl DurableLog {
             }
             let id = ShardId(record.stream);
             let of_shard = |index, term| history(id, index, term);
-            outcome = match decode_record(&record) {
-                Ok(decoded) => {
-                    shards.entry(id).or_default().take(&decoded, record.batch, &of_shard)
+            outcome = match decode_records(&record) {
+                Ok(mut decoded) => {
+                    let shard = shards.entry(id).or_default();
+                    decoded.try_for_each(|one| shard.take(&one, record.batch, &of_shard))
                 }
                 Err(error) => {
                     let expected = "records that this version writes";

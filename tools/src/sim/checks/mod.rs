@@ -259,11 +259,20 @@ impl Checker {
     /// # Errors
     /// The first violation found.
     pub fn applied(&mut self, node: NodeId, entry: &Apply<'_>, reply: &[u8]) -> Checked {
+        self.note_applied(node, entry, Some(hash_bytes(reply)))
+    }
+
+    /// Like [`Checker::applied`], for an entry of a run, which has no reply.
+    fn applied_in_run(&mut self, node: NodeId, entry: &Apply<'_>) -> Checked {
+        self.note_applied(node, entry, None)
+    }
+
+    fn note_applied(&mut self, node: NodeId, entry: &Apply<'_>, reply: Option<u64>) -> Checked {
         let Some(truth) = self.shards.get_mut(entry.shard.0 as usize) else { return Ok(()) };
         let hash = hash_entry(coracle_engine::raft::EntryKind::Normal, entry.payload);
         let place = (node, entry.index, entry.term);
         truth
-            .note_applied(place, hash, hash_bytes(reply))
+            .note_applied(place, hash, reply)
             .map_err(|violation| Box::new(violation.on(node, entry.shard)))
     }
 
@@ -617,8 +626,8 @@ fn check_memory(core: &CoreView<'_>) -> Checked {
         let (raft, log) = (shard.raft(), shard.raft().log());
         let leads = raft.role() == Role::Leader;
         let settled = if leads { log.durable().min(log.committed()) } else { log.durable() };
-        let rest = log.range(settled.next().max(log.first_in_memory()), log.last_index());
-        rest.map(|entry| entry.cost() as u64).sum::<u64>()
+        let rest = log.runs(settled.next().max(log.first_in_memory()), log.last_index());
+        rest.map(|run| run.cost() as u64).sum::<u64>()
     };
     let needed = core.shards().map(needed).sum::<u64>();
     let over = |what: &str, bytes: u64, most: u64| {

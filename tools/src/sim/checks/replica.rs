@@ -54,8 +54,12 @@ pub trait Replica {
     fn applied(&self) -> LogIndex;
     /// How often the log was cut.
     fn rewrites(&self) -> u64;
-    /// An entry; of those that are in memory.
+    /// Returns an entry that is in memory and not part of a longer run. Only normal entries form runs.
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
+    /// Returns all entries in memory from `first` on, including those in runs.
+    fn entries_from(&self, first: LogIndex) -> impl Iterator<Item = Entry> {
+        (first.0..=self.last().0).filter_map(|index| self.entry(LogIndex(index)).cloned())
+    }
     /// Where the log begins: position and term before its first entry.
     fn base(&self) -> (LogIndex, Term) {
         (LogIndex(0), Term(0))
@@ -135,6 +139,11 @@ impl Replica for ShardView<'_> {
 
     fn entry(&self, index: LogIndex) -> Option<&Entry> {
         self.raft().entry(index)
+    }
+
+    fn entries_from(&self, first: LogIndex) -> impl Iterator<Item = Entry> {
+        let runs = self.raft().log().runs(first, self.last());
+        runs.flat_map(|run| run.entries().collect::<Vec<_>>())
     }
 
     fn base(&self) -> (LogIndex, Term) {
@@ -305,9 +314,11 @@ impl Mirror {
             self.log = history(committed, base, base_term)?;
         }
         let first = self.log.last().next();
+        let mut entries = replica.entries_from(first).peekable();
         while self.log.last() < last {
             let index = self.log.last().next();
-            let (entry_term, hash) = match (replica.entry(index), replica.term_at(index)) {
+            let entry = entries.next_if(|entry| entry.index == index);
+            let (entry_term, hash) = match (entry, replica.term_at(index)) {
                 (Some(entry), _) => (entry.term, hash_entry(entry.kind, &entry.payload)),
                 (None, Some(term)) => match registry.get(index, term) {
                     Some(link) => (term, link.hash),

@@ -16,8 +16,9 @@ use super::violation::{Checked, Invariant, Violation, fail};
 struct Applied {
     term: Term,
     hash: u64,
-    reply: u64,
     by: NodeId,
+    /// The hash of the first reply, and the node that gave it. Entries that are applied in runs have none.
+    reply: Option<(u64, NodeId)>,
 }
 
 /// All that is known of one shard.
@@ -296,7 +297,7 @@ impl ShardTruth {
         &mut self,
         (node, index, term): (NodeId, LogIndex, Term),
         hash: u64,
-        reply: u64,
+        reply: Option<u64>,
     ) -> Checked {
         let mirror = self.mirrors.entry(node).or_insert_with(Mirror::new);
         if index <= mirror.applied_last {
@@ -306,16 +307,17 @@ impl ShardTruth {
         }
         mirror.applied_last = index;
         mirror.applied_new.push((index, term, hash));
-        let new = Applied { term, hash, reply, by: node };
-        let first = *self.applied.entry(index).or_insert(new);
+        let first = self.applied.entry(index).or_insert(Applied { term, hash, by: node, reply: None });
         if (first.term, first.hash) != (term, hash) {
             let expected = format!("what node {} applied, of term {}", first.by, first.term);
             let seen = format!("another entry, of term {term}");
             let violation = Violation::new(Invariant::StateMachineSafety, expected, seen);
             return fail(violation.term(term).index(index));
         }
-        if first.reply != reply {
-            let expected = format!("the reply that node {} gave", first.by);
+        let Some(reply) = reply else { return Ok(()) };
+        let (known, by) = *first.reply.get_or_insert((reply, node));
+        if known != reply {
+            let expected = format!("the reply that node {by} gave");
             let violation = Violation::new(Invariant::ApplyResult, expected, "another reply");
             return fail(violation.term(term).index(index));
         }

@@ -1,6 +1,7 @@
 //! Glue: a shared checker that watches cores and state machines, and keeps the first violation.
 
 use std::cell::{Ref, RefCell, RefMut};
+use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -10,11 +11,12 @@ use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::wire::Frame;
 use coracle_engine::{
-    Apply, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine,
+    Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine,
 };
 use coracle_wal::AlignedBuf;
 
 use super::{Checked, Checker, Violation, hash_bytes};
+use crate::sim::program::apply_each;
 
 #[derive(Debug)]
 struct Inner {
@@ -22,6 +24,8 @@ struct Inner {
     violation: RefCell<Option<Violation>>,
     /// What the chunks of snapshots have about.
     chunk_bytes: usize,
+    /// Nodes whose state machines get whole runs. The others get single entries, so that their replies can be compared.
+    takes_runs: RefCell<BTreeSet<NodeId>>,
 }
 
 /// A checker that many share. Cloning gives another handle to it.
@@ -33,7 +37,12 @@ impl Watch {
     #[must_use]
     pub fn new(checker: Checker, chunk_bytes: usize) -> Self {
         let (checker, violation) = (RefCell::new(checker), RefCell::new(None));
-        Self(Rc::new(Inner { checker, violation, chunk_bytes }))
+        Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs: RefCell::default() }))
+    }
+
+    /// Passes runs whole to the state machines of `node`, instead of entry by entry.
+    pub fn pass_runs(&self, node: NodeId) {
+        self.0.takes_runs.borrow_mut().insert(node);
     }
 
     /// The first violation, if there was one.
@@ -161,22 +170,46 @@ impl Watched {
             self.watch.feed(|checker| checker.digest(node, shard, index, digest));
         }
     }
-}
 
-impl StateMachine for Watched {
-    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+    fn before_apply(&mut self, next: LogIndex) {
         let (node, shard) = (self.node, self.shard);
         if std::mem::take(&mut self.restored)
             && let Some(digest) = self.digest()
         {
-            let next = entry.index;
             self.watch.feed(|checker| checker.digest_before(node, shard, next, digest));
         }
+    }
+
+    fn after_apply(&mut self, last: LogIndex) {
+        self.applied = Some(last);
+        if last.0.is_multiple_of(IMAGE_EVERY) {
+            self.note_digest(last);
+        }
+    }
+}
+
+impl StateMachine for Watched {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.before_apply(entry.index);
         self.inner.apply(entry, reply);
-        self.watch.feed(|checker| checker.applied(node, &entry, reply));
-        self.applied = Some(entry.index);
-        if entry.index.0.is_multiple_of(IMAGE_EVERY) {
-            self.note_digest(entry.index);
+        self.watch.feed(|checker| checker.applied(self.node, &entry, reply));
+        self.after_apply(entry.index);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        if !self.watch.0.takes_runs.borrow().contains(&self.node) {
+            return apply_each(self, run, scratch);
+        }
+        let (shard, term, first) = (run.shard(), run.term(), run.next_index());
+        let offered = run.peek();
+        self.before_apply(first);
+        self.inner.apply_run(run, scratch);
+        for (index, payload) in (first.0..run.next_index().0).map(LogIndex).zip(offered) {
+            let entry = Apply { shard, index, term, payload: &run.share(payload) };
+            self.watch.feed(|checker| checker.applied_in_run(self.node, &entry));
+        }
+        if run.next_index() > first {
+            self.after_apply(run.next_index().prev());
         }
     }
 

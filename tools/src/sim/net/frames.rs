@@ -13,6 +13,7 @@ const MAGIC: [u8; 2] = [0xC0, 0xAC];
 /// Where the type stands in a header, and the range that belongs to Raft; see `docs/wire-format.md`.
 const KIND_AT: usize = 3;
 const RAFT_KINDS: std::ops::RangeInclusive<u8> = 16..=27;
+const BUNDLE: u8 = 9;
 
 /// What happens to one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,7 @@ impl SentFrame {
         self.kind() == PULSE
     }
 
-    /// Whether its type is one of Raft's.
+    /// Returns true if it is a bundle or has one of Raft's types.
     #[must_use]
     pub fn is_raft(&self) -> bool {
         is_raft(&self.bytes)
@@ -85,14 +86,34 @@ impl SentFrame {
     pub fn decode(&self) -> Result<Option<Frame>, WireError> {
         decode(&self.bytes)
     }
+
+    /// Returns the Raft messages that the frame carries, including those in a bundle.
+    ///
+    /// # Errors
+    /// A description of the problem if the frame is invalid, or of a type that the simulator does not know.
+    pub fn messages(&self) -> Result<Vec<(ShardId, Message)>, String> {
+        match decode_any(&self.bytes).map_err(|error| error.to_string())? {
+            Some(AnyFrame::Basic(Frame::Raft { shard, message })) => Ok(vec![(shard, message)]),
+            Some(AnyFrame::Bundle(bundle)) => Ok(bundle.into_messages().collect()),
+            Some(AnyFrame::Basic(_) | AnyFrame::LeaderQuery(_) | AnyFrame::LeaderReport(_)) => {
+                Ok(Vec::new())
+            }
+            Some(other) => Err(format!("the simulator does not know this frame: {other:?}")),
+            None => Err(format!("an incomplete frame of {} bytes", self.bytes.len())),
+        }
+    }
 }
 
 pub(super) fn decode(bytes: &Bytes) -> Result<Option<Frame>, WireError> {
     FrameDecoder::new().decode(&mut BytesMut::from(&bytes[..]))
 }
 
+fn decode_any(bytes: &Bytes) -> Result<Option<AnyFrame>, WireError> {
+    FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..]))
+}
+
 pub(super) fn is_raft(frame: &[u8]) -> bool {
-    frame.get(KIND_AT).is_some_and(|kind| RAFT_KINDS.contains(kind))
+    frame.get(KIND_AT).is_some_and(|kind| *kind == BUNDLE || RAFT_KINDS.contains(kind))
 }
 
 fn u32_at(bytes: &[u8], place: usize) -> u32 {
@@ -104,8 +125,12 @@ fn u32_at(bytes: &[u8], place: usize) -> u32 {
 
 /// One line about a frame, without payloads.
 pub(super) fn describe(bytes: &Bytes) -> String {
-    let decoded = match FrameDecoder::new().decode_any(&mut BytesMut::from(&bytes[..])) {
+    let decoded = match decode_any(bytes) {
         Ok(Some(AnyFrame::Basic(frame))) => Ok(Some(frame)),
+        Ok(Some(AnyFrame::Bundle(bundle))) => {
+            let lines = bundle.into_messages().map(|(shard, m)| describe_message(shard, m));
+            return lines.collect::<Vec<_>>().join("; ");
+        }
         Ok(Some(other)) => return format!("{other:?}"),
         other => other.map(|_| None),
     };
@@ -129,6 +154,10 @@ pub(super) fn describe(bytes: &Bytes) -> String {
         Ok(None) => return format!("{} bytes", bytes.len()),
         Err(error) => return format!("{} bytes: {error}", bytes.len()),
     };
+    describe_message(shard, message)
+}
+
+fn describe_message(shard: ShardId, message: Message) -> String {
     let term = message.term();
     let text = match message {
         Message::PreVote(m) => format!("PreVote last={}/{}", m.last_term, m.last_index),
