@@ -39,6 +39,9 @@ struct Args {
     /// this, one seed in four does.
     #[arg(long)]
     connections: bool,
+    /// Run short seeds with batches for every seed, or for the plan. Without this, one seed in eight does.
+    #[arg(long, conflicts_with = "connections")]
+    batches: bool,
     /// Begin no seed after a failure.
     #[arg(long)]
     until_failure: bool,
@@ -62,10 +65,11 @@ struct Args {
 impl Args {
     /// The kind of run that a seed gets.
     fn scope(&self, seed: u64) -> Scope {
-        match (self.connections, &self.plan) {
-            (true, _) => Scope::Connections,
-            (false, Some(_)) => Scope::Engine,
-            (false, None) => Scope::of(seed),
+        match &self.plan {
+            _ if self.connections => Scope::Connections,
+            _ if self.batches => Scope::Batches,
+            Some(_) => Scope::Engine,
+            None => Scope::of(seed),
         }
     }
 }
@@ -176,6 +180,7 @@ fn campaign(args: &Args) -> ExitCode {
         let summary = json!({
             "seeds": total.seeds,
             "connection_seeds": total.connection_seeds(),
+            "batch_seeds": total.batch_seeds(),
             "failures": list,
             "seconds": seconds,
         });
@@ -196,6 +201,7 @@ fn summarise(total: &Total) {
         total.simulated.as_secs_f64() / 3600.0
     );
     println!("{} seeds ran the connection layer", total.connection_seeds());
+    println!("{} seeds ran batches", total.batch_seeds());
     let [replied, refused, unknown] = total.requests;
     println!("requests: {replied} answered, {refused} refused, {unknown} unknown");
     println!("faults:");
@@ -238,7 +244,11 @@ fn explain(args: &Args, failed: &Failed) {
     let options: Vec<String> = std::env::args().skip(1).collect();
     println!("\ncommit: {}, options: {}", commit(), options.join(" "));
     let scope = args.scope(failed.seed);
-    let flag = if scope == Scope::Connections { " --connections" } else { "" };
+    let flag = match scope {
+        Scope::Connections => " --connections",
+        Scope::Batches => " --batches",
+        _ => "",
+    };
     println!("replay: cargo sim{flag} --seed {}", failed.seed);
     if args.shrink_runs == 0 || failed.failure.invariant == "determinism" {
         return;

@@ -136,6 +136,12 @@ impl Total {
         self.faults.get(super::connections::RUNS).copied().unwrap_or(0)
     }
 
+    /// Seeds that ran batches.
+    #[must_use]
+    pub fn batch_seeds(&self) -> u64 {
+        self.faults.get(super::batches::RUNS).copied().unwrap_or(0)
+    }
+
     /// Seeds in a minute.
     #[must_use]
     pub fn seeds_per_minute(&self) -> f64 {

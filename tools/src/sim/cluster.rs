@@ -103,6 +103,8 @@ pub struct Cluster {
     random: Rng,
     /// Whether each core runs the RESP server.
     serves: bool,
+    /// The time before which no core learns that the upgrade is complete.
+    upgrade_at: Duration,
 }
 
 impl Cluster {
@@ -148,12 +150,22 @@ impl Cluster {
             machines,
             random: world.rng_for("cluster"),
             serves: false,
+            upgrade_at: Duration::ZERO,
         }
     }
 
     /// Runs the RESP server on every core that starts from now on.
     pub fn serve_clients(&mut self) {
         self.serves = true;
+    }
+
+    /// Keeps all cores in the middle of an upgrade until `time`, so that they write records of the old format first.
+    pub fn upgrade_at(&mut self, time: Duration) {
+        self.upgrade_at = time;
+    }
+
+    fn until_upgrade(&self) -> Duration {
+        self.upgrade_at.saturating_sub(self.world.now())
     }
 }
 
@@ -283,6 +295,7 @@ impl Cluster {
         let instance = self.random.u128(..);
         let (service, news, heard) = self.open_members(at);
         let config = self.core_config(at, instance, &service, news);
+        let until_upgrade = self.until_upgrade();
         let node = &mut self.nodes[at];
         for core in 0..node.disks.len() {
             node.disks[core] = node.device.disk(core as u32);
@@ -306,8 +319,8 @@ impl Cluster {
             self.world
                 .spawn(process, vary_limit(env.clone(), self.world.clone(), memory_limit.clone()));
         }
-        let keeper =
-            members::keep(env, service, node.members.clone(), heard, config.mailboxes.clone());
+        let (file, mailboxes) = (node.members.clone(), config.mailboxes.clone());
+        let keeper = members::keep(env, service, file, heard, mailboxes, until_upgrade);
         self.world.spawn(process, keeper);
         for core in 0..node.disks.len() {
             let mut config = config.clone();
@@ -371,7 +384,7 @@ impl Cluster {
         news: MembershipQueue,
     ) -> CoreConfig {
         let (settings, node) = (&self.settings, &self.nodes[at]);
-        let MemberUpdate { identity, book, members } = members::update(service);
+        let MemberUpdate { identity, book, members } = members::update(service, !self.until_upgrade().is_zero());
         let cores = node.disks.len() as u16;
         CoreConfig {
             cluster_id: "simulated".to_owned(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents};
 use coracle_engine::env::Env;
-use coracle_engine::members::{Alone, Knowledge, MemberRecord, MembershipService, Start};
+use coracle_engine::members::{Alone, Knowledge, MemberRecord, MembershipService, Start, UpgradeStage};
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 use futures_util::future::{Either, select};
 
@@ -68,9 +68,9 @@ fn record(id: NodeId) -> MemberRecord {
     MemberRecord::new(id, (&host, CLIENT_PORT), (&host, PEER_PORT))
 }
 
-/// What the cores of a process are told.
+/// Returns the update for the cores of a process. With `is_upgrading`, it never says that the upgrade is complete.
 #[must_use]
-pub fn update(service: &MembershipService) -> MemberUpdate {
+pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     let Knowledge { identity, book, .. } = service.knowledge();
     let own = service.own();
     let others = book.members().filter(|record| record.id != own.id);
@@ -85,7 +85,11 @@ pub fn update(service: &MembershipService) -> MemberUpdate {
         up: false,
     };
     let members = others.chain([own]).map(view).collect();
-    MemberUpdate { identity: *identity, book: Arc::new(book.clone()), members }
+    let mut book = book.clone();
+    if is_upgrading {
+        book.set_stage(book.stage().min(UpgradeStage::Committed));
+    }
+    MemberUpdate { identity: *identity, book: Arc::new(book), members }
 }
 
 /// Keeps the members for as long as the process lives.
@@ -95,14 +99,20 @@ pub async fn keep(
     file: File,
     news: MembershipEvents,
     mailboxes: Vec<Mailbox>,
+    until_upgrade: Duration,
 ) {
     let (began, mut formed) = (env.now(), BTreeSet::new());
     let mut untold: Vec<Mailbox> = Vec::new();
-    let mut told = Arc::new(update(&service));
+    let mut is_upgrading = !until_upgrade.is_zero();
+    let mut told = Arc::new(update(&service, is_upgrading));
     loop {
         let random = || u128::from(env.random()) << 64 | u128::from(env.random());
         let now = env.now() - began;
-        let event = next(&env, &news, untold.is_empty() && told.identity.is_some()).await;
+        let timeout = match untold.is_empty() && told.identity.is_some() {
+            true => is_upgrading.then(|| until_upgrade.saturating_sub(now).max(LOOK_INTERVAL)),
+            false => Some(LOOK_INTERVAL),
+        };
+        let event = next(&env, &news, timeout).await;
         std::iter::from_fn(|| news.next_report()).for_each(|report| service.report(report));
         match event {
             Some(MembershipEvent::Heard { from, protocol, list }) => {
@@ -130,22 +140,22 @@ pub async fn keep(
         if service.is_misknown() {
             let _ = service.announce();
         }
-        if file.borrow().as_ref() != Some(service.knowledge()) {
+        let upgrades_now = is_upgrading && env.now() - began >= until_upgrade;
+        is_upgrading &= !upgrades_now;
+        if upgrades_now || file.borrow().as_ref() != Some(service.knowledge()) {
             file.replace(Some(service.knowledge().clone()));
-            told = Arc::new(update(&service));
+            told = Arc::new(update(&service, is_upgrading));
             untold.clone_from(&mailboxes);
         }
         untold.retain(|mailbox| !mailbox.update_members(told.clone()));
     }
 }
 
-/// The next news; `None` when it is time to look again, unless there is nothing to look for.
-async fn next(env: &SimEnv, news: &MembershipEvents, content: bool) -> Option<MembershipEvent> {
+/// Returns the next event, or `None` after `timeout`.
+async fn next(env: &SimEnv, news: &MembershipEvents, timeout: Option<Duration>) -> Option<MembershipEvent> {
     let mut arrived = pin!(poll_fn(|cx: &mut Context<'_>| news.poll_next(cx)));
-    if content {
-        return Some(arrived.await);
-    }
-    match select(arrived.as_mut(), pin!(env.sleep(LOOK_INTERVAL))).await {
+    let Some(timeout) = timeout else { return Some(arrived.await) };
+    match select(arrived.as_mut(), pin!(env.sleep(timeout))).await {
         Either::Left((news, _)) => Some(news),
         Either::Right(_) => None,
     }

@@ -8,6 +8,7 @@
 //! What is real: the Raft core, the shard loop, the frame codec, the links between nodes, the log. What is
 //! simulated: [disks](disk), the [network](net), clocks, the scheduler ([`world`]).
 
+pub mod batches;
 pub mod campaign;
 pub mod checks;
 mod client;

@@ -357,7 +357,7 @@ impl Plan {
     }
 }
 
-fn draw_faults(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
+pub(super) fn draw_faults(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let calm = rng.f64() < 0.05;
     if calm {
         return Vec::new();

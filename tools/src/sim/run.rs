@@ -124,6 +124,40 @@ fn run_alone(name: &str, scenario: Scenario, plan: &Plan, story: bool) -> Report
     report
 }
 
+/// Clients of a [scope](super::Scope) that work in place of those of the workload.
+pub(super) trait ScopeClients {
+    /// Starts clients numbered from `first`, each for up to `rounds` rounds before `end`.
+    fn start(&self, first: u32, rounds: u32, end: Duration);
+    /// Returns true if all clients have finished.
+    fn are_done(&self) -> bool;
+    /// Takes the first violation: the name of the invariant, and a message.
+    fn take_wrong(&self) -> Option<(&'static str, String)>;
+    /// Returns how the requests have ended so far.
+    fn tally(&self) -> Tally;
+}
+
+impl ScopeClients for Rc<Users> {
+    fn start(&self, first: u32, rounds: u32, end: Duration) {
+        Users::start(self, first, rounds, end);
+    }
+
+    fn are_done(&self) -> bool {
+        Users::are_done(self)
+    }
+
+    fn take_wrong(&self) -> Option<(&'static str, String)> {
+        Users::take_wrong(self).map(|wrong| (wrong.invariant, wrong.message))
+    }
+
+    fn tally(&self) -> Tally {
+        Users::tally(self)
+    }
+}
+
+/// Makes the clients of a scope, if it has its own, before any node starts.
+type MakeClients<'a, W> =
+    dyn Fn(&W, &Net, &Rc<RefCell<Cluster>>) -> Option<Box<dyn ScopeClients>> + 'a;
+
 struct Driver<W: Workload> {
     world: World,
     net: Net,
@@ -132,8 +166,8 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     clients: Rc<Clients<W>>,
-    /// In a run of the connection layer, these do the work in place of `clients`.
-    users: Option<Rc<Users>>,
+    /// If present, these do the work in place of `clients`.
+    users: Option<Box<dyn ScopeClients>>,
     workload: Rc<RefCell<W>>,
     settings: Settings,
     agenda: BTreeMap<(Duration, u64), Due>,
@@ -176,6 +210,21 @@ pub(super) fn run_cluster<W: Workload>(
     users: &dyn Fn(&W, &Net) -> Option<Rc<Users>>,
     story: bool,
 ) -> Report {
+    let clients = |workload: &W, net: &Net, cluster: &Rc<RefCell<Cluster>>| {
+        let users = users(workload, net)?;
+        cluster.borrow_mut().serve_clients();
+        Some(Box::new(users) as Box<dyn ScopeClients>)
+    };
+    run_with_clients(plan, make, &clients, story)
+}
+
+/// Runs the cluster of a plan, without the scenarios of the log alone.
+pub(super) fn run_with_clients<W: Workload>(
+    plan: &Plan,
+    make: &dyn Fn(&Settings, &World) -> W,
+    clients: &MakeClients<'_, W>,
+    story: bool,
+) -> Report {
     let world = World::new(plan.seed);
     if story {
         world.keep_story();
@@ -184,10 +233,7 @@ pub(super) fn run_cluster<W: Workload>(
         world.shuffle_tasks();
     }
     let mut driver = Driver::new(&world, plan, make);
-    driver.users = users(&driver.workload.borrow(), &driver.net);
-    if driver.users.is_some() {
-        driver.cluster.borrow_mut().serve_clients();
-    }
+    driver.users = clients(&driver.workload.borrow(), &driver.net, &driver.cluster);
     if story {
         driver.net.tell_arrivals();
     }
@@ -494,8 +540,8 @@ impl<W: Workload> Driver<W> {
             if let Some(wrong) = self.clients.take_wrong() {
                 return Err(self.failure("answer", wrong));
             }
-            if let Some(wrong) = self.users.as_ref().and_then(|users| users.take_wrong()) {
-                return Err(self.failure(wrong.invariant, wrong.message));
+            if let Some((invariant, message)) = self.users.as_ref().and_then(|it| it.take_wrong()) {
+                return Err(self.failure(invariant, message));
             }
             if step == Step::Stuck {
                 let message = "tasks wake each other without end".to_owned();

@@ -1,9 +1,9 @@
-//! The two kinds of runs that `cargo sim` makes, and which seed gets which.
+//! The kinds of runs that `cargo sim` makes, and which seed gets which.
 
-use super::connections;
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
+use super::{batches, connections};
 
 /// Which part of the product a run is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,13 +13,19 @@ pub enum Scope {
     Engine,
     /// The RESP server and the client library on top of the engine; see [`connections`].
     Connections,
+    /// Batches, and the runs of entries that they become; see [`batches`].
+    Batches,
 }
 
 impl Scope {
-    /// The default for a seed: one in four runs the connection layer.
+    /// The default for a seed: one in four runs the connection layer, and one in eight runs batches.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        if seed % 4 == 3 { Self::Connections } else { Self::Engine }
+        match seed % 8 {
+            3 | 7 => Self::Connections,
+            5 => Self::Batches,
+            _ => Self::Engine,
+        }
     }
 
     /// Draws the plan of a seed.
@@ -28,6 +34,7 @@ impl Scope {
         match self {
             Self::Engine => Plan::draw(seed),
             Self::Connections => Plan::draw_for_connections(seed),
+            Self::Batches => batches::draw(seed),
         }
     }
 
@@ -37,6 +44,7 @@ impl Scope {
         match self {
             Self::Engine => run(plan, &WithSessions::make, story),
             Self::Connections => connections::run(plan, story),
+            Self::Batches => batches::run(plan, story),
         }
     }
 }

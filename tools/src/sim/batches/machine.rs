@@ -1,0 +1,84 @@
+//! A state machine that hashes its commands in order, and reports each one to the ledger.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::{
+    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
+    StateMachine, Term,
+};
+use fastrand::Rng;
+
+use super::ledger::{Ledger, State};
+use crate::sim::settings::one_of;
+use crate::sim::world::World;
+
+/// How much of a run a machine takes in one call.
+#[derive(Clone, Copy)]
+enum Share {
+    All,
+    Some,
+    None,
+}
+
+pub(super) struct Digest {
+    state: State,
+    image: SnapshotBuffer,
+    world: World,
+    ledger: Rc<RefCell<Ledger>>,
+    share: Share,
+    rng: Rng,
+}
+
+impl Digest {
+    pub(super) fn new(world: &World, ledger: &Rc<RefCell<Ledger>>, mut rng: Rng) -> Self {
+        Self {
+            state: State::default(),
+            image: SnapshotBuffer::default(),
+            world: world.clone(),
+            ledger: ledger.clone(),
+            share: one_of(&mut rng, &[Share::All, Share::All, Share::Some, Share::None]),
+            rng,
+        }
+    }
+
+    fn take(&mut self, shard: ShardId, place: (Term, LogIndex), command: &[u8]) {
+        self.ledger.borrow_mut().apply(shard, place, self.state, command);
+        self.state = self.state.after(command);
+    }
+}
+
+impl StateMachine for Digest {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.take(entry.shard, (entry.term, entry.index), entry.payload);
+        reply.extend_from_slice(&self.state.reply(entry.payload));
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, _: &mut BytesMut) {
+        let (count, counter) = match self.share {
+            Share::All => (usize::MAX, "batch.run_taken_whole"),
+            Share::Some => (self.rng.usize(..8), "batch.run_taken_partly"),
+            Share::None => (0, "batch.run_declined"),
+        };
+        self.world.count(counter);
+        let (shard, term) = (run.shard(), run.term());
+        run.take(count).for_each(|(index, command)| self.take(shard, (term, index), command));
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        reply.extend_from_slice(&self.state.encode());
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.image.stream(self.state.encode())
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        if let Some(image) = self.image.take(part)? {
+            let damaged = || SnapshotError::Damaged(format!("a state of {} bytes", image.len()));
+            self.state = State::decode(&image).ok_or_else(damaged)?;
+        }
+        Ok(())
+    }
+}

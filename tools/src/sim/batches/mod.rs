@@ -1,0 +1,109 @@
+//! Short runs with batches, in which faults split runs of entries in every possible place.
+//!
+//! `callers` propose batches and single commands and report their outcomes. The state machines (`machine`) report every
+//! entry that they apply. `ledger` compares both with the contract of [`Batch`](coracle_engine::Batch) and
+//! [`BatchError`](coracle_engine::BatchError). `plan` draws the cluster and its faults.
+
+mod callers;
+mod ledger;
+mod machine;
+mod plan;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_engine::session::Sessions;
+use coracle_engine::{ShardId, StateMachine};
+use fastrand::Rng;
+
+use self::callers::Callers;
+use self::ledger::Ledger;
+use self::machine::Digest;
+use super::cluster::Cluster;
+use super::plan::Plan;
+use super::run::{Report, ScopeClients, run_with_clients};
+use super::settings::Settings;
+use super::workload::{Ask, Outcome, Request, Then, Workload};
+use super::world::World;
+
+pub use plan::draw;
+
+/// The counter of these runs.
+pub(super) const RUNS: &str = "batch.runs";
+
+/// Runs a plan, usually one from [`draw`]. `story` keeps a readable account.
+#[must_use]
+pub fn run(plan: &Plan, story: bool) -> Report {
+    let clients = |workload: &Batches, _: &_, cluster: &Rc<RefCell<Cluster>>| {
+        let Batches { world, ledger, has_sessions, .. } = workload;
+        world.count(RUNS);
+        let mut rng = world.rng_for("upgrade");
+        if rng.u8(..4) == 0 {
+            world.count("batch.late_upgrade");
+            let timeouts = rng.u32(3..12);
+            cluster.borrow_mut().upgrade_at(plan.settings.election_timeout() * timeouts);
+        }
+        let callers = Callers::new(world, cluster, &plan.settings, ledger, *has_sessions);
+        Some(Box::new(callers) as Box<dyn ScopeClients>)
+    };
+    run_with_clients(plan, &Batches::make, &clients, story)
+}
+
+/// Makes the state machines, and reads their state at the end of each phase.
+struct Batches {
+    world: World,
+    ledger: Rc<RefCell<Ledger>>,
+    /// Whether the machines are wrapped in [`Sessions`], which passes runs on without their headers.
+    has_sessions: bool,
+    rng: RefCell<Rng>,
+    /// The shard that each client is reading, and how many commands it had applied when the read began.
+    reads: BTreeMap<u32, (ShardId, u64)>,
+}
+
+impl Batches {
+    fn make(settings: &Settings, world: &World) -> Self {
+        let mut rng = world.rng_for("batch machines");
+        Self {
+            world: world.clone(),
+            ledger: Rc::new(RefCell::new(Ledger::new(settings.shards))),
+            has_sessions: rng.u8(..4) == 0,
+            rng: RefCell::new(rng),
+            reads: BTreeMap::new(),
+        }
+    }
+
+    fn read(&mut self, client: u32, shard: ShardId) -> (String, Request) {
+        self.reads.insert(client, (shard, self.ledger.borrow().applied(shard)));
+        let request = Request { shard, payload: Bytes::new(), write: false, staleness: None };
+        (format!("read shard {shard}"), request)
+    }
+}
+
+impl Workload for Batches {
+    fn machine(&self, _: ShardId) -> Box<dyn StateMachine> {
+        let machine = Digest::new(&self.world, &self.ledger, self.rng.borrow_mut().fork());
+        if self.has_sessions { Box::new(Sessions::new(machine)) } else { Box::new(machine) }
+    }
+
+    fn next(&mut self, ask: Ask<'_>) -> (String, Request) {
+        self.read(ask.client, ShardId(ask.rng.u32(..ask.shards)))
+    }
+
+    fn ended(&mut self, client: u32, _: Duration, outcome: Outcome) -> Result<Then, String> {
+        if let (Some((shard, least)), Outcome::Replied(reply)) = (self.reads.remove(&client), outcome) {
+            self.ledger.borrow().check_read(shard, least, &reply)?;
+        }
+        Ok(Then::Done)
+    }
+
+    fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)> {
+        (number < ask.shards as usize).then(|| self.read(ask.client, ShardId(number as u32)))
+    }
+
+    fn verdict(&mut self) -> Result<(), String> {
+        self.ledger.borrow_mut().take_wrong().map_or(Ok(()), |(_, message)| Err(message))
+    }
+}
