@@ -384,7 +384,8 @@ impl Cluster {
         news: MembershipQueue,
     ) -> CoreConfig {
         let (settings, node) = (&self.settings, &self.nodes[at]);
-        let MemberUpdate { identity, book, members } = members::update(service, !self.until_upgrade().is_zero());
+        let MemberUpdate { identity, book, members } =
+            members::update(service, !self.until_upgrade().is_zero());
         let cores = node.disks.len() as u16;
         CoreConfig {
             cluster_id: "simulated".to_owned(),

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use coracle_engine::core::{Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents};
 use coracle_engine::env::Env;
-use coracle_engine::members::{Alone, Knowledge, MemberRecord, MembershipService, Start, UpgradeStage};
+use coracle_engine::members::{
+    Alone, Knowledge, MemberRecord, MembershipService, Start, UpgradeStage,
+};
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 use futures_util::future::{Either, select};
 
@@ -152,7 +154,11 @@ pub async fn keep(
 }
 
 /// Returns the next event, or `None` after `timeout`.
-async fn next(env: &SimEnv, news: &MembershipEvents, timeout: Option<Duration>) -> Option<MembershipEvent> {
+async fn next(
+    env: &SimEnv,
+    news: &MembershipEvents,
+    timeout: Option<Duration>,
+) -> Option<MembershipEvent> {
     let mut arrived = pin!(poll_fn(|cx: &mut Context<'_>| news.poll_next(cx)));
     let Some(timeout) = timeout else { return Some(arrived.await) };
     match select(arrived.as_mut(), pin!(env.sleep(timeout))).await {

@@ -11,7 +11,9 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
-use coracle_engine::{Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine};
+use coracle_engine::{
+    Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine,
+};
 use serde::{Deserialize, Serialize};
 
 /// What is wrong with a program.

@@ -6,9 +6,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use coracle_engine::{
-    BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term,
-};
+use coracle_engine::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term};
 
 use crate::sim::checks::hash_bytes;
 
@@ -136,7 +134,12 @@ impl Ledger {
             known => {
                 let first = known.map_or("none".to_owned(), |it| format!("entry {}", it.place.1));
                 let number = after.count;
-                Err(("replicas", format!("it is command {number} here, and elsewhere that was {first}, or had another result")))
+                Err((
+                    "replicas",
+                    format!(
+                        "it is command {number} here, and elsewhere that was {first}, or had another result"
+                    ),
+                ))
             }
         };
         let context = |(name, text)| (name, format!("entry {} of shard {shard}: {text}", place.1));
@@ -159,14 +162,20 @@ impl Ledger {
         let batch = match history.last().filter(continues) {
             Some(last) if last.place.1.next() == place.1 => last.batch,
             Some(last) => {
-                return Err(("prefix", format!("batch {} has a gap after entry {}", last.batch, last.place.1)));
+                return Err((
+                    "prefix",
+                    format!("batch {} has a gap after entry {}", last.batch, last.place.1),
+                ));
             }
             None => {
                 let number = command.first_chunk().map(|bytes| u32::from_le_bytes(*bytes) as usize);
                 let is_new = |number: &usize| {
-                    self.proposals.get(*number).is_some_and(|it| it.shard == shard && it.applied == 0)
+                    self.proposals
+                        .get(*number)
+                        .is_some_and(|it| it.shard == shard && it.applied == 0)
                 };
-                let stray = || ("prefix", "it neither continues a batch nor starts a new one".to_owned());
+                let stray =
+                    || ("prefix", "it neither continues a batch nor starts a new one".to_owned());
                 let number = number.filter(is_new).ok_or_else(stray)?;
                 self.proposals[number].start = history.len();
                 number
@@ -180,10 +189,16 @@ impl Ledger {
             return Err(("prefix", format!("it is not command {position} of batch {batch}")));
         }
         if position >= proposal.applied_max {
-            return Err(("outcome", format!("command {position} of batch {batch} was reported as not applied")));
+            return Err((
+                "outcome",
+                format!("command {position} of batch {batch} was reported as not applied"),
+            ));
         }
         if proposal.is_overtaken {
-            return Err(("order", format!("batch {batch} is applied after one that was sent later")));
+            return Err((
+                "order",
+                format!("batch {batch} is applied after one that was sent later"),
+            ));
         }
         if let Some(earlier) = proposal.sent_after {
             self.proposals[earlier].is_overtaken = true;
@@ -211,7 +226,9 @@ impl Ledger {
             }
             _ => Ok(()),
         });
-        let context = |text| ("outcome", format!("batch {batch} of {count} ended as {}, but {text}", show(outcome)));
+        let context = |text| {
+            ("outcome", format!("batch {batch} of {count} ended as {}, but {text}", show(outcome)))
+        };
         self.keep(checked.map_err(context));
     }
 
@@ -237,13 +254,21 @@ impl Ledger {
         };
         let all = history.iter().zip(commands).map(|(it, command)| it.after.reply(command));
         if !all.skip(skipped).eq(committed.replies.iter().map(<[u8]>::to_vec)) {
-            return Err(format!("its {} replies are wrong for {replies:?}", committed.replies.len()));
+            return Err(format!(
+                "its {} replies are wrong for {replies:?}",
+                committed.replies.len()
+            ));
         }
         Ok(())
     }
 
     /// Checks the reply to a linearizable read that began when `least` commands were applied.
-    pub(super) fn check_read(&self, shard: ShardId, least: u64, reply: &[u8]) -> Result<(), String> {
+    pub(super) fn check_read(
+        &self,
+        shard: ShardId,
+        least: u64,
+        reply: &[u8],
+    ) -> Result<(), String> {
         let history = &self.histories[shard.0 as usize];
         let existed = |state: &State| match state.count.checked_sub(1) {
             Some(last) => history.get(last as usize).is_some_and(|it| it.after == *state),
@@ -251,7 +276,9 @@ impl Ledger {
         };
         match State::decode(reply).filter(existed) {
             Some(state) if state.count >= least => Ok(()),
-            Some(state) => Err(format!("a read of shard {shard} saw {} of {least} commands", state.count)),
+            Some(state) => {
+                Err(format!("a read of shard {shard} saw {} of {least} commands", state.count))
+            }
             None => Err(format!("a read of shard {shard} saw a state that it never had")),
         }
     }
@@ -282,7 +309,11 @@ mod tests {
     impl Rig {
         /// Applies commands given as term, batch and position, at consecutive indexes.
         fn after(log: &[(u64, usize, usize)]) -> Self {
-            let mut rig = Self { ledger: Ledger::new(1), commands: Vec::new(), states: vec![State::default()] };
+            let mut rig = Self {
+                ledger: Ledger::new(1),
+                commands: Vec::new(),
+                states: vec![State::default()],
+            };
             for sent_after in [None, Some(0)] {
                 let mut commands = ["a", "", "c"].map(Bytes::from);
                 rig.ledger.propose(SHARD, &mut commands, Replies::Last, sent_after);
@@ -293,7 +324,8 @@ mod tests {
         }
 
         fn apply(&mut self, (term, batch, position): (u64, usize, usize)) {
-            let (before, command) = (self.states[self.states.len() - 1], &self.commands[batch][position]);
+            let (before, command) =
+                (self.states[self.states.len() - 1], &self.commands[batch][position]);
             self.ledger.apply(SHARD, (Term(term), LogIndex(before.count + 1)), before, command);
             self.states.push(before.after(command));
         }
@@ -337,7 +369,9 @@ mod tests {
         let begun = || Rig::after(&[(1, 0, 0)]);
         assert_eq!(begun().resolved(Ok(committed(1, 3, &reply))).violated(), Some("outcome"));
         assert_eq!(begun().resolved(Err(BatchError::Failed(UNKNOWN))).violated(), None);
-        assert!(begun().resolved(Err(BatchError::Failed(ProposeError::NoSpace))).violated().is_some());
+        assert!(
+            begun().resolved(Err(BatchError::Failed(ProposeError::NoSpace))).violated().is_some()
+        );
         for (cause, violated) in [(UNKNOWN, None), (ProposeError::NoSpace, Some("outcome"))] {
             let applied = committed(1, 1, &[]);
             let mut rig = begun().resolved(Err(BatchError::Interrupted { applied, cause }));

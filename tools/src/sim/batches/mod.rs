@@ -93,7 +93,9 @@ impl Workload for Batches {
     }
 
     fn ended(&mut self, client: u32, _: Duration, outcome: Outcome) -> Result<Then, String> {
-        if let (Some((shard, least)), Outcome::Replied(reply)) = (self.reads.remove(&client), outcome) {
+        if let (Some((shard, least)), Outcome::Replied(reply)) =
+            (self.reads.remove(&client), outcome)
+        {
             self.ledger.borrow().check_read(shard, least, &reply)?;
         }
         Ok(Then::Done)

@@ -307,7 +307,8 @@ impl ShardTruth {
         }
         mirror.applied_last = index;
         mirror.applied_new.push((index, term, hash));
-        let first = self.applied.entry(index).or_insert(Applied { term, hash, by: node, reply: None });
+        let first =
+            self.applied.entry(index).or_insert(Applied { term, hash, by: node, reply: None });
         if (first.term, first.hash) != (term, hash) {
             let expected = format!("what node {} applied, of term {}", first.by, first.term);
             let seen = format!("another entry, of term {term}");

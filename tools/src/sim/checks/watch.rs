@@ -11,7 +11,8 @@ use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::wire::Frame;
 use coracle_engine::{
-    Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine,
+    Apply, ApplyRun, LogIndex, NodeId, Restore, ShardId, SnapshotError, SnapshotStream,
+    StateMachine,
 };
 use coracle_wal::AlignedBuf;
 
