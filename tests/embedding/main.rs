@@ -16,6 +16,7 @@ mod job_queue;
 mod large_state;
 
 mod backpressure;
+mod batches;
 mod client;
 mod examples;
 mod guide;

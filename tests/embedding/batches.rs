@@ -1,0 +1,102 @@
+//! Batches on the handle of a node.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use coracle::{
+    Apply, Batch, BatchError, CommittedBatch, Config, Consistency, LocalClusterConfig, MemoryLimit,
+    Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
+};
+
+use crate::support::wait;
+
+const SHARD: ShardId = ShardId(0);
+const BOUND: Duration = Duration::from_secs(60);
+
+/// Appends each command to a text, and replies with the text.
+#[derive(Default)]
+struct Text(Vec<u8>);
+
+impl StateMachine for Text {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.0.extend_from_slice(entry.payload);
+        reply.extend_from_slice(&self.0);
+    }
+
+    fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+        reply.extend_from_slice(&self.0);
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+}
+
+fn single(dir: &tempfile::TempDir) -> Config {
+    let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+    LocalClusterConfig { nodes: 1, shards: 1, ..free }.nodes().remove(0)
+}
+
+/// Reads the text, which waits until the node leads.
+fn read(node: &Node) -> Bytes {
+    wait::until("a read", BOUND, || {
+        node.handle().query(SHARD, "", Consistency::Linearizable).wait().map_err(|e| e.to_string())
+    })
+}
+
+fn propose(node: &Node, commands: &[&str], replies: Replies) -> Result<CommittedBatch, BatchError> {
+    let batch = commands.iter().collect::<Batch>().with_replies(replies);
+    node.handle().propose_batch(SHARD, batch).wait()
+}
+
+#[test]
+fn batches_get_consecutive_indexes_and_their_replies_and_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = single(&dir);
+    let start = || Node::builder(config.clone(), |_| Box::new(Text::default())).start().unwrap();
+    let node = start();
+    read(&node);
+    let all = propose(&node, &["a", "", "b"], Replies::All).unwrap();
+    assert_eq!(all.replies.iter_shared().collect::<Vec<_>>(), ["a", "a", "ab"]);
+    let last = propose(&node, &["c", "d"], Replies::Last).unwrap();
+    assert_eq!(last.replies.iter_shared().collect::<Vec<_>>(), ["abcd"]);
+    assert_eq!(last.first_index.0, all.first_index.0 + 3);
+    let none = propose(&node, &["e", "f"], Replies::None).unwrap();
+    assert_eq!((none.count, none.replies.len()), (2, 0));
+
+    assert_eq!(propose(&node, &[], Replies::None), Err(BatchError::Empty));
+    let many = propose(&node, &vec!["x"; 100_000], Replies::None);
+    assert!(matches!(many, Err(BatchError::TooLarge { commands: 100_000, .. })), "{many:?}");
+    let large = propose(&node, &["x", &"x".repeat(2 << 20)], Replies::None);
+    assert!(matches!(large, Err(BatchError::CommandTooLarge { position: 1, .. })), "{large:?}");
+    node.stop();
+
+    let node = start();
+    assert_eq!(read(&node), "abcdef");
+    node.stop();
+}
+
+#[test]
+fn the_memory_limit_refuses_a_whole_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder(single(&dir), |_| Box::new(Text::default()));
+    let node = node.memory_limit(MemoryLimit::new(1000)).start().unwrap();
+    read(&node);
+    node.handle().propose(SHARD, vec![0; 1000]).wait().unwrap();
+    let refused = propose(&node, &["a", "b"], Replies::None);
+    assert_eq!(refused, Err(BatchError::Failed(ProposeError::OUT_OF_MEMORY)));
+    assert_eq!(read(&node).len(), 1000);
+    node.stop();
+}
+
+#[test]
+fn raw_commands_for_a_shard_with_sessions_are_reported_as_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder(single(&dir), |_| Box::new(Sessions::new(Text::default())));
+    let node = node.start().unwrap();
+    read(&node);
+    let outcome = propose(&node, &["a", "b"], Replies::None);
+    assert!(matches!(outcome, Err(BatchError::Rejected { position: 0, .. })), "{outcome:?}");
+    assert_eq!(read(&node), "");
+    node.stop();
+}
