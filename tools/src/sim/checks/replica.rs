@@ -456,6 +456,14 @@ impl Mirror {
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
         let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
         let own = readmissions + changes.map(Entry::cost).sum::<usize>();
+        // An idle leader takes one batch of any size.
+        let was_idle = replica.hard_state().commit >= self.log.last();
+        let in_run = |at| replica.entry(LogIndex(at)).is_none();
+        if was_idle
+            && (self.log.last().0.max(replica.hard_state().commit.0) + 1..=last.0).any(in_run)
+        {
+            return Ok(());
+        }
         if grew && now > windows.uncommitted_bytes_max.max(one).max(before) + own {
             let what = format!("{now} bytes are not committed, {before} a turn before");
             return over(what, windows.uncommitted_bytes_max);
