@@ -8,11 +8,10 @@
 //! 1. Raft learns what the log has made durable since the last turn. Messages that waited for it are sent.
 //! 2. Commands and events are taken in order. Each goes to its replica, whose Raft core notes in its
 //!    [`Ready`](raft::Ready) what to do.
-//! 3. For every shard touched, all proposals and reads of the turn enter Raft together, and its messages go to the
-//!    connections. Each connection sends what it has in one write.
-//! 4. Hard state and entries are appended to the log, one group per shard. Promises that depend on them are queued behind
-//!    the log position of that group.
-//! 5. Committed entries are applied, and the clients that wait for them get their replies.
+//! 3. Each touched shard is visited once. Its proposals and reads of the turn enter Raft together, and its messages go to
+//!    the connections. Its hard state and entries are appended to the log as one group, and promises that depend on them
+//!    are queued behind the position of that group. Then its committed entries are applied, and their clients get replies.
+//! 4. After the turn, each connection sends what it has in one write.
 //!
 //! Nothing calls back into the loop. The log, the connections and the clients are other tasks; their results arrive as
 //! events of a later turn.
@@ -380,10 +379,14 @@ impl<E: Env> Core<E> {
         let now = self.env.now();
         self.collect_memory_rooms(now);
         self.storage.allow_run_records(self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE));
-        let mut next = 0;
-        // A message of a shard to itself can touch more shards (itself) while we go.
-        while let Some(&at) = self.touched.get(next) {
-            next += 1;
+        // Shards that are touched from here on wait for the next turn.
+        let done = self.touched.len();
+        // However long the state machines take, heartbeats go on, and no shard waits for another's.
+        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        let applied = self.counters.applied;
+        let mut clock = ApplyClock { now, spent: Duration::ZERO };
+        for i in 0..done {
+            let at = self.touched[i];
             self.shards[at].touched = false;
             if let Some(error) = &refusal {
                 self.shards[at].refuse_incoming(error, takes_relief, &mut self.counters);
@@ -394,27 +397,25 @@ impl<E: Env> Core<E> {
             self.submit_within_memory(at, now);
             self.meter.proposed(&self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
-        }
-        // The connections before the log: the followers' writes are on the critical path, ours is beside it.
-        self.connections.values().for_each(|connection| connection.flush());
-        for i in 0..next {
-            self.store(self.touched[i]);
-        }
-        let done = self.touched.len();
-        self.meter.logged(
-            self.storage.appended(),
-            self.storage.wal().durable(),
-            now,
-            &self.commands.tracer,
-        );
-        let applied_at = self.apply_touched(done);
-        for i in 0..done {
-            let at = self.touched[i];
+            if i == 0 {
+                // Wakes the connections before the log: the followers' writes are on the critical path, and ours is not.
+                self.connections.values().for_each(|connection| connection.flush());
+            }
+            self.store(at);
+            self.apply(at, share, &mut clock);
             self.measure_memory(at);
             self.halt_stopped(at);
-            self.meter.applied(&self.shards[at], applied_at, &self.commands.tracer);
+            self.meter.applied(&self.shards[at], clock.now, &self.commands.tracer);
+            self.read_evicted(at);
         }
-        self.read_and_evict(done);
+        self.connections.values().for_each(|connection| connection.flush());
+        let (appended, durable) = (self.storage.appended(), self.storage.wal().durable());
+        self.meter.logged(appended, durable, now, &self.commands.tracer);
+        if self.counters.applied > applied {
+            self.commands.tracer.record("apply", None, clock.now - clock.spent, clock.now);
+            self.meter.apply.record(clock.spent, 1);
+        }
+        self.maintain_after_turn();
         self.show(done);
         for i in 0..done {
             self.account(self.touched[i]);
@@ -425,39 +426,33 @@ impl<E: Env> Core<E> {
         self.settle_memory(now);
     }
 
-    /// Applies the committed entries of the first `done` touched shards, and returns the time after that.
-    fn apply_touched(&mut self, done: usize) -> Duration {
-        let (began, before) = (self.env.now(), self.counters.applied);
-        // However long the state machines take, heartbeats go on, and no shard waits for another's.
-        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
-        for i in 0..done {
-            let at = self.touched[i];
-            if self.shards[at].apply(&mut self.counters, || self.env.now(), share) {
-                self.touch(at); // for the next turn
-            }
+    /// Applies the committed entries of a shard for about `share` at most, and answers its reads.
+    fn apply(&mut self, at: usize, share: Duration, clock: &mut ApplyClock) {
+        let shard = &mut self.shards[at];
+        let began = (shard.applied() < shard.raft.commit()).then(|| self.env.now());
+        let has_more = shard.apply(&mut self.counters, || self.env.now(), share);
+        if let Some(began) = began {
+            clock.now = self.env.now();
+            clock.spent += clock.now.saturating_sub(began);
         }
-        if self.counters.applied == before {
-            return began;
+        if has_more {
+            self.touch(at);
         }
-        let ended = self.env.now();
-        self.commands.tracer.record("apply", None, began, ended);
-        self.meter.apply.record(ended.saturating_sub(began), 1);
-        ended
     }
 
-    /// End of a turn: reads what is wanted and not in memory, lets memory shrink to its budget, and
-    /// begins a snapshot if one is wanted. `done` is how many touched shards the turn has looked after.
-    fn read_and_evict(&mut self, done: usize) {
+    /// Asks for the evicted entries that a shard's followers or its state machine need.
+    fn read_evicted(&mut self, at: usize) {
+        if !self.failed && self.shards[at].halted().is_none() {
+            self.keep_offered(at);
+            self.read_for_followers(at);
+            self.read_for_machine(at);
+        }
+    }
+
+    /// Shrinks memory to its budget, and starts the reads and the snapshot that are wanted.
+    fn maintain_after_turn(&mut self) {
         if self.failed {
             return;
-        }
-        for i in 0..done {
-            let at = self.touched[i];
-            if self.shards[at].halted().is_none() {
-                self.keep_offered(at);
-                self.read_for_followers(at);
-                self.read_for_machine(at);
-            }
         }
         self.evict();
         self.storage.summarize();
@@ -508,6 +503,13 @@ impl<E: Env> Core<E> {
     pub(crate) fn failure_text(&self) -> String {
         self.storage.wal().failure().map_or_else(String::new, |failure| failure.to_string())
     }
+}
+
+/// The time that a turn has spent in state machines.
+struct ApplyClock {
+    /// The latest reading of the clock.
+    now: Duration,
+    spent: Duration,
 }
 
 /// A connection on which nothing was heard for this long is dead: both sides say something with each heartbeat interval.

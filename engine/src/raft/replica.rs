@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::on_demand::OnDemand;
+use crate::on_demand::{Empty, OnDemand};
 use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;
@@ -87,7 +87,14 @@ pub struct Raft {
     /// While leadership is handed over.
     pub(super) transfer: Option<Box<Transfer>>,
     /// The entries of the appends in [`Ready::messages`], by the position of their message.
-    pub(super) attached: Vec<(usize, Runs)>,
+    pub(super) attached: OnDemand<Vec<(usize, Runs)>>,
+}
+
+impl Empty for Vec<(usize, Runs)> {
+    fn empty() -> &'static Self {
+        static EMPTY: Vec<(usize, Runs)> = Vec::new();
+        &EMPTY
+    }
 }
 
 /// The state before a step, to find out what the step has changed.
@@ -229,7 +236,7 @@ impl Raft {
             wanted_priority: config.priority,
             preferred_due: now,
             transfer: None,
-            attached: Vec::new(),
+            attached: OnDemand::new(),
             config: Arc::new(Config { blank: None, damaged: None, random_seed: 0, ..config }),
         };
         raft.find_readmission();
@@ -256,7 +263,9 @@ impl Raft {
         self.reads.rest();
         self.lease.rest();
         self.peers.shrink_to_fit();
-        self.attached.shrink_to_fit();
+        if self.attached.is_empty() {
+            self.attached.free();
+        }
         for peer in &mut self.peers {
             match self.role {
                 Role::Leader => peer.progress.rest(),
@@ -271,7 +280,7 @@ impl Raft {
         for run in self.log.take_unstored() {
             run.entries().for_each(|entry| ready.store(entry));
         }
-        for (position, runs) in self.attached.drain(..) {
+        for (position, runs) in self.take_attached() {
             ready.messages[position].1.attach(&runs);
         }
     }
@@ -308,13 +317,13 @@ impl Raft {
     /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its message.
     #[inline]
     pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
-        self.attached.drain(..)
+        (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
     }
 
     /// Clears `ready`, and forgets the entries that belong to it.
     pub(crate) fn discard(&mut self, ready: &mut Ready) {
         self.take_unstored();
-        self.attached.clear();
+        self.attached.free();
         ready.clear();
     }
 

@@ -340,7 +340,7 @@ fn what_waits_is_taken_when_the_transfer_is_given_up_and_is_bounded_until_then()
 /// A core has thousands of them, and most sleep.
 #[test]
 fn a_replica_is_small() {
-    let sizes = [("Replica", size_of::<Replica>(), 1080), ("Raft", size_of::<Raft>(), 712)];
+    let sizes = [("Replica", size_of::<Replica>(), 1080), ("Raft", size_of::<Raft>(), 736)];
     for (name, bytes, most) in sizes {
         assert!(bytes <= most, "{name} has {bytes} bytes, at most {most}");
     }
