@@ -93,6 +93,7 @@ each!(
     kv_payload,
     snapshot,
     frames,
+    bundles,
     hello,
     manifest,
     transfer,

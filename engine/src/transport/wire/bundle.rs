@@ -134,3 +134,80 @@ fn decode_append(frame: &Bytes, rest: &mut &[u8], runs: &mut Runs) -> Result<App
     }
     Ok(Append { term, prev_index, prev_term, commit, entries: Vec::new() })
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::limits::{BUNDLE_BYTES_MAX, GATHER_BYTES_MIN};
+    use crate::raft::{AppendOutcome, AppendReply, Heartbeat, TimeoutNow, VotingStatus};
+    use crate::transport::wire::{AnyFrame, Frame, FrameDecoder, OutBuf};
+
+    const TERM: Term = Term(7);
+
+    fn append(payloads: Payloads) -> Envelope {
+        let (prev_index, prev_term, commit) = (LogIndex(10), Term(6), LogIndex(9));
+        let append = Append { term: TERM, prev_index, prev_term, commit, entries: Vec::new() };
+        let runs = std::iter::once(EntryRun::new(TERM, LogIndex(11), payloads)).collect();
+        Envelope { message: Message::Append(append), runs }
+    }
+
+    fn frequent() -> Vec<Envelope> {
+        let outcome = AppendOutcome::Accepted { matched: LogIndex(12) };
+        let reply = AppendReply { term: TERM, outcome, standing: VotingStatus::Member };
+        let heartbeat = Heartbeat { term: TERM, commit: LogIndex(12), round: 4 };
+        let run = append(["ab", ""].into_iter().collect());
+        vec![run, Message::AppendReply(reply).into(), Message::Heartbeat(heartbeat).into()]
+    }
+
+    fn encode(version: u8, envelopes: &[Envelope]) -> Vec<u8> {
+        let (mut out, mut pieces) = (OutBuf::speaking(version), Vec::new());
+        for (Envelope { message, runs }, shard) in envelopes.iter().zip(1..) {
+            out.push_with_runs(ShardId(shard), message, runs).unwrap();
+        }
+        let counted = out.bytes();
+        out.take(&mut pieces);
+        assert_eq!(pieces.concat().len(), counted);
+        pieces.concat()
+    }
+
+    #[test]
+    fn a_bundle_matches_the_golden_file() {
+        let line = |line: &[u8]| {
+            line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ") + "\n"
+        };
+        let text: String = encode(BUNDLES_SINCE, &frequent()).chunks(16).map(line).collect();
+        assert_eq!(text, include_str!("../../../testdata/wire/v7-bundle.txt"));
+    }
+
+    #[test]
+    fn messages_arrive_in_order_and_older_peers_get_no_bundles() {
+        let mut envelopes = frequent();
+        envelopes.push(Message::TimeoutNow(TimeoutNow { term: TERM }).into());
+        envelopes.push(append(Bytes::from(vec![1; GATHER_BYTES_MIN]).into()));
+        envelopes.extend(frequent().into_iter().cycle().take(BUNDLE_BYTES_MAX / 30));
+        let unpack = |(mut envelope, shard): (Envelope, u32)| {
+            envelope.message.attach(&envelope.runs);
+            (ShardId(shard), envelope.message)
+        };
+        let expected: Vec<_> = envelopes.iter().cloned().zip(1..).map(unpack).collect();
+        for (version, bundles_expected) in [(BUNDLES_SINCE - 1, 0), (BUNDLES_SINCE, 4)] {
+            let mut received = BytesMut::from(&encode(version, &envelopes)[..]);
+            let (mut decoder, mut messages, mut bundles) = (FrameDecoder::new(), Vec::new(), 0);
+            while let Some(frame) = decoder.decode_any(&mut received).unwrap() {
+                match frame {
+                    AnyFrame::Basic(Frame::Raft { shard, message }) => {
+                        messages.push((shard, message))
+                    }
+                    AnyFrame::Bundle(bundle) => {
+                        messages.extend(bundle.into_messages());
+                        bundles += 1;
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert_eq!((bundles, &messages), (bundles_expected, &expected));
+        }
+    }
+}

@@ -1,5 +1,6 @@
 //! The targets, one file each.
 
+mod bundles;
 mod commands;
 mod config;
 mod echo;
@@ -28,6 +29,7 @@ pub const TARGETS: &[Target] = &[
     kv_payload::TARGET,
     snapshot::TARGET,
     frames::TARGET,
+    bundles::TARGET,
     hello::TARGET,
     manifest::TARGET,
     transfer::TARGET,

@@ -118,7 +118,14 @@ fn seeds() -> Vec<Seed> {
     let begin = [set(&state(1, 1, 0)), put(&entry(1, 1, b"")), put(&entry(1, 2, b"two"))];
     let rewrite = [set(&state(2, 2, 1)), put(&entry(2, 2, b"other")), put(&entry(2, 3, b"three"))];
     let gap = [set(&state(1, 1, 0)), put(&entry(1, 3, b"three"))];
+    // Entries 3 and 4 of term 1, as a run (kind 5) or a rewritten run (kind 6).
+    let run = |kind| {
+        let numbers = [1_u64.to_le_bytes(), 3_u64.to_le_bytes()].concat();
+        (7, (kind, [&numbers[..], b"\x02\0\0\0\x02\0\0\0ab\0\0\0\0"].concat()))
+    };
+    let runs = [run(5), run(6), set(&state(2, 2, 3)), put(&entry(2, 4, b"cuts the run"))];
     vec![
+        Seed::new("runs", row(&[begin.as_slice(), runs.as_slice()].concat())),
         Seed::new("entries", row(&begin)),
         Seed::new("rewritten", row(&[begin.as_slice(), rewrite.as_slice()].concat())),
         Seed::new("gap", row(&gap)),
