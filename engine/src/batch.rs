@@ -119,7 +119,12 @@ impl Batch {
             return Err(BatchError::CommandTooLarge { position, bytes, max: PAYLOAD_BYTES_MAX });
         }
         check_size(self.count, self.bytes)?;
-        let commands = Payloads::from_valid(self.count as u32, self.packed.freeze());
+        // The log keeps this buffer and counts only its length, so it must not be much larger.
+        let packed = match self.packed.capacity() > 2 * self.packed.len() + 64 {
+            true => bytes::Bytes::copy_from_slice(&self.packed),
+            false => self.packed.freeze(),
+        };
+        let commands = Payloads::from_valid(self.count as u32, packed);
         Ok(SealedBatch { commands, replies: self.replies })
     }
 }
@@ -213,6 +218,8 @@ impl CommittedBatch {
 /// The log never holds a command of a batch without all commands before it. So whatever happens, the commands that take
 /// effect are a prefix of the batch, and [`applied`](Self::applied) is a lower bound on its length. The bound is exact
 /// unless the [cause](Self::cause) says that the outcome is unknown.
+///
+/// [`Rejected`](Self::Rejected) is the exception: commands that the shard's layers drop leave gaps in that prefix.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BatchError<E = ProposeError> {
@@ -254,8 +261,8 @@ pub enum BatchError<E = ProposeError> {
         /// What happened to the rest.
         cause: E,
     },
-    /// The whole batch is committed, but the shard's sessions or timers dropped commands that are not in their format.
-    /// The other commands were applied.
+    /// The shard's sessions or timers dropped a command that is not in their format. Other commands of the batch may have
+    /// been applied, so do not send it again.
     #[error("command {position} of the batch was dropped: {reason}")]
     Rejected {
         /// The position of a dropped command, from 0. With [`Replies::Last`], only the last command is checked.

@@ -127,6 +127,8 @@ impl<'a, E: ClientEnv> Once<'a, E> {
             self.queue.pop_front();
             self.first += 1;
         }
+        // Finished proposals may lie beyond the window that was last sent.
+        self.next = self.next.max(self.first);
     }
 
     /// Makes the pipeline ready to send from the oldest proposal on, unless the session turns out to be gone.
@@ -192,6 +194,9 @@ impl<'a, E: ClientEnv> Once<'a, E> {
             && let Some(proposal) = self.queue.get((self.next - self.first) as usize)
         {
             let (request, first) = (RequestId(self.next), RequestId(self.first));
+            if proposal.answer.is_none() && self.unordered_until.is_none() {
+                break; // it may have left a gap, so its successors wait until they can acknowledge it
+            }
             self.next += 1;
             if proposal.answer.is_none() {
                 continue;

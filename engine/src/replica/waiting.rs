@@ -97,11 +97,11 @@ impl PendingBatch {
         let applied = CommittedBatch::new(term, self.first, self.applied, replies);
         let _ = self.answer.send(match (cause, self.dropped) {
             (None, None) => Ok(applied),
-            (None, Some((position, reason))) => {
+            (_, Some((position, reason))) => {
                 Err(BatchError::Rejected { position, reason: reason.to_owned() })
             }
-            (Some(cause), _) if applied.count == 0 => Err(BatchError::Failed(cause)),
-            (Some(cause), _) => {
+            (Some(cause), None) if applied.count == 0 => Err(BatchError::Failed(cause)),
+            (Some(cause), None) => {
                 sometimes!(batch_interrupted);
                 Err(BatchError::Interrupted { applied, cause })
             }

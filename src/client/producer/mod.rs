@@ -58,6 +58,7 @@ pub struct Producer {
 ///
 /// - [`ClientError::TooLarge`] refuses one command, and the producer stays usable.
 /// - [`ClientError::Rejected`] means that a layer inside the sessions dropped a command. Later ones may be applied.
+///   Only the last command of each batch is checked, so a dropped command can also go unnoticed and count as applied.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{cause} (the first {acknowledged} commands of the producer are known to be applied)")]
 #[non_exhaustive]
