@@ -95,7 +95,7 @@ use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
-use crate::limits::{APPLY_TURN_MAX, SILENCE_TIMEOUTS};
+use crate::limits::{APPLY_TURN_MAX, COLLECTING_GROUPS_MIN, SILENCE_TIMEOUTS};
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
@@ -383,6 +383,7 @@ impl<E: Env> Core<E> {
         let done = self.touched.len();
         // However long the state machines take, heartbeats go on, and no shard waits for another's.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        let is_busy = self.meter.groups_in_flight() >= COLLECTING_GROUPS_MIN;
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
         for i in 0..done {
@@ -394,7 +395,12 @@ impl<E: Env> Core<E> {
                 self.shards[at].refuse_incoming(&ProposeError::NoSpace, true, &mut self.counters);
             }
             let before = self.counters.proposals;
-            self.submit_within_memory(at, now);
+            if is_busy && self.shards[at].may_collect() {
+                sometimes!(proposals_collected);
+                self.shards[at].submit_reads(now);
+            } else {
+                self.submit_within_memory(at, now);
+            }
             self.meter.proposed(&self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
             if i == 0 {

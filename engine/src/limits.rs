@@ -148,6 +148,12 @@ pub const RECEIVE_ROOM_BYTES_MIN: usize = 8 << 10;
 
 const _: () = assert!(RECEIVE_ROOM_BYTES_MIN * 4 <= RECEIVE_CHUNK_BYTES);
 
+/// Frames from this size on are received directly into a reusable buffer, which saves a copy and fresh pages.
+pub(crate) const DIRECT_RECEIVE_BYTES_MIN: usize = 384 << 10;
+
+/// Bytes of such a frame that are received at a time. Each step shows that the peer is alive.
+pub(crate) const DIRECT_RECEIVE_STEP_BYTES: usize = 256 << 10;
+
 /// Size of the buffer that replies are cut from.
 pub const REPLY_SCRATCH_BYTES: usize = 16 << 10;
 
@@ -406,6 +412,13 @@ pub const ENTRY_COST_BYTES: usize = 64;
 /// Largest [cost](ENTRY_COST_BYTES) of a run of several entries. Finding an entry means walking over at most 4,096 lengths.
 /// It is part of the record and frame formats.
 pub const RUN_COST_BYTES_MAX: usize = 256 << 10;
+
+/// Uncommitted groups of proposals in a core from which on each shard collects new proposals until its earlier ones are
+/// committed. A run costs the same on each node however short it is, so a busy core saves work by making fewer of them.
+pub(crate) const COLLECTING_GROUPS_MIN: usize = 16;
+
+/// [Cost](ENTRY_COST_BYTES) of the proposals that a shard collects at most. More are worth a run of their own.
+pub(crate) const COLLECTED_BYTES_MAX: usize = 8 << 10;
 
 /// Size of the buffers into which the small proposals of a turn are merged.
 pub(crate) const MERGE_BUFFER_BYTES: usize = 64 << 10;

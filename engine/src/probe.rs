@@ -169,6 +169,8 @@ declare_probes! {
     run_read_in_part,
     /// A batch ended with only its first commands known to be applied.
     batch_interrupted,
+    /// A busy core kept the proposals of a shard until its earlier ones were committed.
+    proposals_collected,
     /// A follower's log was cut below what it had in memory.
     cold_entries_cut,
     /// A follower was probed at a place whose entries are not in memory.

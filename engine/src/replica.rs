@@ -257,11 +257,16 @@ impl Replica {
     /// End of the turn, first half: what clients asked for goes to Raft, unless it is held. `now` was read after
     /// all of it had come in.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
-        let holds = self.raft.holds_clients();
-        if !self.incoming.is_empty() && !holds {
+        if !self.incoming.is_empty() && !self.raft.holds_clients() {
             self.held_bytes = 0;
             self.submit_proposals(counters);
         }
+        self.submit_reads(now);
+    }
+
+    /// Like [`Replica::submit`], but keeps the proposals for a later turn.
+    pub(crate) fn submit_reads(&mut self, now: Duration) {
+        let holds = self.raft.holds_clients();
         if !self.reads_new.is_empty() && (self.raft.role() == Role::Leader || !holds) {
             self.read_id_last += 1;
             let id = self.read_id_last;

@@ -39,6 +39,11 @@ impl Meter {
         }
     }
 
+    /// Returns the number of turns, over all shards, whose proposals are not applied yet.
+    pub(crate) fn groups_in_flight(&self) -> usize {
+        self.timed
+    }
+
     /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.
     pub(crate) fn applied(&mut self, replica: &Replica, now: Duration, tracer: &Tracer) {
         let Some(batches) = self.proposed.get_mut(replica.id) else { return };

@@ -10,7 +10,9 @@ use super::waiting::{Answer, BatchAnswer, PendingBatch, Waiting};
 use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
-use crate::limits::{ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES, RIDER_BYTES_MAX};
+use crate::limits::{
+    COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES, RIDER_BYTES_MAX,
+};
 use crate::payloads::{self, LENGTH_BYTES, Payloads};
 use crate::raft::{Refusal, Role};
 use crate::state_machine::machine::Machine;
@@ -132,6 +134,15 @@ impl Replica {
     /// Whether this turn has brought proposals.
     pub(crate) fn has_incoming(&self) -> bool {
         !self.incoming.is_empty()
+    }
+
+    /// Returns true if the proposals are few, and may wait for more until the earlier ones are committed.
+    pub(crate) fn may_collect(&self) -> bool {
+        self.has_incoming()
+            && self.raft.role() == Role::Leader
+            && self.raft.commit() < self.raft.last_index()
+            && self.incoming.len() < COLLECTED_BYTES_MAX / ENTRY_COST_BYTES
+            && self.incoming.iter().map(Incoming::cost).sum::<usize>() < COLLECTED_BYTES_MAX
     }
 
     /// Refuses the proposals of this turn. With `keep_freeing`, those that free space are kept.

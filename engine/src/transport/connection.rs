@@ -16,18 +16,21 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_wal::AlignedBuf;
 use futures_util::future::{Either, select};
 
 use crate::env::{Env, StreamReader, StreamWriter};
 use crate::identity::ClusterIdentity;
-use crate::limits::{LINK_RESERVE_BYTES, Limits};
+use crate::limits::{
+    DIRECT_RECEIVE_BYTES_MIN, DIRECT_RECEIVE_STEP_BYTES, LINK_RESERVE_BYTES, Limits,
+};
 use crate::raft::{EntryRun, Envelope, Message};
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::transport::members::MemberTable;
 use crate::transport::wire::{
-    AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, LEADERS_SINCE, LeaderReport,
-    NodeHeartbeat, OutBuf,
+    AnyFrame, CANDIDACY_SINCE, EncodeError, Frame, FrameDecoder, HEADER_BYTES, LEADERS_SINCE,
+    LeaderReport, NodeHeartbeat, OutBuf,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -288,7 +291,18 @@ async fn receive<E: Env>(
     let mut decoder = FrameDecoder::new();
     loop {
         loop {
-            match decoder.decode_any(&mut buf) {
+            let mut decoded = decoder.decode_any(&mut buf);
+            if let (Ok(None), Some(bytes @ DIRECT_RECEIVE_BYTES_MIN..)) =
+                (&decoded, decoder.pending_body_bytes())
+            {
+                let heard = || connection.heard_at.set(env.now());
+                match receive_body(&mut reader, &buf[HEADER_BYTES..], bytes, heard).await {
+                    Ok(body) => decoded = decoder.decode_pending(body),
+                    Err(error) => return error.to_string(),
+                }
+                buf.clear();
+            }
+            match decoded {
                 Ok(Some(frame)) => {
                     connection.frames_in.set(connection.frames_in.get() + 1);
                     if let AnyFrame::Basic(Frame::Pulse(_)) = frame {
@@ -319,6 +333,25 @@ async fn receive<E: Env>(
             Err(error) => return error.to_string(),
         }
     }
+}
+
+/// Receives the rest of a large body of `bytes` bytes that begins with `begun`. Calls `heard` as it arrives.
+async fn receive_body(
+    reader: &mut impl StreamReader,
+    begun: &[u8],
+    bytes: usize,
+    heard: impl Fn(),
+) -> std::io::Result<Bytes> {
+    let mut body = AlignedBuf::arbitrary(bytes);
+    body[..begun.len()].copy_from_slice(begun);
+    for at in (begun.len()..bytes).step_by(DIRECT_RECEIVE_STEP_BYTES) {
+        let result;
+        (result, body) =
+            reader.read_aligned(body, at, DIRECT_RECEIVE_STEP_BYTES.min(bytes - at)).await;
+        result?;
+        heard();
+    }
+    Ok(Bytes::from_owner(body).slice(..bytes))
 }
 
 async fn accept(

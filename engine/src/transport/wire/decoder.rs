@@ -1,6 +1,6 @@
 //! Received bytes to frames.
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 use crate::raft::Message;
 use crate::transport::members::{MemberList, UpgradeStage};
@@ -119,20 +119,31 @@ impl FrameDecoder {
             self.header = Some(header);
             return Ok(None);
         }
+        received.advance(HEADER_BYTES);
+        self.finish(header, received.split_to(header.length).freeze()).map(Some)
+    }
+
+    /// Returns the body length of the frame whose header has arrived and whose body is incomplete.
+    pub(crate) fn pending_body_bytes(&self) -> Option<usize> {
+        self.header.map(|header| header.length)
+    }
+
+    /// Decodes that frame from a body that was received elsewhere.
+    pub(crate) fn decode_pending(&mut self, body: Bytes) -> Result<Option<AnyFrame>, WireError> {
+        self.header.map(|header| self.finish(header, body)).transpose()
+    }
+
+    fn finish(&mut self, header: Header, body: Bytes) -> Result<AnyFrame, WireError> {
         self.header = None;
         self.stage = header.stage;
-        received.advance(HEADER_BYTES);
-        let body = received.split_to(header.length);
         let computed = crc32fast::hash(&body);
         let Header { version, kind, shard, .. } = header;
         if computed != header.body_checksum {
             let found = header.body_checksum;
             return Err(WireError::BodyChecksum { kind: kind as u8, shard, found, computed });
         }
-        match decode_body(version, kind, shard, body, &mut self.memory_room) {
-            Ok(frame) => Ok(Some(frame)),
-            Err(Problem(problem)) => Err(WireError::Malformed { kind: kind as u8, shard, problem }),
-        }
+        decode_body(version, kind, shard, body, &mut self.memory_room)
+            .map_err(|Problem(problem)| WireError::Malformed { kind: kind as u8, shard, problem })
     }
 
     /// Version of the protocol that the sender speaks, once a frame has arrived.
@@ -166,10 +177,9 @@ fn decode_body(
     version: u8,
     kind: Kind,
     shard: ShardId,
-    body: BytesMut,
+    body: Bytes,
     memory_room: &mut Option<u64>,
 ) -> Result<AnyFrame, Problem> {
-    let body = body.freeze();
     let basic = match kind {
         Kind::Hello
         | Kind::HelloReply
