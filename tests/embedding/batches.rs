@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use coracle::{
-    Apply, Batch, BatchError, CommittedBatch, Config, Consistency, LocalClusterConfig, MemoryLimit,
-    Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
+    Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, LocalClusterConfig,
+    MemoryLimit, Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
 };
 
 use crate::support::wait;
@@ -98,5 +98,30 @@ fn raw_commands_for_a_shard_with_sessions_are_reported_as_rejected() {
     let outcome = propose(&node, &["a", "b"], Replies::None);
     assert!(matches!(outcome, Err(BatchError::Rejected { position: 0, .. })), "{outcome:?}");
     assert_eq!(read(&node), "");
+    node.stop();
+}
+
+#[test]
+fn a_panic_in_a_run_names_its_entry() {
+    struct Fragile;
+
+    impl StateMachine for Fragile {
+        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+
+        fn apply_run(&mut self, run: &mut ApplyRun<'_>, _: &mut BytesMut) {
+            run.for_each(|(_, command)| assert_ne!(command, b"stone"));
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::builder(single(&dir), |_| Box::new(Fragile)).start().unwrap();
+    read(&node);
+    let before = propose(&node, &["a"], Replies::None).unwrap().last_index();
+    // The shard may pause after any entry, so the stone is never the last one left.
+    let error = propose(&node, &["b", "c", "stone", "d"], Replies::None).unwrap_err();
+    assert!(error.cause().is_some_and(ProposeError::outcome_is_unknown), "{error:?}");
+    assert!(error.to_string().contains(&format!("entry {} of term", before.0 + 3)), "{error}");
     node.stop();
 }

@@ -1,5 +1,6 @@
 //! Runs the listings of the guide, and checks that the guide shows no others.
 
+use std::collections::VecDeque;
 use std::error::Error;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,9 +10,9 @@ use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::detector::FailureDetector;
 use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{
-    Apply, Client, ClientError, Config, Consistency, HookCall, HookTimes, LeaderHook, LocalCluster,
-    LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId, ProposeError, SessionClient,
-    SessionError, ShardId, StartError, StateMachine, Timers,
+    Apply, BatchError, Client, ClientError, Config, Consistency, HookCall, HookTimes, LeaderHook,
+    LocalCluster, LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId, ProposeError,
+    SessionClient, SessionError, ShardId, StartError, StateMachine, Timers,
 };
 use futures_executor::block_on;
 
@@ -93,6 +94,29 @@ fn proposals_through_a_handle() {
     block_on(write_and_read(node)).unwrap();
     write_all(node, SHARD, vec![String::new(); 3]).unwrap();
     reaches(client, 4);
+}
+
+async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result<(), BatchError> {
+    let mut in_flight = VecDeque::new();
+    for chunk in events.chunks(1024) {
+        in_flight.push_back(node.propose_batch(shard, chunk.iter().collect()));
+        if in_flight.len() == 4
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.await?;
+        }
+    }
+    for pending in in_flight {
+        pending.await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn batches_through_a_handle() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
+    block_on(ingest(&cluster.handles()[0], SHARD, &vec![Vec::new(); 5000])).unwrap();
+    reaches(client, 5000);
 }
 
 async fn increment<F: Future<Output = ()>>(
