@@ -151,3 +151,64 @@ fn follows_each_other(m: &Append, runs: &[EntryRun]) -> bool {
     }
     term <= m.term
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::Term;
+    use crate::raft::{Config, Entry, Envelope, Event, HardState, RaftLog};
+
+    /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader of `term` has entries
+    /// of term 1 up to `fork`, and its own after that.
+    fn append(term: u64, fork: u64, (prev, count, run_max): (u64, u64, usize)) -> Envelope {
+        let term_at = |index: u64| Term(if index <= fork { index.min(1) } else { term });
+        let indexes: Vec<u64> = (prev + 1..=prev + count).collect();
+        let of_terms = indexes.chunk_by(|a, b| term_at(*a) == term_at(*b));
+        let runs = of_terms.flat_map(|indexes| indexes.chunks(run_max)).map(|indexes| {
+            let payloads = indexes.iter().map(|index| format!("{index}/{}", term_at(*index)));
+            EntryRun::new(term_at(indexes[0]), LogIndex(indexes[0]), payloads.collect())
+        });
+        let (prev_index, prev_term, commit) = (LogIndex(prev), term_at(prev), LogIndex(0));
+        let append =
+            Append { term: Term(term), prev_index, prev_term, commit, entries: Vec::new() };
+        Envelope { message: Message::Append(append), runs: runs.collect() }
+    }
+
+    fn unpack(runs: &[EntryRun]) -> Vec<Entry> {
+        runs.iter().flat_map(EntryRun::entries).collect()
+    }
+
+    proptest! {
+        /// The appends overlap, repeat, leave gaps and conflict, at any place inside a run.
+        #[test]
+        fn a_follower_treats_runs_like_their_entries(
+            fork in 0..8_u64,
+            shapes in prop::collection::vec((0..8_u64, 0..10_u64, 1..8_usize), 2..16),
+        ) {
+            let config = Config::new(NodeId(3), vec![NodeId(1), NodeId(2), NodeId(3)], 1);
+            let mut packed = Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
+            let mut single = packed.clone();
+            for (at, shape) in shapes.iter().enumerate() {
+                let term = if at < shapes.len() / 2 { 1 } else { 2 };
+                let (from, envelope) = (NodeId(term), append(term, fork, *shape));
+                let (mut message, mut expected, mut ready) = (envelope.message.clone(), Ready::default(), Ready::default());
+                message.attach(&envelope.runs);
+                single.step(Event::Message { from, message }, &mut expected);
+                packed.receive(from, envelope, &mut ready);
+
+                prop_assert_eq!(unpack(&packed.take_unstored()), expected.entries);
+                prop_assert_eq!((ready.messages, ready.after_durable), (expected.messages, expected.after_durable));
+                let last = single.last_index();
+                let held: Runs = packed.log().runs(LogIndex(1), last).collect();
+                prop_assert!(unpack(&held).iter().eq(single.entries(LogIndex(1), last)));
+                prop_assert_eq!((packed.last_index(), packed.log().memory_bytes()), (last, single.log().memory_bytes()));
+            }
+        }
+    }
+}
