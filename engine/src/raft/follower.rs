@@ -207,6 +207,8 @@ mod tests {
                 let last = single.last_index();
                 let held: Runs = packed.log().runs(LogIndex(1), last).collect();
                 prop_assert!(unpack(&held).iter().eq(single.entries(LogIndex(1), last)));
+                let part: Runs = packed.log().runs(LogIndex(2), LogIndex(fork)).collect();
+                prop_assert!(unpack(&part).iter().eq(single.entries(LogIndex(2), LogIndex(fork))));
                 prop_assert_eq!((packed.last_index(), packed.log().memory_bytes()), (last, single.log().memory_bytes()));
             }
         }

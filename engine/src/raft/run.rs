@@ -237,6 +237,13 @@ mod tests {
         }
 
         #[test]
+        fn the_parts_of_a_split_run_have_all_its_entries(runs in runs(), max in 0..600_usize) {
+            let (front, rest) = runs[0].clone().split_within(max);
+            prop_assert!(front.len() == 1 || front.cost() <= max);
+            prop_assert_eq!([entries(&[front]), entries(rest.as_slice())].concat(), entries(&runs[..1]));
+        }
+
+        #[test]
         fn a_limit_admits_the_same_entries_however_they_are_packed(runs in runs(), max in 0..1500_usize) {
             let (mut expected, mut sum) = (entries(&runs), 0);
             let fits = expected.iter().take_while(|entry| {
