@@ -1,10 +1,13 @@
 //! [`Batch`]: many commands that are proposed as one request, and its outcome.
 
-use bytes::BytesMut;
+mod buffer;
+
 use thiserror::Error;
 
+use self::buffer::Buffer;
+pub(crate) use self::buffer::release_unused;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
-use crate::payloads::{self, LENGTH_BYTES, Payloads};
+use crate::payloads::{LENGTH_BYTES, Payloads};
 use crate::{LogIndex, ProposeError, Term};
 
 /// Commands for one shard that are proposed together: one buffer, one hand-over to the core, and one future.
@@ -23,7 +26,7 @@ use crate::{LogIndex, ProposeError, Term};
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    packed: BytesMut,
+    packed: Buffer,
     count: usize,
     /// The packed size of all commands. Those beyond a limit are counted, but not stored.
     bytes: usize,
@@ -56,7 +59,7 @@ impl Batch {
     #[must_use]
     pub fn with_capacity(commands: usize, bytes: usize) -> Self {
         let packed = commands.saturating_mul(LENGTH_BYTES).saturating_add(bytes);
-        Self { packed: BytesMut::with_capacity(packed.min(BATCH_BYTES_MAX)), ..Self::default() }
+        Self { packed: Buffer::with_capacity(packed.min(BATCH_BYTES_MAX)), ..Self::default() }
     }
 
     /// Sets which replies are returned.
@@ -74,7 +77,7 @@ impl Batch {
     pub fn push(&mut self, command: impl AsRef<[u8]>) {
         let command = command.as_ref();
         if self.has_room_for(command.len()) {
-            payloads::pack(command, &mut self.packed);
+            self.packed.pack(command);
         } else if command.len() > PAYLOAD_BYTES_MAX {
             self.oversized.get_or_insert((self.count, command.len()));
         }
@@ -119,12 +122,7 @@ impl Batch {
             return Err(BatchError::CommandTooLarge { position, bytes, max: PAYLOAD_BYTES_MAX });
         }
         check_size(self.count, self.bytes)?;
-        // The log keeps this buffer and counts only its length, so it must not be much larger.
-        let packed = match self.packed.capacity() > 2 * self.packed.len() + 64 {
-            true => bytes::Bytes::copy_from_slice(&self.packed),
-            false => self.packed.freeze(),
-        };
-        let commands = Payloads::from_valid(self.count as u32, packed);
+        let commands = Payloads::from_valid(self.count as u32, self.packed.freeze());
         Ok(SealedBatch { commands, replies: self.replies })
     }
 }
@@ -327,7 +325,8 @@ mod tests {
         let mut large: Batch = std::iter::repeat_n(vec![0; (1 << 20) - LENGTH_BYTES], 4).collect();
         assert_eq!(large.clone().seal().unwrap().commands.packed_bytes(), BATCH_BYTES_MAX);
         large.push(b"x");
-        assert_eq!(large.packed.len(), BATCH_BYTES_MAX, "commands beyond the limit take no memory");
+        let stored = large.packed.as_ref().len();
+        assert_eq!(stored, BATCH_BYTES_MAX, "commands beyond the limit take no memory");
         assert_eq!(
             large.seal(),
             Err(BatchError::TooLarge { commands: 5, bytes: BATCH_BYTES_MAX + 5 })

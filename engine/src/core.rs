@@ -95,7 +95,7 @@ use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
-use crate::limits::{APPLY_TURN_MAX, COLLECTING_GROUPS_MIN, SILENCE_TIMEOUTS};
+use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS, SILENCE_TIMEOUTS};
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
@@ -106,7 +106,7 @@ use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerEvent;
 use crate::transport::liveness::{Connections, Liveness};
 use crate::transport::manager::ConnectionManager;
-use crate::{ProposeError, ShardId, raft};
+use crate::{ProposeError, ShardId, batch, raft};
 
 /// A core, ready to run.
 pub struct Core<E: Env> {
@@ -201,7 +201,7 @@ impl<E: Env> Core<E> {
         let mut stop_by: Option<Duration> = None;
         loop {
             poll_fn(|cx| self.poll_work(cx)).await;
-            self.turn();
+            self.take_turns();
             if self.commands.stop.is_cancelled() {
                 let deadline = self.env.now() + self.config.election_timeout;
                 let deadline = *stop_by.get_or_insert(deadline);
@@ -241,20 +241,30 @@ impl<E: Env> Core<E> {
         if ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// One turn; see the head of [`super`].
-    fn turn(&mut self) {
+    /// Runs one turn, and further ones while they only continue with the events of other shards. The other tasks wait
+    /// meanwhile, so that these turns share their writes to the log and the connections.
+    fn take_turns(&mut self) {
+        let began = self.env.now();
+        while self.turn() && self.env.now().saturating_sub(began) < APPLY_TURN_MAX {}
+    }
+
+    /// One turn; see the module documentation. Returns true if it stopped taking events because it had enough shards.
+    fn turn(&mut self) -> bool {
+        // Shards that are left from the last turn have slow state machines, so short turns would not be quick.
+        let may_be_short = self.touched.is_empty();
         self.counters.turns += 1;
         self.check_storage();
         self.release_synced();
         self.storage.retry();
         self.take_commands();
-        self.take_events();
+        let is_short = self.take_events(may_be_short);
         sometimes!(events_left_over, !self.events.is_empty());
         self.finish_turn();
         self.warn_of_full_disk();
         self.check_drain();
         self.publish_counters();
         self.check_local_reads();
+        is_short && self.touched.is_empty()
     }
 
     fn check_storage(&mut self) {
@@ -274,11 +284,15 @@ impl<E: Env> Core<E> {
 
     /// Reports to Raft which writes are durable, and sends the messages that waited for them.
     fn release_synced(&mut self) {
-        while let Some(mut promise) = self.storage.next_synced() {
+        for count in 0_usize.. {
+            if count.is_multiple_of(PREFETCHED_SHARDS) {
+                self.prefetch(self.storage.synced_shards(), false);
+            }
+            let Some(mut promise) = self.storage.next_synced() else { break };
             let at = self.position_of(promise.shard);
             let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else { continue };
             if let Some(mark) = promise.mark {
-                self.step(at, raft::Event::Durable(mark));
+                self.acknowledge(at, |shard| shard.step(raft::Event::Durable(mark)));
             } else if self.shards[at].wants_cold().is_some() {
                 self.touch(at); // what was written again can be read now
             }
@@ -312,8 +326,18 @@ impl<E: Env> Core<E> {
         }
     }
 
-    fn take_events(&mut self) {
-        for _ in 0..self.config.limits.events_per_turn_max {
+    /// Returns true if it stopped early, which it does only if `may_be_short`.
+    fn take_events(&mut self, may_be_short: bool) -> bool {
+        let events_max = self.config.limits.events_per_turn_max;
+        let touched_max = self.touched.len() + (events_max / EVENTS_PER_SHARD_OF_TURN).max(2);
+        for count in 0..events_max {
+            if may_be_short && self.touched.len() >= touched_max && !self.events.is_empty() {
+                sometimes!(turn_short);
+                return true;
+            }
+            if count.is_multiple_of(PREFETCHED_SHARDS) {
+                self.events.with_next_shards(|shards| self.prefetch(shards, true));
+            }
             match self.events.pop() {
                 Some(Event::Peer(PeerEvent::Message { connection, shard, envelope })) => {
                     self.on_message(&connection, shard, envelope);
@@ -333,6 +357,7 @@ impl<E: Env> Core<E> {
                 None => break,
             }
         }
+        false
     }
 
     fn on_tick(&mut self) {
@@ -368,6 +393,7 @@ impl<E: Env> Core<E> {
         self.connections.values().for_each(|connection| connection.give_back());
         self.give_back_active();
         AlignedBuf::give_back();
+        batch::release_unused();
     }
 
     /// Carries out what the shards of this turn want done.
@@ -383,10 +409,15 @@ impl<E: Env> Core<E> {
         let done = self.touched.len();
         // However long the state machines take, heartbeats go on, and no shard waits for another's.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
-        let is_busy = self.meter.groups_in_flight() >= COLLECTING_GROUPS_MIN;
+        let is_busy = self.is_collecting();
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
         for i in 0..done {
+            if i.is_multiple_of(PREFETCHED_SHARDS) && done > 2 * PREFETCHED_SHARDS {
+                let first = self.shards[0].id.0;
+                let next = self.touched[i..done].iter().map(|at| ShardId(first + *at as u32));
+                self.prefetch(next, true);
+            }
             let at = self.touched[i];
             self.shards[at].touched = false;
             if let Some(error) = &refusal {
@@ -413,6 +444,7 @@ impl<E: Env> Core<E> {
             self.halt_stopped(at);
             self.meter.applied(&self.shards[at], clock.now, &self.commands.tracer);
             self.read_evicted(at);
+            self.shards[at].return_outputs();
         }
         self.connections.values().for_each(|connection| connection.flush());
         let (appended, durable) = (self.storage.appended(), self.storage.wal().durable());

@@ -24,6 +24,7 @@ mod on_demand;
 pub mod origin;
 mod payloads;
 mod pending;
+mod prefetch;
 pub mod raft;
 mod replica;
 mod report;

@@ -12,6 +12,9 @@ pub const BATCH_COMMANDS_MAX: usize = 64 << 10;
 /// Size of one [`Batch`](crate::Batch): its commands, and 4 bytes for each. This is as much as one durable write carries.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// Large batch buffers that a process keeps for reuse. Each has at most [`BATCH_BYTES_MAX`] bytes.
+pub(crate) const SPARE_BATCHES_MAX: usize = 8;
+
 /// Size of the replies to one [`Batch`](crate::Batch), with 4 bytes for each. Further replies are dropped.
 pub const BATCH_REPLY_BYTES_MAX: usize = REMOTE_REPLY_BYTES_MAX;
 
@@ -98,6 +101,13 @@ pub const QUERIES_PER_SHARD_MAX: usize = 64 << 10;
 
 /// Events that one turn takes before other tasks of the core run: about 1 ms of work.
 pub const EVENTS_PER_TURN_MAX: usize = 4 << 10;
+
+/// A turn takes events for one shard per so many events of [`Limits::events_per_turn_max`]: 32 shards by default. The
+/// state of these shards is then still in the processor's cache when the turn visits them.
+pub(crate) const EVENTS_PER_SHARD_OF_TURN: usize = 128;
+
+/// Shards whose state is requested from memory at once. A core with fewer active shards does not prefetch.
+pub(crate) const PREFETCHED_SHARDS: usize = 16;
 
 /// How long the state machines of a core may apply entries in one turn, all together. Each shard that has some applies one
 /// at least.

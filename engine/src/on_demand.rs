@@ -25,6 +25,11 @@ impl<T> OnDemand<T> {
         Self(None)
     }
 
+    /// Returns true if it has memory of its own.
+    pub(crate) fn is_allocated(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Becomes the empty value, and gives the memory back.
     pub(crate) fn free(&mut self) {
         self.0 = None;

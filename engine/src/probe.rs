@@ -171,6 +171,10 @@ declare_probes! {
     batch_interrupted,
     /// A busy core kept the proposals of a shard until its earlier ones were committed.
     proposals_collected,
+    /// A turn stopped taking events because it had enough shards.
+    turn_short,
+    /// An acknowledgement changed nothing that needed a visit.
+    visit_skipped,
     /// A follower's log was cut below what it had in memory.
     cold_entries_cut,
     /// A follower was probed at a place whose entries are not in memory.

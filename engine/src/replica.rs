@@ -81,6 +81,8 @@ pub(crate) struct Buffers {
     replies: RefCell<BytesMut>,
     /// Small proposals are merged into runs here.
     proposals: RefCell<BytesMut>,
+    /// Memory for Raft's outputs that no replica is using, the most recently used last.
+    outputs: RefCell<Vec<visits::Outputs>>,
 }
 
 pub(crate) type Scratch = Rc<Buffers>;
@@ -124,8 +126,8 @@ pub(crate) struct Replica {
     restoring: bool,
     /// The state machine has refused that snapshot. It is given one again later.
     refuses: bool,
-    /// Cost of the incoming proposals that are held because leadership is being handed over.
-    held_bytes: usize,
+    /// The cost of the proposals in `incoming`, not counting those that the memory limit has deferred.
+    incoming_bytes: usize,
     incoming: Vec<Incoming>,
     pub(crate) transfers: Transfers,
     /// That no leader is known is kept back, because one is about to be.
@@ -173,7 +175,7 @@ impl Replica {
             cold_reading: false,
             restoring: false,
             refuses: false,
-            held_bytes: 0,
+            incoming_bytes: 0,
             incoming: Vec::new(),
             transfers: Transfers::default(),
             unpublished: false,
@@ -258,7 +260,7 @@ impl Replica {
     /// all of it had come in.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
         if !self.incoming.is_empty() && !self.raft.holds_clients() {
-            self.held_bytes = 0;
+            self.incoming_bytes = 0;
             self.submit_proposals(counters);
         }
         self.submit_reads(now);
@@ -543,4 +545,5 @@ mod proposals;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transfers;
+mod visits;
 pub(crate) mod waiting;

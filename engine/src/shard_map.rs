@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ShardId;
+use crate::prefetch::prefetch;
 
 const PAGE_SHARDS: u32 = 128;
 
@@ -27,6 +28,12 @@ impl<T> ShardMap<T> {
     pub(crate) fn get(&self, shard: ShardId) -> Option<&T> {
         let (page, at) = locate(shard);
         self.pages.get(&page)?.get(at)?.as_ref()
+    }
+
+    /// Requests a shard's slot from memory.
+    pub(crate) fn prefetch(&self, shard: ShardId) {
+        let (page, at) = locate(shard);
+        self.pages.get(&page).and_then(|page| page.get(at)).into_iter().for_each(prefetch);
     }
 
     pub(crate) fn get_mut(&mut self, shard: ShardId) -> Option<&mut T> {

@@ -104,7 +104,10 @@ impl<E: Env> Core<E> {
             return drop(answer.send(Err(error)));
         }
         match self.proposed_to(shard, 0) {
-            Ok(at) => self.shards[at].propose_batch(batch, answer),
+            Ok(at) => {
+                self.touch(at);
+                self.shards[at].propose_batch(batch, answer);
+            }
             Err(error) => drop(answer.send(Err(BatchError::Failed(error)))),
         }
     }
@@ -129,7 +132,11 @@ impl<E: Env> Core<E> {
             Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
             Some(_) if self.failed => Err(ProposeError::StorageFailed(self.failure_text())),
             Some(at) if self.shards[at].halted().is_none() => {
-                self.touch(at);
+                let shard = &self.shards[at];
+                // The commit that the proposal waits for brings the next visit.
+                if !(self.is_collecting() && shard.is_between_visits() && shard.has_room_to_collect(bytes)) {
+                    self.touch(at);
+                }
                 Ok(at)
             }
             at => Err(self.no_leader(shard, at)),

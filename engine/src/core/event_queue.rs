@@ -1,7 +1,8 @@
 //! The queue of events from the other tasks of a core to its loop, and its limits.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
+use std::iter::MapWhile;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
@@ -35,6 +36,8 @@ pub(crate) enum Event {
     /// A state machine has taken over a snapshot, or could not.
     SnapshotRestored(Box<Restored>),
 }
+
+type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;
 
 /// Shared by the tasks of one core; never leaves its thread.
 #[derive(Debug)]
@@ -91,6 +94,14 @@ impl EventQueue {
             }
         }
         Some(event)
+    }
+
+    /// Calls `look` with the shards of the next messages, up to the first other event.
+    pub(crate) fn with_next_shards(&self, look: impl FnOnce(NextShards<'_>)) {
+        look(self.events.borrow().iter().map_while(|event| match event {
+            Event::Peer(PeerEvent::Message { shard, .. }) => Some(*shard),
+            _ => None,
+        }));
     }
 
     /// Messages of peers that wait, and the cost of their entries.

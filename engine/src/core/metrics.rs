@@ -11,6 +11,8 @@ use crate::client::trace::Tracer;
 use crate::core::Core;
 use crate::env::Env;
 use crate::limits::TIMED_BATCHES_MAX;
+use crate::ShardId;
+use crate::prefetch::{Depth, prefetch_ends};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::shard_map::ShardMap;
@@ -42,6 +44,14 @@ impl Meter {
     /// Returns the number of turns, over all shards, whose proposals are not applied yet.
     pub(crate) fn groups_in_flight(&self) -> usize {
         self.timed
+    }
+
+    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
+        match depth {
+            Depth::Slot => self.proposed.prefetch(shard),
+            Depth::OnePointer => self.proposed.get(shard).into_iter().for_each(prefetch_ends),
+            Depth::TwoPointers => {}
+        }
     }
 
     /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.

@@ -12,7 +12,7 @@ use crate::client::status::CoreCounters;
 use crate::core::{Core, silence_max};
 use crate::env::Env;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, EntryRun, Envelope, Message, cost_of};
+use crate::raft::{self, AppendOutcome, AppendReply, EntryRun, Envelope, Message, cost_of};
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::liveness::{Connections, Found};
 use crate::transport::view::ClusterView;
@@ -38,8 +38,12 @@ impl<E: Env> Core<E> {
             self.counters.messages_dropped += 1;
             return;
         }
+        let from = connection.peer.node;
+        if let Message::AppendReply(AppendReply { outcome: AppendOutcome::Accepted { .. }, .. }) = message {
+            return self.acknowledge(at, |shard| shard.receive(from, envelope));
+        }
         self.touch(at);
-        self.shards[at].receive(connection.peer.node, envelope);
+        self.shards[at].receive(from, envelope);
     }
 
     /// A replica that takes no part still knows whom to send its clients to.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::client::events::ClusterEvent;
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::{QUEUE_KEPT, RESTING_ENTRIES_PER_TICK, UNNEEDED_BYTES_PER_TURN};
+use crate::prefetch::Depth;
+use crate::limits::{COLLECTING_GROUPS_MIN, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK, UNNEEDED_BYTES_PER_TURN};
 use crate::raft::{self, Role};
 use crate::replica::Replica;
 use crate::transport::connection::PeerCore;
@@ -32,6 +33,51 @@ impl<E: Env> Core<E> {
         self.shards[at].step(event);
     }
 
+    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing, and then the turn
+    /// does not visit the replica.
+    #[inline]
+    pub(crate) fn acknowledge(&mut self, at: usize, step: impl FnOnce(&mut Replica)) {
+        let shard = &mut self.shards[at];
+        if !shard.is_between_visits() {
+            self.touch(at);
+            return step(&mut self.shards[at]);
+        }
+        shard.borrow_outputs();
+        step(shard);
+        if shard.needs_visit() {
+            self.touch(at);
+        } else {
+            sometimes!(visit_skipped);
+            shard.return_outputs();
+        }
+    }
+
+    /// Returns true if so many shards are waiting for commits that small proposals are collected.
+    pub(crate) fn is_collecting(&self) -> bool {
+        self.meter.groups_in_flight() >= COLLECTING_GROUPS_MIN
+    }
+
+    /// Requests the state of the next shards from memory, and `with_log` also their state in the log.
+    pub(crate) fn prefetch(&self, shards: impl Iterator<Item = ShardId> + Clone, with_log: bool) {
+        if self.active.len() < PREFETCHED_SHARDS {
+            return;
+        }
+        let first = self.shards[0].id.0;
+        for depth in Depth::ALL {
+            for shard in shards.clone().take(PREFETCHED_SHARDS) {
+                // This is the wrong replica if one before it is lost, which only wastes the hint.
+                let Some(replica) = self.shards.get(shard.0.wrapping_sub(first) as usize) else {
+                    continue;
+                };
+                replica.prefetch_state(depth);
+                if with_log {
+                    self.storage.prefetch(shard, depth);
+                    self.meter.prefetch(shard, depth);
+                }
+            }
+        }
+    }
+
     pub(crate) fn position_of(&self, shard: ShardId) -> Option<usize> {
         position_in(&self.shards, shard)
     }
@@ -40,6 +86,7 @@ impl<E: Env> Core<E> {
     /// first learns the time.
     pub(crate) fn touch(&mut self, at: usize) {
         let shard = &mut self.shards[at];
+        shard.borrow_outputs();
         if !std::mem::replace(&mut shard.ticking, true) {
             self.active.push(at);
             if shard.halted().is_none() {
@@ -163,6 +210,9 @@ impl<E: Env> Core<E> {
     /// Gives back memory for shards that sleep.
     pub(crate) fn give_back_active(&mut self) {
         self.active.shrink_to(self.active.len().saturating_mul(2).max(QUEUE_KEPT));
+        if let Some(shard) = self.shards.first() {
+            shard.keep_spare_outputs(self.active.len());
+        }
     }
 
     /// Stops one replica; what it leads, others may lead.

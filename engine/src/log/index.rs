@@ -12,6 +12,7 @@ use crate::log::place::{Place, Stretch, Trail};
 use crate::log::records::ENTRY_HEAD_BYTES;
 use crate::log::runs::{Run, Runs};
 use crate::log::summary::{Item, Summaries};
+use crate::prefetch::Depth;
 use crate::raft::{Base, HardState};
 use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
@@ -155,6 +156,14 @@ impl Index {
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardIndex> {
         self.shards.get(shard)
+    }
+
+    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
+        match depth {
+            Depth::Slot => self.shards.prefetch(shard),
+            Depth::OnePointer => self.shard(shard).into_iter().for_each(|it| it.runs.prefetch()),
+            Depth::TwoPointers => self.summaries.prefetch(shard),
+        }
     }
 
     /// All shards that the log holds anything of.

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 use coracle_wal::Lsn;
 
 use crate::limits::{MEMORY_GROUP_BYTES_MAX, MEMORY_TAIL_PARTS};
+use crate::prefetch::{Depth, prefetch, prefetch_ends};
 use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId};
 
@@ -217,6 +218,17 @@ impl Memory {
         }
         self.compact_to(shard, last);
         Some(Eviction { shard, up_to: last, bytes })
+    }
+
+    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
+        match (depth, self.shards.get(shard)) {
+            (Depth::OnePointer, Some(held)) => prefetch(&**held),
+            (Depth::TwoPointers, Some(held)) => {
+                prefetch_ends(&held.runs);
+                prefetch_ends(&held.groups);
+            }
+            _ => {}
+        }
     }
 
     /// The shard's log was cut: everything from `index` on is gone.

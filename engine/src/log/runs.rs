@@ -25,6 +25,7 @@ use coracle_wal::Lsn;
 
 use crate::limits::{RUN_BYTES_MAX, RUN_SPAN_BYTES_MAX, RUNS_FEW_MAX};
 use crate::log::place::{Place, Stretch};
+use crate::prefetch::prefetch;
 use crate::{LogIndex, Term};
 
 /// Consecutive entries of one shard and one term, and where they lie.
@@ -153,6 +154,10 @@ impl Runs {
     pub fn compact_to(&mut self, index: LogIndex) {
         self.cut(LogIndex(0), index);
         self.open = None;
+    }
+
+    pub(crate) fn prefetch(&self) {
+        prefetch(&self.few[..]);
     }
 
     /// Removes everything.

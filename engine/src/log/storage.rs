@@ -20,6 +20,7 @@ use crate::log::{
     hard_state_record, run_head, run_record,
 };
 use crate::on_demand::give_back;
+use crate::prefetch::Depth;
 use crate::raft::{
     Entry, EntryKind, EntryRun, HardState, Message, Ready, Runs, WriteMark, cost_of, fitting,
 };
@@ -365,6 +366,18 @@ impl<D: Disk> Storage<D> {
             Some((lsn, _)) if *lsn <= self.wal.durable() => true,
             _ => self.wal.poll_durable_beyond(cx, self.wal.durable()).is_ready(),
         }
+    }
+
+    /// Returns the shards of the promises that [`Storage::next_synced`] will return.
+    pub(crate) fn synced_shards(&self) -> impl Iterator<Item = ShardId> + Clone {
+        let durable = self.wal.durable();
+        self.pending_syncs.iter().take_while(move |(lsn, _)| *lsn <= durable).map(|(_, it)| it.shard)
+    }
+
+    /// Requests the memory that an append of `shard` uses.
+    pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
+        self.books.index.prefetch(shard, depth);
+        self.books.memory.prefetch(shard, depth);
     }
 
     /// The next promise that may be kept now.

@@ -15,6 +15,7 @@ use crate::limits::{SUMMARY_ITEMS_MAX, TERM_MAX};
 use crate::log::place::{Place, Stretch};
 use crate::log::records::{decode_hard_state, hard_state_head};
 use crate::log::runs::Run;
+use crate::prefetch::prefetch;
 use crate::raft::{Base, HardState};
 use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
@@ -95,6 +96,11 @@ impl Summaries {
         if let Some(part) = self.parts.back_mut().filter(|part| part.stretch == stretch) {
             part.spoiled = true;
         }
+    }
+
+    pub(crate) fn prefetch(&self, shard: ShardId) {
+        let open = self.parts.back().and_then(|part| part.items.get(*part.open.get(shard)?));
+        open.into_iter().for_each(prefetch);
     }
 
     fn give_up_oldest(&mut self) {

@@ -22,6 +22,7 @@
 
 use std::collections::VecDeque;
 
+use crate::prefetch::prefetch_ends;
 use crate::raft::config::StartError;
 use crate::raft::configurations::Configurations;
 use crate::raft::membership::Configuration;
@@ -200,6 +201,11 @@ impl RaftLog {
         self.terms.shrink_to_fit();
         self.runs.shrink_to_fit();
         self.configurations.rest();
+    }
+
+    pub(super) fn prefetch(&self) {
+        prefetch_ends(&self.terms);
+        prefetch_ends(&self.runs);
     }
 
     /// Position before the first entry.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::on_demand::{Empty, OnDemand};
+use crate::prefetch::{Depth, prefetch};
 use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;
@@ -271,6 +272,32 @@ impl Raft {
                 Role::Leader => peer.progress.rest(),
                 _ => peer.progress.free(),
             }
+        }
+    }
+
+    /// Requests the memory behind the pointers that most steps follow.
+    pub(crate) fn prefetch(&self, depth: Depth) {
+        match depth {
+            Depth::OnePointer => {
+                self.log.prefetch();
+                prefetch(&self.peers[..]);
+            }
+            Depth::TwoPointers if self.role == Role::Leader => {
+                self.peers.iter().for_each(|peer| prefetch(&*peer.progress));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns true if entries wait for [`Raft::take_unstored`].
+    pub(crate) fn has_unstored(&self) -> bool {
+        self.log.has_unstored()
+    }
+
+    /// Exchanges the memory for the runs of outgoing appends, if none wait, with an empty list.
+    pub(crate) fn swap_attached(&mut self, empty: &mut OnDemand<Vec<(usize, Runs)>>) {
+        if self.attached.is_empty() {
+            std::mem::swap(&mut self.attached, empty);
         }
     }
 

@@ -66,7 +66,7 @@ impl Replica {
         for incoming in std::mem::take(&mut self.incoming) {
             incoming.refuse(refused.clone());
         }
-        self.held_bytes = 0;
+        self.incoming_bytes = 0;
         self.transfers.fail(&TransferError::Stopped(reason.to_owned()));
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
         let reads = std::mem::take(&mut self.reads).into_iter().flat_map(|batch| batch.queries);

@@ -105,18 +105,18 @@ impl Replica {
 
     #[inline]
     fn enqueue(&mut self, incoming: Incoming) {
+        let bytes = self.incoming_bytes + incoming.cost();
         if self.raft.holds_clients() {
-            let bytes = self.held_bytes + incoming.cost();
-            if bytes > self.limits.uncommitted_bytes_max && self.held_bytes > 0 {
+            if bytes > self.limits.uncommitted_bytes_max && self.incoming_bytes > 0 {
                 sometimes!(held_full);
                 let what = "too many proposals wait for a new leader of this shard";
                 return incoming.refuse(ProposeError::Overloaded(what));
             }
             sometimes!(proposal_held);
-            self.held_bytes = bytes;
         } else if self.raft.role() != Role::Leader {
             return incoming.refuse(self.not_leader());
         }
+        self.incoming_bytes = bytes;
         self.incoming.push(incoming);
     }
 
@@ -138,11 +138,15 @@ impl Replica {
 
     /// Returns true if the proposals are few, and may wait for more until the earlier ones are committed.
     pub(crate) fn may_collect(&self) -> bool {
-        self.has_incoming()
-            && self.raft.role() == Role::Leader
+        self.has_incoming() && self.has_room_to_collect(0)
+    }
+
+    /// Returns true if proposals are waiting for a commit, and one with `bytes` bytes would not end the wait.
+    pub(crate) fn has_room_to_collect(&self, bytes: usize) -> bool {
+        self.raft.role() == Role::Leader
             && self.raft.commit() < self.raft.last_index()
             && self.incoming.len() < COLLECTED_BYTES_MAX / ENTRY_COST_BYTES
-            && self.incoming.iter().map(Incoming::cost).sum::<usize>() < COLLECTED_BYTES_MAX
+            && self.incoming_bytes + bytes < COLLECTED_BYTES_MAX
     }
 
     /// Refuses the proposals of this turn. With `keep_freeing`, those that free space are kept.
@@ -152,11 +156,11 @@ impl Replica {
         keep_freeing: bool,
         counters: &mut CoreCounters,
     ) {
-        self.held_bytes = 0;
+        self.incoming_bytes = 0;
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing && incoming.frees_space(&self.machine) {
                 sometimes!(relief_admitted);
-                self.held_bytes += incoming.cost();
+                self.incoming_bytes += incoming.cost();
                 self.incoming.push(incoming);
             } else {
                 counters.refused += u64::from(!incoming.is_read());

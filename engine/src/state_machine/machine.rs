@@ -24,6 +24,7 @@ use thiserror::Error;
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layer::Layer;
 use crate::limits::{PANIC_TEXT_BYTES_MAX, REPLY_SCRATCH_BYTES};
+use crate::prefetch::{Depth, prefetch, prefetch_start};
 use crate::state_machine::ChunkSink;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -124,6 +125,19 @@ impl Machine {
     /// Returns its layers, outermost first.
     pub(crate) fn layers(&self) -> &[Layer] {
         &self.0.layers
+    }
+
+    /// Requests this wrapper and the top level of the state machine from memory.
+    pub(crate) fn prefetch_state(&self, depth: Depth) {
+        match depth {
+            Depth::Slot => {}
+            Depth::OnePointer => prefetch(&*self.0),
+            Depth::TwoPointers => {
+                if let Ok(code) = self.0.code.try_borrow() {
+                    prefetch_start(&**code);
+                }
+            }
+        }
     }
 
     /// Why it is stopped, if it is.

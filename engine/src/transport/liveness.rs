@@ -86,6 +86,10 @@ impl Sleepers {
         Self { term, leads, with: with.collect() }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.with.is_empty()
+    }
+
     /// Whether it would be the same with these.
     pub(crate) fn is(&self, term: Term, leads: bool, with: impl Iterator<Item = PeerCore>) -> bool {
         let same_kind = self.with.is_empty() || (self.term, self.leads) == (term, leads);

@@ -1,0 +1,167 @@
+//! The memory of a [`Batch`](super::Batch).
+//!
+//! Allocators return large blocks to the system, so a new large buffer costs a page fault per page. That takes longer
+//! than replicating its contents. Large buffers are therefore reused. A caller's thread fills a buffer and a core drops
+//! it, so the spares belong to the whole process. Each slot is one atomic pointer, and no thread waits for another.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use coracle_wal::limits::LARGE_BUFFER_BYTES;
+use crossbeam_utils::atomic::AtomicCell;
+
+use crate::limits::{BATCH_BYTES_MAX, SPARE_BATCHES_MAX};
+use crate::payloads::LENGTH_BYTES;
+
+static SPARES: Spares = Spares::new();
+
+thread_local! {
+    /// [`Spares::returned`] at this thread's last call of [`release_unused`].
+    static SEEN: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Frees the spare buffers if none was added since this thread's last call.
+pub(crate) fn release_unused() {
+    SEEN.set(SPARES.release_unless_used_since(SEEN.get()));
+}
+
+/// Commands in the packed form.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Buffer(Vec<u8>);
+
+impl Buffer {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Self(SPARES.take(bytes))
+    }
+
+    /// Appends a command, which must not take the buffer beyond [`BATCH_BYTES_MAX`].
+    #[inline]
+    pub(super) fn pack(&mut self, command: &[u8]) {
+        let bytes = LENGTH_BYTES + command.len();
+        if self.0.capacity() - self.0.len() < bytes {
+            self.grow(bytes);
+        }
+        self.0.extend_from_slice(&(command.len() as u32).to_le_bytes());
+        self.0.extend_from_slice(command);
+    }
+
+    #[cold]
+    fn grow(&mut self, bytes: usize) {
+        let capacity = (self.0.len() + bytes).next_power_of_two().min(BATCH_BYTES_MAX);
+        let mut larger = Self::with_capacity(capacity);
+        larger.0.extend_from_slice(&self.0);
+        *self = larger;
+    }
+
+    /// Returns the contents. The log keeps them and counts only their length, so a buffer that is more than half empty
+    /// is replaced by a smaller one.
+    pub(super) fn freeze(mut self) -> Bytes {
+        if self.0.capacity() > 2 * self.0.len() + 64 {
+            Bytes::copy_from_slice(&self.0)
+        } else if self.0.capacity() < LARGE_BUFFER_BYTES {
+            std::mem::take(&mut self.0).into()
+        } else {
+            Bytes::from_owner(self)
+        }
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        SPARES.put(std::mem::take(&mut self.0));
+    }
+}
+
+struct Spare(Vec<u8>);
+
+struct Spares {
+    slots: [AtomicCell<Option<Box<Spare>>>; SPARE_BATCHES_MAX],
+    /// The number of buffers that were ever added. It selects the next slot, so the oldest spare is replaced first.
+    returned: AtomicUsize,
+}
+
+const _: () = assert!(AtomicCell::<Option<Box<Spare>>>::is_lock_free());
+
+impl Spares {
+    const fn new() -> Self {
+        let slots = [const { AtomicCell::new(None) }; SPARE_BATCHES_MAX];
+        Self { slots, returned: AtomicUsize::new(0) }
+    }
+
+    /// Returns an empty buffer with room for `bytes`, and at most an eighth more.
+    fn take(&self, bytes: usize) -> Vec<u8> {
+        if bytes >= LARGE_BUFFER_BYTES {
+            for slot in &self.slots {
+                let Some(spare) = slot.take() else { continue };
+                if (bytes..=bytes + bytes / 8).contains(&spare.0.capacity()) {
+                    return spare.0;
+                }
+                slot.store(Some(spare));
+            }
+        }
+        Vec::with_capacity(bytes)
+    }
+
+    fn put(&self, mut buffer: Vec<u8>) {
+        if buffer.capacity() >= LARGE_BUFFER_BYTES {
+            buffer.clear();
+            let at = self.returned.fetch_add(1, Ordering::Relaxed) % SPARE_BATCHES_MAX;
+            self.slots[at].store(Some(Box::new(Spare(buffer))));
+        }
+    }
+
+    /// Frees all spares if `seen` is still the number of added buffers. Returns that number.
+    fn release_unless_used_since(&self, seen: usize) -> usize {
+        let returned = self.returned.load(Ordering::Relaxed);
+        if returned == seen {
+            self.slots.iter().for_each(|slot| slot.store(None));
+        }
+        returned
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LARGE: usize = LARGE_BUFFER_BYTES;
+
+    #[test]
+    fn a_spare_is_reused_empty_and_only_for_a_similar_size() {
+        let (spares, capacity) = (Spares::new(), 2 * LARGE + 1);
+        spares.put(vec![7; capacity]);
+        assert_eq!(spares.take(LARGE).capacity(), LARGE);
+        assert_eq!(spares.take(4 * LARGE).capacity(), 4 * LARGE);
+        let reused = spares.take(2 * LARGE);
+        assert_eq!((reused.capacity(), reused.len()), (capacity, 0));
+        assert_eq!(spares.take(2 * LARGE).capacity(), 2 * LARGE, "it was taken");
+    }
+
+    #[test]
+    fn spares_are_freed_after_a_period_without_use() {
+        let spares = Spares::new();
+        (0..2).for_each(|_| spares.put(Vec::with_capacity(LARGE + 1)));
+        let seen = spares.release_unless_used_since(0);
+        assert_eq!(spares.take(LARGE).capacity(), LARGE + 1);
+        spares.release_unless_used_since(seen);
+        assert_eq!(spares.take(LARGE).capacity(), LARGE);
+    }
+
+    #[test]
+    fn commands_survive_growth_and_freezing() {
+        let mut buffer = Buffer::default();
+        (0..=255).for_each(|byte| buffer.pack(&[byte; 2044]));
+        let frozen = buffer.freeze();
+        assert_eq!(frozen.len(), 256 * 2048);
+        for (byte, packed) in (0..=255).zip(frozen.chunks(2048)) {
+            assert_eq!((&packed[..4], &packed[4..]), (&[0xfc, 7, 0, 0][..], &[byte; 2044][..]));
+        }
+    }
+}

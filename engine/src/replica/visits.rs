@@ -1,0 +1,80 @@
+//! Makes the event loop's visits to a replica rare and cheap.
+//!
+//! On a core with many active shards, most time goes into cache misses. So a step that changes nothing for the loop gets
+//! no visit, the loop prefetches the replicas that come next, and all replicas take turns with the same few buffers for
+//! Raft's outputs.
+
+use super::Replica;
+use crate::on_demand::OnDemand;
+use crate::prefetch::{Depth, prefetch, prefetch_ends};
+use crate::raft::{Ready, Runs};
+
+/// Empty buffers for the outputs of Raft's steps.
+pub(super) struct Outputs {
+    ready: OnDemand<Ready>,
+    attached: OnDemand<Vec<(usize, Runs)>>,
+}
+
+impl Replica {
+    /// Returns true if the replica is awake, so that the next tick visits it, and this turn has not touched it.
+    #[inline]
+    pub(crate) fn is_between_visits(&self) -> bool {
+        !self.touched && self.ticking && self.sleepers.is_empty() && !self.raft.is_asleep()
+    }
+
+    /// Returns true if the steps since the last visit left something to send, store, apply or answer.
+    #[inline]
+    pub(crate) fn needs_visit(&self) -> bool {
+        self.applied < self.raft.commit() || self.raft.has_unstored() || !self.ready.is_empty()
+    }
+
+    /// Takes spare buffers for the next steps, unless the replica has some.
+    #[inline]
+    pub(crate) fn borrow_outputs(&mut self) {
+        if !self.ready.is_allocated()
+            && let Some(mut spare) = self.scratch.outputs.borrow_mut().pop()
+        {
+            self.ready = spare.ready;
+            self.raft.swap_attached(&mut spare.attached);
+        }
+    }
+
+    /// Passes the buffers on to other replicas, unless they hold outputs that the loop has yet to handle.
+    #[inline]
+    pub(crate) fn return_outputs(&mut self) {
+        if !self.ready.is_allocated() {
+            return;
+        }
+        // The loop asks Raft for the commit index.
+        self.ready.committed = None;
+        if self.ready.is_empty() && !self.raft.has_unstored() {
+            // `is_empty` ignores the mark, which must never reach another replica.
+            self.ready.write_mark = None;
+            let (ready, mut attached) = (std::mem::take(&mut self.ready), OnDemand::new());
+            self.raft.swap_attached(&mut attached);
+            self.scratch.outputs.borrow_mut().push(Outputs { ready, attached });
+        }
+    }
+
+    /// Frees all but `count` of the core's spare buffers.
+    pub(crate) fn keep_spare_outputs(&self, count: usize) {
+        let mut outputs = self.scratch.outputs.borrow_mut();
+        outputs.truncate(count);
+        outputs.shrink_to(2 * count);
+    }
+
+    /// Requests the memory that a step and a visit use.
+    #[inline]
+    pub(crate) fn prefetch_state(&self, depth: Depth) {
+        match depth {
+            Depth::Slot => return prefetch(self),
+            Depth::OnePointer => {
+                prefetch_ends(&self.waiting);
+                self.incoming.iter().take(4).for_each(prefetch);
+            }
+            Depth::TwoPointers => {}
+        }
+        self.raft.prefetch(depth);
+        self.machine.prefetch_state(depth);
+    }
+}
