@@ -261,6 +261,9 @@ async fn measure(env: GlommioEnv, dir: &Path, args: &WalArgs) -> Result<Report, 
     let progress = Progress::new("wal", cases.len() as u64);
     let mut rows = Vec::new();
     let log = Log::open(&env, &dir.join("log"), options).await?;
+    if !args.quick {
+        log.warm_up().await?;
+    }
     for case in &cases {
         let mut samples = [Sample::new(), Sample::new(), Sample::new()];
         for _ in 0..rounds {

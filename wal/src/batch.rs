@@ -4,11 +4,12 @@ use crc32fast::Hasher;
 
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, SegmentId};
 use crate::limits::{
-    BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES,
+    BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES, SMALL_PAGES_BYTES_MAX,
 };
 use crate::{AlignedBuf, Lsn, Record};
 
-const SUMS_AT_ONCE: usize = 32;
+/// Records get their checksums when this many bytes have none, while they are still in the fastest cache.
+const UNSUMMED_BYTES_MAX: usize = 8 << 10;
 
 /// Buffers for batches, reused so that an append allocates nothing.
 pub(crate) struct Pool {
@@ -20,7 +21,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(kept_max: usize) -> Self {
-        Self { buffers: Vec::with_capacity(kept_max + 1), kept_max, wanted: BUFFER_BYTES_MIN }
+        Self { buffers: Vec::with_capacity(kept_max + 1), kept_max, wanted: 0 }
     }
 
     /// A buffer of at least `bytes`; its content is arbitrary.
@@ -46,7 +47,7 @@ impl Pool {
 
 /// The buffer size that serves `bytes`. A log with little to do needs no huge pages.
 fn class(bytes: usize) -> usize {
-    if bytes <= BUFFER_BYTES_MIN {
+    if bytes <= SMALL_PAGES_BYTES_MAX {
         BUFFER_BYTES_MIN
     } else {
         bytes.next_multiple_of(HUGE_PAGE_BYTES)
@@ -60,9 +61,11 @@ pub(crate) struct Batch {
     buf: AlignedBuf,
     used: usize,
     records: u32,
-    /// The checksum over those of the records, but for the last few: it takes many at once much faster.
+    /// The checksum over the checksums of the records before `unsummed`.
     sums: Hasher,
-    last_sums: [[u8; 4]; SUMS_AT_ONCE],
+    /// The start of the records that have no checksum yet. Small records get theirs in groups, because reading bytes
+    /// right after writing them stalls the processor.
+    unsummed: usize,
     limit: usize,
 }
 
@@ -83,7 +86,7 @@ impl Batch {
             used: BATCH_HEADER_BYTES,
             records: 0,
             sums: Hasher::new_with_initial(id.seed),
-            last_sums: [[0; 4]; SUMS_AT_ONCE],
+            unsummed: BATCH_HEADER_BYTES,
             limit,
         }
     }
@@ -115,14 +118,26 @@ impl Batch {
     #[inline]
     pub(crate) fn push(&mut self, record: &Record<'_>) {
         let end = self.used + format::record_bytes(record);
-        let sum = format::encode_record(&mut self.buf[self.used..end], self.id.seed, record);
-        let at = self.records as usize % SUMS_AT_ONCE;
-        self.last_sums[at] = sum.to_le_bytes();
-        if at + 1 == SUMS_AT_ONCE {
-            self.sums.update(self.last_sums.as_flattened());
+        if end - self.used > UNSUMMED_BYTES_MAX {
+            self.sum_records();
+            let sum = format::encode_record(&mut self.buf[self.used..end], self.id.seed, record);
+            self.sums.update(&sum.to_le_bytes());
+            self.unsummed = end;
+        } else {
+            format::copy_record(&mut self.buf[self.used..end], record);
         }
         self.used = end;
         self.records += 1;
+        if end - self.unsummed >= UNSUMMED_BYTES_MAX {
+            self.sum_records();
+        }
+    }
+
+    /// Gives the records from `unsummed` on their checksums.
+    fn sum_records(&mut self) {
+        let records = &mut self.buf[self.unsummed..self.used];
+        format::sum_records(records, self.id.seed, &mut self.sums);
+        self.unsummed = self.used;
     }
 
     /// Position of the byte behind the last record.
@@ -157,7 +172,7 @@ impl Batch {
 
     /// Writes header and padding: the batch is ready to be written.
     pub(crate) fn seal(mut self, prev: Chain, durable: Lsn, trimmed: Lsn, flags: u32) -> Sealed {
-        self.sums.update(self.last_sums[..self.records as usize % SUMS_AT_ONCE].as_flattened());
+        self.sum_records();
         let mut header = BatchHeader {
             position: self.id.lsn(self.offset),
             prev,

@@ -352,32 +352,62 @@ pub(crate) fn claimed_position(block: &[u8]) -> Option<Lsn> {
     (raw.magic.get() == BATCH_MAGIC).then(|| Lsn(raw.position.get()))
 }
 
+/// Writes the header of `record` except for the checksum. `dst` has exactly the record's size. Returns the rest of it.
+#[inline]
+fn put_record_header<'a>(dst: &'a mut [u8], record: &Record<'_>) -> &'a mut [u8] {
+    let (header, payload) = dst.split_at_mut(RECORD_HEADER_BYTES);
+    header[4..8].copy_from_slice(&(payload.len() as u32).to_le_bytes());
+    header[8..12].copy_from_slice(&record.stream.to_le_bytes());
+    header[12..].copy_from_slice(&[record.kind, 0, 0, 0]);
+    payload
+}
+
 /// Writes `record` to `dst`, which has exactly its size, and returns its checksum.
 pub(crate) fn encode_record(dst: &mut [u8], seed: u32, record: &Record<'_>) -> u32 {
-    let payload_bytes = dst.len() - RECORD_HEADER_BYTES;
-    dst[4..8].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
-    dst[8..12].copy_from_slice(&record.stream.to_le_bytes());
-    dst[12..16].copy_from_slice(&[record.kind, 0, 0, 0]);
-    let (head, body) = (record.head, record.body);
+    put_record_header(dst, record);
     let mut hasher = Hasher::new_with_initial(seed);
-    if payload_bytes <= COPY_STEP_BYTES {
-        let (_, payload) = dst.split_at_mut(RECORD_HEADER_BYTES);
-        payload[..head.len()].copy_from_slice(head);
-        payload[head.len()..].copy_from_slice(body);
-        hasher.update(&dst[4..]);
-    } else {
-        hasher.update(&dst[4..RECORD_HEADER_BYTES]);
-        let mut at = RECORD_HEADER_BYTES;
-        for step in head.chunks(COPY_STEP_BYTES).chain(body.chunks(COPY_STEP_BYTES)) {
-            let copy = &mut dst[at..at + step.len()];
-            copy.copy_from_slice(step);
-            hasher.update(copy);
-            at += step.len();
-        }
+    hasher.update(&dst[4..RECORD_HEADER_BYTES]);
+    let mut at = RECORD_HEADER_BYTES;
+    for step in record.head.chunks(COPY_STEP_BYTES).chain(record.body.chunks(COPY_STEP_BYTES)) {
+        let copy = &mut dst[at..at + step.len()];
+        copy.copy_from_slice(step);
+        hasher.update(copy);
+        at += step.len();
     }
     let sum = hasher.finalize();
     dst[..4].copy_from_slice(&sum.to_le_bytes());
     sum
+}
+
+/// Like [`encode_record`], but leaves the checksum to [`sum_records`].
+#[inline]
+pub(crate) fn copy_record(dst: &mut [u8], record: &Record<'_>) {
+    let (head, body) = put_record_header(dst, record).split_at_mut(record.head.len());
+    head.copy_from_slice(record.head);
+    body.copy_from_slice(record.body);
+}
+
+/// Fills in the checksums of consecutive records that [`copy_record`] has written, and adds them to `sums`.
+pub(crate) fn sum_records(mut records: &mut [u8], seed: u32, sums: &mut Hasher) {
+    let seeded = Hasher::new_with_initial(seed);
+    // The hasher is much faster with many checksums in one call.
+    let mut group = [[0; 4]; 64];
+    while !records.is_empty() {
+        let mut count = 0;
+        while count < group.len()
+            && let Some(bytes) = split_record(records).map(|(record, _)| record.len())
+        {
+            let record;
+            (record, records) = records.split_at_mut(bytes);
+            let mut hasher = seeded.clone();
+            hasher.update(&record[4..]);
+            group[count] = hasher.finalize().to_le_bytes();
+            record[..4].copy_from_slice(&group[count]);
+            count += 1;
+        }
+        assert!(count > 0, "the buffer holds whole records");
+        sums.update(group[..count].as_flattened());
+    }
 }
 
 /// Whether all records of a batch are whole, and are those that its header speaks of. `batch` starts

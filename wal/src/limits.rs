@@ -95,6 +95,10 @@ pub const BESIDE_BYTES_MIN: usize = 64 << 10;
 /// Smallest buffer of a batch; larger ones are whole huge pages, up to [`BATCH_BYTES_MAX`].
 pub const BUFFER_BYTES_MIN: usize = 64 << 10;
 
+/// A log whose batches are larger than this writes them from huge pages. In a virtual machine, each ordinary page adds
+/// about 3 µs to a write.
+pub(crate) const SMALL_PAGES_BYTES_MAX: usize = 24 << 10;
+
 /// Factor by which a batch's buffer grows at least.
 pub const BUFFER_GROWTH: usize = 4;
 

@@ -42,6 +42,16 @@ impl Log {
         Ok(Self { wal, spares })
     }
 
+    /// Writes until the log has used each of its files once, as a log in service has. Otherwise the measurement would
+    /// include filling new files with zeros, which the file of the raw device has behind it.
+    pub(super) async fn warm_up(&self) -> Result<(), WalBenchError> {
+        while self.wal.stats().segments_trimmed <= self.wal.stats().segments_filled + 1 {
+            self.run(64 << 10, 16, 0, Duration::from_millis(100)).await?;
+            self.wal.trim(self.wal.durable());
+        }
+        Ok(())
+    }
+
     /// Waits until the log has nothing to do in the background.
     pub(super) async fn settle(&self, env: &GlommioEnv) -> Result<(), WalBenchError> {
         while self.wal.stats().segments_ready < self.spares {
