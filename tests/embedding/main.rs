@@ -21,6 +21,7 @@ mod client;
 mod examples;
 mod guide;
 mod handle;
+mod leader_kills;
 mod machines;
 mod member_races;
 mod members;

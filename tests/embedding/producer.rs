@@ -4,7 +4,8 @@ use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits};
 use coracle::{
     Apply, Batch, BatchError, ClientError, Consistency, LocalClusterConfig, Node,
-    PAYLOAD_BYTES_MAX, Replies, Sessions, ShardId, StateMachine,
+    PAYLOAD_BYTES_MAX, Replies, Restore, Sessions, ShardId, SnapshotBuffer, SnapshotError,
+    SnapshotStream, StateMachine,
 };
 
 use crate::client::{Fixture, SHARD, plain};
@@ -13,7 +14,7 @@ use crate::support::wait::{self, SOON};
 
 /// Counts the commands, and those that do not carry their own position.
 #[derive(Default)]
-struct Sequence([u64; 2]);
+pub struct Sequence([u64; 2], SnapshotBuffer);
 
 impl StateMachine for Sequence {
     fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
@@ -23,6 +24,17 @@ impl StateMachine for Sequence {
 
     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
         self.0.iter().for_each(|number| reply.put_u64(*number));
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.1.stream(self.0.map(u64::to_be_bytes).concat())
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        if let Some(mut image) = self.1.take(part)?.map(Bytes::from) {
+            self.0 = [image.get_u64(), image.get_u64()];
+        }
+        Ok(())
     }
 }
 
@@ -50,6 +62,27 @@ fn batches_have_replies_and_limits() {
 }
 
 #[test]
+fn an_interrupted_batch_reports_its_applied_commands() {
+    struct Fragile;
+
+    impl StateMachine for Fragile {
+        fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+            assert_ne!(entry.payload, "stone");
+            reply.put_slice(entry.payload);
+        }
+
+        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    }
+
+    let Fixture { client, .. } = &Fixture::start(1, |_| Box::new(Fragile));
+    let batch = ["a", "b", "stone", "c"].into_iter().collect::<Batch>().with_replies(Replies::All);
+    let error = client.propose_batch(SHARD, batch).wait().unwrap_err();
+    let BatchError::Interrupted { applied, cause } = error else { panic!("{error:?}") };
+    assert_eq!(applied.replies.iter_shared().collect::<Vec<_>>(), ["a", "b"]);
+    assert!(applied.count == 2 && cause.outcome_is_unknown(), "{applied:?}, {cause}");
+}
+
+#[test]
 fn a_producer_needs_no_flush_and_renews_its_session() {
     let Fixture { client, .. } = &Fixture::start(1, sequence);
     let limits = SessionLimits { sessions: 1, ..SessionLimits::default() };
@@ -71,10 +104,10 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
     });
 }
 
-/// `CORACLE_COMMANDS` sets the number of commands of the producer.
+/// A leader that stops hands its shards over, and refuses proposals meanwhile. One that is killed does neither.
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
-    let total: u64 = std::env::var("CORACLE_COMMANDS").map_or(30_000, |it| it.parse().unwrap());
+    let total: u64 = 30_000;
     let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
     let (port, data_dir) = (ports.base, dir.path().into());
     let configs = LocalClusterConfig { nodes: 3, cores: 1, shards: 2, port, data_dir }.nodes();

@@ -1,0 +1,145 @@
+//! A producer whose leaders are killed. Each node is a process of its own.
+
+use std::ops::Range;
+use std::process::Command;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::{
+    Apply, Client, Consistency, LocalClusterConfig, Node, Producer, Restore, Sessions,
+    SnapshotError, SnapshotStream, StateMachine,
+};
+use coracle_testkit::process::Process;
+
+use crate::client::SHARD;
+use crate::producer::Sequence;
+use crate::support::ports::Ports;
+use crate::support::wait::{self, SOON};
+
+/// The id of a node, the first port of its cluster and the cluster's directory, one per line.
+const NODE: &str = "CORACLE_KILLED_NODE";
+const KILLS: u64 = 5;
+const IN_FLIGHT: u64 = 4096;
+
+/// A [`Sequence`] whose answers start with the id of its node.
+struct Signed(u64, Sequence);
+
+impl StateMachine for Signed {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        self.1.apply(entry, reply);
+    }
+
+    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
+        reply.put_u64(self.0);
+        self.1.query(request, reply);
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.1.snapshot()
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        self.1.restore(part)
+    }
+}
+
+#[test]
+#[ignore = "the entry point of the nodes that the other test starts"]
+fn node() {
+    let Ok(arguments) = std::env::var(NODE) else { return };
+    let [id, port, dir] = arguments.lines().collect::<Vec<_>>()[..] else { panic!("{arguments}") };
+    let (id, port): (u64, u16) = (id.parse().unwrap(), port.parse().unwrap());
+    let cluster = LocalClusterConfig { nodes: 3, cores: 1, shards: 1, port, data_dir: dir.into() };
+    let mut config = cluster.nodes().remove(id as usize - 1);
+    config.segment_mib = 16;
+    let machine = move |_| Box::new(Sessions::new(Signed(id, Sequence::default()))) as _;
+    let _node = Node::builder(config, machine).start().unwrap();
+    loop {
+        std::thread::park();
+    }
+}
+
+struct Cluster {
+    ports: Ports,
+    dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    fn start(&self, id: u64) -> Process {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command
+            .args(["--exact", "leader_kills::node", "--ignored", "--nocapture"])
+            .env(NODE, format!("{id}\n{}\n{}", self.ports.base, self.dir.path().display()));
+        let log = self.dir.path().join(format!("{id}.log"));
+        Process::start(&format!("node {id}"), command, &log).unwrap()
+    }
+
+    /// Connects a client whose stale reads go to node `id` first.
+    fn client(&self, id: u64) -> Client {
+        let address = format!("127.0.0.1:{}", self.ports.peer(id));
+        Client::builder([address]).timeout(2 * SOON).connect().wait().unwrap()
+    }
+
+    /// Waits until each replica has applied `total` commands, and checks that none was out of place.
+    fn check_replicas(&self, total: u64) {
+        for id in 1..=3 {
+            let counts =
+                wait::until(&format!("{total} commands on node {id}"), SOON, || {
+                    match read(&self.client(id), Consistency::Stale) {
+                        (node, counts) if node == id && counts[0] >= total => Ok(counts),
+                        other => Err(format!("{other:?}")),
+                    }
+                });
+            assert_eq!(counts, [total, 0], "applied and misplaced commands on node {id}");
+        }
+    }
+}
+
+/// Returns the node that answered, and its counts.
+fn read(client: &Client, consistency: Consistency) -> (u64, [u64; 2]) {
+    let mut reply = client.query(SHARD, "", consistency).wait().unwrap();
+    (reply.get_u64(), [reply.get_u64(), reply.get_u64()])
+}
+
+fn send(producer: &mut Producer, numbers: Range<u64>) {
+    numbers.for_each(|number| producer.blocking_send(number.to_le_bytes()).unwrap());
+}
+
+/// `CORACLE_COMMANDS` sets the number of commands.
+#[test]
+fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
+    let total = wait::from_env("CORACLE_COMMANDS", 120_000);
+    let round = total / (KILLS + 1);
+    assert!(round >= 4 * IN_FLIGHT, "too few commands to fill the window between the kills");
+    let cluster = Cluster { ports: Ports::reserve(), dir: tempfile::tempdir().unwrap() };
+    let mut nodes = [1, 2, 3].map(|id| Some(cluster.start(id)));
+    let client = cluster.client(1);
+    let mut producer = client.producer(SHARD).max_in_flight(IN_FLIGHT as usize);
+    // A node that missed the founding of the cluster votes only after it has caught up.
+    send(&mut producer, 0..1);
+    cluster.check_replicas(1);
+
+    let mut sent = 1;
+    for kill_at in (1..=KILLS).map(|kill| kill * round) {
+        send(&mut producer, sent..kill_at - IN_FLIGHT);
+        let (leader, _) = read(&client, Consistency::Linearizable);
+        send(&mut producer, kill_at - IN_FLIGHT..kill_at);
+        // On a busy machine this thread can be so slow that everything is acknowledged already.
+        sent = kill_at;
+        while producer.acknowledged() == sent {
+            send(&mut producer, sent..sent + 1);
+            sent += 1;
+        }
+        let node = &mut nodes[leader as usize - 1];
+        node.take().unwrap().kill();
+        println!("killed node {leader}, {} commands in flight", sent - producer.acknowledged());
+        // More than a window, so the other two nodes have to commit some of these.
+        send(&mut producer, sent..kill_at + 2 * IN_FLIGHT);
+        sent = kill_at + 2 * IN_FLIGHT;
+        *node = Some(cluster.start(leader));
+    }
+    send(&mut producer, sent..total);
+    producer.blocking_flush().unwrap();
+    assert_eq!(producer.acknowledged(), total);
+    assert_eq!(read(&client, Consistency::Linearizable).1, [total, 0]);
+    cluster.check_replicas(total);
+}
