@@ -1,19 +1,22 @@
 //! The client for other processes: routing, retries, limits, and what its errors promise.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::sessions::{Entry, SessionLimits};
+use coracle::sessions::{Entry, SessionLimits, SessionReply};
 use coracle::{
     Apply, Client, ClientError, ClusterIdentity, ClusterPhase, ClusterUuid, Consistency, CoreId,
     LocalCluster, LocalClusterConfig, LogIndex, MemberRecord, Node, NodeId, PAYLOAD_BYTES_MAX,
     Sessions, ShardId, StateMachine, Term,
 };
+use coracle_engine::session::OrderedEntry;
 use coracle_engine::wire::MemberList;
-use coracle_engine::wire::client::{Cause, Description, Request, Response};
+use coracle_engine::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, Request, Response,
+};
 use tempfile::TempDir;
 
 use crate::counter::{self, Counter};
@@ -192,6 +195,16 @@ fn scripted_as(
     script: Vec<Option<Response>>,
     identity: fn(usize) -> ClusterIdentity,
 ) -> (Client, mpsc::Receiver<Bytes>) {
+    let (address, payloads) = scripted_node(script.into_iter(), identity, false);
+    (impatient(&address.to_string()), payloads)
+}
+
+/// Starts the node of [`scripted_as`]. It takes ordered entries if it `is_upgraded`.
+fn scripted_node(
+    mut script: impl Iterator<Item = Option<Response>> + Send + 'static,
+    identity: fn(usize) -> ClusterIdentity,
+    is_upgraded: bool,
+) -> (SocketAddr, mpsc::Receiver<Bytes>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let records =
@@ -207,19 +220,22 @@ fn scripted_as(
         }))
     };
     let (seen, payloads) = mpsc::channel();
-    let mut script = script.into_iter();
     std::thread::spawn(move || {
         'accept: for (connection, mut stream) in listener.incoming().flatten().enumerate() {
             let (mut received, mut buffer) = (BytesMut::new(), [0; 1024]);
             while let Ok(count @ 1..) = stream.read(&mut buffer) {
                 received.put_slice(&buffer[..count]);
-                while let Some((id, request)) = Request::decode(&mut received).unwrap() {
-                    let mut response = Some(description(connection));
-                    if let Request::Propose(_, payload) = request {
-                        drop(seen.send(payload));
-                        response = script.next().unwrap_or(failed(Cause::Overloaded));
-                    }
-                    let Some(response) = response else { continue 'accept };
+                while let Some((id, request)) = AnyRequest::decode(&mut received).unwrap() {
+                    let response = match request {
+                        AnyRequest::Basic(Request::Propose(_, payload)) => {
+                            drop(seen.send(payload));
+                            let response = script.next().unwrap_or(failed(Cause::Overloaded));
+                            let Some(response) = response else { continue 'accept };
+                            AnyResponse::Basic(response)
+                        }
+                        AnyRequest::IsUpgraded if is_upgraded => AnyResponse::upgraded(true),
+                        _ => AnyResponse::Basic(description(connection)),
+                    };
                     let mut out = BytesMut::new();
                     response.encode(id, &mut out);
                     drop(stream.write_all(&out));
@@ -227,7 +243,7 @@ fn scripted_as(
             }
         }
     });
-    (impatient(&address.to_string()), payloads)
+    (address, payloads)
 }
 
 fn failed(cause: Cause) -> Option<Response> {
@@ -274,6 +290,53 @@ fn a_refusal_after_a_lost_response_leaves_the_outcome_unknown() {
     assert!(error.outcome_is_unknown(), "{error}");
     let copies: Vec<_> = payloads.try_iter().skip(1).collect();
     assert!(copies.len() > 1 && copies.iter().all(|copy| *copy == copies[0]), "{copies:?}");
+}
+
+fn session_reply(reply: SessionReply) -> Option<Response> {
+    let mut encoded = BytesMut::new();
+    reply.encode(&mut encoded);
+    Some(Response::Committed(Term(1), LogIndex(2), encoded.freeze()))
+}
+
+fn applied() -> Option<Response> {
+    session_reply(SessionReply::Applied(Bytes::new()))
+}
+
+/// Makes three calls of `propose_once`, of which `script` refuses only the second for good. Returns the number of each
+/// request that was sent, and the oldest unfinished number that it carried.
+fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
+    let (release, responses) = mpsc::channel();
+    let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
+    let (address, payloads) = scripted_node(responses.into_iter(), identity, true);
+    let client = Client::builder([address]).timeout(SOON).connect().wait().unwrap();
+    // The session opens only after all calls are queued, so they are in flight together.
+    let calls = ["a", "b", "c"].map(|payload| client.propose_once(SHARD, payload));
+    [opened()].into_iter().chain(script).for_each(|response| release.send(response).unwrap());
+    drop(release);
+    assert_eq!(calls.map(|call| call.wait().err()), [None, Some(ClientError::NoSpace), None]);
+    let numbers = |payload| match OrderedEntry::decode(&payload) {
+        Ok(OrderedEntry::Request { request, first, .. }) => (request.0, first.0),
+        other => panic!("{other:?}"),
+    };
+    payloads.try_iter().skip(1).map(numbers).collect()
+}
+
+/// When the first call is applied at last, the refused one leaves the queue with it, although it was not sent again.
+#[test]
+fn sending_continues_after_a_refused_call_that_was_not_sent_again() {
+    let overloaded = || failed(Cause::Overloaded);
+    let script = vec![overloaded(), failed(Cause::NoSpace), overloaded(), applied(), applied()];
+    assert_eq!(requests_around_a_refusal(script).last().unwrap().0, 3);
+}
+
+/// The session would take the third call for a gap until it says that the second one is finished.
+#[test]
+fn the_successor_of_a_refused_call_waits_for_the_calls_before_it() {
+    let (overloaded, gap) = (|| failed(Cause::Overloaded), session_reply(SessionReply::WindowFull));
+    let script =
+        vec![overloaded(), failed(Cause::NoSpace), gap, overloaded(), applied(), applied()];
+    let sent = requests_around_a_refusal(script);
+    assert_eq!(sent, [(1, 1), (2, 1), (3, 1), (1, 1), (1, 1), (3, 3)]);
 }
 
 /// An attempt to connect that was under way outlived its client.
