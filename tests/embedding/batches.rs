@@ -1,13 +1,15 @@
 //! Batches on the handle of a node.
 
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use coracle::{
     Apply, ApplyRun, Batch, BatchError, CommittedBatch, Config, Consistency, LocalClusterConfig,
     MemoryLimit, Node, ProposeError, Replies, Sessions, ShardId, StateMachine,
 };
 
+use crate::client::{Fixture, plain};
 use crate::support::wait;
 
 const SHARD: ShardId = ShardId(0);
@@ -87,6 +89,66 @@ fn the_memory_limit_refuses_a_whole_batch() {
     assert_eq!(refused, Err(BatchError::Failed(ProposeError::OUT_OF_MEMORY)));
     assert_eq!(read(&node).len(), 1000);
     node.stop();
+}
+
+#[test]
+fn overload_refuses_whole_batches() {
+    /// Keeps the first byte of each command. An empty one blocks the core from one meeting at the barrier to the next.
+    struct Gate(Arc<Barrier>, Vec<u8>);
+
+    impl StateMachine for Gate {
+        fn apply(&mut self, entry: Apply<'_>, _: &mut BytesMut) {
+            if entry.payload.is_empty() {
+                self.0.wait();
+                self.0.wait();
+            }
+            self.1.extend(entry.payload.first());
+        }
+
+        fn query(&self, _: &Bytes, reply: &mut BytesMut) {
+            reply.extend_from_slice(&self.1);
+        }
+    }
+
+    let (dir, barrier) = (tempfile::tempdir().unwrap(), Arc::new(Barrier::new(2)));
+    let gate = barrier.clone();
+    let node = Node::builder(single(&dir), move |_| Box::new(Gate(gate.clone(), Vec::new())));
+    let node = node.start().unwrap();
+    read(&node);
+    let blocking = node.handle().propose(SHARD, "");
+    barrier.wait();
+    // These reach the shard in one turn. Its limit of 64 MiB of uncommitted entries falls inside the 17th batch.
+    let batch = |number| std::iter::repeat_n(vec![number; 1_000_000], 4).collect();
+    let pending: Vec<_> = (0..18).map(|it| node.handle().propose_batch(SHARD, batch(it))).collect();
+    barrier.wait();
+    blocking.wait().unwrap();
+    let mut accepted = Vec::new();
+    for (number, pending) in (0..).zip(pending) {
+        match pending.wait() {
+            Ok(_) => accepted.extend([number; 4]),
+            Err(BatchError::Failed(ProposeError::Overloaded(_))) => {}
+            Err(error) => panic!("batch {number}: {error}"),
+        }
+    }
+    assert!((1..18).contains(&(accepted.len() / 4)), "{accepted:?}");
+    assert_eq!(read(&node), accepted);
+    propose(&node, &["a", "b"], Replies::None).unwrap();
+    node.stop();
+}
+
+#[test]
+fn a_follower_refuses_a_batch_and_names_the_leader() {
+    let Fixture { client, cluster, .. } = &Fixture::start(3, plain);
+    let nodes = cluster.handles();
+    wait::until("a follower that knows the leader", BOUND, || {
+        let leads = |at: &usize| nodes[*at].shard_status(SHARD).wait().is_ok();
+        let at = (0..3).find(leads).ok_or("no leader")?;
+        let batch = ["a", "b"].into_iter().collect();
+        let outcome = nodes[(at + 1) % 3].propose_batch(SHARD, batch).wait();
+        let refusal = ProposeError::NotLeader { shard: SHARD, leader: Some(nodes[at].id()) };
+        (outcome == Err(BatchError::Failed(refusal))).then_some(()).ok_or(format!("{outcome:?}"))
+    });
+    assert_eq!(client.propose(SHARD, "").wait().unwrap().reply.get_u64(), 1);
 }
 
 #[test]
