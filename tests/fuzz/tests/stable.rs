@@ -94,6 +94,7 @@ each!(
     snapshot,
     frames,
     bundles,
+    client_messages,
     hello,
     manifest,
     transfer,

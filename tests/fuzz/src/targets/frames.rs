@@ -100,9 +100,14 @@ fn run(data: &[u8]) {
 }
 
 /// Makes the checksums of all frames in a row right.
-pub(super) fn mend(mut data: &mut [u8]) {
+pub(super) fn mend(data: &mut [u8]) {
+    mend_with_length_at(12, data);
+}
+
+/// Like [`mend`], for headers that have the length of the body at this offset.
+pub(super) fn mend_with_length_at(offset: usize, mut data: &mut [u8]) {
     while data.len() >= HEADER_BYTES {
-        let length = u32_at(data, 12).map_or(0, |length| length as usize);
+        let length = u32_at(data, offset).map_or(0, |length| length as usize);
         let end = HEADER_BYTES.saturating_add(length).min(data.len());
         let (frame, rest) = data.split_at_mut(end);
         let body = crc32fast::hash(&frame[HEADER_BYTES..]);
@@ -128,7 +133,7 @@ pub(super) fn hello() -> Hello {
 }
 
 /// An address book.
-fn members() -> MemberList {
+pub(super) fn members() -> MemberList {
     let record = |id, host| MemberRecord::new(NodeId(id), (host, 7001), (host, 8001));
     let records = vec![
         MemberRecord { version: 3, incarnation: Some(77), ..record(1, "10.0.0.1") },

@@ -1,6 +1,7 @@
 //! The targets, one file each.
 
 mod bundles;
+mod client_messages;
 mod commands;
 mod config;
 mod echo;
@@ -30,6 +31,7 @@ pub const TARGETS: &[Target] = &[
     snapshot::TARGET,
     frames::TARGET,
     bundles::TARGET,
+    client_messages::TARGET,
     hello::TARGET,
     manifest::TARGET,
     transfer::TARGET,

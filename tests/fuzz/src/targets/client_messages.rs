@@ -1,0 +1,114 @@
+//! Requests and responses of the client protocol, including batches: any bytes in any pieces.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
+use coracle_engine::wire::client::{
+    AnyRequest, AnyResponse, Cause, Description, InvalidMessage, Request, Response,
+};
+use coracle_engine::{Batch, CommittedBatch, CoreId, LogIndex, NodeId, Replies, ShardId, Term};
+
+use super::{frames, steps};
+use crate::{Memory, Seed, Target};
+
+pub(super) const TARGET: Target = Target {
+    name: "client_messages",
+    run,
+    mend: Some(|data| frames::mend_with_length_at(4, data)),
+    seeds,
+    memory: Memory {
+        constant: REMOTE_REPLY_BYTES_MAX + (64 << 10),
+        factor: 64,
+        reason: "a valid header reserves room for its body, up to the largest reply; messages are decoded twice \
+                 and encoded again",
+    },
+};
+
+type Decode<T> = fn(&mut BytesMut) -> Result<Option<(u64, T)>, InvalidMessage>;
+
+/// Decodes all messages of `stream`, which arrives in pieces of these sizes.
+fn decode_all<T>(
+    decode: Decode<T>,
+    mut stream: &[u8],
+    mut steps: impl Iterator<Item = usize>,
+) -> (Vec<(u64, T)>, Option<InvalidMessage>) {
+    let (mut messages, mut received) = (Vec::new(), BytesMut::new());
+    loop {
+        match decode(&mut received) {
+            Err(error) => return (messages, Some(error)),
+            Ok(Some(message)) => messages.push(message),
+            Ok(None) if stream.is_empty() => return (messages, None),
+            Ok(None) => {
+                let (now, later) = stream.split_at(steps.next().unwrap_or(1).min(stream.len()));
+                received.extend_from_slice(now);
+                stream = later;
+            }
+        }
+    }
+}
+
+fn check<T: Debug + PartialEq>(data: &[u8], decode: Decode<T>, encode: fn(&T, u64, &mut BytesMut)) {
+    let whole = decode_all(decode, data, std::iter::repeat(data.len()));
+    assert_eq!(decode_all(decode, data, steps(data)), whole, "pieces change nothing");
+    let mut encoded = BytesMut::new();
+    whole.0.iter().for_each(|(id, message)| encode(message, *id, &mut encoded));
+    assert!(data.starts_with(&encoded), "every message can be written in one way only");
+}
+
+fn run(data: &[u8]) {
+    check(data, AnyRequest::decode, AnyRequest::encode);
+    check(data, AnyResponse::decode, AnyResponse::encode);
+}
+
+fn requests() -> Vec<(&'static str, AnyRequest)> {
+    let (shard, payload) = (ShardId(3), || Bytes::from_static(b"hello"));
+    let batch = ["one", "", "three"].into_iter().collect::<Batch>().with_replies(Replies::Last);
+    let staleness = Some(Duration::from_millis(5));
+    vec![
+        ("describe", AnyRequest::Basic(Request::Describe)),
+        ("is-upgraded", AnyRequest::IsUpgraded),
+        ("propose", AnyRequest::Basic(Request::Propose(shard, payload()))),
+        ("query", AnyRequest::Basic(Request::Query(shard, payload()))),
+        ("query-replica", AnyRequest::Basic(Request::QueryReplica(shard, payload(), staleness))),
+        ("batch", AnyRequest::Batch(shard, batch.seal().expect("it is small"))),
+    ]
+}
+
+fn responses() -> Vec<(&'static str, AnyResponse)> {
+    let (term, index, text) = (Term(7), LogIndex(11), || "why".to_owned());
+    let description = Description {
+        node: NodeId(3),
+        core: CoreId(1),
+        cores: 2,
+        shards: 16,
+        election_timeout: Duration::from_secs(1),
+        members: frames::members(),
+    };
+    let failed =
+        Response::Failed { cause: Cause::Elsewhere, leader: Some(NodeId(2)), text: text() };
+    let applied = CommittedBatch::new(term, index, 3, ["one", "", "three"].into_iter().collect());
+    vec![
+        ("description", AnyResponse::Basic(Response::Description(Box::new(description)))),
+        ("committed", AnyResponse::Basic(Response::Committed(term, index, "reply".into()))),
+        ("answer", AnyResponse::Basic(Response::Answer("reply".into()))),
+        ("failed", AnyResponse::Basic(failed)),
+        ("batch-committed", AnyResponse::Committed(applied.clone())),
+        ("batch-interrupted", AnyResponse::Interrupted(applied, Cause::OutcomeUnknown, text())),
+        ("batch-dropped", AnyResponse::Dropped(1, text())),
+    ]
+}
+
+fn seeds() -> Vec<Seed> {
+    let (mut seeds, mut out) = (Vec::new(), BytesMut::new());
+    for (name, request) in requests() {
+        request.encode(request.id(7), &mut out);
+        seeds.push(Seed::new(name, out.split()));
+    }
+    for (name, response) in responses() {
+        response.encode(7, &mut out);
+        seeds.push(Seed::new(name, out.split()));
+    }
+    seeds
+}
