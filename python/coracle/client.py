@@ -63,7 +63,7 @@ class Client(_BaseClient):
 
     def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
         """Apply commands in order, each at most once, and return their replies if `replies` is true."""
-        return self._client.propose_batch(shard, list(commands), self._sessions, replies).wait()
+        return self._client.propose_batch(shard, _native.Commands(list(commands), self._sessions, replies)).wait()
 
     def producer(self, shard: int, *, max_in_flight: int = 65536) -> Producer:
         """Create a producer, whose commands are applied exactly once and in order. It needs sessions."""
@@ -90,7 +90,8 @@ class AsyncClient(_BaseClient):
 
     async def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
         """As `Client.propose_batch`."""
-        return await result(self._client.propose_batch(shard, list(commands), self._sessions, replies))
+        batch = _native.Commands(list(commands), self._sessions, replies)
+        return await result(self._client.propose_batch(shard, batch))
 
     def producer(self, shard: int, *, max_in_flight: int = 65536) -> AsyncProducer:
         """As `Client.producer`."""

@@ -16,6 +16,9 @@ class OutOfMemory(Unavailable):
 class OutcomeUnknown(CoracleError):
     """The proposal may or may not be applied. Read before you repeat it."""
 
+    applied: int = 0
+    """After `propose_batch`, the number of commands at the start of the batch that are known to be applied."""
+
 
 class Rejected(CoracleError):
     """`query` raised an exception, or `sessions` is not as on the nodes. Repeating the call does not help."""

@@ -104,7 +104,7 @@ class Node:
 
     def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
         """As `Client.propose_batch`, but raises `Unavailable` unless this node leads the shard."""
-        return self._node.propose_batch(shard, list(commands), self._sessions, replies).wait()
+        return self._node.propose_batch(shard, _native.Commands(list(commands), self._sessions, replies)).wait()
 
     def leader(self, shard: int) -> int | None:
         """The id of the node that leads a shard, as far as this node knows."""

@@ -12,33 +12,66 @@ use pyo3::pybacked::PyBackedBytes;
 use crate::call::{Call, Value};
 use crate::{OutcomeUnknown, Rejected, SESSION_BYTES, raise};
 
-/// Packs commands, as plain entries if the shard has `sessions`.
-pub(crate) fn pack(commands: &[PyBackedBytes], sessions: bool, replies: bool) -> Batch {
-    let plain = |command: &PyBackedBytes| Entry::Plain(command.to_vec().into()).encode();
-    let batch: Batch =
-        if sessions { commands.iter().map(plain).collect() } else { commands.iter().collect() };
-    batch.with_replies(if replies { Replies::All } else { Replies::None })
+/// The commands of a batch, and how to send them.
+#[pyclass(frozen)]
+pub(crate) struct Commands {
+    payloads: Vec<PyBackedBytes>,
+    pub(crate) sessions: bool,
+    replies: bool,
 }
 
-/// Returns true if sessions would take one of the commands for an entry of their own.
-pub(crate) fn looks_like_sessions(commands: &[PyBackedBytes]) -> bool {
-    commands.iter().any(|it| it.first().is_some_and(|byte| SESSION_BYTES.contains(byte)))
+#[pymethods]
+impl Commands {
+    #[new]
+    fn new(payloads: Vec<PyBackedBytes>, sessions: bool, replies: bool) -> Self {
+        Self { payloads, sessions, replies }
+    }
 }
 
-/// Returns the replies, without the status byte of sessions.
-pub(crate) fn unpack<E: std::error::Error>(
-    outcome: Result<CommittedBatch, BatchError<E>>,
-    sessions: bool,
-    raise: impl FnOnce(E) -> PyErr,
-) -> PyResult<Value> {
-    let applied = outcome.map_err(|error| match error {
+impl Commands {
+    /// Returns true if the commands are meant for sessions, or if sessions would take one for an entry of their own.
+    pub(crate) fn involve_sessions(&self) -> bool {
+        let mut first_bytes = self.payloads.iter().filter_map(|payload| payload.first());
+        self.sessions || first_bytes.any(|byte| SESSION_BYTES.contains(byte))
+    }
+
+    /// Passes the commands to `submit` as a batch. The call returns the replies, without the status byte of sessions.
+    pub(crate) fn propose<E: std::error::Error + 'static, F>(
+        &self,
+        raise: fn(E) -> PyErr,
+        submit: impl FnOnce(Batch) -> F,
+    ) -> Call
+    where
+        F: Future<Output = PyResult<Result<CommittedBatch, BatchError<E>>>> + Send + 'static,
+    {
+        let (outcome, header_bytes) = (submit(self.pack()), usize::from(self.sessions));
+        Call::new(async move {
+            let applied = outcome.await?.map_err(|error| raise_batch(error, raise))?;
+            let own = |reply: &[u8]| reply.get(header_bytes..).unwrap_or_default().to_vec();
+            Ok(Value::List(applied.replies.iter().map(own).collect()))
+        })
+    }
+
+    /// Packs the commands, as plain entries if the shard has sessions.
+    fn pack(&self) -> Batch {
+        let plain = |command: &PyBackedBytes| Entry::Plain(command.to_vec().into()).encode();
+        let commands = self.payloads.iter();
+        let batch: Batch =
+            if self.sessions { commands.map(plain).collect() } else { commands.collect() };
+        batch.with_replies(if self.replies { Replies::All } else { Replies::None })
+    }
+}
+
+fn raise_batch<E: std::error::Error>(error: BatchError<E>, raise: fn(E) -> PyErr) -> PyErr {
+    match error {
         BatchError::Failed(cause) => raise(cause),
-        BatchError::Interrupted { .. } => OutcomeUnknown::new_err(error.to_string()),
+        BatchError::Interrupted { .. } => Python::attach(|py| {
+            let exception = OutcomeUnknown::new_err(error.to_string());
+            exception.value(py).setattr("applied", error.applied()).err().unwrap_or(exception)
+        }),
         BatchError::Rejected { .. } => Rejected::new_err(error.to_string()),
         _ => PyValueError::new_err(error.to_string()),
-    })?;
-    let own = |reply: &[u8]| reply.get(usize::from(sessions)..).unwrap_or_default().to_vec();
-    Ok(Value::List(applied.replies.iter().map(own).collect()))
+    }
 }
 
 #[pyclass(frozen)]

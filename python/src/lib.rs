@@ -9,12 +9,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle::tls::Connector;
-use coracle::{ClientBuilder, ClientError, Config, Consistency, NodeHandle, Sessions, ShardId};
+use coracle::{
+    ClientBuilder, ClientError, Config, Consistency, NodeHandle, ProposeError, Sessions, ShardId,
+};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::pybacked::PyBackedBytes;
 use tracing_subscriber::EnvFilter;
 
+use batch::Commands;
 use call::{Call, Notifier, Value};
 use machine::PythonMachine;
 
@@ -38,9 +40,23 @@ fn raise(error: ClientError) -> PyErr {
             "shard {shard} has no sessions: connect with `sessions=False`"
         )),
         ClientError::OutOfMemory => OutOfMemory::new_err(text),
-        _ if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
-        _ if error.is_retryable() => Unavailable::new_err(text),
-        _ => CoracleError::new_err(text),
+        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
+    }
+}
+
+fn raise_local(error: ProposeError) -> PyErr {
+    let text = error.to_string();
+    match error {
+        ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
+        _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
+    }
+}
+
+fn raise_by_outcome(text: String, is_unknown: bool, is_retryable: bool) -> PyErr {
+    match (is_unknown, is_retryable) {
+        (true, _) => OutcomeUnknown::new_err(text),
+        (false, true) => Unavailable::new_err(text),
+        (false, false) => CoracleError::new_err(text),
     }
 }
 
@@ -111,24 +127,17 @@ impl Client {
         })
     }
 
-    fn propose_batch(
-        &self,
-        shard: u32,
-        commands: Vec<PyBackedBytes>,
-        sessions: bool,
-        replies: bool,
-    ) -> Call {
+    fn propose_batch(&self, shard: u32, commands: &Commands) -> Call {
         let (client, shard) = (self.0.clone(), ShardId(shard));
-        let needs_check = sessions || batch::looks_like_sessions(&commands);
-        let batch = batch::pack(&commands, sessions, replies);
-        Call::new(async move {
+        let (sessions, needs_check) = (commands.sessions, commands.involve_sessions());
+        commands.propose(raise, |batch| async move {
             if needs_check
                 && let Some(layers) = client.layers(shard).await.map_err(raise)?
                 && layers.iter().any(|layer| layer.is_sessions()) != sessions
             {
                 return Err(Rejected::new_err(format!("`sessions` is not as on shard {shard}")));
             }
-            batch::unpack(client.propose_batch(shard, batch).await, sessions, raise)
+            Ok(client.propose_batch(shard, batch).await)
         })
     }
 
@@ -217,22 +226,11 @@ impl Node {
         connect(self.handle.client(), timeout)
     }
 
-    fn propose_batch(
-        &self,
-        shard: u32,
-        commands: Vec<PyBackedBytes>,
-        sessions: bool,
-        replies: bool,
-    ) -> Call {
-        let pending =
-            self.handle.propose_batch(ShardId(shard), batch::pack(&commands, sessions, replies));
-        let raise = |error: coracle::ProposeError| match error.to_string() {
-            text if error == coracle::ProposeError::OUT_OF_MEMORY => OutOfMemory::new_err(text),
-            text if error.outcome_is_unknown() => OutcomeUnknown::new_err(text),
-            text if error.is_retryable() => Unavailable::new_err(text),
-            text => CoracleError::new_err(text),
-        };
-        Call::new(async move { batch::unpack(pending.await, sessions, raise) })
+    fn propose_batch(&self, shard: u32, commands: &Commands) -> Call {
+        commands.propose(raise_local, |batch| {
+            let pending = self.handle.propose_batch(ShardId(shard), batch);
+            async { Ok(pending.await) }
+        })
     }
 
     fn snapshot(&self, shard: u32) -> Call {
@@ -277,6 +275,7 @@ impl Drop for Node {
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
+    module.add_class::<Commands>()?;
     module.add_class::<Node>()?;
     module.add_class::<batch::Producer>()?;
     module.add_class::<Notifier>()

@@ -229,3 +229,21 @@ def test_batches_producers_and_proposals_keep_their_order(alone: dict[str, Any])
         producer.flush()
         assert producer.acknowledged == 1
         assert [int(reply) for reply in asyncio.run(produce(node.address))] == list(range(15, 516))
+
+
+def test_an_interrupted_batch_reports_its_applied_commands(alone: dict[str, Any]) -> None:
+    class Fragile(coracle.StateMachine):
+        def apply(self, payload: bytes) -> bytes:
+            return b"%d" % int(payload)
+
+        def query(self, request: bytes) -> bytes:
+            return b""
+
+    with coracle.Node(lambda shard: Fragile(), sessions=False, **alone) as node:
+        client = node.client(timeout=60)
+        for shard, propose_batch in enumerate([client.propose_batch, node.propose_batch]):
+            client.query(shard, b"")  # waits until the node leads
+            with pytest.raises(coracle.OutcomeUnknown, match="ValueError") as raised:
+                propose_batch(shard, [b"1", b"2", b"no number", b"4"], replies=True)
+            assert raised.value.applied == 2
+    assert coracle.OutcomeUnknown("no batch").applied == 0
