@@ -21,9 +21,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::hook::LeaderHook;
+use crate::layers::forward::forward_run;
 use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
-use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
+use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
 /// What parts begin with.
 const MARK: u8 = 0xc0;
@@ -158,13 +159,18 @@ impl<M: StateMachine> LongEntries<M> {
     pub fn machine(&self) -> &M {
         &self.machine
     }
+
+    /// Drops the parts of a payload that was begun before `term`, and so can never be completed.
+    fn drop_parts_before(&mut self, term: Term) {
+        if !self.gathered.parts.is_empty() && self.gathered.term < term {
+            self.gathered = Gathered::default();
+        }
+    }
 }
 
 impl<M: StateMachine> StateMachine for LongEntries<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        if !self.gathered.parts.is_empty() && self.gathered.term < entry.term {
-            self.gathered = Gathered::default();
-        }
+        self.drop_parts_before(entry.term);
         if !Part::is_one(entry.payload) {
             return self.machine.apply(entry, reply);
         }
@@ -176,6 +182,15 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
             }
             Err(Missing) if is_last => reply.put_slice(INCOMPLETE),
             Ok(None) | Err(Missing) => {}
+        }
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        let first = run.next_index();
+        let header_bytes = |entry: &[u8]| (!Part::is_one(entry)).then_some(0);
+        forward_run(self, |this| &mut this.machine, header_bytes, run, scratch);
+        if run.next_index() > first {
+            self.drop_parts_before(run.term());
         }
     }
 

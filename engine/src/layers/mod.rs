@@ -11,6 +11,7 @@
 
 pub(crate) mod detect;
 pub(crate) mod fields;
+mod forward;
 pub mod long;
 mod map;
 pub mod register;

@@ -10,9 +10,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::hook::LeaderHook;
+use crate::layers::forward::forward_run;
 use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
 use crate::limits::PAYLOAD_BYTES_MAX;
-use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 const MARK: u8 = 0xc1;
 
@@ -95,6 +96,11 @@ impl<M: StateMachine> StateMachine for Register<M> {
             self.content = Content { version: version + 1, value: Bytes::copy_from_slice(&value) };
         }
         reply.put_u8(is_expected.into());
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        let header_bytes = |entry: &[u8]| (entry.first() != Some(&MARK)).then_some(0);
+        forward_run(self, |this| &mut this.machine, header_bytes, run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {

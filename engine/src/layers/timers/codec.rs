@@ -59,6 +59,9 @@ pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 /// The same for a timer that fired.
 pub(crate) const FIRED_BYTE: u8 = VERSION | status::FIRED;
 
+/// The first byte of a plain entry.
+pub(crate) const PLAIN_BYTE: u8 = VERSION | kind::PLAIN;
+
 /// One entry of the log, as [`Timers`](super::Timers) takes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
@@ -101,7 +104,7 @@ impl Entry {
         match self {
             Self::Plain(payload) => {
                 out.reserve(1 + payload.len());
-                out.put_u8(VERSION | kind::PLAIN);
+                out.put_u8(PLAIN_BYTE);
                 out.put_slice(payload);
             }
             Self::Set { at_ms, payload } => {

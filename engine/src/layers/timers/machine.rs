@@ -3,13 +3,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, TimerReply};
+use crate::layers::forward::forward_run;
+use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, PLAIN_BYTE, TimerReply};
 use crate::layers::timers::image::{TimerParse, TimerRecords};
 use crate::layers::timers::table::{Refused, Table, Unfired};
 use crate::layers::timers::{TimerId, TimerLimits};
 use crate::layers::{Layers, pass};
 use crate::limits::TIMERS_FIRED_PER_CALL;
-use crate::{Apply, Restore, SnapshotError, SnapshotStream, StateMachine};
+use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
 /// Gives a state machine timers; see the [module](super).
 ///
@@ -113,6 +114,15 @@ impl<M: StateMachine> StateMachine for Timers<M> {
                 TimerReply::Malformed.encode(reply);
             }
         }
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        let takes_bare = self.layers.takes_bare();
+        let header_bytes = |entry: &[u8]| match entry.first() {
+            Some(&PLAIN_BYTE) => Some(1),
+            _ => (takes_bare && !Entry::is_one(entry)).then_some(0),
+        };
+        forward_run(self, |this| &mut this.machine, header_bytes, run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
