@@ -1,4 +1,4 @@
-//! The headers of a transfer of snapshots from outside: golden bytes.
+//! Golden-byte tests of the snapshot transfer headers.
 
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, missing_docs)]
@@ -21,8 +21,8 @@ fn answer(part: Part, body: &'static [u8]) -> Answer {
     Answer::with_body(part, &Bytes::from_static(body), crc32fast::hash(body))
 }
 
-/// The format is what `testdata/transfer/v1.txt` says. A change of the file without a new version number
-/// cuts off every node that runs the old program.
+/// The format must match `testdata/transfer/v1.txt`. Changing that file without a new version
+/// number breaks compatibility with every node that runs an older release.
 #[test]
 fn the_format_is_the_documented_one() {
     let requests = [

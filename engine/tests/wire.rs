@@ -1,4 +1,5 @@
-//! The peer frame codec from outside: round trips in any pieces, damage, rubbish, and golden bytes.
+//! Black-box tests of the peer frame codec: round trips with arbitrary fragmentation, corruption,
+//! garbage input and golden bytes.
 
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, missing_docs)]
@@ -60,7 +61,7 @@ fn bytes_of(frames: &[Frame]) -> Vec<u8> {
     encode(frames).concat()
 }
 
-/// Decodes all frames in `bytes`, which arrive in steps of these sizes, over and over.
+/// Decodes all frames in `bytes`, feeding them in pieces whose sizes cycle through `steps`.
 fn decode(bytes: &[u8], steps: &[usize]) -> Result<Vec<Frame>, WireError> {
     let mut decoder = FrameDecoder::new();
     let mut received = BytesMut::new();
@@ -252,7 +253,7 @@ proptest! {
         prop_assert!(bytes.len() < HEADER_BYTES || found.is_err());
     }
 
-    /// The header is right and so are both checksums: only the body decides.
+    /// The header and both checksums are valid, so only the body can be rejected.
     #[test]
     fn rubbish_in_a_sealed_frame_never_panics(
         kind in prop_oneof![1..=6_u8, 16..=31_u8],
@@ -284,7 +285,7 @@ proptest! {
     }
 }
 
-/// A frame of any body with a right header.
+/// Wraps an arbitrary body in a valid frame header.
 fn sealed(kind: u8, shard: u32, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0xC0, 0xAC, VERSION, kind, 0, 0, 0, 0];
     bytes.extend(shard.to_le_bytes());
@@ -384,7 +385,7 @@ fn a_table_that_promises_more_than_the_frame_has_is_refused() {
     body.extend(0_u32.to_le_bytes());
     let found = decode(&sealed(20, 0, &body), &[1000]);
     assert!(matches!(found, Err(WireError::Malformed { .. })), "{found:?}");
-    // Indexes that overflow: the place before is the last there is.
+    // The entry's index overflows, because the previous index is the maximum.
     body[8..16].copy_from_slice(&u64::MAX.to_le_bytes());
     body[32..36].copy_from_slice(&1_u32.to_le_bytes());
     body.extend([0; 16]);
@@ -588,7 +589,7 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
     ]
 }
 
-/// Flags and number of the cluster, in front of an address book.
+/// Size of the cluster's flags and UUID, which precede the member table.
 const IDENTITY_BYTES: usize = 17;
 
 fn book(records: &[MemberRecord]) -> Frame {
@@ -629,7 +630,7 @@ fn an_address_book_that_is_none_is_refused() {
     assert!(matches!(decode(&on_a_shard, &[1000]), Err(WireError::Malformed { .. })));
 }
 
-/// The largest book that can be fits a frame, and one that is larger is refused.
+/// The largest valid member table fits in a frame, and a larger one is rejected.
 #[test]
 fn the_largest_address_book_fits_a_frame() {
     let host = "h".repeat(HOST_BYTES_MAX);
@@ -647,8 +648,8 @@ fn the_largest_address_book_fits_a_frame() {
     assert!(matches!(refused, Err(EncodeError::TooLong { kind: 6, .. })), "{refused:?}");
 }
 
-/// The formats are what the files in `testdata/wire` say. A change of a file without a new version number cuts
-/// off every node that runs the old program.
+/// The formats must match the files in `testdata/wire`. Changing a file without a new version
+/// number breaks compatibility with every node that runs an older release.
 #[test]
 fn the_formats_are_the_documented_ones() {
     for version in VERSION_MIN..=VERSION {
@@ -656,7 +657,7 @@ fn the_formats_are_the_documented_ones() {
     }
 }
 
-/// What a frame says to a peer that speaks `version`.
+/// Returns the frame as a peer of protocol `version` would decode it.
 fn as_said_in(version: u8, frame: Frame) -> Frame {
     let hello = |hello: Hello| match version {
         5 => Hello { identity: None, protocol: 5, ..hello },
@@ -732,8 +733,8 @@ fn heartbeats_carry_the_memory_room_from_version_7_on() {
     }
 }
 
-/// A term at the end of its range would overflow at the next election: one such message from a broken
-/// peer would stop the shard for good.
+/// The maximum term would overflow at the next election, so one such message from a faulty peer
+/// would stop the shard permanently.
 #[test]
 fn a_term_beyond_all_that_can_be_is_refused() {
     for (term, accepted) in [(TERM_MAX, true), (TERM_MAX + 1, false), (u64::MAX, false)] {

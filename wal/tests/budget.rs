@@ -1,4 +1,4 @@
-//! What a log does at its budget, one scenario per test.
+//! Tests of a log at the limit of its budget, one scenario per test.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -21,7 +21,8 @@ fn payload(number: u8) -> Vec<u8> {
     vec![number; 3000]
 }
 
-/// Appends until the log refuses; returns how many records it took, and the end of the last.
+/// Appends until the log rejects a record. Returns the number of accepted records and the end of
+/// the last one.
 fn fill(rig: &mut Rig) -> (usize, Lsn) {
     let mut last = Lsn(0);
     for count in 0..10_000 {
@@ -50,7 +51,7 @@ fn a_used_up_budget_is_as_a_full_disk_and_a_trim_helps() {
         assert!(rig.wal.disk_bytes() <= 6 * SEGMENT_BYTES);
         assert!(disk.used() <= 6 * SEGMENT_BYTES);
         assert_eq!(disk.used(), rig.wal.disk_bytes());
-        // Trying again does not help, giving up does.
+        // Retrying does not help, but trimming does.
         rig.wal.retry_space();
         rig.driver.pump();
         assert_eq!(rig.append(&payload(0)), Err(AppendError::NoSpace));
@@ -68,7 +69,7 @@ fn small_trims_help_too() {
     for round in 0..2000 {
         match rig.append(&payload(round as u8)) {
             Ok(lsn) => ends.push(lsn),
-            // Just enough to give one segment up.
+            // Trim just enough to free one segment.
             Err(_) => {
                 let oldest = rig.wal.segments()[0];
                 let at = ends.partition_point(|lsn| *lsn <= oldest.end);
@@ -83,7 +84,7 @@ fn small_trims_help_too() {
 
 #[test]
 fn what_was_accepted_is_durable_whatever_the_driver_does() {
-    // The budget is known when a segment is promised, not only when it is made.
+    // The budget is checked when a segment is promised, not only when it is created.
     let mut rig = Rig::open_with(&MemDisk::new(), budget(4)).unwrap();
     let mut last = Lsn(0);
     while let Ok(lsn) = rig.append(&payload(1)) {
@@ -129,7 +130,7 @@ fn a_smaller_budget_after_a_restart_removes_spares_and_then_segments() {
     assert_eq!(disk.used(), rig.wal.disk_bytes());
 }
 
-/// However far a log is beyond its budget: it takes the records by which its owner gives up more.
+/// However far a log is over its budget, it accepts the records that let its owner trim more.
 #[test]
 fn each_segment_that_goes_may_be_replaced_beyond_the_budget() {
     for archive in [false, true] {
@@ -195,7 +196,7 @@ fn spares_stay_until_the_owner_does_without_them_and_a_few_for_ever() {
     rig.driver.pump();
     assert_eq!(rig.wal.stats().spares, spares - 1, "what was asked for, once");
 
-    // They are taken first when the log grows.
+    // Spares are used first when the log grows.
     let filled = rig.wal.stats().segments_filled;
     for number in 0..60 {
         rig.commit(&payload(number));
@@ -209,8 +210,8 @@ fn spares_stay_until_the_owner_does_without_them_and_a_few_for_ever() {
     assert_eq!(disk.used(), rig.wal.disk_bytes());
 }
 
-/// Spares of the size before were taken for segments of the new size, whose header then spoke of more
-/// bytes than there were: after a crash they were unreadable.
+/// If a spare of the old size were reused for a larger segment, its header would claim more bytes
+/// than the file has, and the segment would be unreadable after a crash.
 #[test]
 fn segments_of_another_size_are_not_reused() {
     let disk = MemDisk::new();
@@ -237,8 +238,8 @@ fn segments_of_another_size_are_not_reused() {
     assert_eq!(disk.used(), rig.wal.disk_bytes());
 }
 
-/// The budget has room for small segments that are given up one at a time, but not for a large new one;
-/// then the next mark has no place. The segment it needs is made all the same.
+/// The budget fits the small segments, which are trimmed one at a time, but not a new large one, so
+/// the next mark has no room. The segment that it needs is created anyway.
 #[test]
 fn a_mark_finds_room_beyond_the_budget() {
     let disk = MemDisk::new();
@@ -309,7 +310,8 @@ fn archived_segments_are_kept_and_ignored() {
     assert_eq!(names().len() as u64, archived);
 }
 
-/// Batches wait for a segment that a full disk refuses; the trim that would give the room came behind them.
+/// Batches wait for a segment that a full disk rejects, and the trim that would free the space
+/// comes after them.
 #[test]
 fn a_trim_helps_batches_that_wait_for_a_segment() {
     let disk = MemDisk::new();
@@ -319,7 +321,7 @@ fn a_trim_helps_batches_that_wait_for_a_segment() {
     }
     let durable = rig.wal.durable();
     disk.set_capacity(Some(disk.used()));
-    // More than the segments take that are ready, before the driver learns that there is no room.
+    // Append more than the ready segments hold, before the driver notices that the disk is full.
     let mut last = Lsn(0);
     for _ in 0..60 {
         last = rig.append(&payload(7)).unwrap();

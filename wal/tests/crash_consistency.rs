@@ -1,9 +1,10 @@
-//! Random appends, completions, trims, crashes and restarts, against a plain model of what a log promises.
+//! Runs random appends, completions, trims, crashes and restarts against a simple model of the
+//! log's guarantees.
 //!
-//! After any restart, what is recovered is a stretch of what was appended, in order: it begins no later
-//! than the oldest record that was not given up, ends no earlier than the last that was acknowledged,
-//! ends between groups, and contains nothing else. A crash keeps, loses or tears (at 512 bytes) any
-//! subset of the unsynced writes and any subset of the unsynced names.
+//! After any restart, the recovered records are a contiguous range of the appended ones, in order,
+//! and nothing else. The range starts no later than the oldest untrimmed record, ends no earlier
+//! than the last acknowledged one, and ends on a group boundary. A crash keeps, loses or tears (at
+//! 512-byte boundaries) any subset of the unsynced writes and any subset of the unsynced names.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -15,25 +16,25 @@ use proptest::prelude::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Appends a group of so many records of so many bytes.
+    /// Appends a group of `records` records of about `len` bytes each.
     Append { records: usize, len: usize },
     /// Lets the driver run.
     Pump,
     /// Completes one of the waiting operations, then lets the driver run.
     Complete(usize),
-    /// Gives up so many percent of the records.
+    /// Trims this percentage of the records.
     Trim(usize),
     /// The process dies and starts again; the page cache survives.
     Restart,
     /// Power is cut; this seed decides what survives.
     Crash(u64),
-    /// Power is cut so many completions into an opening.
+    /// Cuts the power after `after` completions while the log is being opened.
     CrashWhileOpening { after: usize, seed: u64 },
-    /// All that waits completes.
+    /// Completes all waiting operations.
     Settle,
-    /// Sealed segments get summaries.
+    /// Summarizes the sealed segments.
     Summarize,
-    /// An orderly end, and a start.
+    /// Closes the log cleanly and reopens it.
     Close,
 }
 
@@ -52,10 +53,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Choices of a crash, from a seed.
+/// Returns a seeded chooser for crash outcomes.
 fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     let mut state = seed | 1;
-    // Some crashes lose all, some nothing, most something.
+    // Some crashes lose everything, some nothing, and most a random part.
     let mood = seed % 8;
     move |below| {
         state ^= state << 13;
@@ -69,12 +70,12 @@ fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     }
 }
 
-/// What was appended since the log began.
+/// All records appended since the log was created.
 #[derive(Default)]
 struct Model {
     records: Vec<Vec<u8>>,
     lsns: Vec<Lsn>,
-    /// Batches that they are in.
+    /// The batch of each record.
     batches: Vec<Lsn>,
     /// Counts of records at which a group ends.
     group_ends: Vec<usize>,
@@ -95,7 +96,7 @@ impl Model {
             .iter()
             .map(|body| Record { stream: 3, kind: 1, head: &body[..4], body: &body[4..] })
             .collect();
-        // Numbers are never used again, so that a record that comes back from the dead is noticed.
+        // Numbers are never reused, so that a lost record that reappears is detected.
         self.next += records as u64;
         if let Ok(coracle_wal::Appended { end: lsn, batch }) = rig.wal.append(&group) {
             self.lsns.extend(std::iter::repeat_n(lsn, records));
@@ -122,7 +123,7 @@ impl Model {
         self.acknowledged = acknowledged;
     }
 
-    /// Checks what was recovered, and goes on from there.
+    /// Checks the recovered records and adopts them as the new state.
     fn check(&mut self, rig: &Rig) {
         let found = rig.payloads();
         let start = match found.first() {
@@ -140,7 +141,7 @@ impl Model {
         assert!(end == 0 || self.group_ends.contains(&end), "a group is torn at {end}");
         self.records.truncate(end);
         self.group_ends.retain(|group_end| *group_end <= end);
-        // What was found is promised from here on, like what was acknowledged.
+        // From now on, recovered records are guaranteed like acknowledged ones.
         self.acknowledged = end;
         self.lsns.truncate(end);
         self.batches.truncate(end);
@@ -178,7 +179,7 @@ fn run(steps: &[Step], options: &Options) {
             }
             Step::Trim(percent) => {
                 if let Some(lsn) = model.lsns.get(model.lsns.len() * percent / 100) {
-                    // The log does not give up what is not durable.
+                    // The log does not trim records that are not durable.
                     model.trimmed = model.trimmed.max((*lsn).min(rig.wal.durable()));
                     rig.wal.trim(*lsn);
                 }
@@ -251,7 +252,8 @@ proptest! {
         run(&steps, &options);
     }
 
-    /// One flipped byte in any batch that a later one vouches for is reported, never cut off.
+    /// A flipped byte in any batch that a later batch records as durable is reported as damage,
+    /// never truncated.
     #[test]
     fn rot_below_the_durable_position_is_never_cut(
         lens in prop::collection::vec(0..9000_usize, 3..40),
@@ -269,7 +271,8 @@ proptest! {
             .into_iter()
             .flat_map(|name| batches(&disk, &name).into_iter().map(move |batch| (name.clone(), batch)))
             .collect();
-        // Each batch was durable before the next was submitted: only the last has no witness.
+        // Each batch was durable before the next was submitted, so all but the last are recorded as
+        // durable.
         let (name, batch) = &all[pick.index(all.len() - 1)];
         disk.corrupt(name, batch.offset + byte.index(batch.bytes as usize) as u64, 1);
         prop_assert!(matches!(Rig::open(&disk), Err(OpenError::Damaged(_))));

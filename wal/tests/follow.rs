@@ -1,4 +1,5 @@
-//! A follower sees exactly what recovery would find after a power cut, at every moment of a log's life.
+//! Checks that, at every moment, a follower sees exactly what recovery would find after a power
+//! failure.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -9,7 +10,7 @@ use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Disk, Options};
 
-/// What a power cut leaves of a disk at least.
+/// The minimum disk content that survives a power failure.
 struct Image(Vec<(String, Vec<u8>)>);
 
 impl Image {
@@ -25,7 +26,7 @@ impl Image {
     }
 }
 
-/// Names do here for numbers: no segment is renamed while it is read.
+/// Derives a file number from a name. This suffices because no segment is renamed while it is read.
 fn number(name: &str) -> u32 {
     name.bytes().fold(0, |sum: u32, byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
@@ -79,8 +80,8 @@ fn small_batches() -> Options {
     options
 }
 
-/// One life of a log: appends and completions in any order, then a power cut that keeps any part of
-/// what was in flight. Returns the disk after it.
+/// Runs one session of a log: appends and completions in random order, then a power failure that
+/// keeps a random part of the writes in flight. Returns the disk after the failure.
 fn live(disk: &MemDisk, watched: &mut Watched, numbers: &mut Numbers) -> MemDisk {
     let mut rig = Rig::open_with(disk, small_batches()).unwrap();
     assert_eq!(watched.look(disk), Ok(u64::from(true)), "the batch that begins this life");
@@ -134,7 +135,8 @@ fn a_start_that_cuts_off_durable_batches_is_noticed() {
     rig.commit(b"two");
     let mut watched = Watched::new();
     assert_eq!(watched.look(&disk), Ok(3));
-    // The second life knows nothing of what the first made durable last, and goes on in the same segment.
+    // The second session lacks the last durable batch of the first, and continues in the same
+    // segment.
     let _second = Rig::open(&before).unwrap();
     assert!(matches!(watched.look(&before), Err(FollowError::Rewound { sequence: 1, .. })));
 }

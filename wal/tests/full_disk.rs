@@ -1,4 +1,4 @@
-//! What a log does when its disk is full, one scenario per test.
+//! Tests of a log on a full disk, one scenario per test.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -36,11 +36,11 @@ fn a_full_disk_refuses_appends_and_recovers_when_space_returns() {
     assert!(!rig.wal.has_room());
     assert_eq!(rig.wal.failure(), None);
     assert_eq!(rig.wal.stats().backlog_bytes, 0, "what was accepted is durable");
-    // Nothing changes by itself, ...
+    // Retrying does not help while the disk is full.
     rig.wal.retry_space();
     rig.driver.pump();
     assert!(!rig.wal.has_room());
-    // ... space returns, and the owner's tick finds it.
+    // Once there is space again, the owner's tick detects it.
     disk.set_capacity(Some(9 * SEGMENT_BYTES));
     rig.wal.retry_space();
     rig.driver.pump();
@@ -87,14 +87,14 @@ fn refused_appends_have_a_full_disk_tried_again() {
     assert!(accepted);
 }
 
-/// Records waited for a segment that the full disk had refused: nobody tried again, and closing never
-/// ended.
+/// Closing must finish even if records are waiting for a segment that the full disk has rejected.
 #[test]
 fn closing_on_a_full_disk_ends() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
     disk.set_capacity(Some(disk.used()));
-    // More than the current segment takes, before the driver learns that there is no room for another.
+    // Append more than the current segment holds, before the driver notices that there is no room
+    // for another.
     while rig.append(&payload(0, 3000)).is_ok() {}
     rig.driver.pump();
     assert!(rig.wal.stats().backlog_bytes > 0);
@@ -134,7 +134,7 @@ fn a_restart_on_a_full_disk_works_with_the_spares() {
     }
 }
 
-/// Where the file system copies on write, also a write to a place that was kept for it may find no room.
+/// On a copy-on-write file system, even a write to preallocated space can fail for lack of space.
 #[test]
 fn a_write_that_is_refused_for_want_of_room_waits_and_is_done_as_a_whole() {
     for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::OutOfMemory] {
@@ -146,7 +146,7 @@ fn a_write_that_is_refused_for_want_of_room_waits_and_is_done_as_a_whole() {
         disk.on_operation(move |operation| {
             writes += usize::from(operation == Operation::WriteDurable);
             match operation {
-                // Some of it fits.
+                // Part of the write fits.
                 Operation::WriteDurable if writes == 1 => Fate::Short(8192),
                 Operation::WriteDurable if refused.get() => Fate::Fail(kind),
                 _ => Fate::Succeed,
@@ -190,7 +190,8 @@ fn a_log_that_waits_for_room_to_write_can_be_closed() {
     assert!(matches!(rig.driver.result, Some(Err(WalFailure::Io { .. }))));
 }
 
-/// A disk that is full to the last segment, and had none ready: the log has to be read and trimmed to get room.
+/// The disk is full and no segment is ready. The log must still open, so that it can be read and
+/// trimmed to free space.
 #[test]
 fn a_restart_on_a_full_disk_makes_do_with_a_small_segment() {
     let disk = MemDisk::new();

@@ -1,6 +1,6 @@
-//! The format on disk, pinned by files that were written once: whoever changes the format must raise its
-//! version, and write new golden files beside the old ones. `CORACLE_WRITE_GOLDEN` names a file to write
-//! what one of the tests compares.
+//! Pins the on-disk format with golden files. Any change to the format must raise its version and
+//! add new golden files beside the old ones. Set `CORACLE_WRITE_GOLDEN` to a path to write out the
+//! bytes that one of the tests compares.
 
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used)]
@@ -12,16 +12,18 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{Record, RecordView, Replay, SegmentInfo, Wal};
 
-/// The used blocks of the segment that holds all records, because the second start has gone on in it.
+/// The used blocks of the only segment with records. The second start continued in that segment.
 const GOLDEN: &[u8] = include_bytes!("../testdata/format-v1-continued.bin");
 const CONTINUED: &[&str] = &["seg-0000000000000001"];
-/// The same log as it was written when each start began a segment: used blocks of two, one after the other.
+/// The same log from a version in which each start began a new segment: the used blocks of two
+/// segments, concatenated.
 const SEPARATE: &[u8] = include_bytes!("../testdata/format-v1-summary.bin");
 const SEGMENTS: &[&str] = &["seg-0000000000000001", "seg-0000000000000004"];
-/// The same, written before segments had summaries.
+/// The same log from a version without segment summaries.
 const WITHOUT_SUMMARIES: &[u8] = include_bytes!("../testdata/format-v1.bin");
 
-/// Writes the log that the file holds: a start, two groups and a close; a restart, one record, a close.
+/// Writes the log in the golden file: a start, two groups and a close; then a restart, one record
+/// and a close.
 fn write(disk: &MemDisk) {
     let mut rig = Rig::open(disk).unwrap();
     let group = [
@@ -36,7 +38,7 @@ fn write(disk: &MemDisk) {
     rig.close();
 }
 
-/// All but the zeros at the end.
+/// Returns the segment's content without the trailing zero blocks.
 fn used_blocks(disk: &MemDisk) -> Vec<u8> {
     let mut bytes = disk.contents(CONTINUED[0]).unwrap();
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -91,7 +93,7 @@ fn read(golden: &[u8], segments: &[&str]) {
     assert_eq!(found, expected);
 }
 
-/// The block with the summary of the first segment of a log of five records of 9000 bytes.
+/// The summary block of the first segment of a log with five records of 9000 bytes.
 const SUMMARY: &[u8] = include_bytes!("../testdata/summary-v1.bin");
 const OWNER: &[u8] = b"what the owner has to know";
 

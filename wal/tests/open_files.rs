@@ -1,4 +1,5 @@
-//! How many files a log has open at once: a process may not have as many as a log has segments.
+//! Checks how many files a log keeps open at once, because a log can have more segments than a
+//! process may have open files.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -12,7 +13,8 @@ use coracle_wal::mem::{MemDisk, MemFile, run_to_end};
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, Record, RecordView, Wal};
 use futures_util::future::{Either, select};
 
-/// Enough for any log: those that are looked at together, those that are read ahead, those that are prepared.
+/// A limit that suffices for any log. It covers the segments that are inspected concurrently, read
+/// ahead and prepared.
 const OPEN_MOST: usize = 32;
 
 /// Counts the open files of a disk.
@@ -26,7 +28,7 @@ struct Counted {
 #[derive(Clone)]
 struct File {
     file: MemFile,
-    /// Counts it for as long as any handle is there.
+    /// Counts the file as open while any handle to it exists.
     _token: Rc<Token>,
 }
 

@@ -1,4 +1,4 @@
-//! Reading old records back while the log goes on.
+//! Tests of reading old records back while the log is in use.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -18,7 +18,7 @@ fn payload(number: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// What [`payload`] was called with.
+/// Returns the arguments that [`payload`] was called with.
 fn told(bytes: &[u8]) -> (u64, usize) {
     let number = u64::from_le_bytes(bytes[..8].try_into().unwrap());
     assert!(payload(number, bytes.len()) == bytes, "the payload of record {number} is another one");
@@ -36,7 +36,7 @@ fn next(reader: &mut Reader) -> Result<Option<ColdBatch>, ReadError> {
     run_to_end(reader.next())
 }
 
-/// Number and length of each record up to the end; the rest of its payload is checked.
+/// Reads to the end and returns the number and length of each record. Also checks each payload.
 fn rest(reader: &mut Reader) -> Vec<(u64, usize)> {
     let mut found = Vec::new();
     while let Some(batch) = next(reader).unwrap() {
@@ -50,7 +50,7 @@ fn rest(reader: &mut Reader) -> Vec<(u64, usize)> {
     found
 }
 
-/// A log with records of these lengths, each durable before the next.
+/// Creates a log with records of these lengths, each durable before the next is appended.
 fn filled(lens: &[usize]) -> (Rig, Vec<(Appended, Vec<u8>)>) {
     let mut rig = Rig::open(&MemDisk::new()).unwrap();
     let mut written = Vec::new();
@@ -74,7 +74,7 @@ fn a_reader_goes_from_any_batch_to_the_end_over_segments() {
         assert_eq!(rest(&mut reader), expected);
         assert!(next(&mut reader).unwrap().is_none());
     }
-    // It waits at the end, and goes on when there is more.
+    // The reader stops at the end and resumes when there is more.
     let mut reader = rig.wal.reader(written[50].0.batch);
     rest(&mut reader);
     for number in 0..20 {
@@ -172,7 +172,7 @@ fn what_is_trimmed_is_said_to_be() {
     assert_eq!(rest(&mut ahead), expected);
 }
 
-/// The file of a segment is used again while a reader still has it open.
+/// A segment's file is reused while a reader still has it open.
 #[test]
 fn a_recycled_file_does_not_pass_for_the_old_segment() {
     let (mut rig, written) = filled(&[9000; 12]);
@@ -187,7 +187,7 @@ fn a_recycled_file_does_not_pass_for_the_old_segment() {
     assert!(matches!(next(&mut reader), Err(ReadError::Trimmed { .. })));
 }
 
-/// The end of a segment was read before it went away: nothing is missing.
+/// The reader had finished the segment before it was trimmed, so nothing is missing.
 #[test]
 fn a_reader_at_the_end_of_a_trimmed_segment_goes_on() {
     let (mut rig, _) = filled(&[9000; 4]);
@@ -226,11 +226,11 @@ fn damage_is_reported_with_its_extent_and_not_passed_over() {
             assert_eq!((extent.from, extent.to), (at, next_at), "{extent}");
             assert_eq!((&extent.segment, extent.offset), (&name, place.offset));
             assert!(matches!(next(&mut reader), Err(ReadError::Damaged { .. })), "still");
-            // Behind it the log is readable, if one asks for it.
+            // After an explicit seek past the damage, the log is readable.
             reader.seek(extent.to);
             let behind = written.iter().filter(|(appended, _)| appended.batch >= next_at).count();
             assert_eq!(rest(&mut reader).len(), behind);
-            // Damage that is gone was none of the disk's.
+            // Undo the corruption for the next case.
             rig.disk.corrupt(&name, place.offset + byte, 1);
         }
     }
@@ -242,7 +242,7 @@ fn an_error_of_the_disk_is_no_damage_and_may_pass() {
     let mut reader = rig.wal.reader(Lsn(0));
     let left = Rc::new(Cell::new(u32::MAX));
     let failures = left.clone();
-    // EIO, as a cable that is loose.
+    // EIO, as from a loose cable.
     rig.disk.on_operation(move |operation| match operation {
         Operation::Read if failures.get() > 0 => {
             failures.set(failures.get() - 1);
@@ -253,7 +253,7 @@ fn an_error_of_the_disk_is_no_damage_and_may_pass() {
     assert!(matches!(next(&mut reader), Err(ReadError::Io { .. })));
     let tries = u32::MAX - left.get();
     assert!(tries >= OPENING_TRIES_MAX, "it was waited for: {tries} tries");
-    // It lasts for a while, and nobody hears of it.
+    // A shorter outage is hidden by the retries.
     left.set(OPENING_TRIES_MAX / 2);
     assert_eq!(rest(&mut reader).len(), written.len());
 }
@@ -297,11 +297,11 @@ enum Step {
     Complete(usize),
     Trim(usize),
     Restart,
-    /// Reader number so and so reads so many batches.
+    /// The given reader reads the given number of batches.
     Read(usize, usize),
-    /// It goes to the batch of a record.
+    /// The given reader seeks to the batch of a record.
     Seek(usize, prop::sample::Index),
-    /// One batch by itself.
+    /// Reads a single batch.
     One(prop::sample::Index),
 }
 
@@ -318,7 +318,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A record as the model knows it.
+/// A record in the model.
 #[derive(Clone)]
 struct Known {
     batch: Lsn,
@@ -331,7 +331,7 @@ struct World {
     records: Vec<Known>,
     number: u64,
     trimmed: Lsn,
-    /// Each with the record that it gives out next.
+    /// Each reader with the index of the record that it should return next.
     readers: Vec<(Reader, usize)>,
 }
 
@@ -368,7 +368,7 @@ impl World {
         }
     }
 
-    /// The first record of the batch that record `at` is in.
+    /// Returns the first record of the batch that holds record `at`.
     fn first_of_batch(&self, at: usize) -> usize {
         let batch = self.records[at].batch;
         self.records.partition_point(|record| record.batch < batch)
@@ -400,7 +400,8 @@ impl World {
                     return;
                 }
                 Err(ReadError::Trimmed { .. }) => {
-                    // It may stand at the end of a segment that is gone, before one that is there.
+                    // The reader may be at the end of a trimmed segment, just before a retained
+                    // one.
                     let here = self.readers[which].0.position();
                     assert!(here < self.trimmed, "{here} is there");
                     let to = self.records.len() - 1;
@@ -476,7 +477,7 @@ impl World {
             }
             assert_eq!(self.rig.wal.failure(), None);
         }
-        // Whatever is still there is read to the end.
+        // Read all remaining records.
         self.rig.disk.hold(false);
         while self.rig.disk.held() > 0 {
             self.rig.disk.release(0);
@@ -513,7 +514,7 @@ fn the_writer_takes_no_notice_of_a_reader() {
     let mut reader = rig.wal.reader(Lsn(0));
     is_static::<Reader>(&reader);
     let _: fn(&MemFile) = |_| ();
-    // Half way through a read the log goes on.
+    // The log accepts writes in the middle of a read.
     let mut reading = Box::pin(reader.next());
     let waker = std::task::Waker::noop();
     let _ = reading.as_mut().poll(&mut std::task::Context::from_waker(waker));

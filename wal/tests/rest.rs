@@ -1,4 +1,4 @@
-//! A log to which nothing is appended for a while.
+//! Tests of an idle log.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -7,7 +7,7 @@ use common::{Rig, batches, segments};
 use coracle_wal::OpenError;
 use coracle_wal::mem::MemDisk;
 
-/// Without the mark, damage to the last batch looks like a write that a crash has cut short.
+/// Without the mark, damage to the last batch looks like a write torn by a crash.
 #[test]
 fn a_log_at_rest_vouches_for_its_last_batch() {
     for vouches in [false, true] {

@@ -1,4 +1,4 @@
-//! What a log does in each situation, one scenario per test.
+//! Tests of the log's behavior, one scenario per test.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -157,7 +157,7 @@ fn a_new_segment_does_not_overtake_the_old_one() {
     disk.release(1);
     rig.driver.pump();
     assert_eq!(rig.wal.durable(), before);
-    // A crash now finds the second write alone: it was never acknowledged, and is cut off.
+    // A crash now preserves only the second write. It was never acknowledged, so it is truncated.
     let crashed = disk.crash(&mut |n| if n == 3 { 0 } else { n - 1 });
     let recovered = Rig::open(&crashed).unwrap();
     assert_eq!(recovered.recovery.label, Label::TornTail);
@@ -442,7 +442,7 @@ fn a_missing_segment_is_damage() {
         assert_eq!(rig.recovery.label, Label::Damage);
         assert!((40..60).contains(&rig.found.len()), "{}", rig.found.len());
         drop(rig);
-        // It stays damage until it is trimmed.
+        // The damage is reported until it is trimmed.
         assert!(matches!(Rig::open(&disk), Err(OpenError::Damaged(_))));
     }
 }
@@ -463,14 +463,14 @@ fn a_log_starts_behind_damage_and_tells_of_it_at_every_start() {
     let place = batches(&disk, early)[1].offset;
     disk.corrupt(early, place + 200, 4);
     assert!(matches!(Rig::open(&disk), Err(OpenError::Damaged(_))));
-    // It is told of at every start.
+    // The damage is reported at every start.
     for _ in 0..2 {
         let rig = Rig::open_with(&disk, gaps.clone()).unwrap();
         let [lost] = &rig.recovery.damage[..] else { panic!("{:?}", rig.recovery.damage) };
         assert_eq!((&lost.segment, lost.offset), (early, place));
         assert!(lost.from < lost.to && lost.to < rig.recovery.end, "{lost}");
     }
-    // Also where the next record would go.
+    // The same holds for damage at the end of the log.
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
     let lsns: Vec<Lsn> = (0..60).map(|number| rig.commit(&payload(number, 5000))).collect();
@@ -487,7 +487,7 @@ fn a_log_starts_behind_damage_and_tells_of_it_at_every_start() {
         assert_eq!(rig.found.len(), found + start);
         end = rig.commit(b"behind");
     }
-    // Once all of it is given up the log is sound again.
+    // Once the damage is trimmed, the log is healthy again.
     let mut rig = Rig::open_with(&disk, gaps).unwrap();
     rig.wal.trim(end);
     rig.driver.pump();
@@ -513,7 +513,7 @@ fn a_damaged_segment_header_is_damage() {
         let mut rig = Rig::open_with(&disk, anyway).unwrap();
         assert_eq!(rig.recovery.damage.len(), 1);
         let end = rig.commit(b"behind");
-        // Once all of it is given up the log is sound again.
+        // Once the damage is trimmed, the log is healthy again.
         rig.wal.trim(end);
         rig.driver.pump();
         drop(rig);
@@ -545,7 +545,7 @@ fn rot_in_any_acknowledged_batch_is_reported_with_its_place() {
                             assert_eq!((&lost.segment, lost.offset), (&name, batch.offset));
                         }
                     }
-                    // Only the closing mark, which holds no record, is covered by nothing.
+                    // Only damage to the closing mark, which holds no records, goes unreported.
                     Ok(rig) => assert!(last && rig.found.len() == 25, "{name} {batch:?}"),
                     Err(error) => panic!("{error}"),
                 }
@@ -598,7 +598,7 @@ fn a_tail_that_is_only_in_the_cache_is_durable_once_it_was_believed() {
 fn a_batch_that_lands_after_the_restart_does_not_come_back() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    // Too much to be written anew: the next start leaves this segment as it is.
+    // This is too much to rewrite, so the next start leaves the segment unchanged.
     let first = payload(1, SEGMENT_BYTES as usize / 2);
     rig.commit(&first);
     let before = disk.contents(&segments(&disk)[0]).unwrap();
@@ -752,7 +752,8 @@ fn a_batch_in_the_place_of_another_is_damage() {
     }
 }
 
-/// The last write went over the batch before it, and so the only witness of that batch is not in its place.
+/// The last write overwrote an earlier batch, so the only evidence that this batch was durable is
+/// at the wrong position.
 #[test]
 fn a_misdirected_last_write_does_not_hide_what_it_destroyed() {
     let disk = MemDisk::new();

@@ -1,4 +1,5 @@
-//! Starts that are killed, and many starts in a row: the log opens with everything acknowledged, and does not grow.
+//! Tests of killed starts and of many consecutive starts. The log must open with all acknowledged
+//! records and must not grow.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -14,12 +15,15 @@ use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{Disk, OpenError};
 
-/// Decisions of a crash that are tried in every combination; the names come first. Later ones follow from these.
+/// Number of crash decisions that are tried in every combination, starting with those about names.
+/// Later decisions are derived from these.
 const DECISIONS: usize = 7;
-/// Disks with the same names that are looked at further: what differs between them is the content of unfinished files.
+/// Maximum number of disks with the same file names that are explored further. They differ only in
+/// the content of unfinished files.
 const ALIKE_MAX: usize = 3;
 
-/// From its operation `n` on, counted from 0, the process does nothing any more. Returns whether it got so far.
+/// Opens the log and simulates a kill at operation `n`, counted from 0. Returns whether opening got
+/// that far.
 fn killed_at(disk: &MemDisk, n: usize) -> bool {
     let seen = Rc::new(Cell::new(0));
     let count = seen.clone();
@@ -33,7 +37,8 @@ fn killed_at(disk: &MemDisk, n: usize) -> bool {
     seen.get() > n
 }
 
-/// Every disk that a power cut may leave now, as far as [`DECISIONS`] go.
+/// Returns every disk that a power failure could leave now, within the first [`DECISIONS`]
+/// decisions.
 fn crashes(disk: &MemDisk) -> Vec<MemDisk> {
     let mut images = Vec::new();
     let mut decisions: Vec<(u32, u32)> = Vec::new();
@@ -66,7 +71,7 @@ fn names(disk: &MemDisk) -> Vec<String> {
     names
 }
 
-/// The log opens with these records, takes more, and opens again.
+/// Checks that the log opens with the expected records, accepts another, and opens again.
 fn check(disk: &MemDisk, expected: &[Vec<u8>], story: &str) {
     let disk = disk.crash(&mut |_| 1);
     let before = names(&disk);
@@ -85,13 +90,14 @@ fn check(disk: &MemDisk, expected: &[Vec<u8>], story: &str) {
     assert_eq!(again.found.len(), expected.len() + 1, "{story}: {before:?}");
 }
 
-/// A segment's number was used again while a spare still had it, so that a third start found files missing.
+/// If a segment's number were reused while a spare still had it, a third start would find files
+/// missing.
 #[test]
 fn kills_at_any_operations_of_starts_in_a_row_lose_nothing() {
     let long = |number: u8| vec![number; 9000];
     let logs: [Vec<Vec<u8>>; 3] = [
         vec![b"acknowledged".to_vec()],
-        // The last segment is more than half full: a start begins another one.
+        // The last segment is more than half full, so a start begins a new one.
         (0..4).map(long).collect(),
         (0..8).map(long).collect(),
     ];
@@ -112,7 +118,7 @@ fn kills_at_any_operations_of_starts_in_a_row_lose_nothing() {
                     let disk = disk.crash(&mut |_| 1);
                     let killed = killed_at(&disk, n);
                     let story = format!("{story} killed at {n}");
-                    // Without a power cut, what was in the cache stays.
+                    // Also try the disk without a power failure, where cached writes survive.
                     for left in crashes(&disk).into_iter().chain([disk]) {
                         tried += 1;
                         let known = alike.entry(names(&left)).or_default();
@@ -167,7 +173,7 @@ fn many_starts_leave_a_log_as_large_as_the_first_did() {
     }
 }
 
-/// As a node does, which stores its term.
+/// Each start writes one small record, like a node that stores its term.
 #[test]
 fn starts_that_write_little_cost_little() {
     let disk = MemDisk::new();
@@ -212,10 +218,11 @@ fn an_opening_waits_for_errors_that_may_pass() {
     }
 }
 
-/// The newest segment was gone, and with it a thousand acknowledged records. The log opened as if nothing had been.
+/// Losing the newest segment loses acknowledged records, so the log must not open as if nothing had
+/// happened.
 #[test]
 fn missing_newest_segments_are_damage_with_their_extent() {
-    // With prepared segments behind, and with none.
+    // Test with and without later prepared segments.
     for lost in [&[0][..], &[0, 1], &[0, 1, 2]] {
         let disk = MemDisk::new();
         let mut rig = Rig::open(&disk).unwrap();
@@ -265,13 +272,13 @@ fn a_log_without_any_segment_is_no_new_log() {
     assert!(matches!(Rig::open(&disk), Err(OpenError::Damaged(_))));
 }
 
-/// The disk gave back what a segment's file held in its earlier use, and all that was written since was taken for something
-/// that had never been part of the log.
+/// If the disk returns the header from a file's earlier use, the batches written since must not be
+/// mistaken for data that was never part of the log.
 #[test]
 fn a_segment_with_the_header_of_an_earlier_use_is_damaged() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    // More than half of the first segment: the next start begins another one.
+    // Fill more than half of the first segment, so that the next start begins a new one.
     for number in 0..4 {
         rig.commit(&vec![number; 9000]);
     }

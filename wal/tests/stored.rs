@@ -1,4 +1,5 @@
-//! A log that is read without being opened: by the same rules, without a change, also while it is written to.
+//! Tests of reading a log without opening it. The same rules apply, nothing is modified, and the
+//! log may be written concurrently.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -15,7 +16,7 @@ use futures_util::future::{join, join3};
 
 use common::{SEGMENT_BYTES, numbered, options};
 
-/// Bytes of each record: several fill a segment.
+/// Size of each record. A few records fill a segment.
 const RECORD_BYTES: usize = 6000;
 
 fn contents(disk: &MemDisk) -> Vec<(String, Option<Vec<u8>>)> {
@@ -91,7 +92,7 @@ fn damage_is_told_and_what_follows_is_given() {
     assert_eq!(found, places);
 }
 
-/// A disk on which others get a turn before each read.
+/// A disk that yields to other tasks before each read.
 #[derive(Clone)]
 struct Slow<D>(D);
 
@@ -165,7 +166,7 @@ impl<F: DiskFile> DiskFile for Slow<F> {
     }
 }
 
-/// A batch that comes behind the end, after the reader has looked there, is no sign of damage.
+/// A batch that is appended after the reader has passed its position is not a sign of damage.
 #[test]
 fn a_log_that_is_written_to_is_whole_up_to_some_moment() {
     let disk = MemDisk::new();

@@ -1,4 +1,5 @@
-//! Summaries of sealed segments: what they spare a restart, and what they may not hide.
+//! Tests of segment summaries: the work that they save at a restart, and the damage that they must
+//! not hide.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -14,7 +15,7 @@ use coracle_wal::{
 const BLOCK: u64 = 4096;
 const LEN: usize = 9000;
 
-/// Takes every summary, and notes what it is given.
+/// A visitor that records what it receives, and accepts every summary unless `refuses` is set.
 #[derive(Default)]
 struct Owner {
     records: Vec<Vec<u8>>,
@@ -50,7 +51,7 @@ fn open_with(
     Ok((opened.2, owner))
 }
 
-/// The disk as it is, without what an opening does to it.
+/// Copies the disk, so that opening the copy leaves the original unchanged.
 fn copy(disk: &MemDisk) -> MemDisk {
     disk.crash(&mut |n| 1.min(n - 1))
 }
@@ -60,7 +61,7 @@ fn append(rig: &Rig, number: u64) -> Appended {
     rig.wal.append(&[Record { stream: 3, kind: 1, head: &[], body: &payload }]).unwrap()
 }
 
-/// Gives every sealed segment a summary: its number.
+/// Gives every sealed segment a summary that holds its sequence number.
 fn summarize(rig: &mut Rig) -> Vec<SegmentInfo> {
     let mut sealed = Vec::new();
     while let Some(segment) = rig.wal.take_sealed() {
@@ -71,7 +72,7 @@ fn summarize(rig: &mut Rig) -> Vec<SegmentInfo> {
     sealed
 }
 
-/// A log of so many records, four to a segment, all sealed segments with summaries.
+/// Creates a log of `count` records, four per segment, with summaries for all sealed segments.
 fn filled(count: u64) -> (Rig, Vec<Appended>) {
     let mut rig = Rig::open(&MemDisk::new()).unwrap();
     let written = (0..count).map(|number| {
@@ -84,7 +85,7 @@ fn filled(count: u64) -> (Rig, Vec<Appended>) {
     (rig, written)
 }
 
-/// What does not depend on whether segments were read.
+/// Returns the parts of the report that do not depend on whether summaries were used.
 fn facts(recovery: &Recovery) -> impl PartialEq + std::fmt::Debug + use<> {
     let Recovery { label, end, known_durable, records, batches, bytes, segments, .. } =
         recovery.clone();
@@ -122,7 +123,7 @@ fn segments_with_summaries_are_not_read_and_everything_else_is_the_same() {
     let sequences: Vec<_> = rest.summaries.iter().map(|(sequence, _)| *sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5]);
     assert_eq!(rest.records, [numbered(20, LEN)]);
-    // Also after an orderly end, and a life without summaries.
+    // The same holds after a clean close and a session without summaries.
     let disk = rig.disk.clone();
     rig.close();
     let mut rig = Rig::open(&disk).unwrap();
@@ -147,13 +148,13 @@ fn the_bytes_of_the_owner_come_back_up_to_the_largest_size() {
         if let Some(segment) = rig.wal.take_sealed() {
             let bytes = vec![segment.sequence as u8; lens[given.len()]];
             rig.wal.summarize(segment.sequence, bytes.clone());
-            // Only the first counts.
+            // Only the first summary counts.
             rig.wal.summarize(segment.sequence, vec![9; 9]);
             given.push((segment.sequence, bytes));
         }
     }
     rig.driver.pump();
-    // The last one is too long, and what was given second took its place.
+    // The last summary was too long, so the second one was used instead.
     given[3].1 = vec![9; 9];
     let (_, owner) = open(&copy(&rig.disk), false).unwrap();
     assert_eq!(owner.summaries, given);
@@ -192,7 +193,7 @@ fn a_summary_is_not_written_before_its_segment_is_durable() {
     rig.disk.hold(true);
     append(&rig, 4);
     rig.driver.pump();
-    // The next segment's first batch is on its way: nothing more comes into the first segment.
+    // The next segment's first batch is in flight, so the first segment is sealed.
     let segment = rig.wal.take_sealed().unwrap();
     rig.wal.summarize(segment.sequence, vec![1]);
     rig.driver.pump();
@@ -223,13 +224,13 @@ fn a_summary_that_cannot_be_written_is_no_failure() {
     assert_eq!((rig.wal.failure(), rig.wal.stats().summaries), (None, 0));
     rig.disk.on_operation(|_| Fate::Succeed);
     rig.commit(b"goes on");
-    // A write that fails may have been done all the same; what it would lose is only time.
+    // A failed write may still have reached the disk. If it did not, only restart time is lost.
     let (recovery, _) = open(&copy(&rig.disk), false).unwrap();
     assert_eq!((recovery.label, recovery.records), (Label::CleanEnd, 10));
 }
 
-/// A flipped byte anywhere in a sealed segment: a summary never turns one label into another, except that
-/// damage inside of the batches it stands for is found when they are read.
+/// With a flipped byte anywhere in a sealed segment, a summary never changes the label. The
+/// exception is damage inside the summarized batches, which is found when they are read.
 #[test]
 fn damage_anywhere_in_a_sealed_segment_is_found_or_does_not_matter() {
     let (rig, written) = filled(21);
@@ -263,7 +264,8 @@ fn damage_anywhere_in_a_sealed_segment_is_found_or_does_not_matter() {
                 assert!(at < BLOCK || in_batch == Some(0), "byte {at}");
             }
             (Err(OpenError::Damaged(extents)), Ok((quick, _))) => {
-                // The damage is inside of the segment, whose summary was taken. Reading finds it.
+                // The damage is inside a segment whose summary was accepted. Reading the segment
+                // finds it.
                 assert!(in_batch.is_some_and(|batch| batch > 0), "byte {at}");
                 assert_eq!((quick.label, quick.summarized), (Label::CleanEnd, 5));
                 let rig = Rig::open(&disk).unwrap();
@@ -284,7 +286,7 @@ fn damage_anywhere_in_a_sealed_segment_is_found_or_does_not_matter() {
     }
 }
 
-/// A flipped byte in a neighbour of a sealed segment: the label is the same.
+/// A flipped byte in a neighbor of a sealed segment gives the same label with or without summaries.
 #[test]
 fn damage_beside_summaries_gets_the_same_label() {
     let (rig, _) = filled(18);
@@ -292,7 +294,7 @@ fn damage_beside_summaries_gets_the_same_label() {
     for name in &names {
         for place in batches(&rig.disk, name) {
             let disk = copy(&rig.disk);
-            // Without its own summary it is not passed over.
+            // Corrupt the segment's own summary, so that it is not skipped.
             disk.corrupt(name, SEGMENT_BYTES - BLOCK, 1);
             disk.corrupt(name, place.offset + place.bytes / 2, 1);
             let full = open(&copy(&disk), true).map(|(recovery, _)| recovery);
@@ -312,7 +314,7 @@ fn damage_beside_summaries_gets_the_same_label() {
             assert_eq!(full.damage, quick.damage);
             assert!(rest.records.iter().all(|record| all.records.contains(record)));
         }
-        // A missing segment, too.
+        // The same holds for a missing segment.
         let disk = copy(&rig.disk);
         run_to_end(coracle_wal::Disk::remove(&disk, name)).unwrap();
         let full = open(&copy(&disk), true).map(|(recovery, _)| facts(&recovery));
@@ -332,7 +334,7 @@ fn the_summary_of_an_earlier_use_of_a_file_does_not_pass() {
     let (mut rig, written) = filled(21);
     rig.wal.trim(written[20].end);
     rig.driver.pump();
-    // The files get used again, without summaries.
+    // The files are reused, without summaries.
     for number in 21..70 {
         append(&rig, number);
         rig.driver.pump();
@@ -345,7 +347,7 @@ fn the_summary_of_an_earlier_use_of_a_file_does_not_pass() {
     assert_eq!((recovery.label, recovery.summarized), (Label::CleanEnd, 0));
 }
 
-/// A later start cut the log inside of a segment: what the cut left is read.
+/// A later start truncated the log inside a segment, so the rest of that segment is read.
 #[test]
 fn a_segment_that_was_cut_is_read() {
     let (rig, _) = filled(8);
@@ -355,7 +357,7 @@ fn a_segment_that_was_cut_is_read() {
     append(&rig, 8);
     rig.driver.pump();
     let (recovery, owner) = open(&copy(&disk), false).unwrap();
-    // Segment 2 is the last of its generation: it was not sealed.
+    // Segment 2 is the last of its generation, so it was not sealed.
     assert_eq!((recovery.summarized, owner.records.len()), (1, 5));
 }
 

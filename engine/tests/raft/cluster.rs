@@ -1,5 +1,5 @@
-//! A cluster of Raft cores in memory: disks that forget what is not written, snapshots, and a network that
-//! does what it is told.
+//! An in-memory cluster of Raft cores, with disks that lose unwritten data in a crash, snapshots,
+//! and a network that the test controls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,18 +11,18 @@ use coracle_engine::raft::{
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-/// What survives a crash of a node.
+/// The state that survives a node's crash.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Disk {
     /// Whether anything was ever written.
     pub written: bool,
     pub hard_state: HardState,
-    /// Position before the first entry.
+    /// Index and term just before the first entry.
     pub base: (LogIndex, Term),
     pub entries: Vec<Entry>,
-    /// Index and term of each.
+    /// Index and term of each snapshot.
     pub snapshots: BTreeMap<LogIndex, Term>,
-    /// What each snapshot says about who belongs to the shard.
+    /// The configuration stored in each snapshot.
     pub configurations: BTreeMap<LogIndex, Configuration>,
 }
 
@@ -66,7 +66,7 @@ impl Disk {
         }
     }
 
-    /// The log as a start finds it.
+    /// Returns the log as a restart would recover it.
     pub fn log(&self) -> RaftLog {
         let (base, term) = self.base;
         let log = RaftLog::in_memory(base, term, self.entries.clone()).unwrap();
@@ -84,13 +84,13 @@ impl Disk {
         self.snapshots.last_key_value().map(|(index, term)| (*index, *term))
     }
 
-    /// Whether the entry at `index`, if it is of `term`, is here or in a snapshot.
+    /// Returns whether the entry at `index` with `term` is in the log or covered by a snapshot.
     pub fn holds(&self, index: LogIndex, term: Term) -> bool {
         let in_snapshot = self.newest_snapshot().is_some_and(|(newest, _)| newest >= index);
         in_snapshot || self.term_at(index) == Some(term)
     }
 
-    /// Entries from `first` on, by what they cost.
+    /// Reads entries from `first` on, up to a total cost of `bytes_max`.
     pub fn read(&self, first: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let Some(offset) = first.0.checked_sub(self.base.0.0 + 1) else { return Vec::new() };
         let mut bytes = 0;
@@ -104,18 +104,18 @@ impl Disk {
     }
 }
 
-/// A batch that is handed out and not yet on disk.
+/// A batch that Raft has emitted but that is not on disk yet.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub base: Option<Base>,
     pub hard_state: Option<HardState>,
     pub entries: Vec<Entry>,
-    /// Absent for what nothing waits for.
+    /// `None` if nothing waits for the write.
     pub mark: Option<WriteMark>,
     pub after_durable: Vec<(NodeId, Message)>,
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
     pub from: NodeId,
@@ -128,17 +128,17 @@ pub struct Node {
     /// Absent while the node is down.
     pub raft: Option<Raft>,
     pub disk: Disk,
-    /// Handed out, not on disk; written in this order.
+    /// Batches that are not on disk yet, in write order.
     pub writes: VecDeque<Write>,
     pub applied: LogIndex,
     pub now: Duration,
-    /// What it has asked for and not got.
+    /// Outstanding log reads.
     pub fetches: Vec<Fetch>,
-    /// The snapshot that it should pull: from whom, index and term.
+    /// The snapshot to pull: source node, index and term.
     pub pull: Option<(NodeId, LogIndex, Term)>,
-    /// Disks that it lost.
+    /// Disks that the node has lost.
     pub lost: Vec<Disk>,
-    /// Whether it counts: it was a member at some time since it lost its disk.
+    /// Whether the node has been a voting member at any time since it last lost its disk.
     pub counts: bool,
     starts: u64,
 }
@@ -147,7 +147,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub network: Vec<Envelope>,
     template: Config,
-    /// Whether nodes that never stored anything ask whether the cluster is new. Nodes that lost their disk
+    /// Whether nodes that never stored anything run a bootstrap probe. Nodes that lost their disk
     /// always do.
     census: bool,
     ready: Ready,
@@ -158,7 +158,8 @@ impl Cluster {
         Self::with_spares(size, 0, seed, change)
     }
 
-    /// A cluster with further nodes, which join with blank disks when somebody adds them.
+    /// Creates a cluster with `spares` extra nodes, which join with blank disks when they are
+    /// added.
     pub fn with_spares(size: u64, spares: u64, seed: u64, change: impl Fn(&mut Config)) -> Self {
         let voters: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let mut template = Config::new(NodeId(1), voters.clone(), seed);
@@ -202,7 +203,7 @@ impl Cluster {
         self.nodes[&id].raft.as_ref()
     }
 
-    /// Steps a node and files what it wants done. Returns the effects for whoever wants to look.
+    /// Steps a node and queues its writes, messages and reads. Returns the effects for inspection.
     pub fn step(&mut self, id: NodeId, event: Event) -> &Ready {
         self.ready.clear();
         let node = self.nodes.get_mut(&id).unwrap();
@@ -268,7 +269,8 @@ impl Cluster {
         self.ready = ready;
     }
 
-    /// Puts the oldest batch of a node on its disk. The caller passes on what waited for it.
+    /// Writes a node's oldest batch to its disk. The caller delivers the messages that waited for
+    /// it.
     pub fn write_one(&mut self, id: NodeId) -> Option<Write> {
         let node = self.node_mut(id);
         let write = node.writes.pop_front()?;
@@ -284,7 +286,7 @@ impl Cluster {
         node.pull = None;
     }
 
-    /// Loses a node's disk.
+    /// Crashes a node and erases its disk.
     pub fn wipe(&mut self, id: NodeId) {
         self.crash(id);
         let node = self.node_mut(id);
@@ -320,8 +322,8 @@ impl Cluster {
         }
     }
 
-    /// Makes a durable snapshot of what is committed, and removes those that nobody needs. Gives the event
-    /// that is due.
+    /// Takes a durable snapshot at the commit index and deletes unneeded snapshots. Returns the
+    /// event to deliver.
     pub fn take_snapshot(&mut self, id: NodeId) -> Option<Event> {
         let node = self.node_mut(id);
         let raft = node.raft.as_ref()?;
@@ -335,7 +337,7 @@ impl Cluster {
             return None; // not known yet
         }
         if !raft.is_term_durable(term) {
-            return None; // it must not outlive what says that the replica was in that term
+            return None; // a snapshot must not be durable before its term is
         }
         node.disk.snapshots.insert(index, term);
         let pinned: Vec<LogIndex> = raft.offered().map(|(_, index)| index).collect();
@@ -358,8 +360,8 @@ impl Cluster {
         Some(base)
     }
 
-    /// Ends the pull of a snapshot, if there is one and its source still has it. Gives the event that is
-    /// due. `blindly`: also if it is no news any more.
+    /// Completes a pending snapshot pull, if the source still has the snapshot. Returns the event
+    /// to deliver. With `blindly`, installs the snapshot even if the node no longer needs it.
     pub fn finish_pull(&mut self, id: NodeId, blindly: bool) -> Option<Event> {
         let (from, index, term) = self.node_mut(id).pull.take()?;
         let source = self.node(from);
@@ -374,7 +376,7 @@ impl Cluster {
         Some(Event::Installed { index, term, configuration })
     }
 
-    /// Reads what a node has asked for first. Gives the event that is due.
+    /// Completes a node's oldest log read. Returns the event to deliver.
     pub fn finish_fetch(&mut self, id: NodeId, works: bool) -> Option<Event> {
         let node = self.node_mut(id);
         let fetch = (!node.fetches.is_empty()).then(|| node.fetches.remove(0))?;

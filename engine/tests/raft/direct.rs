@@ -1,4 +1,5 @@
-//! Single replicas that are told things by hand, among them what no correct peer would say.
+//! Tests of single replicas with hand-written messages, including messages that no correct peer
+//! would send.
 
 use std::time::Duration;
 
@@ -22,12 +23,12 @@ fn hard_state(term: u64, commit: u64) -> HardState {
     HardState { term: Term(term), commit: LogIndex(commit), ..HardState::default() }
 }
 
-/// Who belongs to the shard in these tests.
+/// Returns the shard configuration used in these tests.
 fn configuration() -> Configuration {
     Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
-/// Node 1 of three, whose log has one entry of each of these terms.
+/// Starts node 1 of three, with one log entry for each element of `terms`.
 fn start(state: HardState, terms: &[u64]) -> Result<Raft, StartError> {
     let entries = terms.iter().zip(1..).map(|(term, index)| entry(*term, index)).collect();
     let log = RaftLog::in_memory(LogIndex(0), Term(0), entries)?;
@@ -140,8 +141,9 @@ fn bad_settings_are_refused() {
     }
 }
 
-/// The term arrived with a heartbeat and is not stored yet. An acknowledgement now, a crash, and the
-/// replica is back in the old term, where the old leader may overwrite what it acknowledged.
+/// The term arrived with a heartbeat and is not stored yet. If the replica acknowledged now and
+/// then crashed, it would return to the old term, where the old leader could overwrite the
+/// acknowledged entries.
 #[test]
 fn an_ack_waits_for_the_term_even_if_all_entries_are_durable() {
     let mut raft = start(hard_state(1, 0), &[1, 1]).unwrap();
@@ -223,8 +225,9 @@ fn strangers_and_repeated_votes_do_not_count() {
     assert_eq!(raft.role(), Role::Leader);
 }
 
-/// A node that is no member, as far as is known here, is answered: the own configuration may be an old one.
-/// What it answers itself means nothing, not even its term; nor do messages in the own name.
+/// Requests from an apparent non-member are answered, because the local configuration may be
+/// outdated. Its replies are ignored, including their term. So are messages that claim to come from
+/// this node.
 #[test]
 fn strangers_are_answered_but_do_not_count() {
     let raft = start(hard_state(1, 0), &[1]).unwrap();
@@ -267,9 +270,8 @@ fn strangers_are_answered_but_do_not_count() {
     }
 }
 
-/// The others' votes make a majority, but the candidate's own term is not durable yet: after a crash
-/// it could stand in the same term again.
-/// A mark of another term is of an entry that was never here, or that a leader will overwrite.
+/// Election messages carry a commit mark. A mark with a different term refers to an entry that this
+/// replica never had, or means that a leader will overwrite the local entry.
 #[test]
 fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
     let mark = |index, term| CommitMark { index: LogIndex(index), term: Term(term) };
@@ -281,8 +283,8 @@ fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
     raft.step(Event::Tick { now: Duration::from_millis(300) }, &mut Ready::default());
     for (committed, expected) in [
         (mark(0, 0), 0),
-        (mark(3, 1), 0), // another entry
-        (mark(4, 2), 0), // not here
+        (mark(3, 1), 0), // a different entry
+        (mark(4, 2), 0), // not in the log
         (mark(2, 1), 2),
         (mark(1, 1), 2), // never backwards
     ] {
@@ -293,7 +295,7 @@ fn elections_tell_what_is_committed_but_only_of_the_same_entry() {
         VoteReply { term: Term(2), granted: false, committed: mark(3, 2), candidacy: None };
     let ready = tell(&mut raft, 3, Message::VoteReply(refused));
     assert_eq!((raft.commit(), ready.committed), (LogIndex(3), Some(LogIndex(3))));
-    // And it says so itself.
+    // The replica includes its own commit mark in replies.
     let ready = tell(&mut raft, 2, question(mark(0, 0)));
     let told = ready.messages.iter().find_map(|(_, message)| match message {
         Message::PreVoteReply(reply) => Some(reply.committed),
@@ -322,8 +324,9 @@ fn nobody_leads_before_the_own_vote_is_durable() {
     assert_eq!(raft.role(), Role::Leader);
 }
 
-/// The answer to a heartbeat of an earlier term carried that heartbeat's round along with the new
-/// term. Its sender, leading again, took it for the confirmation of a round of the new term.
+/// A reply to an earlier term's heartbeat must not echo that heartbeat's round with the new term.
+/// If the sender leads again, it would mistake the reply for confirmation of a round in the new
+/// term.
 #[test]
 fn an_answer_to_an_earlier_term_confirms_no_round() {
     let mut raft = start(hard_state(5, 0), &[1]).unwrap();
@@ -528,12 +531,13 @@ fn a_leader_tells_what_each_voter_has_acknowledged() {
     assert_eq!(matched(&raft, NodeId(2)), None, "it leads no more");
 }
 
-/// Up to where the leader `raft` knows `node` to have its log.
+/// Returns the match index that the leader `raft` has for `node`.
 fn matched(raft: &Raft, node: NodeId) -> Option<LogIndex> {
     raft.followers().find(|follower| follower.id == node).map(|follower| follower.matched)
 }
 
-/// A replica that has voted in term 3 and was found damaged: its log begins anew behind `base`.
+/// Returns a replica that voted in term 3 and was then found damaged. Its log restarts after
+/// `base`.
 fn damaged(base: (u64, u64)) -> Raft {
     let (index, term) = (LogIndex(base.1), Term(base.0));
     let log = RaftLog::in_memory(index, term, Vec::new()).unwrap();
@@ -567,7 +571,7 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
             assert!(tell(&mut raft, from, Message::CensusReply(empty)).is_empty());
             assert!(tell(&mut raft, from, vote(9, (8, 8))).is_empty());
         }
-        // One that may lead no more learns the term, and that is all.
+        // A stale leader only learns the newer term.
         let beat = |term| {
             Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round: 0 })
         };
@@ -597,11 +601,12 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     assert_eq!((stored.term, stored.vote), (Term(2), Some(NodeId(1))));
     assert_eq!((stored.standing, stored.commit), (VotingStatus::DAMAGED, LogIndex(1)));
     assert!(tell(&mut raft, 2, vote(9, (8, 8))).is_empty());
-    // What was handed out before says nothing about the log of now.
+    // A write issued before the damage says nothing about the current log.
     let mark = WriteMark { term: Term(2), index: LogIndex(3), rewrites: 0 };
     raft.step(Event::Durable(mark), &mut ready);
     assert_eq!(raft.status().durable, LogIndex(1));
-    // A restart would find nothing of what it has applied: it is deaf until that is in a snapshot.
+    // A restart would lose the applied state, so the replica ignores messages until that state is
+    // in a snapshot.
     assert!(raft.awaits_snapshot());
     let ready = tell(&mut raft, 2, append(3, (1, 1), 1, vec![entry(3, 2)]));
     assert!(ready.is_empty() && raft.last_index() == LogIndex(1));
@@ -616,7 +621,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     assert_eq!(raft.standing(), Some(VotingStatus::Returning(78)));
 }
 
-/// A node that lost its disk may have been the only voter, and others may have its data.
+/// A node that lost its disk may have been the only voter, and other nodes may have its data.
 #[test]
 fn a_blank_voter_that_is_alone_waits_until_the_cluster_is_known_to_be_new() {
     let mut config = Config::new(NodeId(1), vec![NodeId(1)], 7);

@@ -1,4 +1,5 @@
-//! Leases: who may answer reads without a round and until when, and whom voters keep quiet for.
+//! Tests of leases: when a leader may serve reads without a heartbeat round, and when voters
+//! withhold their votes.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const OWN: NodeId = NodeId(1);
 const FRIEND: NodeId = NodeId(2);
 const RIVAL: NodeId = NodeId(3);
 
-/// A quarter: a lease lasts 800 ms of an election timeout of 1 s.
+/// With 25% drift, a lease lasts 800 ms for an election timeout of 1 s.
 const DRIFT_PPM: u32 = 250_000;
 
 fn ms(ms: u64) -> Duration {
@@ -49,7 +50,7 @@ fn tick(raft: &mut Raft, at: Duration) -> Ready {
     step(raft, Event::Tick { now: at })
 }
 
-/// The leader of term 1, at 10 s, whose first entry is not committed.
+/// Returns the leader of term 1 at 10 s, before its first entry is committed.
 fn elected(config: Config) -> Raft {
     let mut raft = start(config, Duration::ZERO);
     tick(&mut raft, ms(10_000));
@@ -85,7 +86,7 @@ fn acknowledge(raft: &mut Raft, from: NodeId) {
     tell(raft, from, Message::AppendReply(AppendReply { term, outcome, standing }));
 }
 
-/// The same, when that entry is committed.
+/// Like `elected`, but with the first entry committed.
 fn leader(config: Config) -> Raft {
     let mut raft = elected(config);
     acknowledge(&mut raft, FRIEND);
@@ -94,7 +95,7 @@ fn leader(config: Config) -> Raft {
     raft
 }
 
-/// Sends heartbeats, and says which round that was.
+/// Sends heartbeats and returns their round.
 fn beat(raft: &mut Raft, at: Duration) -> u64 {
     let ready = tick(raft, at);
     let round = ready.messages.iter().find_map(|(_, message)| match message {
@@ -115,7 +116,7 @@ fn answer(raft: &mut Raft, from: NodeId, round: u64, quiet_ms: u32) {
     tell(raft, from, Message::HeartbeatReply(reply));
 }
 
-/// Whether a read at this time is answered at once.
+/// Returns whether a read at this time is answered immediately.
 fn reads(raft: &mut Raft, at: Duration) -> bool {
     let ready = step(raft, Event::LeaseRead { id: 7, now: at });
     let answered = ready.read_states == [(7, raft.commit())];
@@ -150,7 +151,7 @@ fn pre_vote(term: u64) -> Message {
     })
 }
 
-/// Whether a voter gives its vote, or would.
+/// Returns whether a voter grants a vote or pre-vote.
 fn grants(raft: &mut Raft, message: Message) -> bool {
     let ready = tell(raft, RIVAL, message);
     ready.messages.iter().chain(&ready.after_durable).any(|(_, message)| match message {
@@ -166,7 +167,7 @@ fn a_lease_lasts_from_the_sending_of_the_heartbeats_less_the_drift() {
     assert!(!reads(&mut raft, ms(10_000)), "nobody has answered a heartbeat");
     let round = beat(&mut raft, ms(10_200));
     assert!(!reads(&mut raft, ms(10_200)), "nor this one");
-    // The answer takes its time, during which ticks pass.
+    // Ticks pass while the reply is in flight.
     tick(&mut raft, ms(10_250));
     answer(&mut raft, FRIEND, round, 1000);
     assert_eq!(raft.lease_until(), Some(ms(11_000)));
@@ -229,8 +230,8 @@ fn without_leases_every_read_takes_a_round_and_nobody_keeps_quiet() {
     assert!(grants(&mut voter, vote(2, false)), "at once after its start");
 }
 
-/// The order to campaign may arrive after the transfer was given up, and the voters will answer
-/// although they are quiet.
+/// The request to campaign may arrive after the transfer was abandoned, and voters grant transfer
+/// votes even during their quiet period.
 #[test]
 fn who_was_told_to_campaign_ends_the_lease_for_the_rest_of_the_term() {
     let mut raft = leader(config());
@@ -264,7 +265,7 @@ fn a_voter_keeps_quiet_for_an_election_timeout_after_a_heartbeat() {
     };
     assert_eq!((reply.round, reply.quiet_ms), (5, 1000));
     tick(&mut raft, ms(1010));
-    // Somebody else of a later term makes it forget its leader, but not its promise.
+    // A message with a later term makes the voter forget its leader, but not its promise.
     let reply = HeartbeatReply {
         term: Term(4),
         round: 0,
@@ -292,12 +293,12 @@ fn a_voter_answers_a_candidate_of_a_transfer() {
     assert!(grants(&mut raft, vote(2, true)));
 }
 
-/// A process that stood still handles what has come in before it sees what time it is.
+/// A process that was paused handles its queued messages before it reads the clock.
 #[test]
 fn a_voter_that_stood_still_keeps_quiet_from_its_next_tick_on() {
     let mut raft = start(config(), Duration::ZERO);
     tick(&mut raft, ms(1500));
-    tell(&mut raft, FRIEND, heartbeat(1, 5)); // at 9 s, but it does not know
+    tell(&mut raft, FRIEND, heartbeat(1, 5)); // at 9 s, but its clock is stale
     assert!(!grants(&mut raft, vote(2, false)));
     tick(&mut raft, ms(9000));
     assert_eq!(raft.role(), Role::Follower, "nor does it campaign");
@@ -360,8 +361,8 @@ fn learners_and_those_that_leave_give_no_lease() {
     assert_eq!(raft.lease_until(), Some(ms(11_000)));
 }
 
-/// The leader of two removes itself: until that is committed its lease rests on the other one alone, who then
-/// must not elect itself, also not after a restart.
+/// The leader of two voters removes itself. Until that is committed, its lease depends on the other
+/// voter alone, which therefore must not elect itself, even after a restart.
 #[test]
 fn who_decides_alone_keeps_quiet_until_that_is_committed() {
     let alone = Configuration::of_voters([OWN]).unwrap();

@@ -1,5 +1,5 @@
-//! The Raft core driven from outside: tables of another implementation, scripted scenarios with golden
-//! transcripts, and random clusters under faults.
+//! Black-box tests of the Raft core: test data from another implementation, scripted scenarios with
+//! golden transcripts, and random clusters under faults.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(clippy::unwrap_used, missing_docs)]

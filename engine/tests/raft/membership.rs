@@ -1,4 +1,4 @@
-//! What holds for any sequence of membership changes.
+//! Property tests for arbitrary sequences of membership changes.
 
 use std::collections::BTreeSet;
 
@@ -34,8 +34,8 @@ fn ids(nodes: impl Iterator<Item = NodeId>) -> BTreeSet<u64> {
     nodes.map(|node| node.0).collect()
 }
 
-/// Whether no two disjoint sets of nodes can decide, one under each configuration: tried with every way to
-/// split the voters in two.
+/// Returns whether every quorum of `a` overlaps every quorum of `b`, by trying every way to split
+/// the voters in two.
 fn quorums_overlap(a: &Configuration, b: &Configuration) -> bool {
     let all: Vec<u64> = ids(a.voters().iter().chain(b.voters().iter())).into_iter().collect();
     (0_u32..1 << all.len()).all(|mask| {
@@ -47,7 +47,7 @@ fn quorums_overlap(a: &Configuration, b: &Configuration) -> bool {
     })
 }
 
-/// What the changes mean, said in the plainest way: one role per node, the last word counts.
+/// A reference model of the changes: each node has one role, and the last change wins.
 fn roles_after(before: &Configuration, changes: &[Change]) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let (mut voters, mut learners) = (ids(before.incoming().iter()), ids(before.learners().iter()));
     for change in changes {
@@ -92,7 +92,7 @@ proptest! {
         for entry in &entries {
             let Ok(after) = now.after(entry) else { continue };
             check(&after);
-            // Whoever could decide before must be asked by whoever decides after.
+            // Every new quorum must overlap every old quorum.
             prop_assert!(quorums_overlap(&now, &after), "{now}  ->  {after}");
             if now.is_joint() {
                 prop_assert_eq!(after.incoming(), now.incoming(), "leaving leaves the incoming");
@@ -130,7 +130,8 @@ proptest! {
         }
     }
 
-    /// etcd's own quick test: one by one, or all at once and left, comes to the same.
+    /// etcd's own quick test: applying changes one by one is equivalent to entering and leaving a
+    /// joint configuration.
     #[test]
     fn simple_changes_one_by_one_equal_a_joint_one(
         setup in vec(change(), 0..8),

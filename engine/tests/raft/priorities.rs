@@ -1,4 +1,5 @@
-//! Priorities: who campaigns later, and to whom leaders hand over.
+//! Tests of priorities: which replicas delay their campaigns, and where leaders transfer
+//! leadership.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub fn tick(cluster: &mut Cluster, id: u64, by_ms: u64) {
     step(cluster, id, Event::Tick { now });
 }
 
-/// Delivers and writes until nothing is under way; what goes to `deaf` is lost.
+/// Delivers messages and completes writes until nothing is in flight. Messages to the nodes in
+/// `deaf` are dropped.
 pub fn settle(cluster: &mut Cluster, deaf: &[u64]) {
     loop {
         for id in cluster.ids() {
@@ -40,7 +42,7 @@ pub fn settle(cluster: &mut Cluster, deaf: &[u64]) {
     }
 }
 
-/// Three nodes with these priorities; the election timeout is 1 s.
+/// Creates three nodes with these priorities and an election timeout of 1 s.
 fn cluster(priorities: [i8; 3]) -> Cluster {
     let mut cluster = Cluster::new(3, 1, |config| {
         config.election_timeout = Duration::from_secs(1);

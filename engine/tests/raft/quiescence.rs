@@ -1,4 +1,4 @@
-//! Shards that fall asleep, and what wakes them.
+//! Tests of how shards quiesce and what wakes them.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Three nodes whose shards may sleep; the election timeout is 1 s, the heartbeat interval 100 ms. Node 1 leads.
+/// Creates three nodes with quiescence enabled, an election timeout of 1 s and a heartbeat interval
+/// of 100 ms. Node 1 leads.
 fn cluster_with(change: impl Fn(&mut Config)) -> Cluster {
     let mut cluster = Cluster::new(3, 1, |config| {
         config.election_timeout = ms(1000);
@@ -38,7 +39,7 @@ fn asleep(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.values().filter(sleeps).map(|node| node.id.0).collect()
 }
 
-/// Lets so much time pass on all nodes, in steps of 50 ms; what goes to `deaf` is lost.
+/// Advances all clocks by `time` ms in steps of 50 ms. Messages to the nodes in `deaf` are dropped.
 fn pass(cluster: &mut Cluster, time: u64, deaf: &[u64]) {
     for _ in 0..time / 50 {
         for id in ALL {
@@ -148,7 +149,7 @@ fn a_read_takes_a_round_and_wakes_all() {
     assert_eq!(asleep(&cluster), []);
 }
 
-/// A leader that slept as long as it liked is not deposed by those that wake first.
+/// However long a leader was quiescent, followers that wake first do not depose it.
 #[test]
 fn waking_deposes_nobody() {
     let mut cluster = sleeping();
@@ -170,8 +171,8 @@ fn followers_of_a_suspected_node_elect_another_leader_in_time() {
         suspect(&mut cluster, id, 1);
     }
     assert_eq!(asleep(&cluster), []);
-    // Nothing was heard for 400 ms. The longest timer ends 2 s after that, and the pre-votes of the first are
-    // answered.
+    // The leader has been silent for 400 ms. The longest timer expires 2 s after its last message,
+    // and the first candidate's pre-votes are answered.
     let mut passed = 0;
     while leader(&cluster).is_none() {
         pass(&mut cluster, 50, &[1]);
@@ -202,8 +203,8 @@ fn a_suspected_follower_keeps_the_leader_awake_until_it_is_given_up() {
     assert_eq!(leader(&cluster), Some(1));
 }
 
-/// Nobody but the owner knows that the node of the leader lives: a question from another follower is no reason to
-/// help to depose it, nor to go on sleeping.
+/// Only the core's caller can see that the leader's node is alive. A pre-vote from another follower
+/// therefore wakes the replica, but does not make it help to depose the leader.
 #[test]
 fn a_question_for_votes_wakes_and_is_not_answered() {
     let mut cluster = sleeping();
@@ -233,11 +234,12 @@ fn a_lost_waking_is_made_good_by_doubt() {
     assert_eq!(asleep(&cluster), ALL);
 }
 
-/// Others have elected a new leader without this follower, and sleep; the old leader knows, and its node lives on.
+/// The others elected a new leader without this follower and quiesced. The old leader has seen the
+/// new term, and its node is still alive.
 #[test]
 fn a_follower_that_missed_a_term_gets_to_it() {
     let mut cluster = sleeping();
-    // Node 2 takes over with the vote of 1; node 3 hears nothing of it, and is taken for dead.
+    // Node 2 takes over with the vote of 1. Node 3 receives nothing and is presumed dead.
     cluster.step(NodeId(1), Event::TransferLeadership { id: 1, to: Some(NodeId(2)) });
     settle(&mut cluster, &[3]);
     pass(&mut cluster, 12_000, &[3]);
@@ -256,7 +258,8 @@ fn a_follower_that_missed_a_term_gets_to_it() {
     assert_eq!(sleeps_with(&cluster, 2), [NodeId(1), NodeId(3)]);
 }
 
-/// A leader that sleeps behind its followers' backs: they are in a later term, and it is told when they compare.
+/// A leader is still quiescent while its followers have moved to a later term. It learns that term
+/// when they compare their quiescent shards.
 #[test]
 fn a_leader_that_missed_a_term_is_told() {
     let mut cluster = sleeping();
@@ -276,8 +279,8 @@ fn a_leader_that_missed_a_term_is_told() {
     assert_eq!((old.role(), old.term(), old.is_asleep()), (Role::Follower, Term(2), false));
 }
 
-/// What the leader's node or the sleep of its followers says is not an answer to its heartbeats: its lease ends by
-/// the clock.
+/// Neither node heartbeats nor quiescent followers count as heartbeat replies, so the lease expires
+/// on time.
 #[test]
 fn a_lease_ends_while_the_shard_sleeps() {
     let lease = Some(LeaseConfig { drift_ppm: 250_000 });
@@ -320,8 +323,8 @@ fn a_single_voter_sleeps_alone() {
     assert_eq!(cluster.raft(NodeId(1)).unwrap().commit(), LogIndex(2));
 }
 
-/// A follower that sleeps is asked how new it is, and asks its leader, which sleeps: both wake, and the answer comes. Later
-/// the shard sleeps again.
+/// A quiescent follower asks its quiescent leader for a read index. Both wake and the request is
+/// answered. Later the shard quiesces again.
 #[test]
 fn a_question_wakes_a_shard_and_is_answered() {
     let mut cluster = sleeping();

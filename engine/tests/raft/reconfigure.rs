@@ -1,4 +1,4 @@
-//! Changes of who belongs to the shard, in small clusters that do as they are told.
+//! Tests of membership changes in small, scripted clusters.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::cluster::{Cluster, Envelope};
 
 const OWN: NodeId = NodeId(1);
 
-/// A cluster of four or so, of which the first few vote; the others join with blank disks.
+/// A small cluster whose first few nodes are voters. The others join with blank disks.
 struct World {
     cluster: Cluster,
-    /// Nothing reaches these, and nothing comes from them.
+    /// Nodes that are partitioned from the rest.
     cut: Vec<u64>,
 }
 
@@ -39,7 +39,7 @@ impl World {
         self.cluster.step(NodeId(id), Event::Tick { now });
     }
 
-    /// Time passes for all that run, and everything that is under way arrives.
+    /// Advances time on all running nodes and delivers all messages in flight.
     fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             for id in self.cluster.ids() {
@@ -109,7 +109,7 @@ impl World {
         self.cluster.step(NodeId(id), event).reconfigured.unwrap()
     }
 
-    /// Changes it, and waits for what follows.
+    /// Requests a change and lets the cluster settle.
     fn change(&mut self, id: u64, change: Reconfiguration) {
         self.ask(id, change, false).unwrap();
         self.settle();
@@ -158,14 +158,14 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
     world.settle();
     assert_eq!(world.raft(1).configuration().to_string(), "voters=(1 2 3 4)");
     assert!(world.raft(1).is_configuration_committed());
-    // It counts: with 2 cut off, 1, 3 and 4 commit.
+    // The new voter counts: with 2 cut off, 1, 3 and 4 commit.
     world.cut = vec![2];
     world.propose(1);
     world.settle();
     assert_eq!(world.raft(1).commit(), world.raft(1).last_index());
 }
 
-/// A learner that acknowledges everything is no part of a majority, neither of commits nor of votes.
+/// A learner that acknowledges everything still counts towards neither commit nor vote majorities.
 #[test]
 fn learners_do_not_count_and_never_campaign() {
     let mut world = World::new(4, 3);
@@ -185,7 +185,7 @@ fn learners_do_not_count_and_never_campaign() {
     assert_eq!(world.raft(4).leader(), None);
 }
 
-/// Two leaders, each with a change of one voter that is not committed, must not both win (raft-dev, 2015).
+/// Two leaders, each with an uncommitted single-voter change, must not both win (raft-dev, 2015).
 #[test]
 fn no_change_before_the_leader_has_committed_in_its_term() {
     let mut world = World::new(5, 4);
@@ -238,7 +238,7 @@ fn one_change_at_a_time() {
     assert_eq!(world.says(2), "voters=(1 2) learners=(4)");
 }
 
-/// Entries that change the configuration, as a leader's log has them.
+/// Counts the reconfiguration entries in a replica's log.
 fn changes(raft: &Raft) -> usize {
     let entries = raft.entries(LogIndex(1), raft.last_index());
     entries.filter(|entry| entry.kind == EntryKind::Reconfiguration).count()
@@ -280,7 +280,7 @@ fn a_joint_configuration_is_left_once_by_whoever_leads() {
     assert_eq!(world.raft(2).role(), Role::Leader);
 }
 
-/// In both halves there is nobody to ask: it must not wait for answers.
+/// Neither half has another voter, so the node must not wait for replies.
 #[test]
 fn the_only_voter_of_a_joint_configuration_is_elected() {
     let mut world = World::new(2, 1);
@@ -303,7 +303,7 @@ fn a_change_that_is_cut_off_is_undone() {
     world.ask(1, auto(&[remove(3)]), false).unwrap();
     world.settle();
     assert_eq!(world.says(1), "voters=(1 2)", "in force when appended");
-    world.tick(3, 600); // hears no leader any more
+    world.tick(3, 600); // its leader contact expires
     world.elect(2);
     world.propose(2);
     world.settle();
@@ -321,7 +321,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_when_it_is_committed() 
     world.cut = vec![3];
     world.ask(1, auto(&[remove(1)]), false).unwrap();
     world.settle();
-    // 1 and 2 have it: that is no majority of (2 3).
+    // 1 and 2 have the entry, which is not a majority of (2 3).
     assert_eq!(
         (world.raft(1).role(), world.raft(1).is_configuration_committed()),
         (Role::Leader, false)
@@ -339,7 +339,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_when_it_is_committed() 
     assert!([2, 3].iter().any(|id| world.raft(*id).role() == Role::Leader));
 }
 
-/// Nobody waits for an election timeout.
+/// The handover does not wait for an election timeout.
 #[test]
 fn a_removed_leader_hands_over_when_it_is_committed() {
     let mut world = World::new(3, 3);
@@ -380,7 +380,7 @@ fn leadership_goes_to_voters_only() {
     world.settle();
     assert_eq!(world.raft(2).role(), Role::Leader, "the only other voter");
 
-    // A new voter leads as well as any, once its configuration is in force.
+    // A new voter can lead as soon as its configuration is in effect.
     let mut world = World::new(4, 3);
     world.change(1, auto(&[learner(4)]));
     world.pass(600);
@@ -393,7 +393,7 @@ fn leadership_goes_to_voters_only() {
 #[test]
 fn a_transfer_to_a_voter_that_becomes_none_is_given_up() {
     let mut world = World::new(3, 3);
-    // 3 lacks what is committed: the transfer waits for it, and a change is taken meanwhile.
+    // 3 lacks a committed entry, so the transfer waits, and a change is accepted in the meantime.
     world.cut = vec![3];
     world.propose(1);
     world.settle();
@@ -418,7 +418,8 @@ fn no_change_is_taken_while_proposals_are_held() {
     assert_eq!(refused, Err(ReconfigureRefusal::Transferring { to: NodeId(3) }));
 }
 
-/// Of two voters that have everything, the one that stays; also if the one that goes has the higher priority.
+/// Of two up-to-date voters, the one that stays is chosen, even if the outgoing one has the higher
+/// priority.
 #[test]
 fn while_joint_leadership_goes_to_an_incoming_voter() {
     let mut world = World::new(4, 3);
@@ -435,7 +436,7 @@ fn while_joint_leadership_goes_to_an_incoming_voter() {
     assert_eq!(world.raft(1).transferring_to(), Some(NodeId(2)));
 }
 
-/// Raft thesis, 4.2.2: nobody else can be elected.
+/// Raft thesis, 4.2.2: no other node can be elected.
 #[test]
 fn a_removed_leader_campaigns_while_its_removal_is_not_committed() {
     let mut world = World::new(2, 2);
@@ -464,7 +465,7 @@ fn a_removed_follower_is_told_and_disturbs_nobody() {
     assert_eq!((world.raft(1).term(), world.raft(1).role()), (term, Role::Leader));
     assert_eq!(world.raft(3).role(), Role::Follower);
 
-    // One that was cut off asks in vain.
+    // A removed node that was cut off campaigns without effect.
     let mut world = World::new(3, 3);
     world.cut = vec![3];
     world.change(1, auto(&[remove(3)]));
@@ -475,7 +476,7 @@ fn a_removed_follower_is_told_and_disturbs_nobody() {
     assert_eq!((world.raft(1).term(), world.raft(1).role()), (term, Role::Leader));
 }
 
-/// 4 was added and 2 has never heard of it; when 1 is gone, 2 must answer 4 or 3.
+/// 4 became a voter, but 2 missed that change. When 1 is gone, 2 must answer 4 or 3.
 #[test]
 fn a_voter_answers_those_it_does_not_know_yet() {
     let mut world = World::new(4, 3);
@@ -488,7 +489,7 @@ fn a_voter_answers_those_it_does_not_know_yet() {
     world.cluster.crash(NodeId(3));
     world.cut.clear();
     assert_eq!(world.says(2), "voters=(1 2 3) learners=(4)");
-    // 4 campaigns; 2 hears no leader any more.
+    // 4 campaigns; 2's leader contact expires.
     world.tick(2, 600);
     world.cluster.restart(NodeId(3));
     for _ in 0..100 {
@@ -502,7 +503,8 @@ fn a_voter_answers_those_it_does_not_know_yet() {
     assert_eq!(world.says(2), "voters=(1 2 3 4)");
 }
 
-/// A node that was removed and lost its disk has perhaps voted: it counts only when it is taken back.
+/// A node that was removed and lost its disk may have voted before, so it counts only after it is
+/// readmitted.
 #[test]
 fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     let mut world = World::new(4, 4);
@@ -517,8 +519,8 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
 }
 
-/// 3 had lost its disk, and acknowledges the last entry before it knows that it is a member again. 2 is gone, and nobody
-/// writes anything more: 3 has to be asked once more, or that entry is never committed.
+/// 3 lost its disk and acknowledges the last entry before it learns of its readmission. 2 is gone
+/// and there are no further writes. The leader must ask 3 again, or that entry is never committed.
 #[test]
 fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committed() {
     let voters = [1, 2, 3].map(NodeId).to_vec();
@@ -552,7 +554,7 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
         std::mem::take(&mut ready)
     };
     hear(&mut raft, 2, accepted(LogIndex(1), VotingStatus::Member));
-    // The noop, the readmission, and what came after it.
+    // The log holds the noop, the readmission and one later entry.
     hear(&mut raft, 3, accepted(LogIndex(1), returning));
     hear(&mut raft, 2, accepted(LogIndex(2), VotingStatus::Member));
     assert_eq!((raft.last_index(), raft.commit()), (LogIndex(2), LogIndex(2)));
@@ -597,8 +599,8 @@ fn a_change_that_would_leave_no_majority_is_refused() {
     world.ask(1, auto(&[remove(3)]), true).unwrap();
 }
 
-/// Node 3 is cut off; meanwhile 4 is made a learner, and the log up to that becomes a snapshot of node 1, whose index
-/// is returned.
+/// Cuts off node 3, adds 4 as a learner, and snapshots and compacts node 1's log. Also returns the
+/// snapshot's index.
 fn snapshot_that_3_lacks() -> (World, LogIndex) {
     let mut world = World::new(4, 3);
     world.cut = vec![3];
@@ -622,11 +624,11 @@ fn a_snapshot_brings_the_configuration_of_its_index() {
     assert_eq!(world.says(3), "voters=(1 2 3) learners=(4 5)");
     let before = world.raft(3).log().configuration_at(index);
     assert_eq!(before.to_string(), "voters=(1 2 3) learners=(4)");
-    // Also after a restart from that.
+    // The configuration survives a restart.
     world.cluster.crash(NodeId(3));
     world.cluster.restart(NodeId(3));
     assert_eq!(world.says(3), "voters=(1 2 3) learners=(4 5)");
-    // And without any later change, the snapshot alone says it.
+    // Without any later change, the snapshot alone provides the configuration.
     let (mut world, _) = snapshot_that_3_lacks();
     world.cut.clear();
     world.pass(600);
@@ -666,7 +668,7 @@ fn votes_of_learners_do_not_elect() {
         raft.step(Event::Message { from: NodeId(from), message: yes.clone() }, &mut ready);
         assert_eq!(raft.role(), role, "after the vote of {from}");
     }
-    // Nor do their acknowledgements commit.
+    // Learners' acknowledgements do not commit entries either.
     let mark = ready.write_mark.unwrap();
     raft.step(Event::Durable(mark), &mut ready);
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
@@ -678,9 +680,9 @@ fn votes_of_learners_do_not_elect() {
     }
 }
 
-/// 4 was made a voter, and 1 begins to remove it: only 1 and 4 have the entry when all lose power, and 1 never returns.
-/// 2 and 3 need the vote of 4, whose log is better than theirs. So 4 has to campaign, although by the newest
-/// configuration that it knows it is no voter.
+/// 4 became a voter, and 1 starts to remove it. Only 1 and 4 have that entry when all nodes lose
+/// power, and 1 never returns. 2 and 3 need the vote of 4, whose log is more up to date. So 4 must
+/// campaign, although it is not a voter in its newest configuration.
 #[test]
 fn a_majority_that_restarts_elects_a_leader() {
     let mut world = World::new(4, 3);
@@ -700,8 +702,9 @@ fn a_majority_that_restarts_elects_a_leader() {
     assert!([2, 3, 4].iter().any(|id| world.raft(*id).role() == Role::Leader));
 }
 
-/// The promotion of 4 is on the disk of 1 only, which needs three votes of four for it; 4, a learner as far as it knows,
-/// has an entry of a later leader that is gone for good. All others have the worse log: 4 has to campaign.
+/// Only 1 has stored the promotion of 4, so 1 needs three votes of four. 4 still considers itself a
+/// learner, and has an entry from a later leader that is permanently gone. All other logs are less
+/// up to date, so 4 must campaign.
 #[test]
 fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     let mut world = World::new(4, 3);
@@ -709,7 +712,7 @@ fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     world.pass(1000);
     world.cut = vec![1];
     world.change(1, auto(&[voter(4)]));
-    world.tick(2, 600); // hears no leader any more
+    world.tick(2, 600); // its leader contact expires
     while world.raft(3).role() != Role::PreCandidate {
         world.tick(3, 100);
     }
@@ -734,13 +737,13 @@ fn a_learner_with_the_best_log_campaigns_when_its_vote_is_needed() {
     assert_eq!(world.raft(1).commit(), world.raft(1).last_index());
 }
 
-/// 2 is told to campaign, asks at once, and crashes before it has stored anything. When it campaigns again in the same
-/// term, with a longer log, the vote that 3 gave to the first candidacy arrives. But 3 has lost its disk since, was
-/// readmitted, and votes for 1.
+/// 2 is asked to campaign, requests votes immediately, and crashes before storing anything. When it
+/// campaigns again in the same term with a longer log, 3's vote for the first candidacy arrives. In
+/// the meantime, 3 has lost its disk and been readmitted, and it now votes for 1.
 #[test]
 fn a_term_has_one_leader() {
     let (mut world, two, three) = (World::new(3, 3), NodeId(2), NodeId(3));
-    // 1 tells 2 to campaign. Gives what 2 sends at once.
+    // 1 asks 2 to campaign. Returns the messages that 2 sends immediately.
     let tell = |world: &mut World, id| {
         world.cluster.step(OWN, Event::TransferLeadership { id, to: Some(two) });
         let message = world.cluster.network.pop().unwrap().message;
@@ -757,7 +760,7 @@ fn a_term_has_one_leader() {
     world.cluster.wipe(three);
     world.cluster.restart(three);
     for _ in 0..10 {
-        world.tick(1, 100); // it gives up the transfer
+        world.tick(1, 100); // 1 abandons the transfer
         world.cluster.network.retain(|sent| !matches!(sent.message, Message::TimeoutNow(_)));
         world.settle();
     }
@@ -767,7 +770,7 @@ fn a_term_has_one_leader() {
     world.cut = vec![2];
     world.settle();
     world.cluster.step(two, Event::Message { from: three, message: late });
-    world.tick(1, 600); // hears nobody for a while, nor does 3
+    world.tick(1, 600); // 1 and 3 receive nothing for a while
     world.tick(3, 600);
     world.elect(1);
     let leads = |id| (world.raft(id).role(), world.raft(id).term());

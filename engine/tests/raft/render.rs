@@ -1,4 +1,4 @@
-//! Events and effects as short lines of text, for transcripts and failure stories.
+//! Formats events and effects as short lines of text, for transcripts and failure reports.
 
 use coracle_engine::LogIndex;
 use coracle_engine::raft::{
@@ -35,7 +35,7 @@ pub fn entries(list: &[Entry]) -> String {
     format!("[{}]", list.iter().map(entry).collect::<Vec<_>>().join(", "))
 }
 
-/// Nothing for a member.
+/// Formats a voting status. Returns an empty string for a member.
 fn standing(standing: VotingStatus) -> String {
     match standing {
         VotingStatus::Member => String::new(),
@@ -89,7 +89,7 @@ pub fn message(message: &Message) -> String {
     format!("{text} (term {})", message.term())
 }
 
-/// One line per thing that is to be done.
+/// Appends one line per effect.
 pub fn effects(ready: &Ready, lines: &mut Vec<String>) {
     if let Some(soft) = ready.soft_state {
         let leader = soft.leader.map_or("nobody".to_owned(), |leader| leader.to_string());

@@ -1,38 +1,38 @@
-//! Scripted situations with golden transcripts: `testdata/raft/*.txt`.
+//! Scripted scenarios with golden transcripts: `testdata/raft/*.txt`.
 //!
-//! A file is a sequence of blocks: a command, `----`, what happened, a blank line. Lines that begin
-//! with `#` tell the story. `UPDATE_GOLDEN=1` rewrites what happened; read the difference before
-//! committing it. Nothing happens by itself: messages wait until they are delivered or dropped, and
-//! batches until they are written.
+//! A file is a sequence of blocks: a command, `----`, its output and a blank line. Lines that start
+//! with `#` are comments. `UPDATE_GOLDEN=1` rewrites the outputs; review the diff before committing
+//! it. Nothing happens automatically: messages wait until they are delivered or dropped, and
+//! batches wait until they are written.
 //!
 //! ```text
 //! cluster 3                nodes 1 to 3, election timeout 1 s, heartbeats every 100 ms
 //!   window=N batch=N uncommitted=N fetch=N    limits
-//!   blank=1                nobody knows whether the cluster is new
-//! tick N MS                node N's clock moves by MS
-//! timeout N                node N's clock moves until its election timer has run out
+//!   blank=1                nodes start with a bootstrap probe
+//! tick N MS                advances node N's clock by MS
+//! timeout N                advances node N's clock past its election timeout
 //! propose N a b c          three proposals;  a*300 is 300 of them, a@900 has 900 bytes
 //! read N ID                a batch of reads
-//! ask N ID                 node N wants to know up to where it has to apply, whether it leads or not
-//! transfer N ID [TO]       leadership is to go from node N to TO, or to anybody
-//! deliver A>B              what is under way from A to B now;  `*` stands for every node
-//! drop A>B                 loses it
+//! ask N ID                 node N requests a read index, whether it leads or not
+//! transfer N ID [TO]       transfers leadership from node N to TO, or to any voter
+//! deliver A>B              delivers the messages in flight from A to B;  `*` stands for every node
+//! drop A>B                 drops them
 //! write N [COUNT]          writes the batches of node N (or the oldest COUNT) and reports them
-//! write N late             writes them, and keeps the reports back
-//! report N                 reports what was kept back
+//! write N late             writes them, but withholds the reports
+//! report N                 delivers the withheld reports
 //! crash N / restart N
-//! snapshot N               a durable snapshot of what node N has committed
+//! snapshot N               takes a durable snapshot at node N's commit index
 //! compact N I / evict N I  drops the log up to entry I / its payloads from memory
-//! fetch N / unread N       what node N has asked for is read / can't be read
-//! pull N                   the snapshot that node N was offered is installed
-//! wipe N                   crashes it and loses its disk
-//! hold A>B / release       puts what is under way from A to B aside / back, behind all else
-//! lost A B / found A B     A's connection to B is lost / up again
-//! stabilize [A B ...]      delivers and writes until nothing is under way (among those nodes)
+//! fetch N / unread N       completes / fails node N's log reads
+//! pull N                   installs the snapshot that was offered to node N
+//! wipe N                   crashes node N and erases its disk
+//! hold A>B / release       holds back the messages from A to B / requeues them after all others
+//! lost A B / found A B     A's connection to B is lost / restored
+//! stabilize [A B ...]      delivers and writes until nothing is in flight (among those nodes)
 //! elect N                  timeout N, then stabilize
-//! quiet COMMAND            shows only who leads afterwards
+//! quiet COMMAND            shows only the resulting leader
 //! status / log N / network
-//! progress N               what leader N knows of the others
+//! progress N               shows leader N's view of its followers
 //! ```
 
 use std::fmt::Write as _;
@@ -111,7 +111,7 @@ impl Script {
             ["crash", id] => self.cluster.crash(node(id)),
             ["wipe", id] => {
                 self.late.retain(|(of, _)| *of != node(id));
-                // In these stories its connections are gone, and what was under way to it.
+                // In these scenarios, a wipe also drops the messages in flight to the node.
                 self.held.retain(|envelope| envelope.to != node(id));
                 self.cluster.network.retain(|envelope| envelope.to != node(id));
                 self.cluster.wipe(node(id));
@@ -210,7 +210,7 @@ impl Script {
         self.step(id, Event::Propose { payloads });
     }
 
-    /// Steps a node with what has happened to it, if anything has.
+    /// Steps a node with `event`, if there is one.
     fn due(&mut self, id: NodeId, event: Option<Event>) {
         let Some(event) = event else { return };
         self.lines.push(match &event {
@@ -232,7 +232,7 @@ impl Script {
         }
     }
 
-    /// Takes what is under way on a link.
+    /// Removes and returns the messages in flight on a link.
     fn choose(&mut self, link: &str) -> Vec<Envelope> {
         let (from, to) = link.split_once('>').unwrap();
         let matches = |word: &str, id: NodeId| word == "*" || node(word) == id;
@@ -365,7 +365,7 @@ impl Script {
     }
 }
 
-/// Runs the commands of a file and gives the file as it should be.
+/// Runs the commands of a file and returns the file with the actual outputs.
 fn transcript(text: &str) -> String {
     let mut script = Script::new();
     let mut out = String::new();
@@ -377,7 +377,7 @@ fn transcript(text: &str) -> String {
         }
         let happened = script.run(line);
         write!(out, "----\n{happened}\n").unwrap();
-        // Skip what the file says happened, if it says anything.
+        // Skip the recorded output, if there is one.
         let mut rest = lines.clone();
         if rest.next() == Some("----") {
             rest.by_ref().take_while(|line| !line.is_empty()).for_each(drop);

@@ -1,15 +1,22 @@
-//! Random clusters under faults, with the invariants of Raft checked at every step.
+//! Simulates random clusters under faults and checks Raft's invariants at every step.
 //!
-//! One seed makes one run: cluster size, how often messages are lost, repeated and overtaken, how
-//! slow disks and their reports are, crashes that lose what is not written, partitions, clocks of
-//! different speed, how much of the logs is evicted and compacted, snapshots made and pulled at odd times,
-//! leadership handed over at odd times, reads by lease with clocks that drift apart, disks that are lost (of fewer
-//! nodes at a time than a majority can spare), members that come and go, messages that arrive in a later life of sender
-//! or receiver, nodes of an earlier version. Then all faults end but one: some nodes may never return, as many as the
-//! others can do without. These must elect, commit and agree. After that a few more things happen, one at a time: a node
-//! dies while another one returns without its disk, or a leader hands over twice to a successor that crashes in between.
-//! A failing seed is run again with its story on standard error. `CORACLE_SEEDS=N` runs more of them,
-//! `CORACLE_FIRST_SEED=N` begins there, `CORACLE_SEED=N` runs only this one.
+//! The seed determines the whole run:
+//!
+//! - the cluster size, membership changes, and nodes of an earlier version;
+//! - message loss, duplication and reordering, partitions, and messages that arrive after their
+//!   sender or receiver has restarted;
+//! - slow disks and late write reports, crashes that lose unwritten data, and lost disks (never
+//!   more than a majority can tolerate);
+//! - clocks of different speeds, and lease reads under clock drift;
+//! - eviction, compaction, and randomly timed snapshots, snapshot pulls and leadership transfers.
+//!
+//! Then all faults end, except that a tolerable number of nodes may never return. The remaining
+//! nodes must elect a leader, commit and agree. A few more faults follow, one at a time: a node
+//! dies while another returns without its disk, or a leader transfers leadership twice to a
+//! successor that crashes in between.
+//!
+//! A failing seed is rerun with a trace on standard error. `CORACLE_SEEDS=N` sets the number of
+//! seeds, `CORACLE_FIRST_SEED=N` sets the first one, and `CORACLE_SEED=N` runs a single seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -30,7 +37,7 @@ mod lives;
 
 const STEPS_OF_CHAOS: usize = 10_000;
 
-/// How often something more happens to a cluster that has healed.
+/// Number of further faults injected after the cluster has healed.
 const LATER_FAULTS: usize = 5;
 
 struct Random(u64);
@@ -53,7 +60,7 @@ impl Random {
     }
 }
 
-/// How bad this run is, in percent per occasion.
+/// The fault rates of a run, in percent per opportunity.
 #[derive(Debug)]
 struct Faults {
     loss: usize,
@@ -62,40 +69,41 @@ struct Faults {
     slow_disk: usize,
     late_report: usize,
     partition: usize,
-    /// That a new leader crashes soon, often in the middle of spreading its first entries.
+    /// Chance that a new leader crashes soon, often while replicating its first entries.
     short_reign: usize,
-    /// That payloads leave memory, in percent of what may.
+    /// Chance that evictable payloads are evicted from memory.
     evict: usize,
-    /// That a snapshot is made, and that the log is compacted behind it.
+    /// Chance that a snapshot is taken, and that the log is compacted up to it.
     snapshot: usize,
-    /// That a disk is lost with a crash.
+    /// Chance that a crash also loses the disk.
     wipe: usize,
-    /// Whether nodes without data ask whether the cluster is new.
+    /// Whether nodes without data run a bootstrap probe.
     census: bool,
-    /// That a leader is asked to change who belongs to the shard.
+    /// Chance that a leader is asked for a membership change.
     churn: usize,
-    /// That a message about an election stays behind, to arrive much later; of others a tenth of that.
+    /// Chance that an election message is delayed for a long time. Other messages have a tenth of
+    /// this chance.
     behind: usize,
-    /// Whether leaders may answer reads by lease. The clocks then keep to the bound.
+    /// Whether leaders may serve lease reads. If so, the clocks respect the drift bound.
     lease: bool,
-    /// Not a chance: how far a clock moves at most between two ticks.
+    /// Maximum clock advance between two ticks, in milliseconds.
     tick_ms: usize,
 }
 
-/// How much faster than the slowest clock the fastest one may be.
+/// Maximum rate by which the fastest clock exceeds the slowest.
 const DRIFT_PPM: u32 = 200_000;
 
 struct Run {
     cluster: Cluster,
-    /// The time that has truly passed, where leases rest on it.
+    /// Real elapsed time, used in runs with leases.
     time: Duration,
     random: Random,
     faults: Faults,
     /// Written to disk, not yet reported to the replica.
     reports: Vec<(NodeId, Write)>,
-    /// Nodes of one side; messages to and from the other side are lost.
+    /// The nodes on one side of the partition. Messages across the partition are lost.
     side: Vec<NodeId>,
-    /// While this holds, the clocks on that side stand still: it does not notice that it is alone.
+    /// Whether the clocks on that side are stopped, so that its nodes do not notice the partition.
     frozen: bool,
     /// Messages that arrive much later.
     behind: Vec<Envelope>,
@@ -103,34 +111,35 @@ struct Run {
     old: Vec<NodeId>,
     /// Nodes that never return.
     dead: Vec<NodeId>,
-    /// After so many deliveries some more nodes die.
+    /// Number of deliveries until more nodes die.
     death_in: Option<usize>,
-    /// Crashes after so many steps.
+    /// A node that will crash, and the number of steps until it does.
     doomed: Option<(NodeId, usize)>,
-    /// Everything that any replica has ever taken for committed.
+    /// Every entry that any replica has ever considered committed.
     committed: BTreeMap<LogIndex, Entry>,
-    /// The term of the leader that committed up to there, for each that committed anything.
+    /// The highest index committed in each term that committed anything.
     committed_by: BTreeMap<Term, LogIndex>,
-    /// The highest index any leader has reported committed: what clients may know of.
+    /// The highest index that any leader has reported as committed, and that clients may therefore
+    /// have seen.
     acknowledged: LogIndex,
     leaders: BTreeMap<Term, NodeId>,
-    /// The highest acknowledged index when the read began.
+    /// For each pending read, the highest acknowledged index when it started.
     reads: BTreeMap<u64, LogIndex>,
     reads_answered: usize,
-    /// The same of what any replica may ask, and may get lost.
+    /// The same for read index requests, which any replica may make and which may get lost.
     questions: BTreeMap<u64, LogIndex>,
     asked: usize,
-    /// Those of them that were answered at once.
+    /// Number of reads answered immediately under a lease.
     leased: usize,
-    /// Transfers of leadership that have not ended.
+    /// Leadership transfers in progress.
     transfers: BTreeSet<u64>,
     transferred: usize,
     wipes: usize,
     installed: usize,
     cold: usize,
-    /// Changes of members that were accepted.
+    /// Number of accepted membership changes.
     changes: usize,
-    /// Who votes at first.
+    /// The initial voters.
     initial: Configuration,
     proposals: u64,
     story: Option<Vec<String>>,
@@ -251,7 +260,7 @@ impl Run {
         if ready.messages.iter().any(|(_, m)| matches!(m, Message::Vote(vote) if vote.early))
             && self.random.percent(self.faults.short_reign)
         {
-            self.doomed = Some((id, self.random.below(10))); // with luck before its own vote is stored
+            self.doomed = Some((id, self.random.below(10))); // ideally before its own vote is stored
         }
         if ready.committed.is_some() {
             self.check_committed(id);
@@ -275,7 +284,7 @@ impl Run {
         }
     }
 
-    /// An entry of a running node, from memory or its disk.
+    /// Returns an entry of a running node, from memory or from its disk.
     fn entry(&self, id: NodeId, index: LogIndex) -> Option<&Entry> {
         let node = self.cluster.node(id);
         let raft = node.raft.as_ref()?;
@@ -288,7 +297,7 @@ impl Run {
         entry
     }
 
-    /// What a running node has of what is committed is what is committed. Gives where its log begins.
+    /// Checks that a running node's base and its entries up to `last` match the committed history.
     fn check_history(&self, id: NodeId, last: LogIndex, what: &str) {
         let log = self.cluster.raft(id).unwrap().log();
         let base = log.base_index();
@@ -301,15 +310,15 @@ impl Run {
         }
     }
 
-    /// A leader has what leaders of earlier terms committed. Votes may arrive so late that a leader of a later term has
-    /// committed more meanwhile.
+    /// Checks that a leader has all entries committed in earlier terms. Votes may arrive so late
+    /// that a leader of a later term has committed more in the meantime.
     fn check_leader_completeness(&self, id: NodeId, term: Term) {
         let earlier = self.committed_by.range(..term).next_back();
         let last = earlier.map(|(_, index)| *index).unwrap_or_default();
         self.check_history(id, last, "leader completeness");
     }
 
-    /// State machine safety, and that what a leader commits is on a majority of disks.
+    /// Checks state machine safety, and that committed entries are on a majority of disks.
     fn check_committed(&mut self, id: NodeId) {
         let raft = self.cluster.raft(id).unwrap();
         let (commit, role) = (raft.commit(), raft.role());
@@ -336,7 +345,7 @@ impl Run {
         }
     }
 
-    /// Two logs that have the same term at an index are equal up to it.
+    /// Checks that two logs with the same term at an index are equal up to that index.
     fn check_log_matching(&self) {
         let ids = self.cluster.ids();
         let ids: Vec<_> = ids.into_iter().filter(|id| self.cluster.raft(*id).is_some()).collect();
@@ -373,7 +382,7 @@ impl Run {
         self.leave_behind(&envelope);
         let cut = self.is_cut(envelope.from, envelope.to);
         if cut && self.random.percent(60) {
-            self.cluster.network.push(envelope); // held up, may come much later
+            self.cluster.network.push(envelope); // delayed, may arrive much later
             return;
         }
         if cut || self.random.percent(self.faults.loss) {
@@ -394,7 +403,7 @@ impl Run {
         }
     }
 
-    /// Votes and acks that now may leave are true of the disk.
+    /// Checks that the disk backs the votes and acknowledgements that may now be sent.
     fn check_promises(&self, id: NodeId, write: &Write) {
         let disk = &self.cluster.node(id).disk;
         for (to, message) in &write.after_durable {
@@ -408,7 +417,7 @@ impl Run {
         }
     }
 
-    /// Reports a write that is on disk; not always the oldest.
+    /// Reports a completed write, not necessarily the oldest.
     fn report(&mut self, place: usize) {
         let (id, write) = self.reports.remove(place);
         for (to, message) in write.after_durable {
@@ -438,7 +447,7 @@ impl Run {
             self.cluster.node_mut(id).now = self.clock(id);
         }
         self.cluster.restart(id);
-        // What was already acknowledged must still be in its log as far as it knows.
+        // The recovered log must match the committed history up to the node's commit index.
         self.check_history(id, self.cluster.raft(id).unwrap().commit(), "restart");
     }
 
@@ -455,7 +464,8 @@ impl Run {
         }
     }
 
-    /// Mostly what nobody needs any more, sometimes as far as possible.
+    /// Compacts a node's log. Usually keeps what offered snapshots need, but sometimes ignores
+    /// them.
     fn compact(&mut self, id: NodeId) {
         let Some(raft) = self.cluster.raft(id) else { return };
         let Some((newest, _)) = raft.snapshot() else { return };
@@ -483,7 +493,7 @@ impl Run {
         }
     }
 
-    /// What happens to logs besides entries.
+    /// Performs a random maintenance step: eviction, snapshot, compaction, pull or log read.
     fn upkeep(&mut self, id: NodeId) {
         match self.random.below(100) {
             0..20 if self.random.percent(self.faults.evict) => self.evict(id),
@@ -530,7 +540,7 @@ impl Run {
         }
     }
 
-    /// Any replica is to say up to where it has to apply.
+    /// Asks a replica, leader or not, for a read index.
     fn ask(&mut self, id: NodeId) {
         self.proposals += 1;
         let (question, now) = (self.proposals * 16 + id.0, self.clock(id));
@@ -540,7 +550,7 @@ impl Run {
         }
     }
 
-    /// Asks mostly those for leadership who have it.
+    /// Requests a leadership transfer, usually from the current leader.
     fn transfer(&mut self, id: NodeId) {
         let leads =
             |id: &NodeId| self.cluster.raft(*id).is_some_and(|raft| raft.role() == Role::Leader);
@@ -568,7 +578,7 @@ impl Run {
         self.step(id, Event::Tick { now });
     }
 
-    /// What the clock of a node shows that keeps to the bound.
+    /// Returns the time on a node's clock, which stays within the drift bound.
     fn clock(&self, id: NodeId) -> Duration {
         match id.0 % 2 {
             0 => self.time,
@@ -581,7 +591,7 @@ impl Run {
         let id = ids[self.random.below(ids.len())];
         match self.random.below(100) {
             0..45 if !self.cluster.network.is_empty() => {
-                // Mostly in order, sometimes overtaken.
+                // Deliver mostly in order, but sometimes reorder.
                 let most = if self.random.percent(10) { usize::MAX } else { 4 };
                 let most = self.cluster.network.len().min(most);
                 let place = self.random.below(most);

@@ -1,4 +1,4 @@
-//! Single replicas and their snapshots, told by hand.
+//! Snapshot tests of single replicas with hand-written messages.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ fn config() -> Config {
     Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)], 7)
 }
 
-/// Who belongs to the shard in these tests.
+/// Returns the shard configuration used in these tests.
 fn configuration() -> Configuration {
     Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
-/// Node 1 of three, in `term`, with these entries.
+/// Starts node 1 of three in `term`, with these entries.
 fn start(term: u64, list: &[(u64, u64)]) -> Raft {
     let log = RaftLog::in_memory(LogIndex(0), Term(0), entries(list)).unwrap();
     let state = HardState { term: Term(term), ..HardState::default() };
@@ -71,7 +71,7 @@ fn accepted(term: u64, matched: u64) -> Message {
     Message::AppendReply(AppendReply { term: Term(term), outcome, standing })
 }
 
-/// Elects a replica with the vote of node 2, and makes all it has durable.
+/// Elects a replica with the vote of node 2 and makes its log durable.
 fn elect(raft: &mut Raft) -> Ready {
     step(raft, Event::Tick { now: Duration::from_secs(10) });
     let term = Term(raft.term().0 + 1);
@@ -127,21 +127,22 @@ fn offers_that_no_leader_makes_are_reported() {
     }
 }
 
-/// The log has the snapshot's position: it is the same history, and committed.
+/// If the log contains the snapshot's index and term, it has the same history, which is therefore
+/// committed.
 #[test]
 fn an_offer_of_what_is_there_commits_it() {
     let mut raft = start(2, &[(1, 1), (2, 2), (2, 3)]);
     let ready = tell(&mut raft, 2, offer(2, (2, 2)));
     assert_eq!((ready.committed, ready.offered), (Some(LogIndex(2)), None));
     assert_eq!(ready.messages, [(NodeId(2), accepted(2, 2))]);
-    // Of less than that: it is told what is committed.
+    // An offer of an older snapshot is answered with the commit index.
     let ready = tell(&mut raft, 2, offer(2, (1, 1)));
     assert_eq!(ready.messages, [(NodeId(2), accepted(2, 2))]);
     assert!(ready.committed.is_none() && ready.offered.is_none());
 }
 
-/// Entries of an earlier step that a snapshot replaces need not be stored; stored after the base, they would
-/// come back.
+/// Entries from an earlier step that a snapshot replaces need not be stored. If they were stored
+/// after the base, they would reappear.
 #[test]
 fn a_snapshot_replaces_entries_that_are_gathered_and_not_stored() {
     let mut raft = start(1, &[(1, 1)]);
@@ -187,7 +188,7 @@ fn a_snapshot_that_is_no_news_changes_nothing() {
     tell(&mut raft, 2, append(2, (2, 3), 3, &[]));
     assert!(!raft.needs_snapshot(LogIndex(3)) && raft.needs_snapshot(LogIndex(4)));
     assert!(step(&mut raft, installed(2, 3)).is_empty());
-    // The log got there meanwhile: it goes on as it is.
+    // The log has reached the snapshot's index in the meantime, so it is kept.
     tell(&mut raft, 2, append(2, (2, 3), 3, &[(2, 4), (2, 5)]));
     let ready = step(&mut raft, installed(2, 4));
     assert_eq!((ready.base, ready.committed), (None, Some(LogIndex(4))));
@@ -206,7 +207,7 @@ fn a_candidate_whose_log_is_replaced_is_none_any_more() {
     assert!(ready.after_durable.is_empty(), "there is nobody to tell");
 }
 
-/// A snapshot was durable before the entries that it has.
+/// The snapshot became durable before the entries that it covers.
 #[test]
 fn a_snapshot_beyond_the_stored_log_replaces_it_at_start() {
     let mut raft = start(3, &[(1, 1), (1, 2)]);
@@ -247,7 +248,7 @@ fn a_log_begins_behind_its_base_after_a_restart() {
     assert!(matches!(found, Err(StartError::Config(_))));
 }
 
-/// What a leader's uncommitted entries cost is what refuses proposals: they stay.
+/// A leader's uncommitted entries stay in memory, because their cost is what limits new proposals.
 #[test]
 fn a_leader_evicts_only_what_is_committed() {
     let mut raft = start(1, &[(1, 1), (1, 2)]);
@@ -274,8 +275,8 @@ fn a_new_leader_with_cold_uncommitted_entries_commits_them() {
     assert_eq!(raft.status().uncommitted_bytes, 0);
 }
 
-/// Entries of another term than the log's, or that do not follow each other, or of a fetch that nobody waits
-/// for, are not sent.
+/// Fetched entries are not sent if their term differs from the log's, if they are not consecutive,
+/// or if they were not requested.
 #[test]
 fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
@@ -305,7 +306,7 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     let ready = step(&mut raft, fetched(&[(1, 2), (2, 4)]));
     assert_eq!(ready.fetches[0].first, LogIndex(3), "3 is missing");
     assert!(step(&mut raft, fetched(&[])).is_empty(), "nobody has asked for 1");
-    // It is compacted before it comes.
+    // The entries are compacted before the read completes.
     step(
         &mut raft,
         Event::Snapshot { index: LogIndex(5), term: Term(3), configuration: configuration() },
@@ -321,7 +322,8 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     assert_eq!(raft.offered().count(), 0);
 }
 
-/// A follower that lacks everything gets the snapshot that is taken for it, not the old one; what is out stays.
+/// A follower that lacks everything gets the snapshot being taken for it, not the old one. Offers
+/// already made stay valid.
 #[test]
 fn offers_that_are_held_back_are_of_the_next_snapshot() {
     let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);
@@ -393,7 +395,7 @@ fn a_follower_catches_up_from_its_snapshot_until_it_has_the_log_or_falls_silent(
     assert_eq!(needs(&raft), []);
 }
 
-/// If nothing comes of the snapshot that was to be taken, the old one is offered with the next heartbeat.
+/// If the planned snapshot is not taken, the old one is offered with the next heartbeat.
 #[test]
 fn offers_that_are_no_longer_held_back_are_of_the_newest_snapshot() {
     let mut raft = start(2, &[(1, 1), (1, 2), (2, 3), (2, 4)]);

@@ -1,5 +1,5 @@
-//! Power is cut at every step of writing, receiving and removing: afterwards there is the old snapshot or the new
-//! one, whole, and nothing else.
+//! Cuts the power at every step of writing, receiving and removing a snapshot. Afterwards either
+//! the old or the new snapshot must be intact, with no stray files.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,8 +12,9 @@ use crate::support::*;
 const COUNT: usize = 9;
 const SEEDS: u64 = 40;
 
-/// Opens what a crash left and checks that the newest snapshot is one of `allowed`, whole, that nothing is
-/// complained about, and that no file is there that has no meaning. Returns the newest and the disk.
+/// Crashes the disk and reopens it. Checks that the newest snapshot is intact and one of `allowed`,
+/// that no problems are reported, and that there are no stray files. Returns the newest snapshot
+/// and the disk.
 fn check(disk: &MemDisk, seed: u64, allowed: &[SnapshotId]) -> (SnapshotId, MemDisk) {
     let after = disk.crash(&mut chooser(seed));
     let before = names(&after);
@@ -39,7 +40,7 @@ fn check(disk: &MemDisk, seed: u64, allowed: &[SnapshotId]) -> (SnapshotId, MemD
     (newest, after)
 }
 
-/// A disk with a durable snapshot.
+/// Returns a disk with a durable snapshot, and its store.
 fn with(id: SnapshotId) -> (MemDisk, Store) {
     let disk = MemDisk::new();
     let (store, _) = open(&disk);
@@ -52,7 +53,7 @@ fn while_an_own_snapshot_is_written() {
     let (old, new) = (id(1, 10), id(1, 20));
     let (disk, store) = with(old);
     let mut steps = 0;
-    // Completions in various orders.
+    // Complete the operations in various orders.
     let mut order = chooser(7);
     step_through(
         &disk,
@@ -88,7 +89,7 @@ fn while_a_snapshot_is_received() {
                 if newest == new || seed % 8 != 2 {
                     continue;
                 }
-                // The next one goes on with whatever there is.
+                // After the restart, the transfer resumes from what is on disk.
                 let (store, inventory) = open(&after);
                 resumed += inventory.unfinished.len();
                 run_to_end(receive(&store, new, COUNT)).unwrap();
@@ -219,8 +220,8 @@ fn while_two_shards_work_beside_each_other() {
     );
 }
 
-/// A process dies, its successor finds everything in the cache, and then power is cut: what the successor has called
-/// a snapshot must still be one.
+/// A process dies, its successor finds the files in the page cache, and then the power is cut. A
+/// snapshot that the successor reported must survive.
 #[test]
 fn what_a_restart_has_found_survives_a_power_cut() {
     let (old, new) = (id(1, 10), id(1, 20));

@@ -1,4 +1,5 @@
-//! Rot, truncated and missing files, files of others: each is told for what it is, and concerns one snapshot only.
+//! Tests of bit rot and of truncated, missing and foreign files. Each must be diagnosed correctly
+//! and affect only one snapshot.
 
 use coracle_engine::identity::ClusterUuid;
 use coracle_engine::raft::membership::Configuration;
@@ -14,7 +15,7 @@ use crate::support::*;
 
 const COUNT: usize = 9;
 
-/// Shard 1 with an old and a new snapshot, shard 2 with one.
+/// Returns a disk with an old and a new snapshot of shard 1, and one snapshot of shard 2.
 fn disk() -> MemDisk {
     let disk = MemDisk::new();
     let (store, _) = open(&disk);
@@ -26,8 +27,8 @@ fn disk() -> MemDisk {
     disk
 }
 
-/// Opens a disk on which the new snapshot of shard 1 is damaged, checks that all others are as before, and that
-/// the damage goes with the next snapshot. Returns what was found wrong.
+/// Opens a disk on which the new snapshot of shard 1 is damaged. Checks that the other snapshots
+/// are unaffected and that the next snapshot clears the damage. Returns the problem that was found.
 fn only_problem(disk: &MemDisk) -> ProblemKind {
     let (old, new, other) = (id(1, 10), id(1, 20), id(2, 5));
     let files = names(disk);
@@ -47,10 +48,10 @@ fn only_problem(disk: &MemDisk) -> ProblemKind {
         assert_whole(&store, id, COUNT);
     }
     assert_eq!(run_to_end(read(&store, new)), Err(ReadError::Missing { id: new }));
-    // Not before there is a newer one.
+    // The damaged files are not removed until there is a newer snapshot.
     run_to_end(store.remove_older(old.shard)).unwrap();
     assert_eq!(names(disk), files);
-    // The same once more, written or received; or a later one.
+    // Replace it by writing or receiving the same snapshot again, or by writing a later one.
     for way in 0..3 {
         let copy = disk.crash(&mut chooser(1));
         let (store, _) = open(&copy);
@@ -81,7 +82,7 @@ fn rot_in_every_field_of_a_manifest() {
             assert!(matches!(inventory.problems[0].kind, ProblemKind::Manifest(_)), "byte {at}");
         }
     }
-    // What follows is padding.
+    // The bytes after the manifest are padding.
     let disk = disk();
     disk.corrupt(&name(id(1, 20), "manifest"), len as u64, 4096 - len);
     assert!(open(&disk).1.problems.is_empty());
@@ -97,7 +98,7 @@ fn rot_in_every_field_of_an_offer() {
         let disk = before.crash(&mut chooser(1));
         disk.corrupt(&name(new, "offer"), at as u64, 1);
         let (store, inventory) = open(&disk);
-        // Nothing rests on it: it is begun anew.
+        // Nothing depends on the offer, so the transfer starts over.
         assert!(inventory.problems.is_empty() && inventory.unfinished.is_empty(), "byte {at}");
         assert_eq!(inventory.removed, [name(new, "offer"), name(new, "chunks")]);
         assert_eq!(names(&disk).len(), 6);
@@ -160,7 +161,7 @@ fn a_manifest_of_another_log() {
     let bytes = manifest(id(1, 20), COUNT).encode(&theirs);
     disk.put(&name(id(1, 20), "manifest"), &[&bytes[..], &vec![0; 4096 - bytes.len()]].concat());
     assert_eq!(only_problem(&disk), ProblemKind::ForeignLog(theirs));
-    // The whole directory under another id.
+    // Open the whole directory with a different log id.
     let (store, inventory) =
         run_to_end(SnapshotStore::open(disk.clone(), theirs)).expect("the directory is fine");
     assert_eq!(
@@ -190,8 +191,8 @@ fn chunks_that_are_gone_or_cut_short() {
 /// EIO, EMFILE and ENOMEM.
 const ERRORS: [i32; 3] = [5, 24, 12];
 
-/// Three snapshots on a disk whose operation `failing` fails with `error`, so many times in a row, after `at` others of its
-/// kind.
+/// Returns a disk with three snapshots, on which the operation `failing` succeeds `at` times and
+/// then fails with `error` `times` times in a row.
 fn failing(failing: Operation, (at, times): (usize, usize), error: i32) -> MemDisk {
     let disk = disk();
     let mut met = 0;
@@ -219,7 +220,7 @@ fn an_error_that_passes_says_nothing_about_snapshots() {
 
 #[test]
 fn a_manifest_or_label_that_cannot_be_read_is_a_problem_of_its_own() {
-    // Of each snapshot the manifest and the label of its chunks.
+    // Opening reads each snapshot's manifest and the label of its chunks.
     for at in 0..8 {
         let (_, inventory) = open(&failing(Operation::Read, (at, OPENING_TRIES_MAX as usize), 5));
         let expected = usize::from(at < 6);
@@ -250,7 +251,7 @@ fn a_disk_that_fails_says_nothing_about_snapshots() {
     }
 }
 
-/// A state with its own CRC-32 behind it, as many state machines write it.
+/// Writes a state followed by its own CRC-32, as many state machines do.
 async fn write_sealed(store: &SnapshotStore<MemDisk>, id: SnapshotId, state: &[u8]) -> Vec<Chunk> {
     let image = [state, &crc32fast::hash(state).to_le_bytes()].concat();
     let mut buf = AlignedBuf::zeroed(image.len());
@@ -305,7 +306,7 @@ fn rot_in_every_chunk_is_found_when_it_is_read() {
             for other in (0..COUNT as u32).filter(|other| *other as usize != number) {
                 run_to_end(reader.chunk(other)).unwrap();
             }
-            // In order: all before it, then the error, then nothing.
+            // A sequential read yields the earlier chunks, then the error, then nothing.
             let mut sequential = reader.sequential(0);
             for before in 0..number {
                 let piece = run_to_end(sequential.next()).unwrap().unwrap();
@@ -361,7 +362,7 @@ fn chunks_of_strangers_are_refused_and_asked_for_again() {
         assert_eq!(receiver.missing().collect::<Vec<_>>(), [0, 1, 2, 3, 5, 6, 7, 8]);
         let error = receiver.finish().await.unwrap_err();
         assert_eq!(error, WriteError::Incomplete { id: new, missing: 8 });
-        // What is there is kept.
+        // The received chunk is kept.
         let again = store.receive(manifest(new, COUNT)).await.unwrap();
         assert_eq!(again.missing_count(), COUNT - 1);
     });

@@ -1,5 +1,5 @@
-//! Operations fail, one at a time: the disk is full, or broken. The old snapshot stays, the new one is there only if it
-//! was said to be, and what was given up leaves nothing behind.
+//! Fails one disk operation at a time, as on a full or broken disk. The old snapshot must survive,
+//! the new one must exist only if success was reported, and abandoned work must leave no files.
 
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -12,7 +12,8 @@ use crate::support::*;
 
 const COUNT: usize = 9;
 
-/// Makes the operation number `at` from now on fail; returns how many were met.
+/// Makes the operation number `at`, counted from now, fail. Returns a counter of the matching
+/// operations.
 fn fail_at(
     disk: &MemDisk,
     at: usize,
@@ -31,8 +32,8 @@ fn fail_at(
     met
 }
 
-/// Runs `what` with each of its operations failing in turn, and checks the old and the new snapshot, before and
-/// after a crash. Returns the errors.
+/// Runs `what` with each of its operations failing in turn, and checks the old and the new
+/// snapshot, before and after a crash. Returns the errors.
 fn each_operation_fails(
     kind: ErrorKind,
     only: fn(Operation) -> bool,
@@ -71,7 +72,7 @@ fn each_operation_fails(
             assert_eq!(run_to_end(write(&store, new, COUNT)), Err(error.clone()));
             assert_eq!(run_to_end(store.remove_older(new.shard)), Err(error.clone()));
         } else {
-            // It can be begun again, with a new file.
+            // The write can be restarted with a new file.
             run_to_end(write(&store, new, COUNT)).unwrap();
             run_to_end(store.remove_older(new.shard)).unwrap();
             assert_eq!(names(&disk), [name(new, "chunks"), name(new, "manifest")]);
@@ -90,7 +91,8 @@ fn a_broken_disk_while_writing() {
     );
     let io = errors.iter().filter(|error| matches!(error, WriteError::Io { .. })).count();
     let latched = errors.iter().filter(|error| matches!(error, WriteError::Latched { .. })).count();
-    // The creations, allocations, writes and syncs of two files; then the names, of which a renaming is tried again.
+    // Creating, allocating, writing and syncing two files can each fail. So can the directory
+    // operations, of which the rename is retried.
     assert!(io > COUNT + 5, "{errors:?}");
     assert_eq!(latched, 2, "{errors:?}");
 }
@@ -133,7 +135,7 @@ async fn store_it(
     if receiving { receive(store, id, count).await } else { write(store, id, count).await }
 }
 
-/// A store with one snapshot, and the id of the next one.
+/// Returns a store with one snapshot, and the id of the next one.
 fn beside_an_old_one() -> (MemDisk, Store, SnapshotId) {
     let disk = MemDisk::new();
     let (store, _) = open(&disk);
@@ -172,7 +174,7 @@ fn a_quota_is_kept_at_every_moment() {
     }));
     for receiving in [false, true] {
         let mut room = 0;
-        // Until there is room for all of it.
+        // Raise the quota until the whole snapshot fits.
         loop {
             most.set(used + room);
             match run_to_end(store_it(&store, new, 30, receiving)) {
@@ -210,14 +212,14 @@ fn a_failed_write_is_never_tried_again() {
         assert!(receiver.sync().await.is_err());
         assert!(receiver.finish().await.is_err());
         assert!(names(&disk).is_empty());
-        // From the beginning, with a new file.
+        // The transfer starts over with a new file.
         let again = store.receive(manifest(new, COUNT)).await.unwrap();
         assert_eq!(again.missing_count(), COUNT);
     });
 }
 
-/// Writes of a dropped receiver were in flight: one fails unseen, after its bytes reached the cache. Who goes on must
-/// not take what he reads there for written.
+/// A dropped receiver had writes in flight, and one fails unnoticed after its bytes reached the
+/// page cache. The next receiver must not treat the cached bytes as written.
 #[test]
 fn a_write_that_failed_unseen_is_not_believed() {
     let disk = MemDisk::new();
@@ -231,7 +233,7 @@ fn a_write_that_failed_unseen_is_not_believed() {
     });
     disk.hold(true);
     fail_at(&disk, 0, ErrorKind::Other, |operation| operation == Operation::Write);
-    // The write is under way when its receiver is dropped.
+    // The write is in flight when its receiver is dropped.
     let submitted = put(&mut receiver, 1, &bytes[1]);
     run_to_end(submitted).unwrap();
     drop(receiver);
@@ -247,7 +249,7 @@ fn a_write_that_failed_unseen_is_not_believed() {
     }
 }
 
-/// The same, but the process has died meanwhile and the page cache has not.
+/// Like the previous test, but the process has restarted while the page cache survived.
 #[test]
 fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     let disk = MemDisk::new();
@@ -273,7 +275,7 @@ fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     }
 }
 
-/// The process dies in the middle of the write of the offer, which fails unseen.
+/// The process dies while writing the offer, and the write fails unnoticed.
 #[test]
 fn an_offer_that_failed_in_an_earlier_process_is_not_believed() {
     let disk = MemDisk::new();
@@ -334,7 +336,7 @@ fn a_file_that_cannot_be_removed_is_removed_later() {
         assert!(matches!(result, Err(WriteError::Io { action: "removing", .. })), "{result:?}");
         assert!(names(&disk).contains(&name(old, "chunks")), "not without its manifest");
         assert_eq!(store.disk_bytes(), disk.used());
-        // It is in nobody's way.
+        // The leftover file does not block later snapshots.
         write(&store, newer, COUNT).await.unwrap();
         store.remove_older(new.shard).await.unwrap();
     });

@@ -1,4 +1,4 @@
-//! A snapshot's life without crashes.
+//! Tests of the snapshot lifecycle without crashes.
 
 use coracle_engine::LogIndex;
 use coracle_engine::identity::ClusterUuid;
@@ -90,7 +90,7 @@ fn chunks_of_the_largest_size_go_through_the_buffers_that_come_back() {
             let len = len.unwrap();
             assert_eq!(len, SNAPSHOT_CHUNK_BYTES_MAX - number as usize);
             assert!(buf[..len].iter().all(|byte| *byte == number as u8 + 1));
-            // A buffer that was used before leaves nothing of its old content on the disk.
+            // A reused buffer leaks none of its old content to the disk.
             assert!(buf[len..].iter().all(|byte| *byte == 0));
         }
         assert!(matches!(reader.read(7, buf).await.0, Err(ReadError::Unknown { number: 7, .. })));
@@ -112,7 +112,7 @@ fn only_newer_snapshots_are_taken() {
         let outdated = WriteError::Outdated { id: older, newest };
         assert_eq!(store.create(older).await.unwrap_err(), outdated);
         assert_eq!(store.receive(manifest(older, 3)).await.unwrap_err(), outdated);
-        // Another shard's index says nothing.
+        // The indexes of different shards are independent.
         write(&store, id(2, 10), 3).await.unwrap();
         let nowhere = SnapshotId { index: LogIndex(0), ..newest };
         let error = store.create(nowhere).await.unwrap_err();
@@ -137,7 +137,7 @@ fn one_writer_and_one_receiver_at_a_time() {
         );
         drop(writer);
         assert_eq!(store.create(second).await.unwrap_err(), busy(second, second));
-        // Not busy any more: the own snapshot takes the place of the unfinished one.
+        // The shard is no longer busy, and the local snapshot replaces the unfinished one.
         drop(receiver);
         write(&store, second, 3).await.unwrap();
         assert_eq!(store.unfinished(second.shard), None);
@@ -255,7 +255,7 @@ fn a_reception_goes_on_in_the_same_process() {
         let receiver = store.receive(manifest(new, 9)).await.unwrap();
         assert_eq!(receiver.missing_count(), 8);
         drop(receiver);
-        // The same snapshot in other chunks is another reception.
+        // The same snapshot with different chunks starts a new transfer.
         let receiver = store.receive(manifest(new, 8)).await.unwrap();
         assert_eq!(receiver.missing_count(), 8);
         assert_eq!(receiver.missing().count(), 8);
@@ -266,7 +266,8 @@ fn a_reception_goes_on_in_the_same_process() {
     assert_eq!(names(&disk), [name(new, "chunks"), name(new, "manifest")]);
 }
 
-/// Drops a task of the store at each of its waits: what follows must find its way, whatever was left half done.
+/// Drops a store task at each of its await points. Later operations must cope with whatever was
+/// left half done.
 #[test]
 fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
     let (old, new, later) = (id(1, 10), id(1, 20), id(1, 30));
@@ -295,7 +296,7 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
             let store = match result {
                 Ok(_) => store,
                 Err(error) => {
-                    // Only in the middle of the renaming.
+                    // This happens only if the task was dropped during the rename.
                     assert!(matches!(error, WriteError::Latched { .. }) && what < 2, "{error}");
                     let (store, inventory) = open(&disk);
                     assert!(inventory.problems.is_empty(), "{inventory:?}");
@@ -318,7 +319,8 @@ fn tasks_that_are_dropped_in_the_middle_harm_nobody() {
     }
 }
 
-/// Files that were copied from another cluster, and a leader of one, could bring its state into a shard.
+/// Otherwise, files copied from another cluster, or that cluster's leader, could bring foreign
+/// state into a shard.
 #[test]
 fn a_snapshot_names_its_cluster_and_others_do_not_take_it() {
     let (own, other) = (ClusterUuid::from_bits(1), ClusterUuid::from_bits(2));

@@ -1,5 +1,5 @@
-//! Snapshots as files, from outside: stored, received, read, removed; over the memory disk with its crashes and
-//! faults.
+//! Black-box tests of storing, receiving, reading and removing snapshot files, on the in-memory
+//! disk with crashes and faults.
 #![allow(clippy::unwrap_used)]
 
 mod crash;

@@ -1,9 +1,9 @@
-//! Random snapshots, receptions, removals, failing operations, crashes and restarts on three shards, against a plain
-//! model of what a store promises.
+//! Runs random snapshot writes, transfers, removals, failing operations, crashes and restarts on
+//! three shards, against a simple model of the store's guarantees.
 //!
-//! At any time, each shard's newest snapshot is the last that was finished, or a later one whose end a latched
-//! failure or a crash left open. It is whole. Older ones are there as long as nobody removed them. Nothing
-//! is ever complained about, because nothing rots here.
+//! At all times, each shard's newest snapshot is intact. It is the last finished one, or a later
+//! one whose outcome a latched failure or a crash left undetermined. Older snapshots exist until
+//! they are removed. No problem is ever reported, because these tests corrupt nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -17,21 +17,21 @@ use crate::support::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Stores the next snapshot of a shard with so many chunks.
+    /// Stores the next snapshot of a shard, with `count` chunks.
     Write { shard: u32, count: usize },
-    /// Receives the next snapshot of a shard, or goes on with an unfinished one.
+    /// Receives the next snapshot of a shard, or resumes an unfinished one.
     Receive { shard: u32, count: usize, on: bool },
-    /// Receives only every other chunk; syncs them or not.
+    /// Receives only every other chunk, and optionally syncs them.
     Part { shard: u32, count: usize, sync: bool },
-    /// Begins to write and gives up.
+    /// Starts a write and abandons it.
     Drop { shard: u32, count: usize },
-    /// Removes what is old.
+    /// Removes older snapshots.
     Remove { shard: u32 },
-    /// The operation after so many others of the next step fails.
+    /// Fails one operation of the next step, after `after` successful ones.
     Fail { after: usize, full: bool },
-    /// Power is cut so many waits into the next step; this seed decides what survives.
+    /// Cuts the power after `after` waits of the next step. `seed` decides what survives.
     Crash { after: usize, seed: u64 },
-    /// The process starts again; the page cache survives.
+    /// Restarts the process; the page cache survives.
     Restart,
 }
 
@@ -52,12 +52,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a store promises.
+/// A model of the store's guarantees.
 #[derive(Default)]
 struct Model {
-    /// Snapshots with their chunks: finished, and not yet given to a removal.
+    /// Finished snapshots that no removal has targeted yet, with their chunk counts.
     there: BTreeMap<SnapshotId, usize>,
-    /// Those that may be there, or not.
+    /// Snapshots that may or may not exist.
     maybe: BTreeMap<SnapshotId, usize>,
     next: u64,
 }
@@ -68,7 +68,7 @@ impl Model {
         id(shard, self.next)
     }
 
-    /// Checks a store that nobody works on. `opened`: just opened, so that what is there now stays.
+    /// Checks an idle store. If it was just `opened`, the snapshots that it has now must persist.
     fn check(&mut self, store: &Store, opened: bool) {
         for shard in 0..3 {
             let of = |all: &BTreeMap<SnapshotId, usize>| {
@@ -93,7 +93,7 @@ impl Model {
         }
     }
 
-    /// A removal is begun: all but the newest may go.
+    /// Records the start of a removal, after which all but the newest snapshot may be gone.
     fn remove(&mut self, shard: u32) {
         let last = self.there.keys().rfind(|id| id.shard.0 == shard).copied();
         let old: Vec<SnapshotId> = self
@@ -109,7 +109,7 @@ impl Model {
     }
 }
 
-/// Does a step that is one of the store's operations.
+/// Performs a step that is a store operation.
 async fn perform(store: &Store, step: &Step, target: SnapshotId) -> Result<bool, WriteError> {
     match step {
         Step::Write { count, .. } => write(store, target, *count).await.map(|_| true),
@@ -186,7 +186,7 @@ fn run(steps: &[Step]) {
         };
         let mut step = step.clone();
         let mut target = model.next(shard);
-        // An unfinished reception goes on with the snapshot that it began with.
+        // An unfinished transfer resumes with its original snapshot.
         if let Step::Receive { count, on: true, .. } = &mut step
             && let Some(offer) = store.unfinished(id(shard, 1).shard)
             && store.newest(offer.id.shard).is_none_or(|newest| newest.id < offer.id)
@@ -216,7 +216,7 @@ fn run(steps: &[Step]) {
                 waits += 1;
             },
         );
-        // What was to fail, failed in this step or not at all.
+        // An injected failure applies only to this step.
         disk.on_operation(|_| Fate::Succeed);
         if let Some(image) = image {
             // The rest of the step never happened.
@@ -240,7 +240,7 @@ fn run(steps: &[Step]) {
         assert_eq!(store.disk_bytes(), disk.used());
         model.check(&store, false);
     }
-    // In the end everything old can be removed.
+    // Finally, check that all old snapshots can be removed.
     disk = disk.crash(&mut chooser(3));
     store = reopen(&disk, &mut model);
     for shard in 0..3 {

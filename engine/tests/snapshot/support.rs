@@ -1,4 +1,4 @@
-//! What the tests of snapshots share: states made of a seed, and short ways to store and read them.
+//! Shared helpers of the snapshot tests: generated states, and shortcuts to store and read them.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -26,7 +26,7 @@ pub fn voters() -> Configuration {
     Configuration::of_voters([3, 1, 2].map(NodeId)).expect("a good configuration")
 }
 
-/// The chunks of some state; others for each id, of various lengths.
+/// Generates chunks of various lengths, whose content depends on `id`.
 pub fn chunks(id: SnapshotId, count: usize) -> Vec<Vec<u8>> {
     let byte = |chunk: usize, at: usize| {
         let mixed = (id.index.0 * 31 + u64::from(id.shard.0) * 7 + chunk as u64 * 131 + at as u64)
@@ -50,7 +50,7 @@ pub async fn write(
 ) -> Result<Rc<Manifest>, WriteError> {
     let mut writer = store.create(id).await?;
     for chunk in chunks(id, count) {
-        // Small ones: the writer's own are as large as a chunk may be.
+        // Use small buffers: the writer's own have the maximum chunk size.
         let mut buf = AlignedBuf::zeroed(chunk.len());
         let mut sink = ChunkSink::new(&mut buf);
         sink.put(&chunk).expect("it fits");
@@ -60,7 +60,7 @@ pub async fn write(
     writer.finish(voters()).await
 }
 
-/// The manifest that [`write`] makes.
+/// Returns the manifest that [`write`] produces.
 pub fn manifest(id: SnapshotId, count: usize) -> Manifest {
     let table = chunks(id, count)
         .iter()
@@ -80,7 +80,7 @@ pub async fn put(
     receiver.put(number, buf, bytes.len()).await
 }
 
-/// Receives what is missing of a snapshot with `count` chunks.
+/// Receives the missing chunks of a snapshot with `count` chunks.
 pub async fn receive(
     store: &Store,
     id: SnapshotId,
@@ -89,7 +89,7 @@ pub async fn receive(
     let mut receiver = store.receive(manifest(id, count)).await?;
     let chunks = chunks(id, count);
     let missing: Vec<u32> = receiver.missing().collect();
-    // Backwards: any order will do.
+    // Send in reverse, because any order must work.
     for (done, number) in missing.into_iter().rev().enumerate() {
         put(&mut receiver, number, &chunks[number as usize]).await.map_err(
             |error| match error {
@@ -104,7 +104,7 @@ pub async fn receive(
     receiver.finish().await
 }
 
-/// All chunks of a snapshot, read in order.
+/// Reads all chunks of a snapshot in order.
 pub async fn read(store: &Store, id: SnapshotId) -> Result<Vec<Vec<u8>>, ReadError> {
     let reader = store.reader(id).await?;
     let mut sequential = reader.sequential(0);
@@ -117,7 +117,8 @@ pub async fn read(store: &Store, id: SnapshotId) -> Result<Vec<Vec<u8>>, ReadErr
     Ok(all)
 }
 
-/// Checks that a snapshot is what [`write`] and [`receive`] store. It says what went wrong without all the bytes.
+/// Checks that a snapshot has the content that [`write`] and [`receive`] store, without printing
+/// all the bytes on failure.
 #[track_caller]
 pub fn assert_whole(store: &Store, id: SnapshotId, count: usize) {
     match run_to_end(read(store, id)) {
@@ -126,7 +127,8 @@ pub fn assert_whole(store: &Store, id: SnapshotId, count: usize) {
     }
 }
 
-/// Choices of a crash, from a seed: some lose all, some nothing, most something.
+/// Returns a seeded chooser for crash outcomes. Some seeds lose everything, some nothing, and most
+/// a random part.
 pub fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     move |below| {
@@ -141,8 +143,8 @@ pub fn chooser(seed: u64) -> impl FnMut(u32) -> u32 {
     }
 }
 
-/// Polls `future` to its end with every write, sync and sync of names held back. `between` is asked before one of
-/// them completes, the oldest or, by `pick`, another.
+/// Polls `future` to completion while holding back every write, sync and directory sync. Calls
+/// `between` before releasing each one; `pick` chooses which.
 pub fn step_through<T>(
     disk: &MemDisk,
     future: impl Future<Output = T>,
@@ -164,7 +166,7 @@ pub fn step_through<T>(
     }
 }
 
-/// Polls `future` through so many waits and drops it. Whether it came to its end.
+/// Polls `future` through at most `waits` waits and drops it. Returns whether it completed.
 pub fn step_some(disk: &MemDisk, future: impl Future, waits: usize) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     let mut future = std::pin::pin!(future);
@@ -184,12 +186,12 @@ pub fn step_some(disk: &MemDisk, future: impl Future, waits: usize) -> bool {
     ended
 }
 
-/// The names of all files.
+/// Returns the names of all files.
 pub fn names(disk: &MemDisk) -> Vec<String> {
     run_to_end(disk.list()).unwrap()
 }
 
-/// The name of a snapshot's file.
+/// Returns the name of a snapshot's file.
 pub fn name(id: SnapshotId, kind: &str) -> String {
     format!("snap-{:08x}-{:016x}-{:016x}.{kind}", id.shard.0, id.index.0, id.term.0)
 }

@@ -1,4 +1,5 @@
-//! A log on a memory disk with its driver polled by hand, so that a test decides what happens when.
+//! A log on an in-memory disk with a manually polled driver, so that a test controls the order of
+//! events.
 #![allow(dead_code, clippy::unwrap_used)] // not every test file uses all of it
 
 use std::future::Future;
@@ -13,13 +14,13 @@ use coracle_wal::{
     WalFailure,
 };
 
-/// Smallest segments, so that few records fill many.
+/// The minimum segment size, so that a few records fill many segments.
 pub const SEGMENT_BYTES: u64 = 64 << 10;
 
 pub fn options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = SEGMENT_BYTES;
-    options.beside_bytes_min = 0; // what is in flight at once is up to the test
+    options.beside_bytes_min = 0; // the test controls how many writes are in flight
     options.log_id = *b"a log of a test!";
     options
 }
@@ -32,7 +33,7 @@ impl Wake for Flag {
     }
 }
 
-/// A task that is polled by hand, only when it was woken.
+/// A manually polled task. It is polled only after it was woken.
 pub struct Task<T> {
     future: Pin<Box<dyn Future<Output = T>>>,
     flag: Arc<Flag>,
@@ -45,7 +46,7 @@ impl<T> Task<T> {
         Self { future: Box::pin(future), flag, result: None }
     }
 
-    /// Polls until the task waits for something or has ended; returns whether it has.
+    /// Polls until the task blocks or finishes. Returns whether it has finished.
     pub fn pump(&mut self) -> bool {
         let waker = Waker::from(self.flag.clone());
         while self.result.is_none() && self.flag.0.swap(false, Ordering::Relaxed) {
@@ -62,7 +63,7 @@ impl<T> Task<T> {
     }
 }
 
-/// A record as recovery found it.
+/// A recovered record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     pub stream: u32,
@@ -74,7 +75,8 @@ pub struct Found {
 pub type Opened =
     Result<(Wal<MemDisk>, coracle_wal::Driver<MemDisk>, Recovery, Vec<Found>), OpenError>;
 
-/// An owner that takes summaries of some segments, which hold all that their records do.
+/// A visitor that accepts the summaries of some segments. These summaries describe their records
+/// completely.
 #[derive(Default)]
 struct Collect {
     found: Vec<Found>,
@@ -106,7 +108,7 @@ impl Replay for Collect {
     }
 }
 
-/// A payload that follows from these numbers.
+/// Returns a payload that is determined by `number` and `len`.
 pub fn numbered(number: u64, len: usize) -> Vec<u8> {
     let mut bytes = number.to_le_bytes().to_vec();
     bytes.resize(len.max(8), number as u8);
@@ -115,7 +117,8 @@ pub fn numbered(number: u64, len: usize) -> Vec<u8> {
 
 const SUMMARY_RECORD_BYTES: usize = 24;
 
-/// A summary of segment `sequence`, of records of stream 3 and kind 1 with [`numbered`] payloads.
+/// Builds a summary of segment `sequence`, whose records have stream 3, kind 1 and [`numbered`]
+/// payloads.
 pub fn summary<'a>(sequence: u64, records: impl Iterator<Item = (&'a [u8], Lsn)>) -> Vec<u8> {
     let mut bytes = sequence.to_le_bytes().to_vec();
     for (payload, lsn) in records {
@@ -188,7 +191,7 @@ impl Rig {
     }
 }
 
-/// Where a batch lies.
+/// The location of a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchPlace {
     pub offset: u64,
@@ -213,7 +216,7 @@ pub fn batches(disk: &MemDisk, name: &str) -> Vec<BatchPlace> {
     found
 }
 
-/// The names of the log's segments, in order.
+/// Returns the names of the log's segments, in order.
 pub fn segments(disk: &MemDisk) -> Vec<String> {
     let mut names = coracle_wal::mem::run_to_end(coracle_wal::Disk::list(disk)).unwrap();
     names.retain(|name| name.starts_with("seg-"));

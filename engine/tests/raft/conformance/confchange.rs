@@ -1,8 +1,9 @@
-//! `confchange/`: sequences of membership changes. Every configuration and every refusal exactly.
+//! `confchange/`: sequences of membership changes. Every configuration and every rejection must
+//! match exactly.
 //!
-//! Below the configuration the tables show each member with `next`, which tells when its progress was
-//! created: a member that stays must keep it. That is compared, too, with a map kept by
-//! [`Configuration::members`] as a leader would.
+//! Below each configuration, the tables list every member with `next`, which shows when its
+//! progress was created. A member that stays must keep its progress. The test checks this too,
+//! using a map that it maintains from [`Configuration::members`] as a leader would.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,7 +13,7 @@ use coracle_engine::raft::membership::{Change, ChangeError, Configuration};
 
 use super::datadriven::{Case, parse};
 
-/// The change that a word like `v1` stands for. `u1` changes what is kept outside of Raft: nothing here.
+/// Parses a change such as `v1`. Returns `None` for `u1`, which only updates data outside of Raft.
 pub fn change(word: &str) -> Option<Change> {
     let (kind, id) = word.split_at(1);
     let node = NodeId(id.parse().unwrap_or_else(|_| panic!("a change, not {word:?}")));
@@ -38,7 +39,7 @@ fn run(configuration: &Configuration, case: &Case) -> Result<Configuration, Chan
     }
 }
 
-/// How the tables put a refusal.
+/// Returns the tables' wording for a rejection.
 fn words(error: ChangeError) -> &'static str {
     match error {
         ChangeError::AlreadyJoint => "config is already joint",
@@ -52,7 +53,7 @@ fn words(error: ChangeError) -> &'static str {
     }
 }
 
-/// The tables have two sentences for one reason.
+/// Normalizes the two messages that the tables use for the same error.
 fn reason(line: &str) -> &str {
     match line {
         "can't apply simple config change in joint config" => "config is already joint",

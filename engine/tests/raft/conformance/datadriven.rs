@@ -1,12 +1,13 @@
-//! The format of these files: a command, its input, `----`, what is expected, an empty line.
+//! Parser for data-driven test files. Each case is a command, its input, `----`, the expected
+//! output and an empty line.
 //!
-//! Lines that begin with `#` are remarks. A command may go on after a backslash. If `----` comes twice,
-//! the expected text may have empty lines and ends with `----` twice.
+//! Lines that start with `#` are comments. A trailing backslash continues a command. If `----` is
+//! doubled, the expected output may contain empty lines and ends with another doubled `----`.
 
-/// One command and what it leads to.
+/// One command and its expected output.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// Where the command is, counted from 1.
+    /// Line number of the command, starting at 1.
     pub line: usize,
     /// The command as it is written.
     pub text: String,
@@ -18,22 +19,22 @@ pub struct Case {
 }
 
 impl Case {
-    /// The values of a `key=`.
+    /// Returns the values of the argument `key`.
     pub fn values(&self, key: &str) -> Option<&[String]> {
         self.arguments.iter().find(|(name, _)| name == key).map(|(_, values)| values.as_slice())
     }
 
-    /// The only value of a `key=`.
+    /// Returns the single value of the argument `key`.
     pub fn value(&self, key: &str) -> Option<&str> {
         self.values(key)?.first().map(String::as_str)
     }
 
-    /// The numbers of a `key=`; none if it is not there.
+    /// Returns the values of the argument `key` as numbers; empty if it is absent.
     pub fn numbers(&self, key: &str) -> Vec<u64> {
         self.values(key).unwrap_or_default().iter().map(|value| value.parse().unwrap()).collect()
     }
 
-    /// The arguments without `=`.
+    /// Iterates over the arguments without `=`.
     pub fn plain(&self) -> impl Iterator<Item = &str> {
         let bare = |(key, values): &'_ &(String, Vec<String>)| values.is_empty() && !key.is_empty();
         self.arguments.iter().filter(bare).map(|(key, _)| key.as_str())
@@ -73,7 +74,8 @@ pub fn parse(text: &str) -> Vec<Case> {
     cases
 }
 
-/// Takes the lines before the one that `end` accepts (with the next one), and goes past it.
+/// Returns the lines before the terminator and advances past it. `end` identifies the terminator,
+/// given a line and the next one.
 fn take_until(lines: &[&str], at: &mut usize, end: impl Fn(&str, &str) -> bool) -> Vec<String> {
     let first = *at;
     let line = |at: usize| lines.get(at).map_or("", |line| line.trim_end());
@@ -85,7 +87,7 @@ fn take_until(lines: &[&str], at: &mut usize, end: impl Fn(&str, &str) -> bool) 
     taken
 }
 
-/// The words of a command. Parentheses hold a list together.
+/// Splits a command into its name and arguments. A list in parentheses is not split.
 fn words(command: &str) -> (String, Vec<(String, Vec<String>)>) {
     let mut depth = 0;
     let split = |c: char| {

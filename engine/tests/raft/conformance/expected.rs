@@ -1,22 +1,22 @@
-//! Reads the facts out of what etcd's Raft printed.
+//! Extracts facts from the output of etcd's Raft.
 //!
-//! A fact is what the text says about roles, leaders, terms, votes, commit indexes, logs, configurations,
-//! progress, and messages that carry a decision. Not compared, because they are etcd's own: heartbeats,
-//! empty appends (they only carry a commit index), log lines that repeat a message, and the messages
-//! between a node and its own storage, except whether a report of storage counts.
+//! Facts describe roles, leaders, terms, votes, commit indexes, logs, configurations, progress, and
+//! messages that carry a decision. Details specific to etcd are not compared: heartbeats, empty
+//! appends (which only carry a commit index), log lines that repeat a message, and the messages
+//! between a node and its own storage, except for whether a storage report is accepted.
 
 use super::datadriven::Case;
 use super::facts::Facts;
 
-/// What a command is expected to lead to.
+/// The expected outcome of a command.
 #[derive(Debug, Default)]
 pub struct Expected {
     pub facts: Facts,
-    /// Lines that this reader does not know. They must not pass for compared.
+    /// Unrecognized lines, which must not be counted as compared.
     pub unread: Vec<String>,
 }
 
-/// What the lines are about.
+/// The activity that the current lines describe.
 #[derive(Clone, Copy, PartialEq)]
 enum Mode {
     Ready,
@@ -45,7 +45,7 @@ struct Reader<'a> {
     report: Option<String>,
 }
 
-/// Whether a message carries a decision.
+/// Returns whether a message carries a decision.
 pub fn is_decision(message: &str) -> bool {
     let Some((route, rest)) = message.split_once(' ') else { return false };
     let Some((from, to)) = route.split_once("->") else { return false };
@@ -57,13 +57,13 @@ pub fn is_decision(message: &str) -> bool {
     }
 }
 
-/// Whether a message is an acknowledgement, which says nothing new when it is repeated.
+/// Returns whether a message is an acknowledgement, which adds no information when repeated.
 pub fn is_acknowledgement(message: &str) -> bool {
     message.contains(" MsgAppResp ") && !message.contains("Rejected")
 }
 
-/// Reads what a command is expected to lead to. `is_repeated` says whether an event was seen before this
-/// command.
+/// Parses the expected outcome of a command. `is_repeated` returns whether an event was seen before
+/// this command.
 pub fn read(case: &Case, is_repeated: &dyn Fn(&str) -> bool) -> Expected {
     let mode = match case.name.as_str() {
         "process-ready" => Mode::Ready,
@@ -90,7 +90,7 @@ pub fn read(case: &Case, is_repeated: &dyn Fn(&str) -> bool) -> Expected {
     reader.out
 }
 
-/// The lines without indentation; lists of entries that go over several lines become one.
+/// Strips indentation and joins multi-line entry lists into one line.
 fn joined(lines: &[String]) -> Vec<String> {
     let mut out: Vec<String> = Vec::new();
     let mut list: Option<(String, Vec<String>)> = None;
@@ -108,14 +108,14 @@ fn joined(lines: &[String]) -> Vec<String> {
     out
 }
 
-/// The words after `label`, up to the next blank, comma or bracket.
+/// Returns the text after `label`, up to the next space, comma or bracket.
 fn after<'a>(line: &'a str, label: &str) -> Option<&'a str> {
     let (_, rest) = line.split_once(label)?;
     rest.split([' ', ',', ']']).next()
 }
 
 impl Reader<'_> {
-    /// Whether the line is known.
+    /// Parses a line. Returns whether it was recognized.
     fn line(&mut self, line: &str) -> bool {
         if let Some(header) = line.strip_prefix("> ") {
             return self.header(header);
@@ -202,7 +202,7 @@ impl Reader<'_> {
         self.decided(line, event);
     }
 
-    /// Notes what became of a message, if it carries a decision.
+    /// Records `event` for a message, if the message carries a decision.
     fn decided(&mut self, message: &str, event: String) {
         let repeated = is_acknowledgement(message) && (self.is_repeated)(&event);
         if is_decision(message) && !repeated {
@@ -245,7 +245,7 @@ impl Reader<'_> {
         true
     }
 
-    /// Log lines that tell a decision; the others are known and passed over.
+    /// Parses log lines that report a decision, and skips other known log lines.
     fn remark(&mut self, line: &str) -> bool {
         let Some((level, text)) = line.split_once(' ') else { return false };
         if !matches!(level, "INFO" | "WARN" | "DEBUG") {
@@ -290,7 +290,7 @@ impl Reader<'_> {
     }
 }
 
-/// Parts of log lines that only repeat what messages and states say.
+/// Fragments of log lines that only repeat information from messages and states.
 const REPEATING: [&str; 21] = [
     "because it is unreachable",
     "initiating automatic transition",
@@ -315,7 +315,7 @@ const REPEATING: [&str; 21] = [
     "restored snapshot [",
 ];
 
-/// What a voter decided: `[...] cast MsgVote for 1 [...] at term 1`.
+/// Parses a voter's decision: `[...] cast MsgVote for 1 [...] at term 1`.
 fn verdict(text: &str) -> Option<String> {
     for (words, verb) in [("cast ", "grants"), ("rejected ", "rejects"), ("ignored ", "ignores")] {
         for kind in ["MsgVote", "MsgPreVote"] {
@@ -330,7 +330,7 @@ fn verdict(text: &str) -> Option<String> {
     None
 }
 
-/// The index in `Log:term/index`.
+/// Returns the index in `Log:term/index`.
 fn last_of(line: &str) -> Option<&str> {
     after(line, "Log:")?.split('/').nth(1)
 }

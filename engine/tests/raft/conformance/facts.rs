@@ -1,14 +1,15 @@
-//! What can be known about a cluster after a command, and how two views of it differ.
+//! Observable facts about a cluster after a command, and comparison of two sets of facts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Facts are text in etcd's words, so that a difference can be read.
+/// Facts as text in etcd's wording, so that differences are readable.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// What something is, after the command: `2 commit` is `11`.
+    /// Values after the command, for example `2 commit` is `11`.
     states: BTreeMap<String, String>,
-    /// What has happened during the command: `1 sends 1->2 MsgVote Term:1 Log:1/10`. A set: how often, and
-    /// in which of the batches of one command, is pacing.
+    /// Events during the command, for example `1 sends 1->2 MsgVote Term:1 Log:1/10`. This is a
+    /// set, because the number of repetitions and the batch in which an event occurs depend only on
+    /// pacing.
     events: BTreeSet<String>,
 }
 
@@ -22,10 +23,10 @@ impl Facts {
     }
 }
 
-/// Compares what is expected with what was found: the number of equal facts, and the differences.
+/// Compares expected with actual facts. Returns the number of matching facts and the differences.
 ///
-/// What is expected tells states only where they change, so that a state that it does not tell
-/// is not compared. Of events it tells all.
+/// The expected output reports a state only when it changes, so unreported states are not compared.
+/// It reports all events.
 pub fn compare(expected: &Facts, found: &Facts) -> (usize, Vec<String>) {
     let mut equal = expected.events.intersection(&found.events).count();
     let mut differences = Vec::new();

@@ -1,9 +1,10 @@
-//! Test data of another implementation, etcd's Raft library, run against ours.
+//! Runs the test data of etcd's Raft library against this implementation.
 //!
-//! The data are not part of this repository. `CORACLE_CONFORMANCE_DIR` names the directory that has them,
-//! in `etcd-raft/` or directly; without it, `../shared/conformance` beside the workspace is tried. Each
-//! kind has a folder, of which every `*.txt` is run. What is not there is not run, and the test says so
-//! on standard error, past the test harness, which would swallow it.
+//! The data is not part of this repository. `CORACLE_CONFORMANCE_DIR` names the directory that
+//! contains it, either directly or in `etcd-raft/`. The default is `../shared/conformance`,
+//! relative to the workspace. Each kind of test has a folder, in which every `*.txt` file is run.
+//! If data is missing, the test reports that on standard error, bypassing the harness's output
+//! capture.
 
 mod confchange;
 mod datadriven;
@@ -21,12 +22,13 @@ use std::path::{Path, PathBuf};
 
 /// A file of cases.
 struct File {
-    /// Without `.txt`.
+    /// File name without `.txt`.
     name: String,
     text: String,
 }
 
-/// All files of a kind, in the order of their names; none, and a loud notice, if there is no such folder.
+/// Returns all files of a kind, sorted by name. If the folder is missing, prints a prominent notice
+/// and returns none.
 fn files(kind: &str) -> Vec<File> {
     let root = std::env::var_os("CORACLE_CONFORMANCE_DIR").map_or_else(
         || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/conformance"),
@@ -59,7 +61,8 @@ fn read(folder: &Path) -> Vec<File> {
     files
 }
 
-/// Says something that is seen even if the test passes: the harness only catches `print!` and the like.
+/// Prints a message that is visible even if the test passes. The harness only captures `print!` and
+/// similar macros.
 fn say(what: &str) {
     let _ = writeln!(std::io::stderr(), "\nconformance: {what}");
 }

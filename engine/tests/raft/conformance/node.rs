@@ -1,4 +1,4 @@
-//! One node of a scenario: a core of ours, its clock, its disk and its threads.
+//! One node of a scenario: a Raft core with its clock, disk and threads.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,14 +11,14 @@ use coracle_engine::{LogIndex, NodeId, Term};
 
 use super::text::{Letter, Words};
 
-/// What a node's append thread has to do.
+/// A work item for a node's append thread.
 pub struct Work {
     pub write: Option<Write>,
     pub letters: Vec<Letter>,
 }
 
 pub struct Write {
-    /// Whether a snapshot replaces all that was there.
+    /// Whether a snapshot replaces the whole log.
     pub reset: bool,
     pub entries: Vec<Entry>,
     pub mark: WriteMark,
@@ -28,18 +28,19 @@ pub struct Node {
     pub id: NodeId,
     pub raft: Raft,
     pub now: Duration,
-    /// A leader was heard since the clock last moved on for a request for votes.
+    /// Whether a leader's message arrived since the clock was last advanced for a vote request.
     pub heard: bool,
-    /// After how many ticks it was told to campaign, and how many have passed.
+    /// The number of ticks after which the scenario makes the node campaign. `waited` counts the
+    /// elapsed ticks.
     pub patience: Option<u64>,
     pub waited: u64,
-    /// What [`Node::to_tell`] was when heartbeats were last due.
+    /// The value of [`Node::to_tell`] when heartbeats were last due.
     pub told: Vec<LogIndex>,
-    /// Gathered since the last Ready.
+    /// Effects collected since the last Ready.
     pub ready: Ready,
-    /// Places in `ready.messages` that are notices.
+    /// Indexes of the notices in `ready.messages`.
     pub notices: BTreeSet<usize>,
-    /// What the last Ready has shown.
+    /// The state reported by the last Ready.
     pub shown: (HardState, Role, Option<NodeId>),
     /// Entries up to here were handed out to be applied.
     pub handed: LogIndex,
@@ -47,14 +48,14 @@ pub struct Node {
     pub disk: Vec<Entry>,
     pub append_work: VecDeque<Work>,
     pub apply_work: VecDeque<Vec<Entry>>,
-    /// Changes of members that the leader does not take yet, and their words.
+    /// Membership changes that the leader has not accepted yet, with their text.
     pub changes: VecDeque<(Reconfiguration, String)>,
-    /// What the next Ready has to say about a snapshot.
+    /// The snapshot line that the next Ready must report.
     pub installed: Option<String>,
 }
 
 impl Node {
-    /// A node with these voters; without any, one that is to join.
+    /// Creates a node with the given voters. Without voters, the node waits to join.
     pub fn new(id: NodeId, words: Words, voters: Vec<NodeId>, inflight: Option<usize>) -> Self {
         let state = HardState { commit: words.base, ..HardState::default() };
         let mut config = Config::new(id, voters, 1);
@@ -94,22 +95,23 @@ impl Node {
         self.raft.step(event, &mut self.ready);
     }
 
-    /// Moves the clock, and says what time it is.
+    /// Advances the clock and returns the new time.
     pub fn moved(&mut self, by: impl Fn(&Config) -> Duration) -> Duration {
-        // All nodes have the default times.
+        // All nodes use the default timeouts.
         self.now += by(&Config::new(self.id, vec![self.id], 0));
         self.now
     }
 
-    /// Up to where entries may be applied. etcd's asynchronous mode waits for them to be stored.
+    /// Returns the index up to which entries may be applied. etcd's asynchronous mode waits until
+    /// they are stored.
     pub fn to_apply(&self, asynchronous: bool) -> LogIndex {
         let raft = &self.raft;
         let durable = if asynchronous { raft.log().durable() } else { LogIndex(u64::MAX) };
         raft.commit().min(durable).max(self.handed)
     }
 
-    /// The commit index that a leader can tell each follower with a heartbeat. Nothing before the first
-    /// entry of its term is committed.
+    /// Returns the commit index that a leader's heartbeat can carry to each follower. Returns
+    /// nothing until the first entry of the leader's term is committed.
     pub fn to_tell(&self) -> Vec<LogIndex> {
         let raft = &self.raft;
         let commit = raft.commit();
@@ -138,7 +140,7 @@ impl Node {
         }
     }
 
-    /// The first entry of an append that has another term here.
+    /// Returns the first entry of an append whose term differs from the local entry's.
     pub fn conflict(&self, message: &Message) -> Option<(LogIndex, Term, Term)> {
         let Message::Append(append) = message else { return None };
         append.entries.iter().find_map(|entry| {

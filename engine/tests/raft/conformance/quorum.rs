@@ -1,4 +1,5 @@
-//! `quorum/`: what majorities and joint majorities have committed or decided. Every case exactly.
+//! `quorum/`: commit indexes and vote results of majorities and joint majorities. Every case must
+//! match exactly.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use coracle_engine::raft::quorum::{
 
 use super::datadriven::{Case, parse};
 
-/// One question of a table.
+/// One test case of a table.
 struct Question {
     incoming: Vec<u64>,
     /// Absent for a plain majority.
@@ -27,7 +28,7 @@ impl Question {
         Self { incoming: case.numbers("cfg"), outgoing, values }
     }
 
-    /// The values belong to the voters in the order in which they are first named.
+    /// Assigns the values to the voters, in order of first mention.
     fn by_voter(&self) -> BTreeMap<u64, &str> {
         let mut values = self.values.iter();
         let mut map = BTreeMap::new();
@@ -85,7 +86,7 @@ fn quorums_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
                 "vote" => question.vote(),
                 other => panic!("{}:{}: unknown command {other:?}", file.name, case.line),
             };
-            // What stands above or before the answer is a picture.
+            // The text before the answer is a diagram.
             let answer = case.expected.last().unwrap().rsplit('>').next().unwrap();
             assert_eq!(found, answer, "{}:{}: {}", file.name, case.line, case.text);
             count += 1;

@@ -1,28 +1,33 @@
-//! Plays the commands of a scenario on a cluster of our Raft cores and notes what can be known.
+//! Replays a scenario's commands on a cluster of Coracle's Raft cores and records the observable
+//! facts.
 //!
-//! etcd's cores and ours cut time differently. Where they do, the clocks and disks of the nodes, which this
-//! adapter has in its hand, are moved so that both can be compared; nothing is done to a core that its
-//! caller could not do:
-//! * A node's effects are gathered until its Ready is processed.
-//! * `campaign` runs the node's clock past its election timeout. Ours always asks before it campaigns;
-//!   where the scenario has no pre-vote, the answers come from here at once.
-//! * Ours always keeps to a leader that was heard lately. Where the scenario does not (`checkquorum`), the
-//!   clock of a node moves on for an election timeout before a request for votes reaches it; a leader
-//!   then steps down.
-//! * etcd's leader tells a new commit index at once with empty appends, ours with its next heartbeat. So
-//!   its next heartbeat is due whenever that would tell a follower something new.
-//! * Ours sends requests for votes only when its own is stored. With `async-storage-writes` they leave with
-//!   the Ready; so the disk is fast then, and the node's own vote still comes from the append thread.
-//! * A new cluster begins after a snapshot, whose last entry has term 1, at term 0. Ours refuses a
-//!   log that is newer than its term, so here that entry has term 0 and is shown as 1.
-//! * etcd's snapshots travel in their messages and are restored when they arrive. Ours are only offered; the
-//!   adapter installs them at once. etcd counts a snapshot as sent and shows what comes after it as next.
-//! * etcd's leader takes a change of members at once and applies it later; ours refuses it until it has committed
-//!   an entry of its term, and while another one is under way. Such a change is asked for again until it is taken.
-//! * Ours has a configuration in force when its entry is appended, etcd when it is applied. What a node has is told
-//!   here when its entry is applied, and is what the core's own log says of that entry.
-//! * etcd takes a snapshot whenever one is to be sent. Here a leader gets one of what is committed when
-//!   a follower rejects something.
+//! etcd and Coracle differ in timing. To make them comparable, this adapter manipulates the nodes'
+//! clocks and disks, but only in ways that are open to any caller of a core:
+//! * A node's effects are collected until its Ready is processed.
+//! * `campaign` advances the node's clock past its election timeout. Coracle always runs a
+//!   pre-vote, so in scenarios without pre-vote the adapter supplies the replies immediately.
+//! * Coracle always ignores vote requests while a leader is active. In scenarios that do not
+//!   (`checkquorum`), a node's clock advances by an election timeout before it receives a vote
+//!   request, which makes a leader step down.
+//! * etcd's leader announces a new commit index immediately with empty appends; Coracle's waits for
+//!   its next heartbeat. The adapter therefore triggers a heartbeat whenever it would give a
+//!   follower a new commit index.
+//! * Coracle sends vote requests only after its own vote is stored. With `async-storage-writes`,
+//!   etcd sends them with the Ready. The adapter simulates a fast disk in that case, and the node's
+//!   own vote still comes from the append thread.
+//! * A new cluster starts at term 0 from a snapshot whose last entry has term 1. Coracle rejects a
+//!   log that is newer than its term, so that entry has term 0 here and is displayed as 1.
+//! * etcd sends snapshots inside messages and restores them on arrival. Coracle only offers them,
+//!   so the adapter installs them immediately. etcd treats a snapshot as sent and reports the
+//!   following index as next.
+//! * etcd's leader accepts a membership change immediately and applies it later. Coracle rejects it
+//!   until the leader has committed an entry of its term, and while another change is in progress.
+//!   The adapter retries the change until it is accepted.
+//! * A configuration takes effect in Coracle when its entry is appended, and in etcd when it is
+//!   applied. The adapter reports it when the entry is applied, using the configuration that the
+//!   core's log has at that entry.
+//! * etcd takes a snapshot whenever it needs to send one. The adapter snapshots the leader at its
+//!   commit index whenever a follower rejects an append.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,17 +53,17 @@ pub struct Replay {
     words: Words,
     network: Vec<Letter>,
     options: Options,
-    /// What became of acknowledgements before the present command, and during it.
+    /// Acknowledgement events before the current command; `acks_now` has those during it.
     acks: BTreeSet<String>,
     acks_now: Vec<String>,
     facts: Facts,
     unsupported: Vec<String>,
 }
 
-/// How many of etcd's ticks an election timeout has in these scenarios.
+/// The election timeout in these scenarios, in etcd ticks.
 const ELECTION_TICKS: u64 = 3;
 
-/// What a scenario may say about the nodes it starts.
+/// The options that a scenario may set for the nodes it starts.
 const OPTIONS: [&str; 8] = [
     "voters",
     "learners",
@@ -93,7 +98,7 @@ impl Options {
 }
 
 impl Replay {
-    /// Runs a command. Gives what can be known after it, and what could not be done at all.
+    /// Runs a command. Returns the resulting facts and any unsupported operations.
     pub fn run(&mut self, case: &Case) -> (Facts, Vec<String>) {
         self.acks.extend(self.acks_now.drain(..));
         let numbers: Vec<usize> = case.plain().filter_map(|id| id.parse().ok()).collect();
@@ -157,12 +162,12 @@ impl Replay {
         (std::mem::take(&mut self.facts), std::mem::take(&mut self.unsupported))
     }
 
-    /// Whether this became of an acknowledgement before the present command.
+    /// Returns whether this acknowledgement event occurred before the current command.
     pub fn is_repeated(&self, event: &str) -> bool {
         self.acks.contains(event)
     }
 
-    /// Notes what became of a message, if it carries a decision that is new.
+    /// Records `event` for a message, if the message carries a new decision.
     fn decided(&mut self, message: &str, event: String) {
         if !is_decision(message) || self.acks.contains(&event) {
             return;
@@ -208,7 +213,7 @@ impl Replay {
         }
     }
 
-    /// Gives a core an event and notes what has become of it.
+    /// Passes an event to a core and records the outcome.
     fn step(&mut self, place: usize, event: Event) {
         let before = self.nodes[place].position();
         self.nodes[place].step(event);
@@ -234,7 +239,7 @@ impl Replay {
         }
     }
 
-    /// Lets a node's clock move.
+    /// Advances a node's clock.
     fn tick(&mut self, place: usize, by: impl Fn(&Config) -> Duration) {
         let led = self.nodes[place].role() == Role::Leader;
         let now = self.nodes[place].moved(by);
@@ -244,8 +249,8 @@ impl Replay {
         }
     }
 
-    /// Lets an election timeout pass, the shortest that may be drawn. Ours draws none so short; a node that
-    /// was told when to campaign does so.
+    /// Advances the clock by the minimum election timeout. Coracle never draws a timeout that
+    /// short, so a node campaigns only if the scenario has set its timeout.
     fn tick_election(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         node.waited += ELECTION_TICKS;
@@ -307,7 +312,7 @@ impl Replay {
         self.ask_again(place);
     }
 
-    /// Asks a leader for the changes that it did not take yet.
+    /// Retries the next change that the leader has not accepted yet.
     fn ask_again(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         let Some((change, words)) = node.changes.front().cloned() else { return };
@@ -364,7 +369,8 @@ impl Replay {
             let notice = notices.contains(&place);
             Letter { from: id, to, body: Body::Message { message, notice } }
         };
-        // The candidate of a transfer asks again when its own vote is stored; etcd's asks once.
+        // In a transfer, Coracle's candidate repeats its request once its own vote is stored.
+        // etcd's sends it once.
         if ready.messages.iter().any(|(_, m)| matches!(m, Message::Vote(_))) {
             ready.after_durable.retain(|(_, m)| !matches!(m, Message::Vote(_)));
         }
@@ -412,7 +418,7 @@ impl Replay {
         }
     }
 
-    /// Everything is stored, applied and reported within the Ready.
+    /// Stores, applies and reports everything synchronously, within the Ready.
     fn stored_at_once(
         &mut self,
         place: usize,
@@ -461,7 +467,7 @@ impl Replay {
         }
     }
 
-    /// Tells what a node has in force with the entries that it applies.
+    /// Reports the configurations that the applied entries put into effect.
     fn apply(&mut self, place: usize, entries: &[Entry]) {
         let node = &self.nodes[place];
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Reconfiguration) {
@@ -489,7 +495,7 @@ impl Replay {
         }
     }
 
-    /// Delivers what is under way to a node now, of one type if one is given.
+    /// Delivers the messages in flight to a node, optionally only those of one type.
     fn deliver(&mut self, place: usize, kind: Option<&str>) {
         let to = self.nodes[place].id;
         let words = |letter: &Letter| self.nodes[letter.from.0 as usize - 1].words.clone();
@@ -524,7 +530,7 @@ impl Replay {
         }
     }
 
-    /// A snapshot of all that is committed.
+    /// Takes a snapshot at the commit index.
     fn take_snapshot(&mut self, place: usize) {
         let raft = &self.nodes[place].raft;
         let index = raft.commit();
@@ -533,7 +539,7 @@ impl Replay {
         self.step(place, Event::Snapshot { index, term, configuration });
     }
 
-    /// A snapshot, and a log that begins behind `index`.
+    /// Takes a snapshot and compacts the log up to `index`.
     fn compact(&mut self, place: usize, index: u64) {
         self.take_snapshot(place);
         let raft = &mut self.nodes[place].raft;
@@ -542,7 +548,7 @@ impl Replay {
         }
     }
 
-    /// What a letter says about a snapshot, if it is about one; `node` sends or receives it.
+    /// Records the snapshot that a message offers, if any. `node` is its sender or receiver.
     fn note_snapshot(&mut self, node: NodeId, letter: &Letter) {
         let Body::Message { message: Message::SnapshotOffer(offer), .. } = &letter.body else {
             return;
@@ -553,7 +559,7 @@ impl Replay {
         self.facts.event(format!("{node} Snapshot: {text}"));
     }
 
-    /// Installs what the leader offers.
+    /// Installs the snapshot that the leader has offered.
     fn install(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         let Some((from, index, term)) = node.ready.offered.take() else { return };
@@ -580,7 +586,8 @@ impl Replay {
         let hears = newer && !checkquorum && (leads || node.heard);
         let patience = match message {
             Message::Vote(_) => hears,
-            // A leader would have to step down to hear of an election that may never come.
+            // A leader would have to step down to answer a pre-vote for an election that may never
+            // happen.
             Message::PreVote(_) => hears && !leads,
             Message::Append(_) | Message::Heartbeat(_) => {
                 node.heard = true;

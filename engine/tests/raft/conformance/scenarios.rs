@@ -1,6 +1,7 @@
-//! `scenarios/`: whole stories of small clusters. After each command, what etcd's output tells about the
-//! state is compared with our cores'. A difference fails the test unless it is waived by name, and so does
-//! a waiver that covers more or fewer differences than it says.
+//! `scenarios/`: end-to-end scripts for small clusters. After each command, the state in etcd's
+//! output is compared with the state of Coracle's cores. Any difference fails the test unless it is
+//! explicitly waived. A waiver that covers more or fewer differences than it declares also fails
+//! the test.
 
 use super::File;
 use super::datadriven::{Case, parse};
@@ -14,7 +15,7 @@ struct Tally {
     commands: usize,
     equal: usize,
     waived: usize,
-    /// Differences that nobody has waived.
+    /// Differences that are not waived.
     open: Vec<String>,
     /// How many differences each waiver has covered.
     used: Vec<usize>,
@@ -33,7 +34,7 @@ fn play(file: &File, waivers: &[Waiver]) -> Tally {
         }
         let mut differences: Vec<String> =
             unsupported.iter().map(|what| format!("cannot {what}")).collect();
-        // Silent, etcd's output tells nothing.
+        // With logging off, etcd's output has no facts to compare.
         if !silent {
             let expected = expected::read(&case, &|ack| replay.is_repeated(ack));
             differences.extend(expected.unread.iter().map(|line| format!("unread: {line}")));
@@ -98,7 +99,7 @@ fn scenarios_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
         open.len(),
         lines.join("\n")
     ));
-    // A folder of other scenarios need not have those that are waived here.
+    // A different scenario folder may lack the scenarios that have waivers.
     let present = |waiver: &Waiver| files.iter().any(|file| file.name == waiver.scenario);
     for (waiver, used) in WAIVERS.iter().zip(used) {
         if used != waiver.differences && present(waiver) {
@@ -112,7 +113,7 @@ fn scenarios_agree_with_etcd_or_the_test_says_that_it_ran_nothing() {
     assert!(open.is_empty(), "\n{}", open.join("\n"));
 }
 
-/// Three nodes elect node 1 and commit its first entry; told as etcd tells it, but ours.
+/// A scenario of our own in etcd's format: three nodes elect node 1 and commit its first entry.
 const STORY: &str = "\
 add-nodes 3 voters=(1,2,3) index=10
 ----
@@ -183,7 +184,7 @@ fn a_true_story_has_no_differences() {
     assert_eq!((tally.commands, tally.equal, tally.open), (10, 43, Vec::<String>::new()));
 }
 
-/// Each line of the story that tells a fact is changed in turn; the change must be noticed.
+/// Falsifies each fact of the scenario in turn and checks that the change is detected.
 #[test]
 fn every_wrong_fact_of_a_story_is_noticed() {
     let lies = [

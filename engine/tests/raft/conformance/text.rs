@@ -1,4 +1,4 @@
-//! Entries and messages of ours in etcd's words.
+//! Formats Coracle's entries and messages in etcd's notation.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,28 +10,29 @@ use coracle_engine::{LogIndex, NodeId, Term};
 
 use super::confchange::change;
 
-/// How the entries of a scenario are shown. Clones know of the same changes.
+/// Context for formatting a scenario's entries. Clones share the recorded changes.
 #[derive(Clone, Default)]
 pub struct Words {
-    /// Where the node's log begins.
+    /// The base of the node's log.
     pub base: LogIndex,
-    /// What was asked for with the entries that changed members; those of a leader's own are not here.
+    /// The text of each requested membership change, keyed by its entry. Changes that a leader
+    /// initiates itself are not included.
     changes: Rc<RefCell<BTreeMap<(LogIndex, Term), String>>>,
 }
 
 impl Words {
-    /// The same for a node whose log begins at `base`.
+    /// Returns a clone for a node whose log has the given `base`.
     pub fn of(&self, base: LogIndex) -> Self {
         Self { base, changes: self.changes.clone() }
     }
 
-    /// A change of members, in these words, has become this entry.
+    /// Records the text of the membership change that became this entry.
     pub fn note(&self, index: LogIndex, term: Term, words: String) {
         self.changes.borrow_mut().insert((index, term), words);
     }
 }
 
-/// Something under way.
+/// A message or storage report in flight.
 pub struct Letter {
     pub from: NodeId,
     pub to: NodeId,
@@ -39,18 +40,19 @@ pub struct Letter {
 }
 
 pub enum Body {
-    /// `notice`: only tells a newer term, to the sender of an outdated message.
+    /// `notice` marks a reply that only informs the sender of an outdated message of a newer term.
     Message { message: Message, notice: bool },
-    /// A node's own report, which no network can lose.
+    /// A node's own storage report, which the network cannot lose.
     Stored(WriteMark),
 }
 
-/// The term of an entry as the scenarios show it; see the head of `replay.rs`.
+/// Returns an entry's term as the scenarios display it; see the module documentation of
+/// `replay.rs`.
 pub fn term_shown(term: Term, index: LogIndex, base: LogIndex) -> Term {
     if index == base && base.0 > 0 { Term(1) } else { term }
 }
 
-/// The change that a command names.
+/// Parses the membership change in a command.
 pub fn reconfiguration(transition: &str, words: &str) -> Reconfiguration {
     if transition == "auto" && words.is_empty() {
         return Reconfiguration::Leave;
@@ -65,8 +67,9 @@ pub fn reconfiguration(transition: &str, words: &str) -> Reconfiguration {
     Reconfiguration::Change { changes, transition }
 }
 
-/// An entry that only etcd's users could tell from another one has its words from who asked for it; leaders end
-/// a joint configuration without being asked.
+/// Formats an entry. A membership change is shown with the text of its request, because the entry
+/// lacks the details that etcd prints. There is no request when a leader leaves a joint
+/// configuration automatically.
 pub fn entry_text(entry: &Entry, words: &Words) -> String {
     let term = term_shown(entry.term, entry.index, words.base);
     let what = match entry.kind {

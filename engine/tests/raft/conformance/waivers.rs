@@ -1,15 +1,16 @@
-//! Where our design decides otherwise than etcd, or the core lacks what comes later: by name, with the reason.
+//! The known differences from etcd, each with its reason: a different design or a feature that the
+//! core lacks.
 
 use std::ops::RangeInclusive;
 
-/// Differences that are known and meant. The test fails if there are more or fewer of them.
+/// A set of known, intended differences. The test fails if their number changes.
 pub struct Waiver {
     pub scenario: &'static str,
-    /// Lines of the commands, in the scenario's file.
+    /// Line numbers of the commands in the scenario file.
     pub lines: RangeInclusive<usize>,
-    /// Part of the differences' text; all of these commands if empty.
+    /// A substring of the differences' text. If empty, matches all differences of these commands.
     pub what: &'static str,
-    /// How many there are.
+    /// The expected number of differences.
     pub differences: usize,
     pub because: &'static str,
 }
@@ -18,8 +19,8 @@ const LEADERS_ARE_KEPT: &str = "check-quorum is always on here: a leader that he
      answer pre-votes, so that nobody is helped to depose it; etcd's default answers by the log alone";
 const REFUSALS_DO_NOT_WAIT: &str = "a refused vote promises nothing, so it leaves at once and not \
      when the disk is done; that it is sent is compared where its Ready is";
-// A configuration is in force here when its entry is appended (Raft thesis, 4.1), in etcd when that is applied. All
-// differences in changes of members follow from that.
+// A configuration takes effect here when its entry is appended (Raft thesis, 4.1), and in etcd when
+// the entry is applied. All differences in membership changes follow from this.
 const TAKEN_LATER: &str = "no change is taken before the leader has committed an entry of its own term, so \
      the entry comes a Ready later";
 const SENT_AT_ONCE: &str = "a new member is sent the entry that adds it when that is appended, not when it is \
@@ -35,7 +36,7 @@ const ADD_DOUBLE: &str = "confchange_v2_add_double_auto";
 const REPLACE: &str = "confchange_v2_replace_leader";
 const PREVOTE: &str = "prevote";
 
-/// Short, so that the table below can be read as one.
+/// A short constructor that keeps the table below readable.
 const fn waive(
     scenario: &'static str,
     lines: RangeInclusive<usize>,

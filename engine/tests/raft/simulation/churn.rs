@@ -1,4 +1,4 @@
-//! Members that come and go, and disks that are lost, as far as a cluster can stand both.
+//! Membership changes and disk losses, limited to what a cluster can tolerate.
 
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::raft::{Entry, Event, Role, VotingStatus};
@@ -7,7 +7,7 @@ use coracle_engine::{LogIndex, NodeId, Term};
 use super::Run;
 
 impl Run {
-    /// Who votes and counts, and would after a crash.
+    /// Returns the nodes whose votes count, and would still count after a crash.
     pub(super) fn counting(&self) -> Vec<NodeId> {
         let ids = self.cluster.ids();
         let counts = |id: &NodeId| {
@@ -19,7 +19,7 @@ impl Run {
         ids.into_iter().filter(counts).collect()
     }
 
-    /// What a replica takes for the configuration is what its log says, or what it began with.
+    /// Checks that a replica's configuration is the one in its log, or else its initial one.
     pub(super) fn check_configuration(&self, id: NodeId) {
         let Some(raft) = self.cluster.raft(id) else { return };
         let (base, last) = (raft.log().base_index(), raft.last_index());
@@ -33,7 +33,7 @@ impl Run {
         assert_eq!(*raft.configuration(), expected, "the configuration of {id}");
     }
 
-    /// Every change that is committed follows from the one before.
+    /// Checks that every committed configuration is a valid successor of the previous one.
     pub(super) fn check_changes(&self) {
         let mut before = self.initial.clone();
         for configuration in self.committed.values().filter_map(Entry::configuration) {
@@ -51,12 +51,13 @@ impl Run {
         }
     }
 
-    /// Every configuration that is in force somewhere, or was when a node stopped.
+    /// Returns every configuration that is in effect on some node, or was when the node stopped.
     pub(super) fn configurations(&self) -> Vec<Configuration> {
         self.configurations_but(&[])
     }
 
-    /// The same without what only these nodes have, unless it is committed.
+    /// Like `configurations`, but omits uncommitted configurations that only the nodes in `gone`
+    /// have.
     pub(super) fn configurations_but(&self, gone: &[NodeId]) -> Vec<Configuration> {
         let mut all = vec![self.initial.clone()];
         for node in self.cluster.nodes.values().filter(|node| !gone.contains(&node.id)) {
@@ -102,7 +103,8 @@ impl Run {
                 Reconfiguration::Change { changes, transition }
             }
         };
-        // Nobody knows at once who was lost: what is removed then may be too much.
+        // The leader cannot detect lost disks immediately, so skip changes that would leave no
+        // quorum.
         let (raft, counting) = (self.cluster.raft(id).unwrap(), self.counting());
         let enough = |own: &Configuration| own.has_quorum(|node| counting.contains(&node));
         if !raft.configuration().after(&change).is_ok_and(|after| enough(&after)) {
@@ -114,15 +116,15 @@ impl Run {
         self.changes += usize::from(before != after);
     }
 
-    /// Loses a disk, if the others still make a majority of those that count.
+    /// Erases a node's disk, if the remaining nodes that count still form a majority.
     pub(super) fn wipe(&mut self, id: NodeId) {
         let left: Vec<NodeId> = self.counting().into_iter().filter(|other| *other != id).collect();
         let enough = |own: &Configuration| own.has_quorum(|node| left.contains(&node));
         if !self.configurations().iter().all(enough) {
             return;
         }
-        // Founders that are all blank found another shard. Nodes have the identity of their cluster to tell it by; here one
-        // founder keeps its disk until others have something.
+        // If all initial voters are blank, they bootstrap a different shard. Real nodes detect this
+        // by the cluster identity. Here, one initial voter keeps its disk until others have data.
         let is_blank = |node: NodeId| {
             let disk = &self.cluster.node(node).disk;
             node == id || (disk.hard_state.term == Term(0) && disk.last() == LogIndex(0))

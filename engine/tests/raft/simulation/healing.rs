@@ -1,4 +1,4 @@
-//! The end of a run: faults cease, and the cluster has to serve.
+//! The end of a run, where the faults stop and the cluster must serve requests.
 
 use coracle_engine::raft::membership::Reconfiguration;
 use coracle_engine::raft::{Event, Message, Role, VotingStatus};
@@ -10,11 +10,12 @@ use crate::render;
 
 const ROUNDS_TO_HEAL: usize = 400;
 
-/// Within so many deliveries another node dies.
+/// Maximum number of deliveries before another node dies.
 const STEPS_TO_DEATH: usize = 200;
 
 impl Run {
-    /// Ends all faults, but that some nodes may never return. The others must elect, take a proposal, answer a read and agree.
+    /// Ends all faults, except that some nodes may never return. The others must elect a leader,
+    /// accept a proposal, answer a read and agree.
     pub(super) fn heal(&mut self) {
         self.tell(|| "HEALED".to_owned());
         self.side.clear();
@@ -33,7 +34,8 @@ impl Run {
         self.serve();
     }
 
-    /// The nodes that are left elect, take a proposal, answer a read and agree.
+    /// Runs until the remaining nodes have elected a leader, accepted a proposal, answered a read
+    /// and agreed.
     fn serve(&mut self) {
         let mut goal = None;
         for _ in 0..ROUNDS_TO_HEAL {
@@ -50,7 +52,7 @@ impl Run {
                 let change = Reconfiguration::Leave;
                 self.step(leader, Event::Reconfigure { change, only_if_ready: true });
             }
-            // A leader that is deposed after all may take its proposal along.
+            // If the leader is deposed after all, its proposal may be lost.
             if let Some((term, leader)) = leader
                 && goal.is_none_or(|(of, _)| of != term)
             {
@@ -70,7 +72,8 @@ impl Run {
         panic!("not at rest after healing:\n{}", states.collect::<Vec<_>>().join("\n"));
     }
 
-    /// A disk is lost, and while its node returns another one dies, at any moment at which the others can do without it.
+    /// Erases a disk. While that node recovers, another one dies at a random moment at which the
+    /// rest can tolerate it.
     pub(super) fn lose_two(&mut self) {
         for id in std::mem::take(&mut self.dead) {
             self.restart(id);
@@ -85,9 +88,10 @@ impl Run {
         self.serve();
     }
 
-    /// A leader hands over, its successor crashes before it has stored its vote, and a voter loses its disk. Then the same
-    /// successor is asked to campaign again. It gets answers of the first time, while the others hear neither it nor,
-    /// for a while, each other.
+    /// A leader transfers leadership, its successor crashes before storing its vote, and a voter
+    /// loses its disk. The same successor is then asked to campaign again and receives the replies
+    /// to its first campaign. Meanwhile the other nodes receive nothing from it and, for a while,
+    /// nothing from each other.
     pub(super) fn hand_over_twice(&mut self) {
         for id in std::mem::take(&mut self.dead) {
             self.restart(id);
@@ -113,7 +117,8 @@ impl Run {
         if self.cluster.raft(voter).is_none() {
             self.restart(voter);
         }
-        // The leader gives the transfer up, and would repeat its order until then.
+        // Wait for the leader to abandon the transfer, dropping the requests to campaign that it
+        // repeats until then.
         for _ in 0..40 {
             self.cluster.network.retain(|sent| !matches!(sent.message, Message::TimeoutNow(_)));
             self.work(|_| true);
@@ -138,7 +143,7 @@ impl Run {
         self.cluster.ids().into_iter().find(leads)
     }
 
-    /// The leader, if there is one, tells `to` to campaign.
+    /// Makes the leader, if there is one, ask `to` to campaign.
     fn hand_over(&mut self, to: NodeId) {
         let Some(leader) = self.leader() else { return };
         self.proposals += 1;
@@ -148,7 +153,7 @@ impl Run {
         self.pass_on(|envelope| envelope.to == to);
     }
 
-    /// What is to be written is, and some of the messages under way arrive.
+    /// Completes pending writes and delivers the messages that `arrives` selects.
     fn work(&mut self, arrives: impl Fn(&Envelope) -> bool) {
         for id in self.cluster.ids() {
             self.write(id);
@@ -159,7 +164,7 @@ impl Run {
         self.pass_on(arrives);
     }
 
-    /// These messages arrive, and the others stay.
+    /// Delivers the messages that `arrives` selects and leaves the others in flight.
     fn pass_on(&mut self, arrives: impl Fn(&Envelope) -> bool) {
         let (now, later): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.cluster.network).into_iter().partition(arrives);
@@ -185,7 +190,7 @@ impl Run {
             })
     }
 
-    /// Delivers and writes until nothing is under way.
+    /// Delivers messages and completes writes until nothing is in flight.
     fn settle(&mut self) {
         loop {
             match self.death_in {

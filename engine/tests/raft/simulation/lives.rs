@@ -1,11 +1,12 @@
-//! Messages that outlive the processes that sent them or were to get them, nodes of an earlier version, and nodes
-//! that never come back.
+//! Simulates messages that outlive their sender or receiver, nodes of an earlier version, and nodes
+//! that never return.
 //!
-//! A process answers over the connection that it has when the answer is ready, so a late answer can reach the process
-//! that took the place of the one that had asked, with its disk or without. What a stopped process had sent may still
-//! lie in buffers of the network or of the receiver, and be handled after messages of its successor. So here any
-//! message may stay behind and arrive in any later life of sender and receiver: more than the real links do, which end
-//! with either process.
+//! A process replies over whichever connection it has when the reply is ready. A late reply can
+//! therefore reach the restarted successor of the requester, with or without its disk. Messages
+//! from a stopped process may also linger in network or receiver buffers and be handled after
+//! messages from its successor. The simulation lets any message be delayed into any later
+//! incarnation of sender and receiver. This goes beyond real links, which close when either process
+//! stops.
 
 use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{Append, Entry, Message};
@@ -13,11 +14,11 @@ use coracle_engine::raft::{Append, Entry, Message};
 use super::Run;
 use crate::cluster::Envelope;
 
-/// Messages that stay behind at a time.
+/// Maximum number of delayed messages.
 const BEHIND_MAX: usize = 100;
 
 impl Run {
-    /// Perhaps keeps a copy of a message that is about to be delivered, lost or held up.
+    /// Randomly keeps a copy of a message that is about to be delivered, lost or delayed.
     pub(super) fn leave_behind(&mut self, envelope: &Envelope) {
         let elects = matches!(
             envelope.message,
@@ -36,7 +37,7 @@ impl Run {
         }
     }
 
-    /// One that was left behind is under way again.
+    /// Puts one of the kept messages back in flight.
     pub(super) fn catch_up(&mut self) {
         if !self.behind.is_empty() {
             let place = self.random.below(self.behind.len());
@@ -45,8 +46,8 @@ impl Run {
         }
     }
 
-    /// What becomes of a message on a connection with a node of protocol version 5, which knows no candidacies.
-    /// `None` if it is not sent there.
+    /// Adapts a message if either end runs protocol version 5, which has no candidacies. Returns
+    /// `None` if the message would not be sent.
     pub(super) fn translate(&self, mut envelope: Envelope) -> Option<Envelope> {
         if self.old.contains(&envelope.from) || self.old.contains(&envelope.to) {
             match &mut envelope.message {
@@ -59,8 +60,9 @@ impl Run {
         Some(envelope)
     }
 
-    /// Stops some nodes for good, as many as the others can do without: those that are left and count make a majority
-    /// of every configuration that is in force in one of their logs, or may get there by a message that is under way.
+    /// Permanently stops a tolerable number of nodes. The remaining nodes that count must form a
+    /// majority of every configuration that is in effect in one of their logs, or that a message in
+    /// flight may put there.
     pub(super) fn bury(&mut self) {
         for id in self.cluster.ids() {
             let gone = [&self.dead[..], &[id]].concat();
