@@ -1,4 +1,4 @@
-//! Where a node listens, where others are told to reach it, and names that have no address.
+//! Tests of listen addresses, announced addresses and unresolvable host names.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -24,7 +24,8 @@ fn serve(name: &str, settings: &str) -> (tempfile::TempDir, Process) {
     (directory, process)
 }
 
-/// The first host that the node at `address` shows for its slots, once it serves them.
+/// Waits until the node at `address` serves its slots, and returns the first host in
+/// `CLUSTER SLOTS`.
 fn shown_host(address: SocketAddr, process: &Process) -> String {
     wait::until("a node that shows where its slots are", SOON, || {
         let mut client =
@@ -86,7 +87,7 @@ fn a_node_shows_the_configuration_that_would_run() {
     assert!(!directory.path().join("data").exists(), "nothing was started");
 }
 
-/// As in Kubernetes, where the name of a pod has no address while the pod does not run.
+/// This happens in Kubernetes, where a pod's name does not resolve while the pod is not running.
 #[test]
 fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
     let ports = Ports::reserve();

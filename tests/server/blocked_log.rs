@@ -1,4 +1,4 @@
-//! A log that nobody reads: a terminal that was stopped, a pipe to a program that hangs.
+//! Tests of log output that is never read, as with a stopped terminal or a pipe to a hung program.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
@@ -30,7 +30,7 @@ fn a_log_that_nobody_reads_holds_nobody_up() {
     command.args(text.split(' ')).stdout(Stdio::null()).stderr(Stdio::piped());
     let node = Ended(command.spawn().unwrap());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.client(1)));
-    // Far more than a pipe holds is logged meanwhile.
+    // These writes log far more than the pipe can buffer.
     for number in 0..2000 {
         wait::until("a write", SOON, || {
             let mut client = Connection::open(address, SOON).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Nodes that are new, replaced, far behind or partly cut off.
+//! Tests of nodes that are new, replaced, lagging or partly partitioned.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use crate::support::probe::{catches_up, writes_go_on};
 use crate::support::snapshots::{damage, manifests, save};
 use crate::support::wait::{self, SOON};
 
-/// Slow transfers, little log in memory, and snapshots by request only.
+/// Slow transfers, a small in-memory log, and snapshots only on request.
 const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 1 --snapshot-log-mib 1000000 --keep-log-mib 0 \
                         --keep-log-s 0 --transfer-mib-per-s 1";
 
-/// Keys of 100 kB that make a snapshot of shard 0 take three seconds to send.
+/// Number of 100 kB values at which a snapshot of shard 0 takes three seconds to send.
 const KEYS: u32 = 30;
 
 fn start_node(cluster: &mut Cluster, id: u64) {
@@ -46,14 +46,14 @@ fn write(cluster: &Cluster, keys: u32) {
     }
 }
 
-/// Has nodes 1 and 2 take snapshots, and returns the value that all shards have last been sent.
+/// Makes nodes 1 and 2 take snapshots, and returns the last value written to all shards.
 fn save_both(cluster: &Cluster, mark: &str) -> String {
     save(cluster, 1, &format!("{mark}-1"));
     save(cluster, 2, &format!("{mark}-2"));
     format!("{mark}-2")
 }
 
-/// Counts the lines in the log of a node that have `text` and are about shard 0.
+/// Counts the lines in a node's log that contain `text` and concern shard 0.
 fn logged(cluster: &Cluster, id: u64, text: &str) -> usize {
     let output = cluster.node(id).output();
     output.lines().filter(|line| line.contains(text) && line.contains("shard=0")).count()
@@ -111,7 +111,7 @@ fn a_node_is_ready_only_when_it_has_caught_up() {
     assert_eq!(cluster.replica_value(3, &key_in_shard("probe", 0)), Ok(Some(last)));
 }
 
-/// The leader has no entries for this node, and reads keep it from quiescing.
+/// The leader has no new entries for this node, and reads keep the shard from quiescing.
 #[test]
 fn a_node_that_missed_nothing_becomes_ready_under_reads() {
     let mut cluster = Cluster::prepare();
@@ -143,7 +143,7 @@ fn a_damaged_snapshot_of_an_idle_shard_is_replaced_for_a_follower() {
     cluster.wipe(3);
     write(&cluster, 3);
     let last = save_both(&cluster, "saved");
-    // Now node 1, too, has snapshots of everything.
+    // Make node 1 snapshot the latest writes too.
     let before = manifests(&cluster, 1);
     cluster.connect(1).command("BGSAVE").unwrap();
     wait::until("a new snapshot", SOON, || {
@@ -168,7 +168,7 @@ fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
     let (cut_off, third) = (leader % NODES + 1, (leader + 1) % NODES + 1);
     cluster.network().impair(1, leader, cut_off, Rule::deaf());
     cluster.network().impair(1, cut_off, leader, Rule::deaf());
-    // After a restart it does not even know how many cores the leader has.
+    // After a restart, the partitioned node does not even know the leader's core count.
     cluster.kill(cut_off);
     start_node(&mut cluster, cut_off);
     let text = format!("The link to node {leader} at");

@@ -1,8 +1,8 @@
-//! Ordinary clients and Redis itself, where they are installed: transactions of redis-py, Django and ioredis, and the
-//! same commands sent to a Redis on loopback.
+//! Tests with real clients (redis-py, Django, ioredis) and a differential test against a Redis on
+//! loopback. They run only if those programs are installed.
 //!
-//! `CORACLE_DIFFERENTIAL_COMMANDS` (default 5,000) is how many commands are compared, `CORACLE_DIFFERENTIAL_SEED` which
-//! ones.
+//! `CORACLE_DIFFERENTIAL_COMMANDS` (default 5,000) sets the number of commands to compare, and
+//! `CORACLE_DIFFERENTIAL_SEED` sets the seed.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
@@ -14,12 +14,12 @@ use crate::support::single::Single;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// One node with one shard: a client without cluster mode reaches all keys there.
+/// Starts one node with one shard, so that a client without cluster mode can reach all keys.
 fn one_node() -> Dev {
     Dev::start(&["--nodes", "1", "--shards", "1"])
 }
 
-/// Runs a script with the port of a node; skips if `needs` can't be had.
+/// Runs a script with a node's port as its argument. Skips the test if the code in `needs` fails.
 #[track_caller]
 fn script(test: &str, (program, flag): (&str, &str), needs: &str, text: &str) {
     let quiet = |code: &str| {
@@ -147,7 +147,7 @@ fn transactions_of_ioredis_work() {
     script("transactions_of_ioredis_work", ("node", "-e"), "require('ioredis')", IOREDIS);
 }
 
-/// A Redis that ends with the test.
+/// A Redis process that is killed on drop.
 struct Redis(Child);
 
 impl Drop for Redis {
@@ -157,8 +157,9 @@ impl Drop for Redis {
     }
 }
 
-/// Any command on a few keys of one slot, with arguments that make sense or nearly do. Nothing whose reply depends on
-/// the time that passes, or on the order of keys, and nothing that `docs/commands.md` names as different.
+/// Generates a random command on a few keys of one slot, with valid or nearly valid arguments.
+/// Excludes commands whose reply depends on elapsed time or key order, and the differences listed
+/// in `docs/commands.md`.
 fn any_command(random: &mut Random) -> String {
     const COMMANDS: &[&str] = &[
         "GET k",
@@ -259,7 +260,7 @@ fn any_command(random: &mut Random) -> String {
         "1.5",
         "",
     ];
-    /// Far off, past, or none.
+    /// Times that are far in the future, in the past, or invalid.
     const TIMES: &[&str] =
         &["0", "-1", "1000000", "x", "9223372036854775807", "-9223372036854775808", "1.5", ""];
     let pick =
@@ -274,7 +275,8 @@ fn any_command(random: &mut Random) -> String {
     words.collect::<Vec<_>>().join("\u{1}")
 }
 
-/// Errors that say more than those of Redis, or about something that is different here: only their code is compared.
+/// Reduces an error to its code if it is more detailed than in Redis or concerns behavior that
+/// differs.
 fn comparable(reply: Reply) -> Reply {
     match reply {
         Reply::Error(text) if text.starts_with("ERR Protocol") || text.contains("SELECT") => {

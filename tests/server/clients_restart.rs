@@ -1,4 +1,4 @@
-//! redis-py, where it is installed, while nodes are killed and restarted.
+//! Tests redis-py, if it is installed, while nodes are killed and restarted.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -7,11 +7,13 @@ use crate::support::Connection;
 use crate::support::cluster::{Cluster, NODES};
 use crate::support::wait::{self, SOON};
 
-/// Works with default settings until it is told to end. It answers each line it is sent: `go on` when every kind of work
-/// has succeeded from start to end since then, `end` when it has looked for what was acknowledged.
+/// A script that runs a workload with default settings and answers each input line. It answers
+/// `go on` once every kind of operation has succeeded from start to finish since that line, and
+/// `end` after stopping and verifying the acknowledged writes.
 ///
-/// A Redis Cluster whose masters are killed and restarted lets a client see lost connections, `CLUSTERDOWN` and `LOADING`
-/// too, so these are no failures here. Any other error is one, and so is a key that `SCAN` leaves out without an error.
+/// Lost connections, `CLUSTERDOWN` and `LOADING` are not failures, because clients of a Redis
+/// Cluster also see them when masters restart. Any other error is a failure, as is a key that
+/// `SCAN` omits without an error.
 const REDIS_PY: &str = r"
 import sys, threading, time, traceback
 from redis.cluster import RedisCluster, ClusterNode
@@ -104,7 +106,7 @@ if missed:
 print('; '.join(failures[:5]).replace('\n', ' ') or 'all right', flush=True)
 ";
 
-/// The running script; it ends with the test.
+/// The running script, which is killed on drop.
 struct Script {
     child: Child,
     input: ChildStdin,
@@ -126,10 +128,10 @@ impl Script {
         Self { child, input, output }
     }
 
-    /// Sends a line and gives the answer. The script bounds its own waits: if one takes too long, it ends, and the answer
-    /// is empty.
+    /// Sends a line and returns the answer. If one of the script's own timeouts expires, it exits
+    /// and the answer is empty.
     fn ask(&mut self, line: &str) -> String {
-        // If it has ended, the empty answer tells.
+        // If the script has exited, the empty answer reports that.
         let _ = writeln!(self.input, "{line}");
         let mut answer = String::new();
         self.output.read_line(&mut answer).unwrap();
@@ -149,7 +151,8 @@ impl Drop for Script {
     }
 }
 
-/// Starts node `id` again and waits until it says that the cluster serves, as an operator does before the next node.
+/// Restarts node `id` and waits until it reports a healthy cluster, as an operator would before
+/// restarting the next node.
 #[track_caller]
 fn start_again(cluster: &mut Cluster, id: u64) {
     cluster.start_node(id);

@@ -1,11 +1,12 @@
-//! Nodes that crash one by one or all at once, and a leader that sleeps: nothing acknowledged is
-//! lost, nothing stale is read, and writes go on.
+//! Tests of nodes that crash one by one or all at once, and of a paused leader. No acknowledged
+//! write may be lost, no read may be stale, and writes must continue.
 //!
-//! Real processes under the load of several clients. For longer runs:
-//! `CORACLE_CRASH_ROUNDS` (how often a node is killed; default 4), `CORACLE_CRASH_SEED` (which, and
-//! when; default 1), `CORACLE_STOP_SECONDS` (how long the leader sleeps; default 5) and
-//! `CORACLE_PAUSE_MS_MAX` (longest pause of writes after a kill that passes; default 30,000, because
-//! the machine may be slow and busy; 2,000 is what an idle one keeps).
+//! The tests run real processes under load from several clients. These variables allow longer runs:
+//! - `CORACLE_CRASH_ROUNDS`: how often a node is killed (default 4).
+//! - `CORACLE_CRASH_SEED`: selects which node is killed, and when (default 1).
+//! - `CORACLE_STOP_SECONDS`: how long the leader is paused (default 5).
+//! - `CORACLE_PAUSE_MS_MAX`: the longest acceptable write outage after a kill. The default of
+//!   30,000 allows for a slow, busy machine; an idle one stays within 2,000.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +18,10 @@ use crate::support::random::Random;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// Client threads of the load.
+/// Number of client threads that generate load.
 const CLIENTS: usize = 4;
 
-/// Most operations between two events.
+/// Maximum number of operations between two events.
 const OPERATIONS_BETWEEN_MAX: u64 = 2_000;
 
 fn rounds() -> u64 {
@@ -124,8 +125,9 @@ fn a_leader_that_slept_serves_nothing_stale() {
             }
         });
     }
-    // These reads begin after "new" was acknowledged: "old" would be stale. Some wait in the buffers
-    // of connections that the leader knows, some on connections that it has yet to accept.
+    // These reads start after "new" was acknowledged, so "old" would be stale. Some are buffered on
+    // connections that the paused leader has accepted, and some on connections that it has not
+    // accepted yet.
     let mut late: Vec<Connection> = keys.iter().map(|_| cluster.connect(sleeper)).collect();
     for (nth, key) in keys.iter().enumerate() {
         early[nth].send(&[b"GET", key.as_bytes()]).unwrap();

@@ -1,4 +1,4 @@
-//! `coracle dev`: a whole cluster with one command, for somebody who sees it for the first time.
+//! Tests of `coracle dev`, which starts a whole cluster with one command for first-time users.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -60,7 +60,8 @@ fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
         let reply = connection.command("CONFIG SET proto-max-bulk-len 16777216").unwrap();
         assert_eq!(reply, Reply::Simple("OK".into()));
     }
-    // On a busy machine the leader may change meanwhile. Setting the same value again does no harm.
+    // On a busy machine, the leader may change during the write. Setting the same value again is
+    // harmless.
     wait::until("an acknowledged write", 4 * SOON, || {
         match dev.client(1).set("long", &value, SOON) {
             Outcome::Done(_) => Ok(()),

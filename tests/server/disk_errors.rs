@@ -1,9 +1,11 @@
-//! Every call that a node makes to its disk fails for a while, with the errors that its manual names: while the node
-//! works, and while it starts. It goes on, or starts again, by itself, and nothing acknowledged is lost.
+//! Makes each of a node's disk system calls fail temporarily with its documented errors, both at
+//! runtime and during startup. The node must continue or restart by itself without losing
+//! acknowledged writes.
 //!
-//! The same for everything that needs a file descriptor, new connections included.
+//! The same is tested for everything that needs a file descriptor, including new connections.
 //!
-//! Each call fails with one error; with `CORACLE_DISK_ERRORS=1` with all of them.
+//! Each call fails with one error by default, and with all of its errors if
+//! `CORACLE_DISK_ERRORS=1`.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +21,9 @@ use crate::support::single::Single;
 use crate::support::wait::{self, SOON, from_env};
 use crate::support::{Connection, Reply};
 
-/// The calls, and how they may fail; the first error is the one that is always tried. The manuals name a few more, which a
-/// correct call can't meet: bad descriptors and addresses, and names that are there or not there.
+/// The calls and their errors. The first error of each is always tested. The man pages list a few
+/// more that a correct call cannot get: bad descriptors, bad addresses, and names that unexpectedly
+/// exist or are missing.
 const CALLS: [(Call, &[i32]); 10] = [
     (
         Call::Open,
@@ -54,7 +57,8 @@ const CALLS: [(Call, &[i32]); 10] = [
     (Call::Read, &[EIO, EINTR, EAGAIN, ENOMEM, EINVAL]),
     (Call::Write, &[EIO, ENOSPC, EDQUOT, EINTR, EAGAIN, ENOMEM, EFBIG, EPERM, EINVAL]),
     (Call::Sync, &[EIO, ENOSPC, EDQUOT, EINTR, EROFS, EINVAL]),
-    // After the last one the kernel asks this file system no more to reserve anything.
+    // After `ENOSYS`, the kernel stops sending allocation requests to this file system, so it comes
+    // last.
     (
         Call::Allocate,
         &[ENOSPC, EINTR, EIO, EOPNOTSUPP, EFBIG, ENODEV, EPERM, ETXTBSY, EINVAL, ENOSYS],
@@ -67,7 +71,7 @@ const CALLS: [(Call, &[i32]); 10] = [
     (Call::Remove, &[EIO, ENOMEM, EBUSY, EROFS, EACCES, EPERM, ELOOP, ENOTDIR]),
 ];
 
-/// How long a call fails.
+/// How long a call keeps failing.
 const SPAN: Duration = Duration::from_millis(1_500);
 
 /// How long a client waits for a reply while calls fail.
@@ -75,10 +79,11 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 const KEYS: usize = 32;
 
-/// Enough that the log comes to new segments within a span, and compacts.
+/// Large enough that the log starts new segments and compacts within one failure span.
 const VALUE_BYTES: usize = 256 << 10;
 
-/// What the keys may hold: for each the last number that was acknowledged, and the last that was tried.
+/// The range of values that each key may hold: from the last acknowledged number to the last
+/// attempted one.
 #[derive(Debug, Default)]
 struct Numbers {
     next: u64,
@@ -86,7 +91,7 @@ struct Numbers {
 }
 
 impl Numbers {
-    /// Gives the next key the next number.
+    /// Writes the next number to the next key.
     fn write(&mut self, connection: &mut Connection) -> Result<(), String> {
         self.next += 1;
         let at = self.next as usize % KEYS;
@@ -101,7 +106,7 @@ impl Numbers {
         Ok(())
     }
 
-    /// Writes for a while, whatever comes of it.
+    /// Writes for the duration `span`, ignoring failures.
     fn write_for(&mut self, node: &Single, span: Duration) {
         let start = Instant::now();
         let mut connection = None;
@@ -114,7 +119,7 @@ impl Numbers {
         }
     }
 
-    /// Sees that nothing acknowledged is lost and that every key can be written again.
+    /// Checks that no acknowledged write was lost and that every key can be written again.
     fn check(&mut self, node: &mut Single, what: &str) {
         let mut connection = node.recovers(KEYS);
         for (at, (acknowledged, tried)) in self.keys.iter().enumerate() {
@@ -170,7 +175,7 @@ fn a_disk_that_fails_for_a_while_costs_nothing() {
     node.end(false);
 }
 
-/// Has a node use no more file descriptors than it has, or as many as usual.
+/// Sets a node's file descriptor limit, or restores the usual limit for `None`.
 fn limit_files(node: &Single, files: Option<u64>) {
     let usual = getrlimit(Resource::Nofile);
     let limit = Rlimit { current: files.or(usual.current), ..usual };
@@ -193,7 +198,7 @@ fn a_node_without_file_descriptors_goes_on() {
             node.launch();
         }
         limit_files(&node, Some(0));
-        // Over a new connection, which waits to be accepted.
+        // This uses a new connection, which the node cannot accept yet.
         numbers.write_for(&node, SPAN);
         limit_files(&node, None);
         numbers.check(&mut node, "a lack of file descriptors");

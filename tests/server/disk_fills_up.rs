@@ -1,6 +1,8 @@
-//! A disk that fills up by writes alone: the node refuses writes in time, starts again as often as one likes, serves reads,
-//! takes what gives space back, and then takes writes again; and nothing that it acknowledged is lost. Needs root, because
-//! it mounts file systems of its own, and the programs that make them.
+//! Tests of a disk that the node's own writes fill up. The node must reject writes in time, restart
+//! any number of times, serve reads, accept commands that free space, and then accept writes again,
+//! without losing acknowledged writes.
+//!
+//! Requires root to mount file systems, and the programs that create them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,32 +15,35 @@ use crate::support::small_disk::{FileSystem, SmallDisk};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// XFS takes no less than 300 MiB, btrfs keeps a part for itself.
+/// XFS needs at least 300 MiB, and btrfs reserves some space for itself.
 const DISK_BYTES: u64 = 384 << 20;
 
-/// `--log-disk-mib` in the runs that set it: less than the disk has, so that the limit is reached first.
+/// Value of `--log-disk-mib` in the tests that set it. It is smaller than the disk, so the limit is
+/// reached first.
 const BUDGET_MIB: u64 = 224;
 
 const VALUE_BYTES: usize = 200_000;
 
-/// Writes that are sent at once.
+/// Number of writes sent at once.
 const BATCH: usize = 8;
 
 const STARTS: usize = 5;
 
-/// Writes are refused for good when they were for so long: until then the node may still make room.
+/// The disk counts as full once writes have been rejected for this long. Until then, the node may
+/// still free space.
 const SETTLED: Duration = Duration::from_secs(2);
 
 fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// Each value says whose it is.
+/// Returns a value that identifies its key.
 fn value(number: usize) -> String {
     format!("{number:08}").repeat(VALUE_BYTES / 8)
 }
 
-/// Sets [`BATCH`] new keys, and notes those that were acknowledged. The only refusal there may be is that of a full disk.
+/// Sets [`BATCH`] new keys and records the acknowledged ones. Panics on any error other than
+/// `NOSPACE` or `TRYAGAIN`.
 #[track_caller]
 fn set(connection: &mut Connection, keys: &mut BTreeSet<usize>, next: &mut usize) -> bool {
     let numbers = *next..*next + BATCH;
@@ -58,7 +63,7 @@ fn set(connection: &mut Connection, keys: &mut BTreeSet<usize>, next: &mut usize
     keys.len() > before
 }
 
-/// Writes new keys until that is refused for good.
+/// Writes new keys until writes are rejected persistently.
 fn fill(connection: &mut Connection, keys: &mut BTreeSet<usize>, next: &mut usize) {
     let mut refused_since = None::<Instant>;
     while refused_since.is_none_or(|since| since.elapsed() < SETTLED) {
@@ -72,7 +77,7 @@ fn fill(connection: &mut Connection, keys: &mut BTreeSet<usize>, next: &mut usiz
     }
 }
 
-/// Reads one of `parts` parts of the keys. How many there are is known already.
+/// Verifies one of `parts` subsets of the keys. The total key count has already been checked.
 #[track_caller]
 fn check(connection: &mut Connection, keys: &BTreeSet<usize>, part: usize, parts: usize) {
     for number in keys.iter().skip(part).step_by(parts) {
@@ -85,7 +90,7 @@ fn check(connection: &mut Connection, keys: &BTreeSet<usize>, part: usize, parts
     }
 }
 
-/// Waits until a write is taken, and takes it back.
+/// Waits until a write succeeds, then deletes its key.
 fn write_once(connection: &mut Connection) {
     wait::until("a leader", SOON, || match connection.command("SET first 1").unwrap() {
         Reply::Simple(_) => Ok(()),
@@ -94,8 +99,8 @@ fn write_once(connection: &mut Connection) {
     assert_eq!(connection.command("DEL first").unwrap(), Reply::Integer(1));
 }
 
-/// Replaces a data directory by a copy that shares its blocks. An overwrite then needs a new block, so preallocated files
-/// guarantee no room.
+/// Replaces a data directory with a reflink copy. An overwrite then needs a new block, so
+/// preallocation no longer guarantees space.
 fn share_blocks(data: &Path) {
     let original = data.with_extension("original");
     fs::rename(data, &original).unwrap();
@@ -130,11 +135,11 @@ fn fills_up_after(test: &str, kind: FileSystem, settings: &str, prepare: impl Fn
         node.end(start % 2 == 1);
         connection = node.start(keys.len());
         check(&mut connection, &keys, start, STARTS);
-        // It may have found some room.
+        // The restart may have freed some space.
         fill(&mut connection, &mut keys, &mut next);
     }
 
-    // Three quarters of the keys go, one by one, and each time that is done.
+    // Delete three quarters of the keys one by one. Every delete must succeed.
     let gone: Vec<usize> = keys.iter().copied().filter(|number| number % 4 != 0).collect();
     for number in &gone {
         let name = key(*number);
@@ -151,7 +156,7 @@ fn fills_up_after(test: &str, kind: FileSystem, settings: &str, prepare: impl Fn
     wait::until("writes to go on", SOON, || {
         if set(&mut connection, &mut keys, &mut next) { Ok(()) } else { Err("refused".to_owned()) }
     });
-    // A file system may take its time until what was removed is free.
+    // The file system may take a while to free the space of deleted files.
     let before = keys.len();
     wait::until("at least half of the room to come back", SOON, || {
         set(&mut connection, &mut keys, &mut next);

@@ -1,5 +1,5 @@
-//! A full disk: writes are refused with an error, reads are served, and when space returns, writes
-//! go on. Needs root, because it mounts a file system of its own.
+//! Tests that a full disk rejects writes with an error and serves reads, and that writes resume
+//! once space is available. Requires root to mount a file system.
 
 use std::fs;
 use std::time::Duration;

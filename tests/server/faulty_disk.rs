@@ -1,7 +1,7 @@
-//! A file system whose calls fail when a test says so. Otherwise it hands them on to a directory.
+//! A fault-injecting file system that otherwise passes calls through to a directory.
 //!
-//! The kernel asks it for everything that a process does with its files, however the process asks: by a system call,
-//! through io_uring, or by reading memory that a file is mapped to.
+//! The kernel routes all of a process's file access through it, whether by system call, io_uring or
+//! memory mapping.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ use fuser::{
 use rustix::fs::{FallocateFlags, fallocate};
 use tempfile::TempDir;
 
-/// What a process may ask of its disk.
+/// A file system operation that can be made to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     Open,
@@ -45,7 +45,7 @@ pub struct FaultyDisk {
     directory: TempDir,
 }
 
-/// Which calls fail now.
+/// The currently injected fault.
 #[derive(Debug, Default)]
 struct Faults {
     failing: Mutex<Option<(Call, i32)>>,
@@ -65,7 +65,7 @@ impl Faults {
 }
 
 impl FaultyDisk {
-    /// Mounts one; the reason when that is not possible here.
+    /// Mounts the file system, or returns the reason why that is not possible.
     pub fn mount() -> Result<Self, String> {
         let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
         let (root, mount) = (directory.path().join("files"), directory.path().join("mount"));
@@ -84,18 +84,18 @@ impl FaultyDisk {
         Ok(Self { session: Some(session), faults, directory })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> PathBuf {
         self.directory.path().join("mount")
     }
 
-    /// From now on this call fails with this error of the operating system.
+    /// Makes `call` fail with the OS error `error` from now on.
     pub fn fail(&self, call: Call, error: i32) {
         self.faults.failed.store(0, Ordering::Relaxed);
         *self.faults.failing.lock().unwrap() = Some((call, error));
     }
 
-    /// Nothing fails any more. Returns how many calls did.
+    /// Stops injecting faults and returns the number of calls that failed.
     pub fn mend(&self) -> u64 {
         *self.faults.failing.lock().unwrap() = None;
         self.faults.failed.load(Ordering::Relaxed)
@@ -104,7 +104,7 @@ impl FaultyDisk {
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        // A process that uses it still keeps it until it ends.
+        // A process that still uses the file system keeps it alive until that process exits.
         drop(self.session.take());
     }
 }
@@ -118,7 +118,7 @@ struct Files {
     next: AtomicU64,
 }
 
-/// Nothing may be remembered by the kernel: the next call could fail.
+/// Disables kernel caching, because the next call may have to fail.
 const TTL: Duration = Duration::ZERO;
 
 impl Files {
@@ -141,7 +141,7 @@ impl Files {
         FileHandle(handle)
     }
 
-    /// The attributes of what is at `path`, which is known by its inode from now on.
+    /// Returns the attributes of `path` and registers the path under its inode.
     fn entry(&self, path: PathBuf) -> io::Result<FileAttr> {
         let attributes = attributes(&fs::symlink_metadata(&path)?)?;
         self.paths.lock().unwrap().insert(attributes.ino.0, path);
@@ -154,7 +154,7 @@ impl Files {
         if path.is_dir() {
             return Ok(self.keep(File::open(path)?));
         }
-        // What is written is read as well, where the kernel fills the rest of a page.
+        // Always open for reading too, because the kernel reads to fill partially written pages.
         let writes = flags.0 & libc::O_ACCMODE != libc::O_RDONLY;
         Ok(self.keep(OpenOptions::new().read(true).write(writes).open(path)?))
     }
@@ -172,7 +172,7 @@ impl Files {
     }
 
     fn attributes(&self, inode: INodeNo, handle: Option<FileHandle>) -> io::Result<FileAttr> {
-        // An open file may have no name any more.
+        // An open file may have been unlinked.
         let metadata = match handle {
             Some(handle) => self.file(handle).metadata()?,
             None => fs::symlink_metadata(self.path(inode)?)?,
@@ -242,7 +242,7 @@ fn attributes(metadata: &Metadata) -> io::Result<FileAttr> {
     FileAttr::try_from(metadata)
 }
 
-/// Answers a request that has no other answer than that it worked.
+/// Replies to a request whose only result is success or failure.
 fn done(reply: ReplyEmpty, result: io::Result<()>) {
     match result {
         Ok(()) => reply.ok(),

@@ -1,4 +1,4 @@
-//! The harness itself: its client against scripted servers, its proxy between scripted nodes.
+//! Tests of the harness itself, such as its client against scripted servers.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
@@ -15,7 +15,8 @@ use crate::support::{Connection, Reply};
 
 const BOUND: Duration = Duration::from_secs(5);
 
-/// A server that answers one connection per script with one reply per request, then closes it.
+/// Starts a server that accepts one connection per script, sends one scripted reply per request,
+/// and then closes the connection.
 fn scripted(listener: TcpListener, scripts: Vec<Vec<String>>) -> JoinHandle<Vec<String>> {
     std::thread::spawn(move || {
         let mut requests = Vec::new();

@@ -1,6 +1,8 @@
-//! Bad input on the client port and the peer port: a clear error, and everybody else is served on.
+//! Tests that bad input on the client and peer ports gets a clear error while other clients are
+//! still served.
 //!
-//! `CORACLE_HOSTILE_ROUNDS` (default 40) is how many connections of random bytes each port gets.
+//! `CORACLE_HOSTILE_ROUNDS` (default 40) sets the number of connections that send random bytes to
+//! each port.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,11 +15,11 @@ use crate::support::random::Random;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// How long the end of a refused connection is waited for.
+/// How long to wait for a rejected connection to close.
 const BOUND: Duration = Duration::from_secs(10);
 
-/// Starts a cluster that holds a key, runs `attack` with its client and peer addresses, and proves
-/// that the cluster lives, serves the key and takes writes.
+/// Starts a cluster that holds a key and runs `attack` on it. Then checks that the cluster is
+/// alive, serves the key and accepts writes.
 fn survives(attack: impl FnOnce(&Dev)) {
     let mut dev = Dev::start(&[]);
     dev.client(1).set("kept", "yes", SOON).unwrap();
@@ -32,10 +34,10 @@ fn survives(attack: impl FnOnce(&Dev)) {
     assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
 }
 
-/// Sends `bytes` on a connection of its own and gives all that comes back until its end.
+/// Sends `bytes` on a new connection and returns everything received until it closes.
 fn answer_to(address: SocketAddr, bytes: &[u8]) -> String {
     let mut connection = Connection::open(address, BOUND).unwrap();
-    // The server may refuse, and close, before it has read all.
+    // The server may reject the input and close the connection before reading all of it.
     let _ = connection.send_raw(bytes);
     let _ = connection.finish();
     String::from_utf8_lossy(&connection.drain_lossy()).into_owned()
@@ -134,7 +136,7 @@ fn a_client_that_never_reads_holds_up_nobody() {
             .collect();
         let request = encode(&[b"GET", b"large"]).repeat(100);
         for connection in &mut deaf {
-            // Until the buffers of both sides are full and the server stops reading.
+            // Send until the buffers on both sides are full and the server stops reading.
             for _ in 0..100 {
                 if connection.send_raw(&request).is_err() {
                     break;
@@ -179,10 +181,10 @@ fn more_connections_than_files_are_shed() {
     let crowd: Vec<_> = (0..2 * FILES)
         .flat_map(|_| (1..=NODES).map(|id| Connection::open(cluster.address(id), BOUND)))
         .collect();
-    // The client that was there first is served on; the logs go on writing.
+    // The existing client is still served, and the logs can still be written.
     write_everywhere("yes");
     drop(crowd);
-    // And newcomers are served again.
+    // New clients are served again.
     cluster.wait_ready();
     assert_eq!(cluster.client().get("key-7", SOON).unwrap(), Reply::Bulk(b"yes".into()));
     for id in 1..=NODES {
@@ -207,7 +209,7 @@ fn a_peer_of_another_version_is_told_both_versions() {
     survives(|dev| {
         let mut header = [0; 24];
         header[..4].copy_from_slice(&[0xC0, 0xAC, 9, 1]);
-        // The header is sealed in the same way in every version.
+        // The header checksum is computed the same way in every version.
         let checksum = crc32fast::hash(&header[..20]);
         header[20..].copy_from_slice(&checksum.to_le_bytes());
         let answer = answer_to(dev.peer_address(3), &header);

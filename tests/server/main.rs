@@ -1,7 +1,7 @@
-//! Real processes of the server, and the harness that runs them.
+//! Tests that run real server processes, and their harness.
 //!
-//! All in one program: the harness is compiled once, and tests run beside each other. `cargo test --test server crash::`
-//! runs one of the modules.
+//! They form one binary, so the harness is compiled once and the tests run in parallel.
+//! `cargo test --test server crash::` runs a single module.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! A node that is started again and again, and does little else, does not fill its disk.
+//! Tests that repeated restarts of a mostly idle node do not fill its disk.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,10 +10,10 @@ use crate::support::wait::{self, SOON};
 
 const STARTS: usize = 60;
 
-/// Bytes on the disk of all files in a directory.
+/// Returns the disk usage of all files in a directory, in bytes.
 fn disk_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
-    // The log works while this looks: what is gone meanwhile takes nothing.
+    // The log may delete files concurrently. Count those as zero.
     entries.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum()
 }
 
@@ -34,7 +34,7 @@ fn sixty_starts_leave_the_log_as_large_as_the_first() {
         let value = connection.command("GET key").unwrap();
         assert_eq!(value, Reply::Bulk(b"value".into()), "start {start}");
         node.end(start % 2 == 0);
-        // A process that was killed may leave a segment half made: the next start takes it away.
+        // A killed process may leave a partially created segment, which the next start deletes.
         if start % 2 == 1 {
             let now = disk_bytes(&data.join("core-000"));
             assert!(now <= first, "after {start} starts {now} bytes, at first {first}");

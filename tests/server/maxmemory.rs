@@ -1,4 +1,5 @@
-//! The memory limit of the server: what is refused above it, what goes on, and that memory returns to the system.
+//! Tests of the memory limit: which commands are rejected above it, which still work, and that
+//! freed memory returns to the system.
 
 use std::net::SocketAddr;
 
@@ -79,7 +80,7 @@ fn above_the_limit_only_writes_that_add_data_are_refused() {
     for command in ["EXPIRE {k}1 1000", "RENAME {k}1 {k}longer"] {
         assert!(is_oom(&client.command(command).unwrap()), "{command}");
     }
-    // This one is proposed in parts.
+    // This command is long enough to be proposed in parts.
     let keys: Vec<_> = (0..30_000).map(|n| format!("{{k}}{n:050}")).collect();
     let words: Vec<&[u8]> =
         std::iter::once("DEL").chain(keys.iter().map(|key| &**key)).map(str::as_bytes).collect();
@@ -108,7 +109,8 @@ fn copies_count_in_full_even_if_their_source_is_still_in_flight() {
     commands.extend(["MULTI".to_owned()].into_iter().chain(copies("0")).chain(["EXEC".to_owned()]));
     assert!(is_oom(pipeline(client, &commands).last().unwrap()));
 
-    // These might be as large, so they wait for each other. None is refused, and reads keep their place.
+    // These copies might be just as large, so they wait for each other. None is rejected, and reads
+    // stay in order.
     let read = |(n, copy)| [copy, format!("EXISTS {{k}}small-{n} {{k}}small-{}", n + 1)];
     let commands: Vec<_> = copies("small").enumerate().flat_map(read).collect();
     assert_eq!(pipeline(client, &commands), vec![Reply::Integer(1); 200]);
@@ -191,7 +193,7 @@ fn the_memory_of_deleted_keys_returns_to_the_system() {
     };
     wait_for(client, "SET {k} 1", |reply| reply.error().is_none());
     let empty = resident();
-    // Keys that stay lie between the others, so the heap cannot shrink from its end.
+    // Interleave keys that are kept, so that the heap cannot simply shrink from its end.
     let keys = |round| (0..100).map(move |n| format!("{{k}}{round}-{n}"));
     for round in 0..20 {
         let mut commands: Vec<_> =

@@ -1,4 +1,5 @@
-//! The monitoring port, and the shipped rules and dashboard against a real Prometheus where one is installed.
+//! Tests of the monitoring port, and of the bundled alert rules and dashboard against a real
+//! Prometheus, if installed.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -29,7 +30,7 @@ fn start() -> Cluster {
     cluster
 }
 
-/// Waits for a page with this status and this text in it.
+/// Waits until `path` responds with `status` and a body that contains `text`.
 #[track_caller]
 pub fn page(port: u16, path: &str, status: u16, text: &str) -> String {
     wait::until(&format!("{status} with {text:?} from {path}"), 2 * SOON, || {
@@ -71,7 +72,7 @@ fn readiness_follows_the_cluster_and_health_does_not() {
     assert_eq!(http::request(first, "HEAD /metrics", "").unwrap(), (200, String::new()));
 }
 
-/// A single node, and its port as its JSON log gives it.
+/// Starts a single node and returns it with the metrics port from its JSON log.
 fn single(data: &tempfile::TempDir) -> (Single, u16) {
     let mut node =
         Single::new(data.path(), " --metrics 127.0.0.1:0 --log-format json --cluster-id shop");
@@ -154,7 +155,7 @@ fn prometheus_fills_the_dashboard_and_notices_a_dead_node() {
             .unwrap()
             .success()
     );
-    // A rule with a misspelt metric would be valid, and silent.
+    // A rule with a misspelled metric would be valid but never fire.
     for word in
         fs::read_to_string(ALERTS).unwrap().split(|c: char| !c.is_alphanumeric() && c != '_')
     {

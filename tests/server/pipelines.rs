@@ -1,4 +1,5 @@
-//! Pipelines on a node that answers reads at once, and whose connections share their buffers.
+//! Tests of pipelines on a node that answers reads immediately and shares buffers between
+//! connections.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -14,7 +15,8 @@ fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-/// Random reads and writes of a few keys of its own, with the replies that their order demands.
+/// Sends random reads and writes on a few keys private to `client`, and checks that the replies
+/// match the request order.
 fn converse(mut stream: TcpStream, client: u64) {
     stream.set_read_timeout(Some(BOUND)).unwrap();
     stream.set_nodelay(true).unwrap();

@@ -1,4 +1,5 @@
-//! The proxy between nodes, and the check of what single replicas show: parts of the harness.
+//! Tests of two parts of the harness: the proxy between nodes, and the check of values read from
+//! individual replicas.
 
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
@@ -14,13 +15,14 @@ use crate::support::network::rule::Rule;
 use crate::support::replicas::check_sequence;
 use crate::support::wait::SOON;
 
-/// How long nothing has to arrive to count as nothing. A proxy that is slower passes these tests.
+/// How long to wait before concluding that nothing arrives. A slower proxy would pass these checks
+/// vacuously.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// A heartbeat's number; this proxy does not look into bodies.
+/// Message type of a heartbeat. The proxy does not inspect bodies.
 const MESSAGE: u8 = 22;
 
-/// A frame that carries `number`.
+/// Returns a frame that carries `number`.
 fn numbered(number: u32) -> Vec<u8> {
     let body = number.to_le_bytes();
     let mut bytes = vec![0xC0, 0xAC, 3, MESSAGE, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -31,7 +33,7 @@ fn numbered(number: u32) -> Vec<u8> {
     bytes
 }
 
-/// Node 1, which has dialled node 2 through a proxy.
+/// A connection from node 1 to node 2 through a proxy.
 struct Pair {
     proxy: Proxy,
     listener: TcpListener,
@@ -63,7 +65,7 @@ impl Pair {
         }
     }
 
-    /// The numbers of the next frames at node 2.
+    /// Returns the numbers of the next `count` frames that node 2 receives.
     fn receive(&mut self, count: usize) -> Vec<u32> {
         (0..count).map(|_| number(&mut self.second)).collect()
     }
@@ -147,7 +149,7 @@ fn nobody_is_reached_through_a_deaf_direction() {
 #[test]
 fn a_clogged_direction_loses_nothing() {
     let mut pair = Pair::impair(Rule { clogged: true, ..Rule::default() });
-    // What the proxy was reading when the rule came may still pass.
+    // Data that the proxy was reading when the rule took effect may still pass.
     pair.send(0..1000);
     pair.proxy.heal(1);
     assert_eq!(pair.receive(1000), (0..1000).collect::<Vec<_>>());
@@ -159,7 +161,7 @@ fn a_narrow_direction_is_slow() {
     let start = std::time::Instant::now();
     pair.send(0..50);
     assert_eq!(pair.receive(50), (0..50).collect::<Vec<_>>());
-    // 49 frames of 28 bytes, less the one that leaves at once.
+    // 49 frames of 28 bytes are throttled, because the first frame leaves immediately.
     assert!(start.elapsed() > Duration::from_millis(480), "{:?}", start.elapsed());
 }
 
@@ -209,7 +211,7 @@ fn replayed_frames_are_old_ones_also_of_earlier_connections() {
 fn lost_frames_are_lost_whole() {
     let mut pair = Pair::impair(Rule { dropped: 500, ..Rule::default() });
     pair.send(0..200);
-    // The last one says that all others have come or never will.
+    // Wait until every frame has been either forwarded or dropped.
     while pair.proxy.counters().lost() + pair.proxy.counters().passed() < 200 {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -1,6 +1,6 @@
-//! Other people's clients: `redis-cli`, `redis-benchmark` and redis-py, where they are installed.
+//! Tests with third-party clients, if installed: `redis-cli`, `redis-benchmark` and redis-py.
 //!
-//! `CORACLE_BENCHMARK_REQUESTS` (default 20,000) is how many requests of each kind
+//! `CORACLE_BENCHMARK_REQUESTS` (default 20,000) sets the number of requests of each kind that
 //! `redis-benchmark` sends.
 
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use crate::support::cluster::{Cluster, Dev};
 use crate::support::wait::{self, SOON};
 
-/// Runs a program to its end; its output, or `None` when it is not installed.
+/// Runs a program to completion and returns its output, or `None` if it is not installed.
 #[track_caller]
 fn run(test: &str, program: &str, arguments: &[&str]) -> Option<String> {
     let output = match Command::new(program).args(arguments).stdin(Stdio::null()).output() {
@@ -32,7 +32,8 @@ fn redis_cli_follows_the_cluster() {
     let port = |id| dev.address(id).port().to_string();
     let cli =
         |id, words: &[&str]| run(test, "redis-cli", &[&["-c", "-p", &port(id)], words].concat());
-    // redis-cli gives up at CLUSTERDOWN: wait for a leader, and below until the others know it.
+    // redis-cli does not retry on `CLUSTERDOWN`. Wait for a leader here, and below until the other
+    // nodes have learned it.
     dev.client(1).set("greeting", "early", SOON).unwrap();
     let Some(reply) = cli(1, &["set", "greeting", "hello"]) else { return };
     assert_eq!(reply.trim(), "OK");

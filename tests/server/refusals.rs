@@ -1,5 +1,5 @@
-//! Starts that cannot work: each is refused with a message that says what, where and what to do, and
-//! the nodes that run are not disturbed.
+//! Tests of invalid startups. Each must fail with a message that states the problem, its location
+//! and the remedy, without disturbing running nodes.
 
 use std::fs;
 use std::net::TcpListener;
@@ -18,14 +18,14 @@ const FREE: Confinement = Confinement {
     network: None,
 };
 
-/// A running cluster that holds a key.
+/// Starts a cluster that holds a key.
 fn running() -> Cluster {
     let cluster = Cluster::start();
     cluster.client().set("kept", "yes", SOON).unwrap();
     cluster
 }
 
-/// Proves that all nodes run and the key is served.
+/// Checks that all nodes run and the key is served.
 #[track_caller]
 fn still_serves(mut cluster: Cluster) {
     cluster.start_all();
@@ -33,7 +33,7 @@ fn still_serves(mut cluster: Cluster) {
     assert_eq!(cluster.client().get("kept", SOON).unwrap(), Reply::Bulk(b"yes".into()));
 }
 
-/// `arguments` with the value after `option` replaced.
+/// Returns `arguments` with the value after `option` replaced.
 fn with(arguments: &[String], option: &str, value: &str) -> Vec<String> {
     let mut arguments = arguments.to_vec();
     let at = arguments.iter().position(|argument| argument == option).unwrap();
@@ -157,7 +157,7 @@ fn a_data_directory_made_with_other_settings() {
     still_serves(cluster);
 }
 
-/// Changes the file that says whose a data directory is.
+/// Edits the identity file of a node's data directory and returns its previous contents.
 fn edit_identity(cluster: &Cluster, id: u64, edit: impl FnOnce(&str) -> String) -> String {
     let file = cluster.data_dir(id).join("coracle.toml");
     let before = fs::read_to_string(&file).unwrap();
@@ -171,7 +171,7 @@ fn edit_identity(cluster: &Cluster, id: u64, edit: impl FnOnce(&str) -> String) 
 fn a_data_directory_of_a_newer_format() {
     let mut cluster = running();
     cluster.kill(1);
-    // Without its seal, as whoever changes it by hand is told.
+    // Remove the seal line, as the instructions for manual edits say.
     let plain = |text: &str| text.split_once('\n').unwrap().1.to_owned();
     let newer = |text: &str| plain(text).replace("format = 2\n", "format = 999\nnew_key = 1\n");
     let before = edit_identity(&cluster, 1, newer);
@@ -203,7 +203,7 @@ fn a_data_directory_that_does_not_say_whose_it_is() {
     still_serves(cluster);
 }
 
-/// Starts `coracle` with `arguments` and waits until its output has all of `fragments`.
+/// Starts `coracle` with `arguments` and waits until its output contains all `fragments`.
 #[track_caller]
 fn says(cluster: &Cluster, arguments: &[String], fragments: &[&str]) {
     let process = cluster.spawn("outsider", arguments, FREE);
@@ -230,7 +230,7 @@ fn peers_that_do_not_belong_here() {
     still_serves(cluster);
 }
 
-/// One address is all that it knows; what is missing is an operator's word.
+/// The node has one member's address, but no operator has added it to the cluster.
 #[test]
 fn a_node_that_nobody_has_added() {
     let cluster = running();
@@ -276,7 +276,8 @@ fn a_data_directory_that_may_not_be_written() {
     cluster.refuses(&cluster.arguments(1), Confinement::unprivileged(), &fragments);
 }
 
-/// A cluster in a place without io_uring serves, survives the death of a node, and says once why it is slower.
+/// Checks that a cluster without io_uring serves requests, survives a node failure, and logs once
+/// why it is slower.
 #[track_caller]
 fn does_without_io_uring(confinement: Confinement, why: &[&str]) {
     if std::env::var_os("CORACLE_IO").is_some() {

@@ -1,5 +1,5 @@
-//! A node whose log or snapshots are damaged gets whole again by itself while the others run, and nobody reads the damage.
-//! `CORACLE_REPAIRS` sets the number of damaged places (default 12).
+//! Tests that a node with a damaged log or snapshots repairs itself while the others run, and that
+//! no client reads damaged data. `CORACLE_REPAIRS` sets the number of corruptions (default 12).
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,10 +13,10 @@ use crate::support::replicas;
 use crate::support::snapshots::{HARMS, info_number, manifests, name_of, save, segments};
 use crate::support::wait::{self, SOON, from_env};
 
-/// Small segments, several of them sealed, snapshots by request only, and little log in memory.
+/// Small segments so that several are sealed, snapshots only on request, and a small in-memory log.
 const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 1000000";
 
-/// Three nodes with sealed segments, snapshots, and writes behind them.
+/// Starts three nodes with sealed segments, snapshots, and further writes after the snapshots.
 fn filled() -> (Cluster, Ledger) {
     let mut cluster = Cluster::prepare();
     cluster.configure(SETTINGS);
@@ -30,19 +30,19 @@ fn filled() -> (Cluster, Ledger) {
     (cluster, ledger)
 }
 
-/// The files of a node that hold what it has acknowledged.
+/// Returns the files that hold a node's acknowledged data.
 fn files(cluster: &Cluster, id: u64) -> Vec<PathBuf> {
     let snapshots = manifests(cluster, id).into_values();
     let snapshots = snapshots.flat_map(|files| [files.manifest, files.chunks]);
     segments(cluster, id).into_iter().chain(snapshots).collect()
 }
 
-/// Turns one bit of a file over, in a place that was written to. Returns where.
+/// Flips one bit in a written part of a file and returns its byte offset.
 fn flip_a_bit(path: &Path, random: &mut Random) -> u64 {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let len = file.metadata().unwrap().len();
     let mut byte = [0; 1];
-    // Most of a new segment is zeros, which mean nothing.
+    // Most of a new segment is unused zeros, so look for a non-zero byte.
     let place = (0..10_000).map(|_| random.below(len)).find(|place| {
         file.read_exact_at(&mut byte, *place).unwrap();
         byte[0] != 0
@@ -54,7 +54,8 @@ fn flip_a_bit(path: &Path, random: &mut Random) -> u64 {
     place
 }
 
-/// A node was started on damaged files: it gets whole without a command, and what is read meanwhile is right.
+/// Checks that a node started on damaged files recovers without intervention, and that reads are
+/// correct in the meantime.
 #[track_caller]
 fn gets_whole(cluster: &mut Cluster, ledger: &Ledger, id: u64, mark: &str) {
     writes_go_on(cluster, mark);

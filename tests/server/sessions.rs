@@ -1,4 +1,5 @@
-//! Client sessions over RESP with real processes: what is sent again across deaths of leaders is done once.
+//! Tests client sessions over RESP with real processes: requests that are resent across leader
+//! failures are applied once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +10,7 @@ use crate::support::cluster::{Cluster, key_in_shard};
 use crate::support::probe::{catches_up, writes_go_on};
 use crate::support::wait::{self, SOON};
 
-/// Sends a command until it is answered with something that is no error.
+/// Resends a command until the reply is not an error.
 fn insist(client: &mut Client, key: &str, words: &[&str]) -> Reply {
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
     client.run(key, &words, Effect::Read, SOON).unwrap()
@@ -23,7 +24,7 @@ fn open(client: &mut Client, key: &str) -> String {
     opened[1].text().unwrap()
 }
 
-/// The count after an increment, and whether an earlier copy was applied.
+/// Increments a counter with `ONCE`. Returns the new count and whether the request was a duplicate.
 fn increment(client: &mut Client, key: &str, id: &str, number: u64) -> (i64, bool) {
     let number = number.to_string();
     let reply = insist(client, key, &["ONCE", id, &number, &number, "INCR", key]);
@@ -53,7 +54,7 @@ fn increments_that_are_sent_again_across_deaths_of_leaders_count_once() {
                 let (count, is_duplicate) = increment(&mut client, &key, &id, number);
                 assert_eq!(count, number as i64, "request {number}");
                 again += u64::from(is_duplicate);
-                // A copy that comes late, by another connection.
+                // Send a late duplicate over another connection.
                 if number % 7 == 0 {
                     assert_eq!(increment(&mut other, &key, &id, number), (count, true));
                 }

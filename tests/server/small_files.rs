@@ -1,5 +1,5 @@
-//! The small files of a data directory, damaged in every way, while the other nodes run: the node starts and is whole again
-//! without anybody's help.
+//! Damages the metadata files of a data directory in various ways while the other nodes run. The
+//! node must start and repair them without intervention.
 
 use std::fs;
 use std::path::Path;
@@ -13,15 +13,15 @@ use crate::support::wait::{self, SOON};
 
 const FILES: [&str; 3] = ["coracle.toml", "cluster.toml", "members.toml"];
 
-/// The node whose files are harmed.
+/// The node whose files are damaged.
 const VICTIM: u64 = 3;
 
-/// What becomes of a file. `other` is the same file of another node or another cluster.
+/// A way to damage a file. `other` is the same file from another node or cluster.
 type Harm = fn(file: &Path, other: &Path);
 
 fn flip(file: &Path, _: &Path) {
     let mut bytes = fs::read(file).unwrap();
-    // Far enough behind the beginning to be in what counts.
+    // Far enough into the file to hit significant content.
     let at = bytes.len() * 2 / 3;
     bytes[at] ^= 1;
     fs::write(file, bytes).unwrap();
@@ -45,7 +45,7 @@ fn swap(file: &Path, other: &Path) {
     fs::copy(other, file).unwrap();
 }
 
-/// Whose a file is, as its seal says.
+/// Returns the owner recorded in a file's seal.
 fn owner(text: &str) -> &str {
     let (_, rest) = text.split_once(r#""owner":"#).unwrap();
     rest.split_once('}').unwrap().0
@@ -94,14 +94,14 @@ fn a_node_with_peers_mends_its_small_files() {
         writes_go_on(&cluster, &value);
         catches_up(&cluster, VICTIM, &value);
         cluster.assert_running();
-        // It may be written anew just now, with what the others say.
+        // The node may be rewriting the file right now, with data from its peers.
         wait::until(&format!("{name}, {how}, and its copy to be whole"), SOON, || {
             let text = fs::read_to_string(&file).unwrap();
             let copy = fs::read_to_string(file.with_extension("copy")).unwrap();
             if text == copy && owner(&text) == owner(&before) { Ok(()) } else { Err(text) }
         });
 
-        // Its vote counts: with another node away it makes a majority.
+        // The repaired node must count toward a majority while another node is paused.
         let away = 1 + round as u64 % (NODES - 1);
         cluster.node(away).pause();
         let mut client = cluster.client();

@@ -1,4 +1,4 @@
-//! Leaders spread by themselves: real processes, one of which is killed and comes back.
+//! Tests automatic leader balancing with real processes, one of which is killed and restarted.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::{Cluster, SHARDS, key_in_shard};
 use crate::support::wait;
 
-/// A bound for handing over what a node should lead: a look every second, and the first one only after an election.
+/// Timeout for rebalancing leaders. Balancing is checked every second, starting only after an
+/// election.
 const SPREAD: Duration = Duration::from_secs(120);
 
-/// Who leads how many shards, as node `asked` says. An error while one is without a leader.
+/// Returns the number of shards that each node leads, according to node `asked`. Fails if any shard
+/// has no leader.
 fn led(cluster: &Cluster, asked: u64) -> Result<BTreeMap<u64, usize>, String> {
     let mut led = BTreeMap::new();
     for shard in 0..SHARDS {
@@ -19,7 +21,7 @@ fn led(cluster: &Cluster, asked: u64) -> Result<BTreeMap<u64, usize>, String> {
     Ok(led)
 }
 
-/// Waits until so many nodes lead about as many shards each.
+/// Waits until `nodes` nodes each lead about the same number of shards.
 fn wait_spread(cluster: &Cluster, nodes: usize, asked: u64) -> BTreeMap<u64, usize> {
     wait::until("leaders to spread", SPREAD, || {
         let led = led(cluster, asked)?;

@@ -1,7 +1,7 @@
-//! A log that outgrows neither memory nor disk, and snapshots that stream, on real processes: memory and
-//! disk stay within their budgets, a node that was away or lost its data comes back, a restart keeps
-//! all, and damage is named and harms nothing else. Scaled down; `coracle-bench tiers` has the real
-//! sizes.
+//! Tests of bounded logs and streaming snapshots with real processes. Memory and disk stay within
+//! their budgets, a node that was down or lost its data recovers, a restart loses nothing, and
+//! damage is reported and contained. The sizes are scaled down; `coracle-bench tiers` uses
+//! realistic ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,17 +17,17 @@ use crate::support::snapshots::{
 use crate::support::wait::{self, SOON};
 use crate::support::{Reply, replicas};
 
-/// Small segments, a small budget for everything, snapshots early, little log kept.
+/// Small segments and budgets, frequent snapshots, and short log retention.
 const SMALL: &str = "--segment-mib 16 --log-memory-mib 16 --log-disk-mib 192 --snapshot-log-mib 4 \
                      --keep-log-mib 1 --keep-log-s 1";
 
-/// The same budget of memory, and the whole log stays on disk.
+/// The same memory budget, but the whole log stays on disk.
 const LONG_LOG: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 1000000 \
                         --keep-log-mib 1000000 --keep-log-s 3600";
 
 const MIB: u64 = 1 << 20;
 
-/// Bytes of the values of most tests.
+/// Value size in most tests.
 const VALUE_BYTES: usize = 64 << 10;
 
 fn start(settings: &str) -> Cluster {
@@ -37,7 +37,8 @@ fn start(settings: &str) -> Cluster {
     cluster
 }
 
-/// Waits until no replica of node `id` is returning: it votes and counts again.
+/// Waits until no replica of node `id` is recovering, so that all of them vote and count toward
+/// quorums.
 #[track_caller]
 fn counts_again(cluster: &Cluster, id: u64) {
     wait::until(&format!("node {id} to count again"), SOON, || {
@@ -48,7 +49,7 @@ fn counts_again(cluster: &Cluster, id: u64) {
     });
 }
 
-/// Waits until the log of node `id` says all of `fragments`.
+/// Waits until the log of node `id` contains all `fragments`.
 #[track_caller]
 fn says(cluster: &Cluster, id: u64, fragments: &[&str]) {
     for fragment in fragments {
@@ -65,9 +66,9 @@ fn replicas_become_equal(cluster: &Cluster) {
     assert!(differences.is_empty(), "replicas differ: {differences:#?}");
 }
 
-/// The log's budget is 16 MiB and 200 MiB go through it. What else grows has bounds of its own: values
-/// (8 MiB), messages and batches under way, and what is read ahead in the log for each shard of the
-/// follower, in batches of up to 4 MiB.
+/// Writes 200 MiB through a log with a 16 MiB memory budget. Other memory use has separate bounds:
+/// values (8 MiB), messages and batches in flight, and log read-ahead for each of the follower's
+/// shards, in batches of up to 4 MiB.
 #[test]
 fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     const GROWTH_MAX: u64 = (16 + 8 + 112) * MIB;
@@ -93,7 +94,7 @@ fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     replicas_become_equal(&cluster);
 }
 
-/// Twice the budget goes through the log of each node.
+/// Writes twice the disk budget through each node's log.
 #[test]
 fn disk_stays_within_its_budget_over_many_overwrites() {
     let mut cluster = start(SMALL);
@@ -125,7 +126,7 @@ fn a_restart_from_snapshots_and_the_rest_of_the_log_keeps_all() {
         save(&cluster, id, &format!("saved-{id}"));
         assert_eq!(manifests(&cluster, id).len(), usize::from(SHARDS), "node {id}");
     }
-    // Some keys are in the snapshots only, some in both, some in the rest of the log only.
+    // Some keys are only in the snapshots, some only in the log after them, and some in both.
     ledger.write_rounds(&cluster, 4, 1);
     let mut client = cluster.client();
     for shard in 0..SHARDS {
@@ -146,7 +147,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
     ledger.write_rounds(&cluster, 8, 1);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
-    // More than the log keeps for anybody: 8 MiB in each shard, after which it had snapshots.
+    // Exceed the log retention with 8 MiB per shard, then take snapshots.
     ledger.write_rounds(&cluster, 8, 16);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
@@ -158,7 +159,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
     let received = info_number(&cluster, 3, "snapshots_received").unwrap();
     assert!(received > 0, "node 3 got no snapshot");
     replicas_become_equal(&cluster);
-    // What it was given survives its own restart, and it counts.
+    // The received data survives a restart of node 3, and the node counts toward quorums.
     cluster.kill(3);
     cluster.start_node(3);
     cluster.kill(1);
@@ -166,7 +167,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
     ledger.verify(&cluster);
 }
 
-/// A cluster that goes on while node 3 is down and has lost its data.
+/// Starts a cluster that keeps running while node 3 is down and has lost its data.
 fn without_the_data_of_node_3() -> (Cluster, Ledger) {
     let mut cluster = start(SMALL);
     let mut ledger = Ledger::new(VALUE_BYTES);
@@ -185,7 +186,7 @@ fn a_node_that_lost_its_data_comes_back_and_counts() {
     catches_up(&cluster, 3, "with-3");
     counts_again(&cluster, 3);
     replicas_become_equal(&cluster);
-    // From here on a majority is impossible without it.
+    // From here on, a majority requires node 3.
     cluster.kill(1);
     let pause = writes_go_on(&cluster, "without-1");
     println!("every shard written to {pause:?} after node 1 was killed");
@@ -197,11 +198,12 @@ fn a_node_that_lost_its_data_comes_back_and_counts() {
     ledger.verify(&cluster);
 }
 
-/// Killed again and again while snapshots come in: it goes on from what it has.
+/// A node that is repeatedly killed while receiving snapshots resumes from the data that it already
+/// has.
 #[test]
 fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
     let mut cluster = Cluster::prepare();
-    // Slow enough to be met half way.
+    // Throttle transfers so that the kill happens partway through.
     cluster.configure(&format!("{SMALL} --transfer-mib-per-s 4"));
     cluster.start_all();
     let mut ledger = Ledger::new(VALUE_BYTES);
@@ -229,8 +231,8 @@ fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
     ledger.verify(&cluster);
 }
 
-/// Shard 0: a chunk is damaged. Shard 1: its manifest is. Shard 2: its chunks are gone. Shards 3 and 4:
-/// their manifests are exchanged. Shards 5 to 7 are whole.
+/// Damages a chunk of shard 0 and the manifest of shard 1, deletes the chunks of shard 2, and swaps
+/// the manifests of shards 3 and 4. Shards 5 to 7 stay intact.
 fn harm(files: &BTreeMap<u16, Files>) -> Vec<String> {
     damage(&files[&0].chunks, 4096 + 100);
     damage(&files[&1].manifest, 60);
@@ -259,7 +261,8 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
     says(&cluster, 3, &fragments);
     cluster.assert_running();
 
-    // The cluster as a whole, and in the whole shards the node itself: it reads, and its vote is needed.
+    // The cluster still works. In its intact shards, node 3 serves reads and provides a needed
+    // vote.
     let value = "harmed";
     writes_go_on(&cluster, value);
     catches_up_in(&cluster, 3, value, 5..SHARDS);
@@ -275,7 +278,7 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
         });
     }
     cluster.start_node(2);
-    // The others heal it.
+    // The other nodes repair the damaged replicas.
     writes_go_on(&cluster, "healed");
     catches_up(&cluster, 3, "healed");
     ledger.verify(&cluster);
@@ -283,14 +286,14 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
     cluster.assert_running();
 }
 
-/// The damaged part is needed: a follower that was down lacks it, and only the log has it.
+/// A follower that was down needs the damaged entries, which exist only in the log.
 #[test]
 fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the_same() {
     let mut cluster = start(LONG_LOG);
     let mut ledger = Ledger::new(VALUE_BYTES);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
-    // 64 MiB: several sealed segments, most of it out of memory.
+    // Write 64 MiB, which fills several sealed segments and is mostly evicted from memory.
     ledger.write_rounds(&cluster, 8, 16);
     let harmed: Vec<(u64, String)> = [1, 2]
         .into_iter()
@@ -308,13 +311,13 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
     ledger.verify(&cluster);
     cluster.assert_running();
     replicas_become_equal(&cluster);
-    // Whoever leads had to read it: usually both, each its shards.
+    // The leaders had to read the damaged segment. Usually both nodes do, each for its own shards.
     let names = |(id, name): &(u64, String)| cluster.node(*id).output().contains(name);
     assert!(harmed.iter().any(names), "nobody named the file");
 }
 
-/// Nothing of a segment can be read, its summary included. The node starts all the same; what the shards had
-/// there, they get from the others.
+/// A whole segment is unreadable, including its summary. The node starts anyway, and its shards
+/// recover the lost entries from the other nodes.
 #[test]
 fn a_segment_of_which_nothing_is_left_costs_a_node_its_data_and_the_cluster_nothing() {
     for at in [0, 1] {
@@ -331,7 +334,7 @@ fn a_segment_of_which_nothing_is_left_costs_a_node_its_data_and_the_cluster_noth
         counts_again(&cluster, 3);
         ledger.verify(&cluster);
         replicas_become_equal(&cluster);
-        // From here on a majority is impossible without it, and what it has survives a restart.
+        // From here on, a majority requires node 3, and its data must survive a restart.
         cluster.kill(3);
         cluster.start_node(3);
         cluster.kill(1);
@@ -364,8 +367,8 @@ fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
     replicas_become_equal(&cluster);
 }
 
-/// What a restart makes of it: it says which file, and either serves, or refuses to start and leaves the
-/// cluster to the others.
+/// After a restart, the node must name the damaged file. It then either serves requests, or refuses
+/// to start while the other nodes continue.
 #[test]
 fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
     let mut cluster = start(LONG_LOG);
@@ -384,7 +387,7 @@ fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
     if let Some(status) = cluster.process(3).unwrap().ended() {
         println!("node 3 refused to start: {status}");
         assert!(status.code().is_some(), "node 3 crashed: {status}");
-        // What the operator can do: the node comes back without its data.
+        // Do what an operator would: restart the node without its data.
         drop(cluster.take_process(3));
         cluster.wipe(3);
         cluster.start_node(3);
@@ -415,7 +418,8 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
     for number in 0..=most {
         let key = format!("unique-{number}");
         match ledger.write(&mut client, &key, Duration::from_secs(2)) {
-            // The leader has room a moment longer than a follower, and this one waits for space.
+            // A follower may run out of space just before the leader, so this write may wait for
+            // space.
             Outcome::Done(_) | Outcome::Unknown(_) => {}
             Outcome::Refused(error) => {
                 refused = Some(error);
@@ -435,7 +439,7 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
     ledger.verify(&cluster);
     assert!(matches!(client.get("unique-0", SOON).unwrap(), Reply::Bulk(_)));
 
-    // A larger budget, node by node, and writes go on.
+    // After a rolling restart with a larger budget, writes resume.
     cluster.configure(&small(2 * BUDGET_MIB));
     for id in 1..=NODES {
         let ended = cluster.terminate(id);

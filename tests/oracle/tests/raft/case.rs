@@ -1,22 +1,22 @@
-//! A random run of pairs: what is drawn for it, whatever may happen in it.
+//! Randomly generated parameters of a test run, generic over its operations.
 
 use proptest::prelude::*;
 
 use crate::pair::Speaker;
 
-/// A run.
+/// A test case.
 #[derive(Clone, Debug)]
 pub struct Case<Op> {
-    /// Voters.
+    /// Number of voters.
     pub size: u64,
     pub seed: u64,
     pub speaker: Speaker,
-    /// Whether disks write at once; otherwise only when told.
+    /// Whether disk writes complete immediately, rather than on an explicit persist operation.
     pub quick_disk: bool,
     pub ops: Vec<Op>,
 }
 
-/// Random runs of these sizes, in which this happens.
+/// Generates random cases from the given cluster sizes and operations.
 pub fn cases<Op: std::fmt::Debug>(
     size: impl Strategy<Value = u64>,
     ops: impl Strategy<Value = Vec<Op>>,

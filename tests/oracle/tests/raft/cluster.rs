@@ -1,5 +1,6 @@
-//! Small clusters of pairs: one implementation speaks, the other one hears the same and is compared
-//! at each step. Messages are lost, repeated and overtaken; disks are slow; nodes crash.
+//! Small clusters of replica pairs. One implementation's messages are delivered, and the other
+//! receives the same input and is compared at each step. Messages are lost, duplicated and
+//! reordered, disks are slow, and nodes crash.
 
 use coracle_engine::NodeId;
 use coracle_engine::raft::Message;
@@ -9,15 +10,15 @@ use crate::case::{self, Case};
 use crate::pair::{Input, Pair};
 use crate::story::Story;
 
-/// One thing that happens. Numbers choose among what there is, by remainder.
+/// A test operation. Numbers select among the available choices, modulo their count.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Passes so many heartbeat intervals on one node.
+    /// Advances one node by `ticks` heartbeat intervals.
     Tick {
         node: u8,
         ticks: u8,
     },
-    /// Delivers one of the oldest messages under way.
+    /// Delivers one of the oldest messages in flight.
     Deliver {
         pick: u8,
     },
@@ -25,19 +26,19 @@ pub enum Op {
     Overtake {
         pick: u16,
     },
-    /// Delivers any message and keeps it, to come again.
+    /// Delivers any message and keeps it for redelivery.
     Repeat {
         pick: u16,
     },
-    /// Loses any message.
+    /// Drops any message.
     Lose {
         pick: u16,
     },
-    /// Loses all messages to a node.
+    /// Drops all messages to a node.
     LoseAll {
         node: u8,
     },
-    /// Delivers, oldest first, until nothing is under way or so many are.
+    /// Delivers up to `messages` messages, oldest first.
     Settle {
         messages: u8,
     },
@@ -74,13 +75,13 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Random runs.
+/// Generates random cases.
 pub fn cases() -> impl Strategy<Value = Case<Op>> {
     let size = prop_oneof![Just(3_u64), Just(5_u64)];
     case::cases(size, prop::collection::vec(op(), 20..300))
 }
 
-/// Most messages under way; the oldest are lost beyond.
+/// Maximum number of messages in flight. Beyond it, the oldest are dropped.
 const NETWORK_MAX: usize = 200;
 
 struct Run<'a> {
@@ -90,7 +91,7 @@ struct Run<'a> {
     story: &'a mut Story,
 }
 
-/// Runs one case; the error tells the first difference.
+/// Runs one case. The error describes the first difference.
 pub fn run(case: &Case<Op>, story: &mut Story) -> Result<(), String> {
     let ids: Vec<NodeId> = (1..=case.size).map(NodeId).collect();
     let pair = |id: &NodeId| Pair::new(*id, &ids, case.seed, case.speaker);

@@ -1,10 +1,12 @@
-//! The differences that are meant: what the `raft` crate and Coracle decide differently, and why.
+//! Intentional differences between the `raft` crate ("theirs") and Coracle ("ours"), with their
+//! reasons.
 //!
-//! Each is normalised at one place, which calls [`note`]; nothing else is.
+//! Each difference is normalized in one place, which calls [`note`]. Nothing else is normalized.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A difference that is not reported. The order is that of [`TABLE`].
+/// An expected difference, which is not reported as a failure. The variants are in the order of
+/// [`TABLE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     ElectionTiming,
@@ -24,18 +26,19 @@ pub enum Known {
     WhatIsSent,
 }
 
-/// A line of the table.
+/// A row of the table.
 pub struct Difference {
     pub known: Known,
-    /// What differs.
+    /// The behavior that differs.
     pub what: &'static str,
-    /// Why it is meant, and what is compared instead.
+    /// Why the difference is intentional, and what is compared instead.
     pub why: &'static str,
-    /// Where it is decided: theirs in version 0.7.0, and ours.
+    /// Where the behavior is implemented in the `raft` crate 0.7.0 and in Coracle.
     pub place: &'static str,
 }
 
-/// The table. Names of functions of the `raft` crate are those of its `raft.rs` unless a file is named.
+/// All known differences. Functions of the `raft` crate are in its `raft.rs` unless a file is
+/// named.
 pub const TABLE: &[Difference] = &[
     Difference {
         known: Known::ElectionTiming,
@@ -154,12 +157,12 @@ pub const TABLE: &[Difference] = &[
 
 static SEEN: [AtomicU64; TABLE.len()] = [const { AtomicU64::new(0) }; TABLE.len()];
 
-/// Counts a use of the table.
+/// Counts one occurrence of a known difference.
 pub fn note(known: Known) {
     SEEN[known as usize].fetch_add(1, Ordering::Relaxed);
 }
 
-/// How often a difference was met.
+/// Returns how often a difference has occurred.
 pub fn seen(known: Known) -> u64 {
     SEEN[known as usize].load(Ordering::Relaxed)
 }

@@ -1,8 +1,8 @@
-//! Coracle's Raft core and the `raft` crate (tikv's raft-rs), given the same and compared.
+//! Differential tests of Coracle's Raft core against the `raft` crate (TiKV's raft-rs).
 //!
-//! A difference is either a fault, or a line of the table in [`known`]. Runs are random but repeatable:
-//! `CORACLE_ORACLE_CASES` says how many of each kind, `CORACLE_ORACLE_SEED` which. A failing run is
-//! shrunk and told step by step.
+//! A difference is either a bug or a row of the table in [`known`]. Runs are random but
+//! reproducible: `CORACLE_ORACLE_CASES` sets the number of cases of each kind, and
+//! `CORACLE_ORACLE_SEED` sets the seed. A failing case is shrunk and printed step by step.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod case;
@@ -33,7 +33,7 @@ fn clusters_of_either_kind_come_to_the_same() {
     search::search(twins::cases(), twins::run);
 }
 
-/// A line of the table that is never used would hide a fault, one day.
+/// An unused row in the table could eventually hide a bug.
 #[test]
 fn every_known_difference_is_met() {
     search::search_some(500, cluster::cases(), cluster::run);

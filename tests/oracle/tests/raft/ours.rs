@@ -14,21 +14,21 @@ use crate::theirs::View;
 /// The unit of time: the heartbeat interval.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A batch that is handed out and not yet durable.
+/// A write batch that has been issued but is not durable yet.
 pub struct Batch {
     hard_state: Option<HardState>,
     entries: Vec<Entry>,
     mark: WriteMark,
-    /// Waits for the disk.
+    /// Messages to send once the batch is durable.
     pub after: Vec<(NodeId, Message)>,
 }
 
-/// What one event led to.
+/// The output of one event.
 #[derive(Default)]
 pub struct Outcome {
-    /// Sent at once.
+    /// Messages to send immediately.
     pub now: Vec<(NodeId, Message)>,
-    /// To be stored, with what waits for it.
+    /// The batch to persist, with the messages that wait for it.
     pub batch: Option<Batch>,
 }
 
@@ -40,7 +40,7 @@ pub struct Ours {
     entries: Vec<Entry>,
     now: Duration,
     starts: u64,
-    /// Of all batches written since the start.
+    /// Marks of all batches written since the last start.
     marks: Vec<WriteMark>,
 }
 
@@ -96,7 +96,8 @@ impl Ours {
         self.step(Event::Propose { payloads })
     }
 
-    /// Writes batches and reports the newest; gives what waited for them, own votes already counted.
+    /// Persists batches and reports the newest as durable. Delivers the replica's own votes and
+    /// returns the other released messages.
     pub fn persist(&mut self, batches: Vec<Batch>) -> Result<Vec<(NodeId, Message)>, String> {
         let mut sends = Vec::new();
         let mut newest = None;
@@ -126,7 +127,7 @@ impl Ours {
         Ok(sends)
     }
 
-    /// Reports a batch again, or one that was passed over by a newer report.
+    /// Reports a batch as durable again, or reports one that a newer report has skipped.
     pub fn report_late(&mut self, back: usize) -> Result<(), String> {
         let Some(back) = back.checked_rem(self.marks.len()) else { return Ok(()) };
         let mark = self.marks[self.marks.len() - 1 - back];
@@ -137,7 +138,7 @@ impl Ours {
         }
     }
 
-    /// Starts again from what is durable.
+    /// Restarts from the durable state.
     pub fn restart(&mut self) -> Result<(), String> {
         self.starts += 1;
         self.marks.clear();
@@ -156,7 +157,7 @@ impl Ours {
         self.hard_state.commit
     }
 
-    /// Terms of the durable entries, and the durable term and vote.
+    /// Returns the terms of the durable entries, and the durable term and vote.
     pub fn disk(&self) -> (Vec<u64>, u64, Option<NodeId>) {
         let terms = self.entries.iter().map(|entry| entry.term.0).collect();
         (terms, self.hard_state.term.0, self.hard_state.vote)
@@ -181,7 +182,7 @@ impl Ours {
     }
 }
 
-/// Takes the candidacy out of votes and answers ([`Known::NamedCandidacy`]).
+/// Strips the candidacy from vote requests and replies ([`Known::NamedCandidacy`]).
 fn forget_candidacy(message: &mut Message) {
     let candidacy = match message {
         Message::Vote(m) => &mut m.candidacy,
@@ -193,7 +194,7 @@ fn forget_candidacy(message: &mut Message) {
     }
 }
 
-/// Takes the commit index out of votes and answers ([`Known::CommitInVotes`]).
+/// Strips the commit index from vote requests and replies ([`Known::CommitInVotes`]).
 fn forget_committed(message: &mut Message) {
     let committed = match message {
         Message::PreVote(m) => &mut m.committed,

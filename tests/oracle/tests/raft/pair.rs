@@ -1,5 +1,5 @@
-//! One replica of each implementation in lock-step: the same input to both, then everything they
-//! said and all of their state compared.
+//! One replica of each implementation in lockstep. Both get the same input, and then all their
+//! messages and state are compared.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -15,30 +15,30 @@ use crate::ours::{self, Ours};
 use crate::tally::{Decision, count};
 use crate::theirs::{self, Theirs, View};
 
-/// Whose messages are sent on. What the other says is only compared.
+/// The implementation whose messages are delivered. The other's messages are only compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaker {
     Ours,
     Theirs,
 }
 
-/// What may happen to a replica.
+/// An input to a replica.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// A heartbeat interval passes.
     Tick,
     Receive(NodeId, Message),
-    /// So many proposals at once.
+    /// This many proposals arrive at once.
     Propose(usize),
-    /// So many of the oldest batches become durable, and only the newest is reported.
+    /// This many of the oldest batches become durable, and only the newest is reported.
     Persist(usize),
-    /// A write is reported that was reported before, or was passed over.
+    /// A write that was already reported or skipped is reported as durable.
     ReportLate(usize),
-    /// A crash loses what is not durable.
+    /// The replica crashes and loses all state that is not durable.
     Restart,
 }
 
-/// What one event of both wants stored, and who waits for it.
+/// The writes of both implementations for one event, with the messages that wait for them.
 struct Batch {
     ours: Option<ours::Batch>,
     theirs: Vec<theirs::Batch>,
@@ -46,7 +46,7 @@ struct Batch {
 
 type Messages = Vec<(NodeId, Message)>;
 
-/// The two.
+/// One replica of each implementation.
 pub struct Pair {
     id: NodeId,
     ours: Ours,
@@ -66,17 +66,18 @@ impl Pair {
         }
     }
 
-    /// The state that both are in.
+    /// Returns the state, which is the same in both implementations.
     pub fn view(&self) -> View {
         self.ours.view()
     }
 
-    /// Batches that are not durable.
+    /// Returns the number of batches that are not durable yet.
     pub fn pending(&self) -> usize {
         self.batches.len()
     }
 
-    /// Gives both the same and compares. Returns what is now sent; on a difference, what it is.
+    /// Gives both replicas the same input and compares them. Returns the messages to send, or a
+    /// description of the difference.
     pub fn step(&mut self, input: Input) -> Result<Messages, String> {
         let before = self.ours.view();
         let sends = match input {
@@ -134,7 +135,8 @@ impl Pair {
         Ok(sends)
     }
 
-    /// Queues what is to be stored. What promises nothing needs no disk, only its turn.
+    /// Queues batches for the disk. A batch that promises nothing only waits for earlier batches,
+    /// and needs no write of its own.
     fn hand_to_disk(&mut self, ours: Option<ours::Batch>, theirs: Vec<theirs::Batch>) -> Messages {
         let stored = self.theirs.stored_hard_state();
         let trivial = ours.is_none() && theirs.iter().all(|batch| batch.promises_nothing(stored));
@@ -184,7 +186,8 @@ impl Pair {
         Ok(Vec::new())
     }
 
-    /// Compares everything said because of one event, whether sent at once or after a write.
+    /// Compares all messages caused by one event, whether they are sent immediately or after a
+    /// write.
     fn compare_said(&self, ours: &ours::Outcome, theirs: &theirs::Outcome) -> Result<(), String> {
         self.check_appends(ours)?;
         self.check_promises(ours)?;
@@ -203,7 +206,8 @@ impl Pair {
         if left.is_empty() { Ok(()) } else { Err(format!("only ours says {left:?}")) }
     }
 
-    /// Appends depend on how much was sent before, and the vote for itself is no message of theirs.
+    /// Returns whether a message is compared. Appends depend on flow control, and the `raft` crate
+    /// sends no message for a self-vote.
     fn compared(&self, (to, message): &(NodeId, Message)) -> bool {
         if *to == self.id {
             note(Known::OwnVoteWaits);
@@ -216,7 +220,7 @@ impl Pair {
         true
     }
 
-    /// Whenever ours sends an append, it says what theirs has at that place.
+    /// Checks that every append from Coracle matches the `raft` crate's log at that position.
     fn check_appends(&self, ours: &ours::Outcome) -> Result<(), String> {
         let theirs = self.theirs.view();
         for (to, message) in &ours.now {
@@ -239,8 +243,8 @@ impl Pair {
         Ok(())
     }
 
-    /// After a rejection both ask for the same place, if theirs was probing there. Theirs goes back
-    /// below what was acknowledged if it is told to; ours does not.
+    /// Checks that both probe the same index after a rejection, if the `raft` crate was probing
+    /// there. Unlike Coracle, it can be made to fall back below an acknowledged index.
     fn compare_probe(
         &self,
         from: NodeId,
@@ -273,7 +277,8 @@ impl Pair {
         Err(format!("after a rejection ours asks {from} for {asked}, theirs for {expected}"))
     }
 
-    /// What ours promises at once must be durable by the account of theirs.
+    /// Checks that everything Coracle promises immediately is durable according to the `raft`
+    /// crate.
     fn check_promises(&self, ours: &ours::Outcome) -> Result<(), String> {
         let (terms, term, _) = self.theirs.disk();
         for (to, message) in &ours.now {
@@ -294,7 +299,7 @@ impl Pair {
         Ok(())
     }
 
-    /// How much of the log is on disk and will stay there, whatever is written next.
+    /// Returns the length of the log prefix that is on disk and that no pending write overwrites.
     fn kept(&self, view: &View) -> u64 {
         let log = terms(&view.log);
         let equal = |disk: &[u64]| log.iter().zip(disk).take_while(|(a, b)| a == b).count();
@@ -342,13 +347,14 @@ impl Pair {
     }
 }
 
-/// Payloads that say where they come to lie, so that an entry is known by term and index.
+/// Creates payloads that encode their own term and index, so that these determine an entry's
+/// content.
 fn payloads(view: &View, proposals: usize) -> Vec<Bytes> {
     let first = view.log.len() as u64 + 1;
     (first..).take(proposals).map(|index| payload(view.term.0, index)).collect()
 }
 
-/// The payload of the entry at `index`, proposed in `term`.
+/// Returns the payload of the entry at `index`, proposed in `term`.
 pub fn payload(term: u64, index: u64) -> Bytes {
     Bytes::from(format!("{term}.{index}"))
 }
@@ -379,12 +385,12 @@ fn count_decision(message: &Message) {
     });
 }
 
-/// A short form of a log: its terms.
+/// Returns a log's terms, as a compact representation.
 pub fn terms(log: &[Entry]) -> Vec<u64> {
     log.iter().map(|entry| entry.term.0).collect()
 }
 
-/// The position of an index in a list of terms, which begins with index 1.
+/// Returns the term at `index` in a list of terms that starts at index 1.
 pub fn term_at(log: &[u64], index: LogIndex) -> Option<u64> {
     match index.0 {
         0 => Some(0),

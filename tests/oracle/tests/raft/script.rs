@@ -1,9 +1,10 @@
-//! One pair among peers that follow a script: they may say anything that correct peers of a cluster
-//! with crashes and a bad network could say, and far more often than such peers would.
+//! One replica pair among scripted peers. The peers may send anything that correct peers could send
+//! under crashes and an unreliable network, but reach the rare cases far more often.
 //!
-//! What keeps it legal is the [`World`]: which leaders there were, their logs, and what is committed.
-//! A new leader's log has everything that is committed or that the pair, leading, could still commit;
-//! a term has one leader; who acknowledged something keeps it. An entry is known by term and index.
+//! The [`World`] keeps the script legal by tracking past leaders, their logs and the committed
+//! entries. A new leader's log contains every entry that is committed or that the pair, as leader,
+//! could still commit. Each term has one leader. A peer keeps every entry that it has acknowledged.
+//! Term and index determine an entry's content.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::pair::{Input, Pair, payload, term_at, terms};
 use crate::story::Story;
 use crate::theirs::{ELECTION_TICKS, View};
 
-/// One thing that happens to the pair. Numbers choose among what is possible, by remainder.
+/// An operation on the pair. Numbers select among the available choices, modulo their count.
 #[derive(Clone, Debug)]
 pub enum Op {
     Tick {
@@ -35,9 +36,9 @@ pub enum Op {
         back: u8,
     },
     Restart,
-    /// The pair campaigns, and the peers give it what they may.
+    /// The pair campaigns, and the peers grant their votes if that is legal.
     Campaign,
-    /// A peer was elected in a later term, with some log that such a peer can have.
+    /// A peer is elected in a later term, with any log that is legal for it.
     NewLeader {
         peer: u8,
         skip: u8,
@@ -45,7 +46,7 @@ pub enum Op {
         keep: u8,
         entries: u8,
     },
-    /// A leader appends, and perhaps commits.
+    /// A leader appends entries and may commit some.
     Grow {
         leader: u8,
         entries: u8,
@@ -61,7 +62,7 @@ pub enum Op {
         leader: u8,
         commit: u8,
     },
-    /// A peer asks for a vote; its log ends near that of the pair.
+    /// A peer requests a vote, with a log that ends near the end of the pair's log.
     Ask {
         peer: u8,
         ahead: i8,
@@ -69,8 +70,8 @@ pub enum Op {
         term: i8,
         pre: bool,
     },
-    /// A leader's request for votes comes before its first append and once again after it; some time
-    /// after that, somebody else asks.
+    /// A leader's vote request arrives before its first append and again after it. Some ticks
+    /// later, a vote request for the next term arrives.
     AskAgain {
         leader: u8,
         first: u8,
@@ -137,7 +138,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Random runs.
+/// Generates random cases.
 pub fn cases() -> impl Strategy<Value = Case<Op>> {
     case::cases(3_u64..6, prop::collection::vec(op(), 10..150))
 }
@@ -146,7 +147,7 @@ pub fn cases() -> impl Strategy<Value = Case<Op>> {
 struct Leader {
     id: NodeId,
     term: u64,
-    /// Terms of its entries.
+    /// Terms of its log entries.
     log: Vec<u64>,
     commit: usize,
 }
@@ -154,20 +155,20 @@ struct Leader {
 struct World {
     size: u64,
     leaders: Vec<Leader>,
-    /// Terms of the entries that are committed somewhere.
+    /// Terms of the entries that any replica has committed.
     committed: Vec<u64>,
     /// The latest term that has a leader or in which the pair was given a vote.
     era: u64,
-    /// Terms in which the pair asked for pre-votes and votes.
+    /// Terms in which the pair requested pre-votes (`asked_before`) and votes (`asked`).
     asked_before: Vec<u64>,
     asked: Vec<u64>,
-    /// What the pair has acknowledged, by term.
+    /// Highest index that the pair has acknowledged, by term.
     acked: BTreeMap<u64, u64>,
-    /// What peers have acknowledged to the pair, by term and peer.
+    /// Highest index that each peer has acknowledged to the pair, by term and peer.
     acks: BTreeMap<(u64, NodeId), u64>,
 }
 
-/// Runs one case; the error tells the first difference.
+/// Runs one case. The error describes the first difference.
 pub fn run(case: &Case<Op>, story: &mut Story) -> Result<(), String> {
     let ids: Vec<NodeId> = (1..=case.size).map(NodeId).collect();
     let mut pair = Pair::new(NodeId(1), &ids, case.seed, case.speaker);
@@ -188,7 +189,7 @@ fn near(value: u64, change: i8) -> u64 {
     value.saturating_add_signed(i64::from(change))
 }
 
-/// `back` places before `last`.
+/// Returns the index `back` positions before `last`.
 fn before(last: usize, back: u8) -> usize {
     last.saturating_sub(usize::from(back))
 }
@@ -269,7 +270,7 @@ impl World {
         NodeId(2 + u64::from(pick) % (self.size - 1))
     }
 
-    /// One of the latest leaders, the latest for 0.
+    /// Picks one of the most recent leaders. 0 picks the latest.
     fn leader(&self, pick: u8) -> Option<usize> {
         let back = usize::from(pick).checked_rem(self.leaders.len().min(3))?;
         Some(self.leaders.len() - 1 - back)
@@ -390,7 +391,7 @@ impl World {
                 let most = self.acks.get(&(term, peer)).copied().unwrap_or(0);
                 let mut matched = before(last, back) as u64;
                 if self.era != term || view.role != Role::Leader {
-                    matched = matched.min(most); // only a late one
+                    matched = matched.min(most); // only a delayed acknowledgment is legal
                 }
                 self.acks.insert((term, peer), most.max(matched));
                 let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
@@ -433,7 +434,7 @@ impl World {
         }
     }
 
-    /// Whether peers can give the pair their votes in this term.
+    /// Returns whether peers may vote for the pair in `term`.
     fn may_win(&self, term: u64, view: &View) -> bool {
         term == view.term.0
             && term >= self.era
@@ -441,7 +442,8 @@ impl World {
             && terms(&view.log).starts_with(&self.committed)
     }
 
-    /// What the pair, if it leads, has committed or can still commit without a further answer.
+    /// Returns the log prefix that the pair, as leader, has committed or could commit without
+    /// further replies.
     fn bound(&self, view: &View) -> Vec<u64> {
         if view.role != Role::Leader {
             return Vec::new();
@@ -488,7 +490,7 @@ fn latest(terms: &[u64], pick: u8) -> Option<u64> {
 }
 
 impl Leader {
-    /// Its request for votes, with the log it had when it was elected.
+    /// Returns the leader's vote request, based on its log at the time of its election.
     fn vote(&self, term: u64) -> Input {
         let last = self.log.iter().take_while(|own| **own < self.term).count() as u64;
         let (last_index, last_term) = (LogIndex(last), term_at(&self.log, LogIndex(last)));

@@ -1,4 +1,4 @@
-//! Runs random cases; shrinks and tells the first that fails.
+//! Runs random cases, then shrinks and prints the first failure.
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -12,7 +12,7 @@ use proptest::test_runner::{Config, RngAlgorithm, RngSeed, TestCaseError, TestEr
 use crate::story::Story;
 use crate::tally;
 
-/// Cases of each kind unless told otherwise: a few seconds in a debug build.
+/// Default number of cases of each kind. They take a few seconds in a debug build.
 const CASES: u32 = 1_000;
 
 thread_local! {
@@ -26,7 +26,8 @@ fn number(name: &str, default: u64) -> u64 {
     }
 }
 
-/// Runs as many cases as the environment says; panics with the smallest failing one and its story.
+/// Runs the number of cases set in the environment. Panics with the smallest failing case and its
+/// trace.
 pub fn search<S>(cases: S, run: impl Fn(&S::Value, &mut Story) -> Result<(), String>)
 where
     S: Strategy,
@@ -36,7 +37,7 @@ where
     search_some(u32::try_from(number).unwrap(), cases, run);
 }
 
-/// Like [`search`], with a number of cases.
+/// Like [`search`], but with an explicit number of cases.
 pub fn search_some<S>(
     number_of_cases: u32,
     cases: S,
@@ -69,7 +70,8 @@ pub fn search_some<S>(
     }
 }
 
-/// Runs `work`; a panic in it becomes an error, silently, for shrinking causes hundreds.
+/// Runs `work` and converts a panic to an error. The panic message is suppressed, because shrinking
+/// causes hundreds.
 fn guarded(work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

@@ -1,18 +1,18 @@
-//! What happened, step by step, for whoever has to understand a difference.
+//! A step-by-step trace for diagnosing a difference.
 
 use coracle_engine::NodeId;
 
 use crate::pair::terms;
 use crate::theirs::View;
 
-/// The lines of one run; empty unless asked for.
+/// The trace of one run. It stays empty unless recording is enabled.
 #[derive(Debug, Default)]
 pub struct Story {
     lines: Option<Vec<String>>,
 }
 
 impl Story {
-    /// A story that is told.
+    /// Creates a trace with recording enabled.
     pub fn told() -> Self {
         Self { lines: Some(Vec::new()) }
     }

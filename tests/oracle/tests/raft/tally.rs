@@ -1,8 +1,8 @@
-//! Counts what was compared, so that a run can show that it was not empty.
+//! Counts the compared decisions, to show that a run was not vacuous.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A kind of decision on which both agreed.
+/// A kind of decision on which both implementations agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     State,
@@ -56,7 +56,7 @@ pub fn count(decision: Decision) {
     COUNTS[decision as usize].fetch_add(1, Ordering::Relaxed);
 }
 
-/// All counts so far, in one line.
+/// Formats all counts as one line.
 pub fn line() -> String {
     let one = |decision: &Decision| {
         format!("{decision:?} {}", COUNTS[*decision as usize].load(Ordering::Relaxed))

@@ -1,8 +1,8 @@
 //! A replica of the `raft` crate with its disk.
 //!
-//! Its [`MemStorage`] is what it may read; what survives a restart is kept apart and follows only
-//! when the batch is reported durable. Its clock is led: it never draws an election timeout of its
-//! own, and campaigns when it is told.
+//! The replica reads from a [`MemStorage`]. The state that survives a restart is stored separately,
+//! and is updated only when a batch is reported durable. The test controls the timer: the replica
+//! never picks its own election timeout, and campaigns only on request.
 
 use bytes::Bytes;
 use coracle_engine::raft::{
@@ -22,7 +22,7 @@ use crate::translate::{entry_to_ours, message_to_ours, message_to_theirs};
 pub const ELECTION_TICKS: usize = 5;
 const NEVER: usize = 1 << 20;
 
-/// All that is compared of a replica's state.
+/// The part of a replica's state that is compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub role: Role,
@@ -31,45 +31,45 @@ pub struct View {
     pub leader: Option<NodeId>,
     pub commit: LogIndex,
     pub durable: LogIndex,
-    /// What the leader knows of each peer; empty for others.
+    /// The match index of each peer. Empty unless the replica is the leader.
     pub matched: Vec<(NodeId, LogIndex)>,
     pub log: Vec<Entry>,
 }
 
-/// A batch that is handed out and not yet durable.
+/// A write batch that has been issued but is not durable yet.
 pub struct Batch {
     number: u64,
     hard_state: Option<HardState>,
     entries: Vec<eraftpb::Entry>,
-    /// Waits for the disk.
+    /// Messages to send once the batch is durable.
     pub after: Vec<(NodeId, Message)>,
 }
 
 impl Batch {
-    /// Index of the first entry, and the terms of all.
+    /// Returns the index of the first entry and the terms of all entries.
     pub fn rewrites(&self) -> Option<(u64, Vec<u64>)> {
         let first = self.entries.first()?.index;
         Some((first, self.entries.iter().map(|entry| entry.term).collect()))
     }
 
-    /// Whether it has nothing that a vote or an acknowledgement could depend on.
+    /// Returns whether the batch contains nothing that a vote or an acknowledgment could depend on.
     pub fn promises_nothing(&self, stored: &HardState) -> bool {
         let same = |hs: &HardState| (hs.term, hs.vote) == (stored.term, stored.vote);
         self.entries.is_empty() && self.hard_state.as_ref().is_none_or(same)
     }
 }
 
-/// What one event led to.
+/// The output of one event.
 #[derive(Default)]
 pub struct Outcome {
-    /// Sent at once.
+    /// Messages to send immediately.
     pub now: Vec<(NodeId, Message)>,
-    /// In the order in which they were handed out.
+    /// Batches to persist, in the order in which they were issued.
     pub batches: Vec<Batch>,
 }
 
 impl Outcome {
-    /// Everything said, whether it has to wait or not.
+    /// Iterates over all messages, including those that wait for a write.
     pub fn said(&self) -> impl Iterator<Item = &(NodeId, Message)> {
         self.now.iter().chain(self.batches.iter().flat_map(|batch| &batch.after))
     }
@@ -83,9 +83,9 @@ pub struct Theirs {
     hard_state: HardState,
     entries: Vec<eraftpb::Entry>,
     clock: usize,
-    /// When each peer was last heard from while leading.
+    /// While leading, when the last message from each peer was received.
     heard: Vec<(u64, usize)>,
-    /// When the leader was last heard.
+    /// When the last message from the leader was received.
     leader_heard: usize,
 }
 
@@ -107,8 +107,8 @@ impl Theirs {
         self.node.raft.term
     }
 
-    /// Passes one heartbeat interval. `campaign`: whether the election timeout, which is random, is
-    /// over. Fails if it can't be.
+    /// Advances by one heartbeat interval. `campaign` says whether the random election timeout has
+    /// elapsed. Fails if that is inconsistent with this replica's timer.
     pub fn tick(&mut self, campaign: bool) -> Result<Outcome, String> {
         self.clock += 1;
         if self.node.raft.state == StateRole::Leader {
@@ -145,7 +145,7 @@ impl Theirs {
         Ok(self.outcome(None))
     }
 
-    /// Takes over the marks "heard since the last look" as heard at `at`.
+    /// Consumes the `recent_active` flags, recording those peers as active at `at`.
     fn hear_peers(&mut self, at: usize) {
         for (id, last) in &mut self.heard {
             if let Some(progress) = self.node.raft.mut_prs().get_mut(*id)
@@ -170,7 +170,7 @@ impl Theirs {
         {
             cut = self.cut_append(append, &mut m);
         }
-        // Only a lease as old as the last word of the leader.
+        // Measure the lease from the leader's last append or heartbeat.
         let lease = self.clock - self.leader_heard;
         let extended = asks && self.node.raft.leader_id != 0 && lease > before.0 && !self.leads();
         if extended {
@@ -203,8 +203,8 @@ impl Theirs {
         Ok(outcome)
     }
 
-    /// Pre-votes that are taken otherwise by the `raft` crate, which does not get them. What ours
-    /// answers instead.
+    /// Intercepts pre-vote messages that the `raft` crate handles differently, and returns
+    /// Coracle's response instead.
     fn not_given(&self, from: NodeId, message: &Message) -> Option<Outcome> {
         let raft = &self.node.raft;
         match message {
@@ -235,7 +235,8 @@ impl Theirs {
         }
     }
 
-    /// Whether it has asked for pre-votes at this tick, with the same log, and has the larger id.
+    /// Returns whether this replica requested pre-votes in this tick, has the same log as `other`,
+    /// and has the larger ID.
     fn asks_before(&self, other: NodeId, m: &PreVote) -> bool {
         let raft = &self.node.raft;
         let last = (raft.raft_log.last_term(), raft.raft_log.last_index());
@@ -259,9 +260,9 @@ impl Theirs {
         }
     }
 
-    /// An append that begins below the commit index is not looked at by the `raft` crate. What it has
-    /// above the commit index is given to it as an append from there. If there is nothing above,
-    /// returns what it proves.
+    /// Trims an append to start at the commit index, because the `raft` crate ignores one that
+    /// starts below it. If the append ends below the commit index, returns the match index that it
+    /// proves.
     fn cut_append(&self, append: &Append, m: &mut eraftpb::Message) -> Option<LogIndex> {
         let committed = self.node.raft.raft_log.committed;
         if append.prev_index.0 >= committed {
@@ -278,8 +279,9 @@ impl Theirs {
         None
     }
 
-    /// The answer to an append below the commit index: theirs names the commit index, ours what the
-    /// message proves.
+    /// Checks and normalizes the reply to an append below the commit index. The `raft` crate
+    /// acknowledges its commit index, whereas Coracle acknowledges the index that the message
+    /// proves.
     fn check_below_commit(&self, outcome: &mut Outcome, proven: LogIndex) -> Result<(), String> {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         let said = outcome.now.iter_mut();
@@ -310,8 +312,9 @@ impl Theirs {
         Ok(self.outcome(None))
     }
 
-    /// Collects what is to be done. `answers`: to whom, and whether that one's message was of an
-    /// earlier term: then all answers, whatever their kind, only say which term it is.
+    /// Collects the pending output. `answers` holds the sender being answered and whether its
+    /// message had an earlier term. In that case, every reply to that sender is reduced to a notice
+    /// of the current term.
     fn outcome(&mut self, answers: Option<(NodeId, bool)>) -> Outcome {
         let mut outcome = Outcome::default();
         while self.node.has_ready() {
@@ -345,7 +348,7 @@ impl Theirs {
         outcome
     }
 
-    /// Writes batches and reports the newest; gives what waited for them.
+    /// Persists batches, reports the newest as durable, and returns the released messages.
     pub fn persist(&mut self, batches: Vec<Batch>) -> Vec<(NodeId, Message)> {
         let mut sends = Vec::new();
         let mut newest = None;
@@ -366,12 +369,12 @@ impl Theirs {
         sends
     }
 
-    /// What the report of durable batches leads to; to be called after [`Theirs::persist`].
+    /// Returns the output caused by the durability report. Call this after [`Theirs::persist`].
     pub fn after_persist(&mut self) -> Outcome {
         self.outcome(None)
     }
 
-    /// Starts again from what is durable, with the commit index that ours stored.
+    /// Restarts from the durable state, with the commit index that Coracle stored.
     pub fn restart(&mut self, commit: LogIndex) -> Result<(), String> {
         if commit.0 > self.hard_state.commit {
             return Err(format!(
@@ -387,7 +390,8 @@ impl Theirs {
         Ok(())
     }
 
-    /// What is sent next to `node` by a leader that probes for the place where the logs agree.
+    /// Returns the next index for `node` if this replica is the leader and is probing that
+    /// follower's log.
     pub fn probes(&self, node: NodeId) -> Option<u64> {
         let progress = self.node.raft.prs().get(node.0).filter(|_| self.leads())?;
         (progress.state == ProgressState::Probe).then_some(progress.next_idx)
@@ -397,7 +401,7 @@ impl Theirs {
         &self.hard_state
     }
 
-    /// Terms of the durable entries, and the durable term and vote.
+    /// Returns the terms of the durable entries, and the durable term and vote.
     pub fn disk(&self) -> (Vec<u64>, u64, Option<NodeId>) {
         let terms = self.entries.iter().map(|entry| entry.term).collect();
         (terms, self.hard_state.term, some(self.hard_state.vote))

@@ -1,7 +1,7 @@
-//! Messages and entries of the one implementation in the words of the other.
+//! Converts messages and entries between the two implementations.
 //!
-//! Coracle's types are the common language: what replicas say is compared, kept in the network and
-//! printed in them.
+//! Coracle's types are the common format in which messages are compared, held in the network and
+//! printed.
 
 use bytes::Bytes;
 use coracle_engine::raft::{
@@ -14,24 +14,25 @@ use raft::eraftpb::MessageType;
 
 use crate::known::{Known, note};
 
-/// An entry for the `raft` crate. Its no-op is a normal entry without data; proposals have data.
+/// Converts an entry for the `raft` crate, whose no-op is a normal entry without data. Proposals
+/// always have data.
 pub fn entry_to_theirs(entry: &Entry) -> eraftpb::Entry {
     assert_eq!(entry.kind == EntryKind::Noop, entry.payload.is_empty(), "proposals have data");
     let (term, index, data) = (entry.term.0, entry.index.0, entry.payload.clone());
     eraftpb::Entry { term, index, data, ..Default::default() }
 }
 
-/// An entry of the `raft` crate.
+/// Converts an entry from the `raft` crate.
 pub fn entry_to_ours(entry: &eraftpb::Entry) -> Entry {
     let payload = Bytes::copy_from_slice(&entry.data);
     let kind = if payload.is_empty() { EntryKind::Noop } else { EntryKind::Normal };
     Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, payload }
 }
 
-/// What their request for votes carries when the candidate was told to campaign.
+/// Context that the `raft` crate puts in a vote request during a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// A message for the `raft` crate.
+/// Converts a message for the `raft` crate.
 pub fn message_to_theirs(from: NodeId, to: NodeId, message: &Message) -> eraftpb::Message {
     let (from, to, term) = (from.0, to.0, message.term().0);
     let mut m = eraftpb::Message { from, to, term, ..Default::default() };
@@ -91,7 +92,8 @@ pub fn message_to_theirs(from: NodeId, to: NodeId, message: &Message) -> eraftpb
     m
 }
 
-/// A message of the `raft` crate. The commit index in votes and answers is left out ([`Known::CommitInVotes`]).
+/// Converts a message from the `raft` crate, omitting the commit index in vote requests and replies
+/// ([`Known::CommitInVotes`]).
 pub fn message_to_ours(m: &eraftpb::Message) -> Message {
     let term = Term(m.term);
     let (index, log_term) = (LogIndex(m.index), Term(m.log_term));

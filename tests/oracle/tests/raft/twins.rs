@@ -1,7 +1,8 @@
-//! Two whole clusters, one of each implementation, under the same fate: each talks only to its own
-//! kind. They are compared whenever they have come to rest.
+//! Two separate clusters, one per implementation, that undergo the same operations. They are
+//! compared whenever no messages are in flight.
 //!
-//! Here it counts what is sent, too: what a leader does not send, its followers do not get.
+//! This also tests what leaders send, because followers only receive messages from their own
+//! implementation.
 
 use std::collections::BTreeSet;
 
@@ -15,15 +16,15 @@ use crate::story::Story;
 use crate::tally::{Decision, count};
 use crate::theirs::{self, ELECTION_TICKS, Theirs, View};
 
-/// One thing that happens to both clusters, which then come to rest.
+/// An operation on both clusters, which then run until no messages are in flight.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Heartbeat intervals pass on one node.
+    /// Advances one node by `ticks` heartbeat intervals.
     Tick {
         node: u8,
         ticks: u8,
     },
-    /// Two nodes campaign at the same time, if their timeouts are over.
+    /// Two nodes campaign at the same time, if their timeouts elapse.
     Race {
         one: u8,
         other: u8,
@@ -37,18 +38,18 @@ pub enum Op {
         node: u8,
         proposals: u8,
     },
-    /// A node is cut off, or connected again.
+    /// Isolates a node, or reconnects it if it is isolated.
     Isolate {
         node: u8,
     },
-    /// Every node is connected with all others.
+    /// Reconnects all nodes.
     Heal,
     Restart {
         node: u8,
     },
 }
 
-/// A run.
+/// A test case.
 #[derive(Clone, Debug)]
 pub struct Case {
     pub size: u64,
@@ -69,21 +70,21 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Random runs.
+/// Generates random cases.
 pub fn cases() -> impl Strategy<Value = Case> {
     let size = prop_oneof![Just(3_u64), Just(5_u64)];
     let ops = prop::collection::vec(op(), 5..60);
     (size, any::<u64>(), ops).prop_map(|(size, seed, ops)| Case { size, seed, ops })
 }
 
-/// Rounds of messages after which a cluster is taken to go on for ever.
+/// Number of message rounds after which a cluster is assumed never to settle.
 const ROUNDS_MAX: usize = 1000;
 
 /// A replica as the network sees it.
 trait Replica {
     type Outcome;
     fn hear(&mut self, from: NodeId, message: Message) -> Result<Self::Outcome, String>;
-    /// Writes everything at once; returns all that is sent.
+    /// Persists everything immediately and returns all messages to send.
     fn write(&mut self, outcome: Self::Outcome) -> Result<Vec<(NodeId, Message)>, String>;
 }
 
@@ -138,7 +139,7 @@ impl<R: Replica> Side<R> {
         Ok(())
     }
 
-    /// Delivers in rounds, each in the order of receivers and senders, until nothing is under way.
+    /// Delivers messages in rounds, each sorted by receiver and sender, until none are in flight.
     fn rest(&mut self, cut_off: &BTreeSet<NodeId>, story: &mut Story) -> Result<(), String> {
         for _ in 0..ROUNDS_MAX {
             let mut round = std::mem::take(&mut self.network);
@@ -166,7 +167,7 @@ struct Run<'a> {
     story: &'a mut Story,
 }
 
-/// Runs one case; the error tells the first difference.
+/// Runs one case. The error describes the first difference.
 pub fn run(case: &Case, story: &mut Story) -> Result<(), String> {
     let ids: Vec<NodeId> = (1..=case.size).map(NodeId).collect();
     let ours = ids.iter().map(|id| Ours::new(*id, &ids, case.seed)).collect();
@@ -265,7 +266,7 @@ impl Run<'_> {
         self.theirs.rest(&self.cut_off, self.story)
     }
 
-    /// Lets leaders make up for what was lost, then compares all nodes.
+    /// Lets leaders retransmit lost messages, then compares all nodes.
     fn compare(&mut self) -> Result<(), String> {
         self.rest()?;
         for _ in 0..3 {
