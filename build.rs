@@ -9,7 +9,8 @@ fn main() -> io::Result<()> {
     fs::write(Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).join("guide.md"), guide)
 }
 
-/// The API reference does not have the other pages, so `[text](page.md#part)` becomes ``text (`docs/page.md`)``.
+/// Rewrites `[text](page.md#part)` as ``text (`docs/page.md`)``, because the API reference does not
+/// include the other pages.
 fn without_relative_links(mut rest: &str) -> String {
     let mut out = String::new();
     while let Some((before, after)) = rest.split_once("](")

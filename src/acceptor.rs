@@ -1,4 +1,4 @@
-//! A listener beside the cores, with a plain thread for each of its few connections.
+//! A thread-per-connection listener for low-traffic ports, independent of the cores.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -8,13 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Connections at the same time: a few people and their scripts. Each has a thread.
+/// Maximum number of concurrent connections, enough for a few operators and their scripts. Each
+/// uses a thread.
 pub const CONNECTIONS_MAX: usize = 16;
 
-/// A connection that takes nothing of a reply for so long is closed.
+/// Write timeout. A connection that accepts no reply bytes for this long is closed.
 pub const WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// Pause after a connection could not be accepted, such as for want of descriptors.
+/// Delay after a failed accept, for example when the process is out of file descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// A running listener. Dropping it closes the listener and its connections.
@@ -29,12 +30,13 @@ struct Shared {
     serve: Box<dyn Fn(TcpStream) -> io::Result<()> + Send + Sync>,
     busy: Vec<u8>,
     stopping: AtomicBool,
-    /// The connections, to end them.
+    /// Open connections, tracked so that they can be closed on drop.
     open: Mutex<BTreeMap<u64, TcpStream>>,
 }
 
 impl Acceptor {
-    /// Calls `serve` for each connection. One too many gets `busy`, which must fit the buffer of a new socket.
+    /// Calls `serve` for each connection. Connections over the limit are sent `busy`, which must
+    /// fit in a new socket's buffer.
     pub(crate) fn start(
         name: String,
         listener: TcpListener,
@@ -55,10 +57,11 @@ impl Acceptor {
 impl Drop for Acceptor {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
-        // A connection wakes the thread that accepts them. Without one it ends with the process.
+        // Connect to wake the accept thread. If that fails, the thread runs until the process
+        // exits.
         let woken = TcpStream::connect_timeout(&reachable(self.address), Duration::from_secs(1));
         if let Some(thread) = self.thread.take().filter(|_| woken.is_ok()) {
-            // It does not panic; if it has, it has ended all the same.
+            // Ignore a panic: the thread has ended either way.
             let _ = thread.join();
         }
         for stream in self.shared.connections().values() {
@@ -67,7 +70,7 @@ impl Drop for Acceptor {
     }
 }
 
-/// Where a listener can be reached from its own machine.
+/// Returns an address at which the listener can be reached from the local machine.
 fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -79,7 +82,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 
 impl Shared {
     fn connections(&self) -> MutexGuard<'_, BTreeMap<u64, TcpStream>> {
-        // A panic could leave a stream too many behind, which does no harm.
+        // A panic can at worst leave a stale stream in the map, which is harmless.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -99,7 +102,7 @@ impl Shared {
     fn begin(self: &Arc<Self>, id: u64, mut stream: TcpStream) -> io::Result<()> {
         stream.set_write_timeout(Some(WRITE_MAX))?;
         if self.connections().len() >= CONNECTIONS_MAX {
-            let _ = stream.write_all(&self.busy); // it is closed in any case
+            let _ = stream.write_all(&self.busy); // closed either way
             return Ok(());
         }
         self.connections().insert(id, stream.try_clone()?);
@@ -115,7 +118,7 @@ impl Shared {
     }
 }
 
-/// A socket whose reads end at a deadline, however slowly the bytes come.
+/// A socket whose reads time out at a fixed deadline, even if bytes keep trickling in.
 pub(crate) struct Timed<'a> {
     pub(crate) stream: &'a TcpStream,
     pub(crate) deadline: Instant,
@@ -147,7 +150,7 @@ impl Write for Timed<'_> {
     }
 }
 
-/// Appends what arrives next. False at the end of the stream.
+/// Reads once and appends the bytes to `buffer`. Returns false at the end of the stream.
 pub(crate) fn receive(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<bool> {
     let mut chunk = [0; 4096];
     let bytes = stream.read(&mut chunk)?;

@@ -1,30 +1,30 @@
-//! Where a node listens for administration, as its configuration says it.
+//! The configured address of a node's admin port.
 
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Distance of the admin port from the client port of core 0, unless configured. The peer ports are usually 1000
+/// Default offset of the admin port from the client port of core 0. Peer ports are usually 1000
 /// above the client ports.
 pub const ADMIN_PORT_OFFSET: u16 = 2000;
 
-/// Where the admin port of the server is.
+/// The address of the server's admin port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum AdminAddress {
-    /// On 127.0.0.1, 2000 above the client port of core 0.
+    /// Listens on 127.0.0.1, at the client port of core 0 plus 2000.
     #[default]
     Default,
-    /// Nowhere.
+    /// Disables the admin port.
     Off,
-    /// At this `host:port`; port 0 is any that is free, which the log tells.
+    /// Listens on this `host:port`. Port 0 selects a free port, which is logged.
     At(String),
 }
 
 impl FromStr for AdminAddress {
     type Err = String;
 
-    /// Reads `HOST:PORT` or `off`.
+    /// Parses `HOST:PORT` or `off`.
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
         if text == "off" {
@@ -39,14 +39,14 @@ impl FromStr for AdminAddress {
 }
 
 impl AdminAddress {
-    /// Whether it follows from the client port.
+    /// Returns true if the address is derived from the client port.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::Default
     }
 }
 
 impl From<AdminAddress> for String {
-    /// As it is read; the default has no text.
+    /// Formats the address as it is parsed. The default becomes an empty string.
     fn from(address: AdminAddress) -> Self {
         match address {
             AdminAddress::Default => Self::new(),

@@ -1,18 +1,18 @@
-//! The CPUs on which threads may run.
+//! CPU affinity of threads.
 
 #![allow(unsafe_code, reason = "io_uring takes CPU sets in the form that libc uses")]
 
 use std::{io, mem};
 
-/// Has the calling thread run on `cpu` and no other.
+/// Pins the calling thread to `cpu`.
 ///
 /// # Errors
-/// The CPU is not there, or not allowed.
+/// Fails if the CPU does not exist or is not allowed.
 pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     if cpu >= libc::CPU_SETSIZE as usize {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // SAFETY: a CPU set is plain bits, for which all zeros is a value; the number is within it.
+    // SAFETY: a CPU set is a plain bit mask, so all zeros is valid, and `cpu` is within its size.
     let result = unsafe {
         let mut cpus: libc::cpu_set_t = mem::zeroed();
         libc::CPU_SET(cpu, &mut cpus);
@@ -21,18 +21,21 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Lets the calling thread run on all CPUs of the process. A thread that a pinned core starts inherits that core's CPU.
+/// Lets the calling thread run on all CPUs of the process. Threads spawned by a pinned core
+/// otherwise inherit its affinity.
 pub(crate) fn unpin() {
     if let Some(cpus) = process_cpus() {
-        // SAFETY: reads the set within the given size. If the call fails, the thread stays where it is.
+        // SAFETY: reads the set within the given size. If the call fails, the affinity is
+        // unchanged.
         unsafe { libc::sched_setaffinity(0, mem::size_of::<libc::cpu_set_t>(), &cpus) };
     }
 }
 
-/// Returns the CPUs for the kernel's I/O workers of the calling thread, or `None` if the default is right.
+/// Returns the CPUs for the calling thread's kernel I/O workers, or `None` to keep the default.
 ///
-/// These are all CPUs of the process except the one that the thread is pinned to. If that one were included, the kernel
-/// would intersect the set with the thread's own, and every flush would wait for the core.
+/// These are all CPUs of the process except the one that the thread is pinned to. If that CPU were
+/// included, the kernel would intersect the set with the thread's own, and every flush would wait
+/// for the core.
 pub(crate) fn worker_cpus() -> Option<libc::cpu_set_t> {
     let (mut cpus, own) = (process_cpus()?, cpus_of(0)?);
     // SAFETY: reads and clears bits of initialised sets, within their size.
@@ -44,14 +47,15 @@ pub(crate) fn worker_cpus() -> Option<libc::cpu_set_t> {
     }
 }
 
-/// The CPUs that the process may run on: those of its first thread, which is never a pinned core.
+/// Returns the CPUs that the process may run on. Uses the main thread's affinity, since that thread
+/// is never a pinned core.
 pub(crate) fn process_cpus() -> Option<libc::cpu_set_t> {
     cpus_of(rustix::process::getpid().as_raw_pid())
 }
 
 /// Returns the CPUs that `thread` may run on; 0 is the calling thread.
 fn cpus_of(thread: libc::pid_t) -> Option<libc::cpu_set_t> {
-    // SAFETY: a CPU set is plain bits, for which all zeros is a value.
+    // SAFETY: a CPU set is a plain bit mask, so all zeros is valid.
     let mut cpus: libc::cpu_set_t = unsafe { mem::zeroed() };
     // SAFETY: the pointer and the size both describe `cpus`.
     let result =
@@ -59,7 +63,7 @@ fn cpus_of(thread: libc::pid_t) -> Option<libc::cpu_set_t> {
     (result == 0).then_some(cpus)
 }
 
-/// Numbers of the CPUs that the process may run on; never empty.
+/// Returns the numbers of the CPUs that the process may run on. The list is never empty.
 #[must_use]
 pub fn allowed_cpus() -> Vec<usize> {
     let Some(cpus) = process_cpus() else { return vec![0] };

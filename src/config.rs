@@ -1,4 +1,4 @@
-//! The configuration of a node: one struct for the command line, a TOML file and embedders.
+//! Node configuration. The command line, the TOML file and embedders all use the same struct.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,24 +20,24 @@ use crate::tls::TlsConfig;
 use crate::uring::SyncMethod;
 use crate::{NodeId, ShardId};
 
-/// A member of the cluster and where it is reached.
+/// A cluster member and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Member {
-    /// Its id, at least 1.
+    /// The node ID, at least 1.
     pub id: NodeId,
-    /// Host of its client ports, as clients reach it.
+    /// The host that clients connect to.
     pub client_host: String,
-    /// Client port of core 0; core *i* has this + *i*.
+    /// Client port of core 0. Core *i* uses this port + *i*.
     pub client_port: u16,
-    /// Host of its peer ports, as the other nodes reach it.
+    /// The host that other nodes connect to.
     pub peer_host: String,
-    /// Peer port of core 0; core *i* has this + *i*.
+    /// Peer port of core 0. Core *i* uses this port + *i*.
     pub peer_port: u16,
 }
 
 impl Member {
-    /// Its record in an address book, as the configuration says it: of version 0.
+    /// Returns a member table record with these addresses and version 0.
     #[must_use]
     pub fn record(&self) -> MemberRecord {
         let client = (self.client_host.as_str(), self.client_port);
@@ -55,7 +55,7 @@ impl fmt::Display for Member {
 impl FromStr for Member {
     type Err = ConfigError;
 
-    /// Reads `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+    /// Parses `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let malformed = || ConfigError::Member(text.to_owned());
         let (id, addresses) = text.split_once('=').ok_or_else(malformed)?;
@@ -81,35 +81,36 @@ impl TryFrom<String> for Member {
     }
 }
 
-/// Host and port of a text `HOST:PORT`, if it is one; 0 is no port.
+/// Parses `HOST:PORT`. Returns `None` if the text is malformed or the port is 0.
 pub fn host_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.trim().rsplit_once(':')?;
     let port = port.parse().ok().filter(|port| *port != 0)?;
     (!host.is_empty()).then(|| (host.to_owned(), port))
 }
 
-/// Which CPUs the cores run on.
+/// Policy for pinning cores to CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pin {
-    /// Each core on a CPU of its own, if there are enough for all cores that this machine has to
-    /// run (those of other members on the same host included); else wherever the kernel puts them.
+    /// Pins each core to its own CPU if the machine has enough CPUs for all cores, including those
+    /// of other members on the same host. Otherwise leaves placement to the kernel.
     #[default]
     Auto,
-    /// Each core on a CPU of its own: core *i* on the *i*-th CPU this process may use.
+    /// Pins core *i* to the *i*-th CPU that this process may use.
     Always,
-    /// Wherever the kernel puts them.
+    /// Leaves placement to the kernel.
     Never,
 }
 
-/// How a node tells that another one has fallen silent.
+/// The method for detecting that another node has failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FailureDetector {
-    /// By how regular its signs of life came before (phi accrual); after the election timeout at the latest.
+    /// Phi accrual detection, which adapts to how regularly the node's heartbeats have arrived.
+    /// Never waits longer than the election timeout.
     #[default]
     Phi,
-    /// After the election timeout.
+    /// Suspects a node after the election timeout.
     Fixed,
 }
 
@@ -122,81 +123,96 @@ impl From<FailureDetector> for Detection {
     }
 }
 
-/// A node's configuration. [`Config::new`] has the defaults; in a TOML file every key may be left
-/// out that has one, and an unknown key is an error. Nodes can share a file that leaves out `id` and `data_dir`, which
-/// are set for each then.
+/// A node's configuration.
+///
+/// [`Config::new`] fills in the defaults. In a TOML file, any key with a default may be omitted,
+/// and unknown keys are an error. Nodes can share a file that omits `id` and `data_dir`, which are
+/// then set per node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// This node's id: one of `members`.
+    /// This node's ID, which must appear in `members`.
     #[serde(deserialize_with = "node_id", serialize_with = "node_number", default = "no_node")]
     pub id: NodeId,
-    /// Where its data is kept. Created if missing; belongs to one node and one process.
+    /// The data directory. It is created if missing, and belongs to exactly one node and one
+    /// process.
     #[serde(default)]
     pub data_dir: PathBuf,
-    /// Cores to run, each with its own log, ports and shards.
+    /// Number of cores to run, each with its own log, ports and shards.
     #[serde(default = "one")]
     pub cores: u16,
-    /// Raft groups of the cluster; the same on all nodes, and for good.
+    /// Number of shards (Raft groups) in the cluster. Must be the same on all nodes and cannot be
+    /// changed later.
     #[serde(default = "sixteen")]
     pub shards: u32,
-    /// The members as far as they are known, this node included. A running cluster tells its nodes who was added,
-    /// removed or moved, and they remember it; an entry that was edited since the last start takes precedence.
+    /// The known members, including this node. A running cluster propagates added, removed and
+    /// moved members, and each node persists those changes. An entry that was edited since the last
+    /// start takes precedence.
     #[serde(default)]
     pub members: Vec<Member>,
-    /// Host at which this node listens, if not at those of its own member: such as `0.0.0.0` in a container, which is
-    /// reached at another address than it has. The ports are the same.
+    /// Host to listen on, if it differs from the hosts in this node's member entry. For example,
+    /// use `0.0.0.0` in a container whose external address differs from its own. The ports stay the
+    /// same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,
-    /// Ids of the members that vote in every shard of a new cluster; the same on all of its nodes, for
-    /// good, also when other nodes vote by now: a node remembers those of its first start, and refuses others. Left out,
-    /// they are all members, or nobody with `join`: the leaders of the shards tell a node that joins when it is
-    /// added. Members that are not listed belong to no shard until they are added.
+    /// IDs of the initial voters of every shard in a new cluster.
+    ///
+    /// The list must be the same on all nodes and must never change, even after the actual voters
+    /// have: a node stores the list from its first start and rejects a different one. Defaults to
+    /// all members, or to none with `join`, in which case the shard leaders notify the node when it
+    /// is added. Unlisted members belong to no shard until they are added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voters: Option<Vec<u64>>,
-    /// `HOST:PORT`, the peer address of any core of any member: this node joins the cluster that is there. It
-    /// learns the other members from it, so that `members` needs no more than the node itself, and it belongs to no
-    /// shard until a change adds it. When it is known to the cluster, this has no effect any more.
+    /// Joins an existing cluster through the peer address (`HOST:PORT`) of any core of any member.
+    ///
+    /// The node learns the other members from that address, so `members` only needs to list this
+    /// node. It belongs to no shard until a membership change adds it. This setting has no effect
+    /// once the cluster knows the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
-    /// Found a new cluster although this node, which has no data, knows no other one. Only for the first start of a
-    /// cluster's first node where its peers are reached over a network: without data, a node can't tell a new cluster from
-    /// one whose other nodes are down. Remove it after that start: if the node loses its disk, it would found a
-    /// second, empty cluster, and serve it until a member of the old one makes contact.
+    /// Creates a new cluster even though this node has no data and knows no other node.
+    ///
+    /// Use it only for the first start of a cluster's first node when peers are reached over a
+    /// network, because a node without data cannot distinguish a new cluster from one whose other
+    /// nodes are down. Remove it after that start. Otherwise, if the node loses its disk, it
+    /// creates a second, empty cluster and serves it until a member of the old one makes contact.
     #[serde(default)]
     pub new_cluster: bool,
-    /// Name of the cluster, the same on all nodes. What keeps clusters apart is a number that each gets when it is founded.
+    /// The cluster name, the same on all nodes. Clusters are distinguished by a UUID assigned at
+    /// creation, not by this name.
     #[serde(default = "default_cluster_id")]
     pub cluster_id: String,
-    /// Shortest time without a leader before a replica stands for election, in milliseconds; each
-    /// waits for a random time between this and twice this.
+    /// Minimum time without a leader before a replica starts an election, in milliseconds. Each
+    /// replica waits a random time between one and two times this value.
     #[serde(default = "default_election_timeout_ms")]
     pub election_timeout_ms: u64,
-    /// How often a leader is heard from, in milliseconds; at most a fifth of the election timeout.
+    /// Interval between leader heartbeats in milliseconds. At most a fifth of the election timeout.
     #[serde(default = "default_heartbeat_interval_ms")]
     pub heartbeat_interval_ms: u64,
-    /// Answer linearizable reads without asking the other nodes, while the clock says that nobody else leads. This is
-    /// by how much, in parts per million, any node's clock may be faster than any other's: 200000 where chrony corrects the
-    /// clocks with its default settings, 1500 with its `maxslewrate 500` or with ntpd. The same on all nodes. Not for
-    /// machines that are suspended, or paused as virtual ones are: their clocks stand still meanwhile. Not set: no read
-    /// rests on a clock.
+    /// Enables leader leases, which serve linearizable reads without contacting other nodes.
+    ///
+    /// The value is the maximum clock drift between any two nodes, in parts per million: 200000 for
+    /// chrony with its default settings, 1500 for chrony with `maxslewrate 500` or for ntpd. It
+    /// must be the same on all nodes. Do not use leases on machines that can be suspended or
+    /// paused, such as virtual machines, because their clocks stop. If unset, no read depends on a
+    /// clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_drift_ppm: Option<u32>,
-    /// Leader priority, -8 to 8: below 0 this node leads only if no other can,
-    /// and a leader hands over to a node that has more than it has itself.
+    /// Leader priority, from -8 to 8. A node with a negative priority leads only if no other node
+    /// can. A leader transfers leadership to a node with a higher priority.
     #[serde(default)]
     pub priority: i8,
-    /// Hand over leaders, a few at a time, until all nodes lead about as many shards as the others; a node that was
-    /// restarted has its share again soon. It also moves what somebody has handed over by hand.
+    /// Balances leadership, a few shards at a time, until all nodes lead about the same number of
+    /// shards. A restarted node soon regains its share. Balancing can also undo manual transfers.
     #[serde(default)]
     pub spread_leaders: bool,
-    /// How old what a replica answers may be that does not lead, in milliseconds: reads of connections that said
-    /// `READONLY`. One that can't show that its state is so new asks the leader; if that does not help, the client is sent
-    /// there. 0 is without bound.
+    /// Maximum staleness of follower reads in milliseconds, for connections that have sent
+    /// `READONLY`. A follower that cannot prove that its state is recent enough asks the leader
+    /// and, failing that, redirects the client there. 0 means no limit.
     #[serde(default)]
     pub replica_read_staleness_ms: u64,
-    /// How the node tells that another one has fallen silent. Shards with nothing to do exchange no heartbeats: their
-    /// replicas go by that.
+    /// The method for detecting that another node has failed. Quiescent shards exchange no
+    /// heartbeats, so their replicas rely on it.
     #[serde(default)]
     pub failure_detector: FailureDetector,
     /// How writes are made durable.
@@ -205,61 +221,66 @@ pub struct Config {
     /// Size of a log segment in MiB.
     #[serde(default = "default_segment_mib")]
     pub segment_mib: u32,
-    /// Memory for the log in MiB, of the whole node; its cores share it equally. Three quarters are for the newest
-    /// entries, those beyond lie on the disk alone; the rest is for buffers that read, write and send them.
-    /// At least 1 for each core.
+    /// Memory for the log in MiB, for the whole node, divided equally among the cores. Three
+    /// quarters hold the newest entries, and older entries are only on disk. The rest is for read,
+    /// write and send buffers. Must be at least 1 per core.
     #[serde(default = "default_log_memory_mib")]
     pub log_memory_mib: u64,
-    /// Disk space for logs and snapshots in MiB, of the whole node; its cores share it equally. When it
-    /// nears, log is given up; when it is used up, writes are refused. 0 is all there is; otherwise at
-    /// least 8 segments for each core, and sensibly four times the state.
+    /// Disk space for logs and snapshots in MiB, for the whole node, divided equally among the
+    /// cores. Old log is freed as usage nears the limit, and writes are rejected at the limit. 0
+    /// means no limit. Other values must cover at least 8 segments per core, and four times the
+    /// size of the state is recommended.
     #[serde(default)]
     pub log_disk_mib: u64,
-    /// A shard gets a snapshot when its log since the last one is larger than this, in MiB, and than that
-    /// snapshot. Small ones make restarts quick: all shards together read at most about `shards` times this.
+    /// Log size in MiB that triggers a snapshot. A shard takes a snapshot when its log since the
+    /// last one exceeds both this value and the size of that snapshot. Small values speed up
+    /// restarts, which read at most about `shards` times this much log.
     #[serde(default = "default_snapshot_log_mib")]
     pub snapshot_log_mib: u64,
-    /// A shard that was written to gets a snapshot after so many seconds, however little it was. 0 is never.
+    /// Interval in seconds after which a shard with any writes takes a snapshot, regardless of log
+    /// size. 0 disables it.
     #[serde(default)]
     pub snapshot_interval_s: u64,
-    /// Log of each shard in MiB that stays behind its snapshot, for followers that are a little behind.
+    /// Log to retain per shard after a snapshot, in MiB, for followers that lag slightly.
     #[serde(default = "default_keep_log_mib")]
     pub keep_log_mib: u64,
-    /// How long more of the log stays for a follower that is down or slow, in seconds, as far as
-    /// `log_disk_mib` allows. After that it gets a snapshot.
+    /// Time in seconds to retain extra log for a follower that is down or slow, as far as
+    /// `log_disk_mib` allows. After that, the follower is sent a snapshot.
     #[serde(default = "default_keep_log_s")]
     pub keep_log_s: u64,
-    /// What one core sends of snapshots to other nodes, in MiB per second. 0 is as fast as it goes.
+    /// Rate limit for sending snapshots to other nodes, in MiB per second per core. 0 means no
+    /// limit.
     #[serde(default)]
     pub transfer_mib_per_s: u64,
-    /// Keep segments that are not needed any more as `archive-N` files instead of using them again. You
-    /// have to remove them: nothing else does, and `log_disk_mib` does not count them.
+    /// Keeps obsolete segments as `archive-N` files instead of recycling them. You must delete
+    /// these files yourself, and they do not count toward `log_disk_mib`.
     #[serde(default)]
     pub archive: bool,
-    /// Which CPUs the cores run on.
+    /// Policy for pinning cores to CPUs.
     #[serde(default)]
     pub pin: Pin,
-    /// Where the server is administered: `HOST:PORT` or `off`. If left out,
-    /// 127.0.0.1 and 2000 above the client port of this node's core 0.
+    /// The admin address: `HOST:PORT` or `off`. Defaults to 127.0.0.1, at the client port of this
+    /// node's core 0 plus 2000.
     #[serde(default, skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
-    /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. There is none if left out.
+    /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. Disabled by
+    /// default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<String>,
-    /// Client connections that one core serves at the same time.
+    /// Maximum number of concurrent client connections per core.
     #[serde(default = "default_clients_max")]
     pub clients_max: usize,
-    /// Seconds of silence after which TCP probes a client. 0 is never.
+    /// Idle time in seconds before TCP keepalive probes a client. 0 disables keepalive.
     #[serde(default = "default_tcp_keepalive_s")]
     pub tcp_keepalive_s: u64,
-    /// Seconds after which an idle client is disconnected. 0 is never.
+    /// Time in seconds after which an idle client is disconnected. 0 disables the timeout.
     #[serde(default)]
     pub client_timeout_s: u64,
-    /// The largest value that clients may store, in MiB: 1 to 16. Give all nodes the same.
+    /// Maximum size of a stored value in MiB, from 1 to 16. Use the same value on all nodes.
     #[serde(default = "default_value_mib")]
     pub value_mib: u64,
-    /// Start although the log is damaged below a position known durable. What the damage took is
-    /// lost on this node: only for when its peers, or you, know better.
+    /// Starts even if the log is damaged before a position known to be durable. The damaged data is
+    /// lost on this node, so use this only if the peers have the data or you accept the loss.
     #[serde(default)]
     pub start_on_damage: bool,
     /// The password of the server's default user. It is serialized as a placeholder.
@@ -270,28 +291,28 @@ pub struct Config {
         deserialize_with = "password"
     )]
     pub requirepass: Option<Secret>,
-    /// A file with that password instead.
+    /// A file that contains the password, as an alternative to `requirepass`.
     #[serde(default)]
     pub requirepass_file: Option<PathBuf>,
-    /// A file with users of the server, in the ACL syntax of Redis.
+    /// A file that defines the server's users, in the ACL syntax of Redis.
     #[serde(default)]
     pub acl_file: Option<PathBuf>,
-    /// A file with a token that opens the admin port.
+    /// A file with the token that grants access to the admin port.
     #[serde(default)]
     pub admin_token_file: Option<PathBuf>,
-    /// Certificates, and the ports that use them. All ports take plain text if left out.
+    /// Certificates and the ports that use them. If omitted, all ports use plain text.
     #[serde(default)]
     pub tls: Option<TlsConfig>,
 }
 
-/// Stands for the password in a configuration that is printed.
+/// Placeholder for the password in a serialized configuration.
 const HIDDEN: &str = "<hidden>";
 
 fn hidden<S: Serializer>(_: &Option<Secret>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(HIDDEN)
 }
 fn password<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    // The error of serde would quote the value.
+    // Replace serde's error, which would quote the value.
     let password =
         Secret::deserialize(deserializer).ok().filter(|password| password.expose() != HIDDEN);
     password
@@ -347,19 +368,19 @@ fn default_value_mib() -> u64 {
     1
 }
 
-/// A configuration that cannot work, and what to change.
+/// An invalid configuration. The message says what to change.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// `--member` or an item of `members` is malformed.
     #[error("member '{0}' is not of the form ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
     Member(String),
-    /// Neither the file nor a flag says which node this is.
+    /// Neither the file nor a flag sets the node ID.
     #[error("no node id: give --id, or 'id' in the file; ids start at 1")]
     NoId,
-    /// Neither the file nor a flag says where the data is.
+    /// Neither the file nor a flag sets the data directory.
     #[error("no data directory: give --data-dir, or 'data_dir' in the file")]
     NoDataDir,
-    /// A member at an address that stands for all of a machine.
+    /// A member's host is a wildcard address such as `0.0.0.0`.
     #[error(
         "member {id}: nobody can reach a node at {host}. Name the host that clients and other nodes use, and let the \
          node listen with --listen {host}, or with --client, --peer and --announce"
@@ -367,42 +388,42 @@ pub enum ConfigError {
     Unreachable {
         /// The member.
         id: NodeId,
-        /// Its host.
+        /// The wildcard host.
         host: String,
     },
-    /// No members at all.
+    /// The member list is empty.
     #[error("no members: name every node of the cluster, this one included, with --member")]
     NoMembers,
-    /// A node id of 0.
+    /// A member has the node ID 0.
     #[error("node ids start at 1")]
     IdZero,
     /// This node is not among the members.
     #[error("node {0} is not among the members: repeat --member for every node, itself included")]
     NotAMember(NodeId),
-    /// An initial voter that is no member, or named twice.
+    /// An initial voter is not a member, or is listed twice.
     #[error(
         "node {0} is to vote, but is not among the members, or is named twice: list ids of members, each once"
     )]
     Voter(u64),
-    /// An address of a member that is none.
+    /// A member has an invalid address.
     #[error("member {id}: {flaw}")]
     MemberFlaw {
         /// The member.
         id: NodeId,
-        /// What is wrong with it.
+        /// A description of the problem.
         flaw: &'static str,
     },
-    /// The address to join at is none.
+    /// The `join` address is malformed.
     #[error(
         "'{0}' is not an address to join at: give HOST:PORT, the peer address of any member of the cluster"
     )]
     Join(String),
-    /// A node that joins a cluster, and votes in a new one.
+    /// `join` and `voters` cannot be combined.
     #[error(
         "a node that joins a cluster is no voter of a new one: leave --join away, or --voter (or 'voters')"
     )]
     JoiningVoters,
-    /// Two members with the same id.
+    /// Two members have the same ID.
     #[error("member {0} is named twice: every node needs an id of its own")]
     DuplicateMember(NodeId),
     /// Two cores would listen on the same address.
@@ -410,54 +431,54 @@ pub enum ConfigError {
         "{0} is used twice: with {1} cores, each node takes {1} client and {1} peer ports in a row"
     )]
     DuplicateAddress(String, u16),
-    /// A number outside of its range.
+    /// A number is out of range.
     #[error("{what} is {value}, it must be between {min} and {max}")]
     Range {
-        /// What it is.
+        /// The name of the setting.
         what: &'static str,
-        /// What was given.
+        /// The configured value.
         value: u64,
-        /// Smallest value.
+        /// The minimum value.
         min: u64,
-        /// Largest value.
+        /// The maximum value.
         max: u64,
     },
-    /// Fewer shards than cores.
+    /// There are fewer shards than cores.
     #[error("{shards} shards cannot occupy {cores} cores: give at least one shard to each core")]
     FewShards {
-        /// Shards.
+        /// Number of shards.
         shards: u32,
-        /// Cores.
+        /// Number of cores.
         cores: u16,
     },
-    /// The disk budget is too small for the log to work in.
+    /// The disk budget is too small for the log.
     #[error(
         "log_disk_mib is {value}: with {cores} cores and segments of {segment_mib} MiB it must be 0 (no \
          limit) or at least {min}; allow more, or make segment_mib smaller"
     )]
     LogDisk {
-        /// What was given, MiB.
+        /// The configured value in MiB.
         value: u64,
-        /// Smallest value, MiB.
+        /// The minimum value in MiB.
         min: u64,
-        /// Cores.
+        /// Number of cores.
         cores: u16,
-        /// Size of a segment, MiB.
+        /// Segment size in MiB.
         segment_mib: u32,
     },
-    /// The cluster id is unusable.
+    /// The cluster ID is invalid.
     #[error("the cluster id must have 1 to 64 characters out of a-z A-Z 0-9 - _ .")]
     ClusterId,
-    /// The settings for TLS or passwords do not go together.
+    /// The TLS or password settings are inconsistent.
     #[error("{0}")]
     Security(&'static str),
-    /// The file is not TOML, or has a wrong or unknown key.
+    /// The file is not valid TOML, or has an invalid or unknown key.
     #[error("{0}")]
     Toml(String),
 }
 
 impl Config {
-    /// The configuration of node `id` with the defaults for everything else.
+    /// Creates a configuration for node `id` with default values for all other settings.
     pub fn new(id: NodeId, data_dir: impl Into<PathBuf>, members: Vec<Member>) -> Self {
         Self {
             id,
@@ -503,15 +524,17 @@ impl Config {
         }
     }
 
-    /// Reads a TOML document.
+    /// Parses a TOML document.
     ///
     /// # Errors
-    /// [`ConfigError::Toml`] with line and reason. The values are checked by [`Config::validate`].
+    /// [`ConfigError::Toml`] with the line and the reason. The values are checked separately by
+    /// [`Config::validate`].
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         // Some editors begin a file with a byte-order mark.
         let text = text.trim_start_matches('\u{feff}');
         toml::from_str(text).map_err(|error| {
-            // The full message quotes the line, which may have a password, even under a misspelt key.
+            // The full message quotes the line, which may contain a password, even under a
+            // misspelled key.
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = before.filter(|byte| *byte == b'\n').count();
             ConfigError::Toml(
@@ -527,10 +550,10 @@ impl Config {
         })
     }
 
-    /// Checks that the values make sense together.
+    /// Checks that the values are valid and consistent.
     ///
     /// # Errors
-    /// The first thing that does not, and what to change.
+    /// Returns the first problem found. Its message says what to change.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.id == NodeId(0) {
             return Err(ConfigError::NoId);
@@ -548,14 +571,14 @@ impl Config {
             10,
             self.election_timeout_ms / 5,
         )?;
-        // Even so a lease is longer than two heartbeat intervals.
+        // Even at the maximum drift, a lease is longer than two heartbeat intervals.
         range("lease_drift_ppm", self.lease_drift_ppm.unwrap_or(0).into(), 0, 1_000_000)?;
         let priority_max = u64::from(PRIORITY_MAX.unsigned_abs());
         range("priority (without its sign)", self.priority.unsigned_abs().into(), 0, priority_max)?;
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
         range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
-        // The limit of Linux.
+        // The maximum that Linux accepts.
         range("tcp_keepalive_s", self.tcp_keepalive_s, 0, 32_767)?;
         range("client_timeout_s", self.client_timeout_s, 0, i32::MAX as u64)?;
         range("value_mib", self.value_mib, 1, 16)?;
@@ -623,7 +646,8 @@ impl Config {
                     return Err(ConfigError::Unreachable { id: member.id, host: host.clone() });
                 }
                 range("a port", u64::from(first) + u64::from(self.cores) - 1, 1, 65_535)?;
-                // Other members may have other core counts: only our own are certain to be taken.
+                // Other members may have different core counts, so only this node's full port range
+                // is known.
                 let cores = if member.id == self.id { self.cores } else { 1 };
                 for port in first..=first + (cores - 1) {
                     if !addresses.insert((host.clone(), port)) {
@@ -650,7 +674,7 @@ impl Config {
         if ids.contains(&self.id) { Ok(()) } else { Err(ConfigError::NotAMember(self.id)) }
     }
 
-    /// The voters of every shard before its first entry: see [`Config::voters`].
+    /// Returns the voters of every shard before its first entry; see [`Config::voters`].
     pub fn initial_voters(&self) -> Vec<NodeId> {
         match &self.voters {
             Some(voters) => voters.iter().copied().map(NodeId).collect(),
@@ -659,8 +683,8 @@ impl Config {
         }
     }
 
-    /// Where the server is to be administered, if anywhere. A default that would be no port is refused at the
-    /// start like any other that can't be had.
+    /// Returns the admin address, or `None` if the port is disabled. A default port above 65535
+    /// fails at startup like any other address that cannot be bound.
     pub fn admin_address(&self) -> Option<String> {
         match &self.admin {
             AdminAddress::Off => None,
@@ -672,26 +696,27 @@ impl Config {
         }
     }
 
-    /// This node's own entry among the members.
+    /// Returns this node's entry in `members`.
     pub fn own_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.id == self.id)
     }
 
-    /// Shortest time without a leader before an election.
+    /// Returns the minimum time without a leader before an election.
     pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.election_timeout_ms)
     }
 
-    /// How often a leader is heard from.
+    /// Returns the interval between leader heartbeats.
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.heartbeat_interval_ms)
     }
 
-    /// What each core keeps of its logs, and where: the node's budgets, shared out equally.
+    /// Returns the log retention settings of one core, with the node's budgets divided equally
+    /// among the cores.
     pub fn tiers(&self) -> TierConfig {
         let share = |mib: u64| (mib << 20) / u64::from(self.cores.max(1));
         TierConfig {
-            // The rest is for what reads, writes and sends entries: see the docs of the setting.
+            // The remaining quarter is for I/O buffers; see `log_memory_mib`.
             log_memory_bytes: share(self.log_memory_mib) / 4 * 3,
             disk_bytes_max: share(self.log_disk_mib),
             snapshot_log_bytes: self.snapshot_log_mib << 20,
@@ -704,13 +729,13 @@ impl Config {
         }
     }
 
-    /// How old what a replica answers may be; `None` is without bound.
+    /// Returns the maximum staleness of follower reads, or `None` if there is no limit.
     pub(crate) fn replica_read_staleness(&self) -> Option<Duration> {
         let ms = self.replica_read_staleness_ms;
         (ms != 0).then(|| Duration::from_millis(ms))
     }
 
-    /// All shards of the cluster.
+    /// Returns the IDs of all shards in the cluster.
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shards).map(ShardId)
     }
@@ -725,7 +750,7 @@ pub(crate) const SECONDS_MAX: u64 = 366 * 86_400;
 /// Longest time that can be configured, in milliseconds.
 pub(crate) const STALENESS_MS_MAX: u64 = SECONDS_MAX * 1000;
 
-/// Whether a host stands for all addresses of a machine.
+/// Returns true if `host` is a wildcard address.
 fn is_unspecified(host: &str) -> bool {
     host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
 }

@@ -1,4 +1,5 @@
-//! Secrets, and the files that hold certificates, passwords and users: read at the start, and again when they change.
+//! Secrets, and the files that hold certificates, passwords and users. The files are read at
+//! startup and reloaded when they change.
 
 use std::fmt;
 use std::fs::File;
@@ -14,7 +15,7 @@ use thiserror::Error;
 
 use crate::limits::{CREDENTIALS_FILE_BYTES_MAX, CREDENTIALS_RELOAD_INTERVAL, SECRET_BYTES_MAX};
 
-/// A file with certificates, a key, a password or users cannot be used.
+/// An error in a certificate, key, password or user file.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{}: {reason}", path.display())]
 pub struct CredentialsError {
@@ -30,16 +31,16 @@ impl CredentialsError {
     }
 }
 
-/// A password or token. `Debug` hides it, and the time of a comparison tells nothing about it.
+/// A password or token. `Debug` hides it, and comparisons are not vulnerable to timing attacks.
 #[derive(Clone, Eq, Deserialize, Serialize)]
 #[serde(transparent)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Reads a file of one line.
+    /// Reads a secret from a single-line file.
     ///
     /// # Errors
-    /// The file is unreadable, empty, or has more than a secret.
+    /// Fails if the file is unreadable, is empty, or contains anything other than one valid secret.
     pub fn read(path: &Path) -> Result<Self, CredentialsError> {
         let secret = Self(read_text(path)?.trim_matches(['\r', '\n']).to_owned());
         let expected =
@@ -47,7 +48,7 @@ impl Secret {
         secret.is_valid().then_some(secret).ok_or_else(|| CredentialsError::new(path, expected))
     }
 
-    /// The text.
+    /// Returns the secret text.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
@@ -84,7 +85,7 @@ pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The text of a file, without a byte-order mark.
+/// Reads a text file and strips any byte-order mark.
 pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
     let mut bytes = Vec::new();
     File::open(path)
@@ -105,20 +106,21 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
     }
 }
 
-/// A value that follows its files. Reading it takes no lock, so cores may.
+/// A value that is reloaded when its files change. Reads are lock-free, so cores may use it.
 pub(crate) type Reloaded<T> = Arc<ArcSwap<T>>;
 
-/// Calls `load` now, and on a thread whenever one of `files` has changed, for as long as the result is in use.
-/// If that fails, the value stays.
+/// Calls `load` now, and again on a background thread whenever one of `files` changes, until the
+/// result is dropped. If a reload fails, the previous value stays in use.
 pub(crate) fn watch<T: Send + Sync + 'static>(
     mut files: Vec<PathBuf>,
     load: impl Fn() -> Result<T, CredentialsError> + Send + 'static,
 ) -> Result<Reloaded<T>, CredentialsError> {
-    // A pipe can be read only once, and then none of the files can be loaded again.
+    // A pipe can be read only once, so reloading is impossible if any of the files is one.
     if !files.iter().all(|file| file.is_file()) {
         files.clear();
     }
-    // Contents, not times: Kubernetes swaps links, and some tools keep the time of a file.
+    // Compare contents, not modification times: Kubernetes swaps symlinks, and some tools preserve
+    // the time.
     let contents =
         |files: &[PathBuf]| -> Vec<_> { files.iter().map(|file| read_text(file)).collect() };
     let mut loaded = contents(&files);
@@ -128,7 +130,7 @@ pub(crate) fn watch<T: Send + Sync + 'static>(
     let follow = move || loop {
         thread::sleep(CREDENTIALS_RELOAD_INTERVAL);
         let Some(value) = weak.upgrade() else { return };
-        // Files count when two looks agree, so that one that is being written is not taken.
+        // Reload only when two consecutive polls agree, to avoid loading a half-written file.
         let before = std::mem::replace(&mut seen, contents(&files));
         if seen == before && seen != loaded {
             loaded = before;

@@ -1,4 +1,4 @@
-//! A node's data directory: whose it is, who uses it, and where each core's log lives in it.
+//! A node's data directory: its identity, its lock and its layout.
 //!
 //! ```text
 //! DIR/coracle.toml    whose data this is, and its format
@@ -13,11 +13,13 @@
 //! DIR/core-000/       log of core 0
 //! DIR/core-001/       ...
 //! ```
-//! Whose the data is, the log says for sure: each of its segments bears the number of the directory. So if
-//! `coracle.toml` is damaged, missing or from elsewhere, its place is taken by whatever agrees with the log: its copy, or
-//! the seal of another file (`sealed.rs`).
 //!
-//! Opened before any core runs, so blocking file operations are fine here.
+//! The log is the authority on the directory's identity, because every segment carries the
+//! directory's incarnation number. If `coracle.toml` is damaged, missing or from another directory,
+//! it is restored from a source that agrees with the log: its copy, or the seal of another file
+//! (`sealed.rs`).
+//!
+//! The directory is opened before any core runs, so blocking file operations are fine here.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -31,11 +33,12 @@ use crate::sealed::{self, Identity, Seal, Text, Unusable};
 use crate::uring::LOCKS_NEEDED;
 use crate::{Config, CoreId};
 
-/// The newest format of a data directory; a larger one is refused. Format 2 has the layout of format 1, but its logs and
-/// snapshots may hold what only programs with version 7 of the peer protocol apply correctly.
+/// The newest supported data directory format. Later formats are rejected. Format 2 has the same
+/// layout as format 1, but its logs and snapshots may contain data that only releases with peer
+/// protocol version 7 apply correctly.
 pub const FORMAT: u32 = 2;
 
-/// The format of a directory until all members of its cluster have been upgraded. Older releases can open it.
+/// The format used until all members of the cluster have been upgraded. Older releases can open it.
 pub(crate) const REVERSIBLE_FORMAT: u32 = 1;
 
 pub(crate) const IDENTITY_FILE: &str = "coracle.toml";
@@ -45,29 +48,29 @@ pub(crate) const FENCE_FILE: &str = "FENCED";
 pub(crate) const LOCK_FILE: &str = "LOCK";
 pub(crate) const CORE_PREFIX: &str = "core-";
 
-/// Largest identity file that is read.
+/// Maximum size of the identity file.
 const IDENTITY_BYTES_MAX: u64 = 64 << 10;
 
-/// Segments that are asked whose log it is, until one can be read.
+/// Maximum number of segments to try when reading the log's ID.
 const SEGMENTS_ASKED_MAX: usize = 64;
 
-/// Why a data directory cannot be used. Nothing in it was changed.
+/// The reason that a data directory cannot be used. The directory was not modified.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    /// The system refused an operation.
+    /// A file system operation failed.
     #[error("data directory {}: cannot {what}: {source}", path.display())]
     Io {
         /// File or directory.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the directory's lock.
     #[error("data directory {} is in use by another process: stop that one first", .0.display())]
     InUse(PathBuf),
-    /// It belongs to something else.
+    /// The directory's identity does not match the configuration.
     #[error(
         "data directory {} belongs to {what} {theirs}, not {ours}: use another directory, or start \
          with the settings it was made with", path.display()
@@ -75,14 +78,14 @@ pub enum DataDirError {
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// What differs.
+        /// The setting that differs.
         what: &'static str,
-        /// What the directory says.
+        /// The value stored in the directory.
         theirs: String,
-        /// What the configuration says.
+        /// The configured value.
         ours: String,
     },
-    /// It was written by a newer version.
+    /// The directory was written by a newer version.
     #[error(
         "data directory {} has format {found}, this version knows up to {FORMAT}: use the newer \
          version of Coracle that wrote it", path.display()
@@ -90,10 +93,10 @@ pub enum DataDirError {
     Newer {
         /// The directory.
         path: PathBuf,
-        /// Its format.
+        /// The directory's format.
         found: u32,
     },
-    /// Its identity file cannot be read.
+    /// The identity file is damaged.
     #[error(
         "{} is damaged ({reason}), and so is all else that says whose data this is: restore it from a backup of this \
          node. Without one, if other nodes have its shards, start it with an empty directory", path.display()
@@ -101,10 +104,10 @@ pub enum DataDirError {
     Damaged {
         /// The identity file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         reason: String,
     },
-    /// The file with the members of the cluster cannot be used.
+    /// The file that lists the cluster's members is unusable.
     #[error(
         "{} is damaged ({reason}): restore it from a backup of this node; without one, remove it and start the node \
          with all present members in --member, and in --voter those who voted when the cluster was new (--join, if \
@@ -113,17 +116,17 @@ pub enum DataDirError {
     Members {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// The log of a core is gone. Starting without it would forget entries that were acknowledged
-    /// and votes that were given.
+    /// The log of a core is missing. Starting without it would lose acknowledged entries and
+    /// granted votes.
     #[error(
         "{} is missing, although this node has run before: mount or restore it; without it, the node \
          would forget what it has promised", .0.display()
     )]
     CoreMissing(PathBuf),
-    /// There is data, but no identity file.
+    /// The directory is not empty but has no identity file.
     #[error(
         "data directory {} is not empty and has no {IDENTITY_FILE}: name an empty directory, or \
          restore the file", .0.display()
@@ -131,7 +134,7 @@ pub enum DataDirError {
     NotOurs(PathBuf),
 }
 
-/// An opened and locked data directory. The lock goes with this value.
+/// An open, locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub struct DataDir {
@@ -142,11 +145,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Creates or checks the directory of `config`, and locks it.
+    /// Creates or validates the data directory of `config`, and locks it.
     ///
     /// # Errors
-    /// [`DataDirError`]; nothing is changed then, except that missing directories and the lock file may
-    /// be there.
+    /// [`DataDirError`]. On error nothing is modified, except that missing directories and the lock
+    /// file may have been created.
     pub fn open(config: &Config) -> Result<Self, DataDirError> {
         // The program may change its working directory later.
         let path =
@@ -160,7 +163,7 @@ impl DataDir {
         let cores = (0..config.cores).map(|core| core_dir(&path, CoreId(core)));
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {
-                // Not before it is known to be ours: the files of others stay as they are.
+                // Repair the files only if the directory belongs to this node.
                 if !is_whole
                     && check(&path, &identity, config).is_ok()
                     && let Err(error) = write_identity(&path, &identity)
@@ -174,7 +177,8 @@ impl DataDir {
                 for dir in cores.clone() {
                     fs::create_dir_all(&dir).map_err(fail("create the directory of a core"))?;
                 }
-                // Last: from then on, the cores' directories are known to have been there.
+                // Write the identity last, so that its presence proves that the core directories
+                // were created.
                 write_identity(&path, &identity).map_err(fail("write its identity file"))?;
                 identity
             }
@@ -193,27 +197,27 @@ impl DataDir {
         Ok(Self { path, identity, incarnation, _lock: lock })
     }
 
-    /// The directory of a core's log.
+    /// Returns the directory of a core's log.
     pub fn core_dir(&self, core: CoreId) -> PathBuf {
         core_dir(&self.path, core)
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whose it is.
+    /// Returns the directory's identity.
     pub(crate) fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// A random number that no other data directory has.
+    /// Returns the random number that uniquely identifies this data directory.
     pub fn incarnation(&self) -> u128 {
         self.incarnation
     }
 
-    /// The identity of a core's log: no other log has it.
+    /// Returns the unique ID of a core's log.
     pub fn log_id(&self, core: CoreId) -> [u8; 16] {
         (self.incarnation ^ u128::from(core.0)).to_be_bytes()
     }
@@ -223,7 +227,7 @@ pub(crate) fn core_dir(path: &Path, core: CoreId) -> PathBuf {
     path.join(format!("{CORE_PREFIX}{:03}", core.0))
 }
 
-/// Whether this is a directory with nothing in it, such as a first start leaves that was cut short.
+/// Returns true if `path` is an empty directory, such as an interrupted first start leaves behind.
 fn is_empty(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
@@ -242,7 +246,8 @@ pub(crate) fn lock(path: &Path) -> Result<File, DataDirError> {
     }
 }
 
-/// Whose data this is, and whether the identity file and its copy both say so. `None` in an empty directory.
+/// Reads the identity, and returns it with a flag that is false if the identity file or its copy
+/// needs repair. Returns `None` for an empty directory.
 pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, DataDirError> {
     let log = log_number(path);
     let agrees = |identity: &Identity| log.is_none_or(|log| identity.number() == Ok(log));
@@ -274,7 +279,8 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
         );
         return Ok(Some((seal.owner, false)));
     }
-    // What all files say and the log does not: it came from elsewhere, and says so when it is opened.
+    // No file agrees with the log, so the log came from another directory. Opening the log reports
+    // that.
     let any = |text: &Text| parse_identity(&text.body)?.map_err(|_| String::new());
     if let Ok(Some(found)) = sealed::read(path, IDENTITY_FILE, IDENTITY_BYTES_MAX, any) {
         return Ok(Some((found.value, true)));
@@ -289,7 +295,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
     }
 }
 
-/// Whether there is anything in `path` that a first start which was cut short does not leave.
+/// Returns true if `path` contains anything that an interrupted first start would not have left.
 fn has_strays(path: &Path) -> Result<bool, DataDirError> {
     let fail = |source| DataDirError::Io { path: path.to_owned(), what: "list it", source };
     let mut entries = fs::read_dir(path).map_err(fail)?.filter_map(Result::ok);
@@ -303,9 +309,9 @@ fn has_strays(path: &Path) -> Result<bool, DataDirError> {
     Ok(entries.any(|entry| !ours(&entry)))
 }
 
-/// The identity that a file holds, or its format if that is a newer one.
+/// Parses an identity file. The inner error is the format number if that is too new.
 fn parse_identity(text: &str) -> Result<Result<Identity, u32>, String> {
-    // The format comes first: a newer one may have keys that this version does not know.
+    // Check the format first, because a newer one may have unknown keys.
     #[derive(Deserialize)]
     struct Format {
         format: u32,
@@ -320,7 +326,7 @@ fn parse_identity(text: &str) -> Result<Result<Identity, u32>, String> {
     Ok(Ok(identity))
 }
 
-/// The number of the directory that the log of core 0 was written in, if there is a log that says it.
+/// Returns the incarnation number recorded in the log of core 0, if a segment is readable.
 fn log_number(path: &Path) -> Option<u128> {
     let entries = fs::read_dir(core_dir(path, CoreId(0))).ok()?.filter_map(Result::ok);
     let segments = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("seg-"));
@@ -332,7 +338,7 @@ fn log_number(path: &Path) -> Option<u128> {
     segments.take(SEGMENTS_ASKED_MAX).find_map(log_id).map(u128::from_be_bytes)
 }
 
-/// Cluster name and node of the data directory `path`, if it is one that can be read.
+/// Returns the cluster name and node ID of `path`, if it is a readable data directory.
 pub(crate) fn owner(path: &Path) -> Option<(String, crate::NodeId)> {
     if !path.join(IDENTITY_FILE).is_file() {
         return None;
@@ -352,7 +358,7 @@ fn new_identity(config: &Config) -> io::Result<Identity> {
     })
 }
 
-/// A number that no other process draws.
+/// Returns a random number that is unique in practice.
 pub(crate) fn random_u128() -> io::Result<u128> {
     let mut bytes = [0; 16];
     io::Read::read_exact(&mut File::open("/dev/urandom")?, &mut bytes)?;
@@ -444,12 +450,12 @@ mod tests {
         assert!(matches!(refused(&ours), DataDirError::NotOurs(_)));
     }
 
-    /// The identity file and its copy.
+    /// Returns the paths of the identity file and its copy.
     fn files(dir: &Path) -> (PathBuf, PathBuf) {
         (dir.join(IDENTITY_FILE), dir.join("coracle.copy"))
     }
 
-    /// A file as an operator leaves it who has followed the hint in it.
+    /// Removes the first line, as an operator does who follows the file's hint for manual edits.
     fn by_hand(text: &str) -> String {
         text.split_once('\n').unwrap().1.to_owned()
     }
@@ -475,7 +481,7 @@ mod tests {
             mended(&format!("a bit of byte {at}"));
             fs::write(&identity, &whole[..at]).unwrap();
             mended(&format!("cut at {at}"));
-            // A missing line end is none.
+            // A missing final newline does not count as damage.
             assert!(at + 1 == whole.len() || fs::read(&identity).unwrap() == whole, "{at}");
         }
         fs::write(&identity, &whole).unwrap();
@@ -483,7 +489,7 @@ mod tests {
         mended("an empty copy");
         assert_eq!(fs::read(&copy).unwrap(), whole);
 
-        // The log knows whose it is. Here that is all of a segment that there is.
+        // The log determines the identity. A segment's header block is enough for that.
         let mut block = vec![0; BLOCK_BYTES];
         block[4..16].copy_from_slice(b"\x01\0\0\0CORACLEW");
         block[16..32].copy_from_slice(&log_id);

@@ -1,8 +1,9 @@
 //! Keeps a forked child from disturbing the nodes and clients of its parent.
 //!
-//! A handler runs in the child of every `fork`. It marks existing values as [inherited](Origin), and releases the child's
-//! copies of the descriptors that are wrapped in [`CloseOnFork`]. Otherwise a child that outlives a node would hold that
-//! node's locks and ports, and the node could not restart.
+//! A handler runs in the child of every `fork`. It marks existing values as [inherited](Origin),
+//! and releases the child's copies of the descriptors that are wrapped in [`CloseOnFork`].
+//! Otherwise a child that outlives a node would hold that node's locks and ports, and the node
+//! could not restart.
 
 #![allow(unsafe_code, reason = "`pthread_atfork`, and the system calls of its handler")]
 
@@ -12,13 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use coracle_engine::origin::{Origin, note_fork};
 
-/// The default of `fs.nr_open`. A child keeps descriptors with higher numbers.
+/// The default of `fs.nr_open`. Descriptors with higher numbers stay open in a child.
 const DESCRIPTORS_MAX: usize = 1 << 20;
 
-/// One bit per descriptor to release. The handler cannot take a lock, which another thread may have held at the fork.
+/// One bit per descriptor to release. The handler cannot take a lock, which another thread may have
+/// held at the fork.
 static MARKED: [AtomicU64; DESCRIPTORS_MAX / 64] =
     [const { AtomicU64::new(0) }; DESCRIPTORS_MAX / 64];
-/// The length of the part of [`MARKED`] that has been used.
+/// Length of the prefix of [`MARKED`] that has been used.
 static WORDS_USED: AtomicUsize = AtomicUsize::new(0);
 
 /// Installs the handler, unless it is installed already. It touches only Coracle's own state.
@@ -33,8 +35,8 @@ pub(crate) fn watch() {
     }
 }
 
-/// Replaces each marked descriptor with a placeholder. Closing it would free its number, and the inherited owner could
-/// later close an unrelated file.
+/// Replaces each marked descriptor with a placeholder. Closing it would free its number, and the
+/// inherited owner could later close an unrelated file.
 extern "C" fn in_child() {
     note_fork();
     // SAFETY: a plain system call. Unlike `/dev/null`, an eventfd is available in every sandbox.
@@ -71,7 +73,7 @@ impl<T: AsRawFd> CloseOnFork<T> {
     }
 }
 
-/// Returns the word of [`MARKED`] and the bit that stand for `file`.
+/// Returns the index into [`MARKED`] and the bit mask for `file`.
 fn position(file: &impl AsRawFd) -> Option<(usize, u64)> {
     let fd = usize::try_from(file.as_raw_fd()).ok().filter(|fd| *fd < DESCRIPTORS_MAX)?;
     Some((fd / 64, 1 << (fd % 64)))

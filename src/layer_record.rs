@@ -1,4 +1,5 @@
-//! `layers.toml` in a data directory: the layers that each shard was last started with.
+//! `layers.toml` in a data directory, which records the layers that each shard was last started
+//! with.
 //!
 //! ```toml
 //! format = 1
@@ -8,7 +9,9 @@
 //! last = 15
 //! layers = ["sessions", "timers"]
 //! ```
-//! Layers are listed outermost first. The file is sealed and kept twice (`sealed.rs`). All of this blocks.
+//!
+//! Layers are listed outermost first. The file is sealed and stored in two copies (`sealed.rs`).
+//! All functions here block.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +24,7 @@ use crate::sealed::{self, Identity, Seal, Unusable};
 
 const FILE: &str = "layers.toml";
 const FORMAT: u32 = 1;
-/// Enough for the largest number of shards, each with layers of its own.
+/// Maximum file size, enough for the maximum number of shards with different layers each.
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -38,8 +41,8 @@ struct Run {
     layers: Vec<String>,
 }
 
-/// Reads the record in `dir`, and whether both copies have it. A missing or damaged record is empty, so that the layers
-/// are checked against the data.
+/// Reads the record in `dir`, and reports whether both copies are intact. A missing or damaged
+/// record reads as empty, so that the layers are checked against the data instead.
 pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
     match sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body)) {
         Ok(Some(found)) => match found.value {
@@ -57,7 +60,8 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
     }
 }
 
-/// Replaces the record in `dir`, durably. A full disk is not an error: the node must start so that data can be deleted.
+/// Replaces the record in `dir`, durably. A full disk is not an error: the node must start so that
+/// data can be deleted.
 pub(crate) fn write(dir: &Path, owner: &Identity, map: &LayerMap) -> Result<(), DataDirError> {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     let seal = Seal { owner: owner.clone(), voters: None, cluster: None };
@@ -83,7 +87,7 @@ pub(crate) fn copy(from: &Path, to: &Path, owner: &Identity) -> Result<(), DataD
     }
 }
 
-/// Returns the map in `text`, or its format if that is a newer one.
+/// Parses the record. The inner error is the format number if that is too new.
 fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
     #[derive(Deserialize)]
     struct Format {

@@ -1,8 +1,9 @@
 //! A replicated, sharded storage engine: many Raft groups, one pinned thread per core.
 //!
-//! An embedder brings a [`StateMachine`] and a [`Config`]; a [`Node`] keeps one replica of each shard and
-//! replicates what is proposed. Futures may be awaited on any thread, with any runtime. A [`Client`] reaches the cluster
-//! from any process. **The [guide] leads from an empty project to three machines.**
+//! You provide a [`StateMachine`] and a [`Config`]. A [`Node`] hosts one replica of each shard and
+//! replicates proposals. Futures can be awaited on any thread, with any runtime. A [`Client`]
+//! connects to the cluster from any process. **The [guide] takes you from an empty project to a
+//! cluster of three machines.**
 //!
 //! ```no_run
 //! use coracle::bytes::{Bytes, BytesMut};
@@ -37,10 +38,11 @@
 //! # }
 //! ```
 //!
-//! [`Sessions`] around a state machine, and [`Client::propose_once`] in front of it, apply a request once however often it
-//! is sent. [`Timers`] give it payloads later, once in the cluster, and a [`LeaderHook`] lets it do something now and then
-//! where its shard is led. [`LocalCluster`] runs a whole cluster in one process. The module `server` is the ready-made key-value server,
-//! itself built on this interface. [`wal`] is the write-ahead log alone.
+//! To apply a request exactly once despite retries, wrap the state machine in [`Sessions`] and call
+//! [`Client::propose_once`]. [`Timers`] deliver a payload to the state machine at a later time,
+//! once per cluster, and a [`LeaderHook`] runs periodic work on a shard's leader. [`LocalCluster`]
+//! runs a whole cluster in one process. The `server` module is a ready-made key-value server built
+//! on this interface, and [`wal`] exposes the write-ahead log on its own.
 
 #![cfg_attr(
     not(feature = "internals"),
@@ -142,7 +144,7 @@ pub mod detector {
     pub use coracle_engine::core::{Detection, FailureDetector, Phi};
 }
 
-/// The interface of a core for a protocol of your own; see [`NodeBuilder::service`].
+/// Per-core interfaces for serving your own protocol; see [`NodeBuilder::service`].
 pub mod service {
     pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
     pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
@@ -152,7 +154,7 @@ pub mod service {
     pub use crate::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
 }
 
-// `tests/embedding/guide.rs` runs the listings, which are no complete programs.
+// The guide's listings are not complete programs, so `tests/embedding/guide.rs` tests them instead.
 #[cfg(all(doc, not(doctest)))]
 #[doc = include_str!(concat!(env!("OUT_DIR"), "/guide.md"))]
 pub mod guide {}

@@ -1,4 +1,4 @@
-//! A whole cluster in one process: for trying things out, for tests, for profilers.
+//! A whole cluster in one process, for experiments, tests and profiling.
 
 use std::io;
 use std::net::TcpListener;
@@ -9,41 +9,42 @@ use crate::{
     Client, ClientBuilder, Config, Member, Node, NodeHandle, NodeId, ShardId, StateMachine,
 };
 
-/// Distance of the peer ports from the client ports.
+/// Offset of the peer ports from the client ports.
 const PEER_PORT_OFFSET: u16 = 1000;
-/// Distance of the first client ports of two nodes.
+/// Offset between the first client ports of consecutive nodes.
 const NODE_PORT_STEP: u16 = 10;
 
-/// Ports looked for: three nodes need no more.
+/// Length of the free port range to find, enough for three nodes.
 const PORTS_WANTED: u16 = 40;
 
-/// What a [`LocalCluster`] is made of.
+/// Configuration of a [`LocalCluster`].
 #[derive(Clone, Debug)]
 pub struct LocalClusterConfig {
-    /// Nodes; 1 to 9.
+    /// Number of nodes, from 1 to 9.
     pub nodes: u16,
-    /// Cores of each node; up to 10, for that is the distance of the nodes' ports.
+    /// Number of cores per node. At most 10, because the nodes' ports are 10 apart.
     pub cores: u16,
-    /// Shards.
+    /// Number of shards.
     pub shards: u32,
-    /// First client port of node 1; node *n* starts at this + 10 (n - 1), its peer ports are 1000
-    /// above.
+    /// First client port of node 1. Node *n* starts at this port + 10 (n - 1), and its peer ports
+    /// are 1000 higher.
     pub port: u16,
-    /// Each node keeps its data in a subdirectory `node-N`.
+    /// The parent directory. Each node stores its data in the subdirectory `node-N`.
     pub data_dir: PathBuf,
 }
 
 impl LocalClusterConfig {
-    /// Three nodes of one core with 16 shards, on ports that are free now.
+    /// Creates a configuration for three single-core nodes and 16 shards, on ports that are
+    /// currently free.
     ///
     /// # Errors
-    /// No free range of ports was found.
+    /// Fails if no free port range is found.
     pub fn on_free_ports(data_dir: impl Into<PathBuf>) -> io::Result<Self> {
         let port = free_port_range()?;
         Ok(Self { nodes: 3, cores: 1, shards: 16, port, data_dir: data_dir.into() })
     }
 
-    /// The members, all on the loopback interface.
+    /// Returns the members, all on the loopback interface.
     pub fn members(&self) -> Vec<Member> {
         let member = |n: u16| {
             let client_port = self.port + NODE_PORT_STEP * (n - 1);
@@ -58,7 +59,7 @@ impl LocalClusterConfig {
         (1..=self.nodes).map(member).collect()
     }
 
-    /// The configuration of each node.
+    /// Returns the configuration of each node.
     pub fn nodes(&self) -> Vec<Config> {
         let members = self.members();
         let config = |member: &Member| {
@@ -78,10 +79,10 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts all nodes, each with the state machines that `machines` makes.
+    /// Starts all nodes, with state machines created by `machines`.
     ///
     /// # Errors
-    /// As [`NodeBuilder::start`]; the nodes that had started are stopped again.
+    /// Same as [`NodeBuilder::start`]. Any nodes that had already started are stopped.
     pub fn start(
         config: &LocalClusterConfig,
         machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Clone + Send + Sync + 'static,
@@ -89,10 +90,10 @@ impl LocalCluster {
         Self::start_with(config, |node| Node::builder(node, machines.clone()))
     }
 
-    /// Starts all nodes, each as `build` describes it.
+    /// Starts all nodes, using `build` to create each node's builder.
     ///
     /// # Errors
-    /// As [`LocalCluster::start`].
+    /// Same as [`LocalCluster::start`].
     pub fn start_with(
         config: &LocalClusterConfig,
         build: impl Fn(Config) -> NodeBuilder,
@@ -101,20 +102,21 @@ impl LocalCluster {
         Ok(Self { nodes: nodes.collect::<Result<_, _>>()? })
     }
 
-    /// The way into each node, in the order of their ids.
+    /// Returns a handle to each node, ordered by node ID.
     #[must_use]
     pub fn handles(&self) -> Vec<NodeHandle> {
         self.nodes.iter().map(Node::handle).collect()
     }
 
-    /// Describes a client of this cluster, which finds the leaders.
+    /// Returns a builder for a client of this cluster. The client finds the leaders itself.
     pub fn client(&self) -> ClientBuilder {
         self.nodes.first().map_or_else(|| Client::builder([""; 0]), |node| node.handle().client())
     }
 
     /// Stops all nodes.
     pub fn stop(self) {
-        // All at once: a node that stops alone would wait for a quorum that goes away.
+        // Stop them in parallel. Otherwise the later nodes would wait for a quorum that no longer
+        // exists.
         std::thread::scope(|scope| {
             for node in self.nodes {
                 scope.spawn(|| node.stop());
@@ -123,8 +125,8 @@ impl LocalCluster {
     }
 }
 
-/// A port such that the client and peer ports of a small cluster from there on are free now. Below
-/// the range from which the kernel takes ports for outgoing connections, so that they stay free.
+/// Finds a base port at which all client and peer ports of a small cluster are currently free. It
+/// lies below the kernel's ephemeral range, so that outgoing connections do not take the ports.
 fn free_port_range() -> io::Result<u16> {
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     for _ in 0..100 {
@@ -162,7 +164,7 @@ mod tests {
         crate::wal::run(|_| answer).unwrap()
     }
 
-    /// Has whoever leads `shard` hand over, as soon as that is possible. Gives who leads then.
+    /// Transfers leadership of `shard` as soon as possible, and returns the new leader.
     async fn hand_over(nodes: &[NodeHandle], shard: ShardId) -> NodeId {
         loop {
             for node in nodes {
@@ -210,7 +212,7 @@ mod tests {
         });
     }
 
-    /// A request to a node that had stopped was never answered.
+    /// Requests to a stopped node must fail instead of hanging.
     #[test]
     fn a_handle_outlives_its_node() {
         let dir = tempfile::tempdir().unwrap();

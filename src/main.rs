@@ -1,4 +1,5 @@
-//! The `coracle` command: `dev` runs a whole cluster in one process, `serve` one node of a cluster.
+//! The `coracle` command. `dev` runs a whole cluster in one process, and `serve` runs one node of a
+//! cluster.
 
 mod cli;
 

@@ -1,4 +1,5 @@
-//! Manual pages and shell completions, made from the definition of a command line. For the programs of this workspace.
+//! Generates manual pages and shell completions from a command-line definition, for the programs in
+//! this workspace.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -19,10 +20,10 @@ pub enum Generate {
 }
 
 impl Generate {
-    /// Generates it for the command line `C`.
+    /// Generates the output for the command line `C`.
     ///
     /// # Errors
-    /// The output cannot be written.
+    /// Fails if the output cannot be written.
     pub fn run<C: clap::CommandFactory>(&self) -> io::Result<()> {
         let mut command = C::command();
         match self {

@@ -1,4 +1,5 @@
-//! Helpers for choosing a [`MemoryLimit`]: the memory available to this process, and sizes with units.
+//! Helpers for choosing a [`MemoryLimit`]: the memory available to this process, and sizes with
+//! units.
 //!
 //! See [`NodeBuilder::memory_limit`](crate::NodeBuilder::memory_limit).
 
@@ -19,18 +20,19 @@ const CORE_BYTES: u64 = 16 << 20;
 /// Address space that glibc reserves for the heap of each thread.
 const ARENA_BYTES: u64 = 64 << 20;
 
-/// Threads that each core brings, including its own, roughly.
+/// Approximate number of threads per core, including the core's own.
 const THREADS_PER_CORE: u64 = 3;
 
-/// Threads of a node that belong to no core, roughly.
+/// Approximate number of threads per node that belong to no core.
 const OTHER_THREADS: u64 = 10;
 
-/// Returns a limit in bytes that suits a node with `config` that has this process to itself, or 0 if the system does not
-/// report its memory.
+/// Returns a suitable limit in bytes for a node with `config` that is alone in this process, or 0
+/// if the system does not report its memory.
 ///
-/// The starting point is the smallest of the machine's RAM, the limits of the process's cgroup and its ancestors, and the
-/// resource limits on data and address space. The log's memory and the buffers of the node are subtracted. Two thirds of
-/// the rest are for the state; one third is left for snapshots, writes in flight and fragmentation.
+/// The calculation starts from the smallest of the machine's RAM, the limits of the process's
+/// cgroup and its ancestors, and the resource limits on data and address space. It subtracts the
+/// log's memory and the node's buffers. Two thirds of the rest are for the state, and one third is
+/// left for snapshots, writes in flight and fragmentation.
 ///
 /// Reads files in `/proc` and `/sys`, so do not call it on a core.
 #[must_use]
@@ -65,7 +67,8 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
 }
 
-/// Returns the files that may limit the process, if `mount` is the line of a cgroup hierarchy in `mountinfo`.
+/// Returns the files that may limit the process, if `mount` is the line of a cgroup hierarchy in
+/// `mountinfo`.
 fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let (place, filesystem) = mount.split_once(" - ")?;
@@ -93,8 +96,8 @@ fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
 #[non_exhaustive]
 pub struct ParseSizeError;
 
-/// Parses a number of bytes with the units of Redis, in any case: `k`, `m` and `g` are powers of 1000, and `kb`, `mb` and
-/// `gb` are powers of 1024.
+/// Parses a number of bytes with the units of Redis, in any case: `k`, `m` and `g` are powers of
+/// 1000, and `kb`, `mb` and `gb` are powers of 1024.
 ///
 /// # Errors
 /// [`ParseSizeError`] if the text has another form, or the size does not fit 63 bits.

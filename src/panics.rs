@@ -1,15 +1,16 @@
-//! What a panic ends: a shard, or the process.
+//! Panic hooks that control whether a panic stops a shard or the whole process.
 
 use std::process::abort;
 
 use coracle_engine::core::{is_panic_contained, is_request_panic};
 
-/// From now on, a panic on any thread ends the process at once, after it was reported, unless it is one of a state
-/// machine: that stops its shard on this node ([`StateMachine`](crate::StateMachine)).
+/// Installs a panic hook that reports a panic on any thread and then aborts the process. A panic in
+/// a [`StateMachine`](crate::StateMachine) is exempt and only halts its shard on this node.
 ///
-/// The server does so. Without it, a panic in Coracle's own code ends the core on whose thread it happens, and the
-/// node's other cores go on; [`Node::stop`](crate::Node::stop) tells of it. Either way, nothing is acknowledged that rests
-/// on what the panic has left behind. To be called once, at the start of a program: it wraps the panic hook that is set.
+/// The server uses this hook. Without it, a panic in Coracle's own code stops only the affected
+/// core, the other cores keep running, and [`Node::stop`](crate::Node::stop) logs the panic. Either
+/// way, no acknowledgment depends on state left behind by the panic. Call this once at program
+/// start. It wraps the current panic hook.
 ///
 /// It includes [`silence_request_panics`].
 pub fn abort_on_panic() {
@@ -23,11 +24,12 @@ pub fn abort_on_panic() {
     }));
 }
 
-/// Keeps the panic hook from reporting panics that fail one request only, such as those of
+/// Stops the panic hook from reporting panics that fail only one request, such as those in
 /// [`query`](crate::StateMachine::query). The node still logs them, at a limited rate.
 ///
-/// Rust's default hook prints every panic, so clients that repeat a bad query can flood stderr. The library leaves the
-/// hook alone unless this is called. Call it once, at the start of a program: it wraps the hook that is set.
+/// Rust's default hook prints every panic, so clients that repeat a bad query can flood stderr. The
+/// library does not change the hook unless asked to. Call this once at program start. It wraps the
+/// current panic hook.
 pub fn silence_request_panics() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

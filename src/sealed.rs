@@ -1,22 +1,24 @@
-//! The small files of a data directory: each is kept twice, and begins with a *seal*, which says whose it is and whether
-//! it is whole.
+//! Storage for the small files of a data directory. Each file is stored twice and starts with a
+//! *seal*, which holds a checksum and identifies the owner.
 //!
 //! ```text
 //! # seal 5f3a01c2 {"owner":{...},"voters":[1,2,3],"cluster":"0f3a...-..."}
 //! # To change this file by hand, stop the node and remove the line above.
 //! ...
 //! ```
-//! The checksum is the CRC-32 of what follows it, to the end of the text. Line ends, a byte order mark and blanks at the end
-//! are not part of it: editors change them without a word. To TOML the seal is a comment, so versions that know none read
-//! these files as ever.
 //!
-//! | `NAME.toml` | `NAME.copy` | what counts |
+//! The checksum is the CRC-32 of all text after it. It ignores the line ending style, a byte order
+//! mark and trailing whitespace, because editors change these silently. The seal is a TOML comment,
+//! so versions without seals can still read the files.
+//!
+//! | `NAME.toml` | `NAME.copy` | file used |
 //! |---|---|---|
-//! | whole, or without a seal, as a hand or an older version wrote it | any | `NAME.toml` |
-//! | damaged, missing, or of another directory | whole | `NAME.copy` |
-//! | damaged or of another directory | damaged, missing, or of another directory | nothing: the caller knows what else tells |
+//! | intact, or unsealed (edited by hand or written by an older version) | any | `NAME.toml` |
+//! | damaged, missing, or from another directory | intact | `NAME.copy` |
+//! | damaged or from another directory | damaged, missing, or from another directory | neither; the caller may have a fallback |
 //!
-//! The copy is written first. So whatever was durable when a write ended is in both. All of this blocks.
+//! The copy is written first, so both files hold the contents of any completed write. All functions
+//! here block.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -27,7 +29,7 @@ use serde::{Deserialize, Serialize};
 const MARK: &str = "# seal ";
 const HINT: &str = "# To change this file by hand, stop the node and remove the line above.\n";
 
-/// What the identity file says.
+/// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Identity {
@@ -36,69 +38,72 @@ pub(crate) struct Identity {
     pub(crate) node: u64,
     pub(crate) cores: u16,
     pub(crate) shards: u32,
-    /// Random number of this directory, in hexadecimal: keeps copies of logs apart.
+    /// The directory's random number in hexadecimal, which distinguishes the logs of different
+    /// directories.
     pub(crate) incarnation: String,
 }
 
 impl Identity {
-    /// The number of the directory.
+    /// Parses the incarnation number.
     pub(crate) fn number(&self) -> Result<u128, String> {
         u128::from_str_radix(&self.incarnation, 16).map_err(|error| format!("incarnation: {error}"))
     }
 
-    /// Whose it is, in words.
+    /// Returns a human-readable description of the identity.
     pub(crate) fn name(&self) -> String {
         format!("node {} of cluster {}, directory {}", self.node, self.cluster_id, self.incarnation)
     }
 }
 
-/// What a seal says. More than whose the file is: if another file is lost for good, this is what is left of it.
+/// The contents of a seal. Besides the owner, it holds the facts needed to recover if another file
+/// is permanently lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seal {
-    /// Whose data it belongs to.
+    /// The identity of the data directory that the file belongs to.
     pub(crate) owner: Identity,
     /// Voters of every shard before its first entry, once they are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) voters: Option<Vec<u64>>,
-    /// The cluster of the node, if it has found one.
+    /// The UUID of the node's cluster, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
 }
 
-/// A file that could be read, with its seal if it has one.
+/// The text of a readable file, and its seal if it has one.
 #[derive(Debug)]
 pub(crate) struct Text {
     pub(crate) seal: Option<Seal>,
     pub(crate) body: String,
 }
 
-/// What was found of a file.
+/// The parsed contents of a file.
 #[derive(Debug)]
 pub(crate) struct Found<T> {
     pub(crate) value: T,
     pub(crate) seal: Option<Seal>,
-    /// Both generations are there and say the same.
+    /// Whether both copies exist and match.
     pub(crate) whole: bool,
 }
 
-/// Why neither generation of a file can be used.
+/// The reason that neither copy of a file is usable.
 #[derive(Debug)]
 pub(crate) enum Unusable {
-    /// The system does not give it.
+    /// The file could not be read.
     Io { path: PathBuf, source: io::Error },
-    /// It is not as it was written, or is another one's.
+    /// The file is corrupt or belongs to another directory.
     Damaged { path: PathBuf, reason: String },
 }
 
-/// The name of the second generation.
+/// Returns the file name of the second copy.
 fn copy_of(name: &str) -> String {
     format!("{}.copy", name.trim_end_matches(".toml"))
 }
 
-/// The first generation of the file `name` in `dir` that `parse` takes; `None` if there is none at all.
+/// Reads the first copy of the file `name` in `dir` that `parse` accepts. Returns `None` if neither
+/// copy exists.
 ///
 /// # Errors
-/// What is wrong with the first one that is there.
+/// If no copy is usable, returns the problem with the first one that exists.
 pub(crate) fn read<T>(
     dir: &Path,
     name: &str,
@@ -144,7 +149,8 @@ pub(crate) fn read<T>(
     }
 }
 
-/// The text of a file, or what is wrong with it; `None` if it is not there.
+/// Reads a file and verifies its seal. Returns `None` if the file does not exist, and an inner
+/// error if it is damaged.
 fn read_text(path: &Path, bytes_max: u64) -> io::Result<Option<Result<Text, String>>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -162,7 +168,7 @@ fn read_text(path: &Path, bytes_max: u64) -> io::Result<Option<Result<Text, Stri
     }))
 }
 
-/// A text as its checksum sees it.
+/// Normalizes text for the checksum.
 fn plain(text: &str) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n").trim_end().to_owned()
 }
@@ -192,10 +198,10 @@ fn seal(seal: &Seal, body: &str) -> io::Result<String> {
     Ok(format!("{MARK}{:08x} {rest}\n", crc32fast::hash(rest.as_bytes())))
 }
 
-/// Replaces both generations of the file `name` in `dir`, one after the other, each durably and as a whole.
+/// Replaces both copies of the file `name` in `dir` in turn, each atomically and durably.
 ///
 /// # Errors
-/// What the system says; the file is as before then, or as it should be.
+/// Returns the I/O error. The file then has either its old or its new contents.
 pub(crate) fn write(dir: &Path, name: &str, owner: &Seal, body: &str) -> io::Result<()> {
     let text = seal(owner, body)?;
     replace(dir, &copy_of(name), &text)?;
@@ -210,7 +216,7 @@ fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The seals that can be read of the files `names` in `dir`, of both generations.
+/// Returns all readable seals from both copies of the files `names` in `dir`.
 pub(crate) fn seals(dir: &Path, names: &[&str], bytes_max: u64) -> Vec<Seal> {
     let files = names.iter().flat_map(|name| [(*name).to_owned(), copy_of(name)]);
     let seal = |name: String| read_text(&dir.join(name), bytes_max).ok()??.ok()?.seal;

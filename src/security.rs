@@ -1,4 +1,5 @@
-//! The protection of a node's ports: loaded at the start, with a warning for each port that is open to a network.
+//! Loads the security settings of a node's ports at startup, and warns about each unprotected port
+//! that is reachable from the network.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,7 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// Reads the files of a valid configuration.
+    /// Loads the credential files of a validated configuration.
     pub(crate) fn load(config: &Config) -> Result<Self, CredentialsError> {
         let file = config.admin_token_file.clone();
         let admin_token = file

@@ -1,4 +1,4 @@
-//! [`SessionClient`]: requests that are applied once, sent until they are answered.
+//! [`SessionClient`] retries requests until they are answered, and applies each only once.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,49 +12,50 @@ use thiserror::Error;
 
 use crate::{Layer, NodeHandle, ProposeError, ShardId};
 
-/// Why a request of a session has no answer.
+/// The reason that a session request failed.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// All attempts were made. If it is a request, it is still waited for: [`SessionClient::resume`] goes on with
-    /// it, [`SessionClient::give_up`] forgets it.
+    /// All attempts failed. A request stays pending: retry it with [`SessionClient::resume`], or
+    /// abandon it with [`SessionClient::give_up`].
     #[error("no answer after {attempts} attempts, the last one: {last}")]
     Unanswered {
-        /// The request, unless it was something else.
+        /// The request, or `None` if another session operation failed.
         request: Option<RequestId>,
-        /// Attempts that were made.
+        /// Number of attempts made.
         attempts: u32,
-        /// How the last one ended.
+        /// The error of the last attempt.
         last: ProposeError,
     },
-    /// No copy of it was applied, nor can be.
+    /// The request was not applied and never will be.
     #[error(transparent)]
     Refused(ProposeError),
-    /// No session was opened.
+    /// The session could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The request was not begun.
+    /// The request could not be started.
     #[error(transparent)]
     Begin(#[from] BeginError),
-    /// The shard has answered, but with no result of the machine.
+    /// The shard responded, but without a result from the state machine.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// There is no session any more to be kept alive or closed.
+    /// The session to keep alive or close no longer exists.
     #[error("the session has expired; open another one")]
     Expired,
-    /// The shard has answered with something else.
+    /// The shard's response is not a valid session reply.
     #[error("this is no answer of sessions: {0}")]
     Malformed(#[from] Malformed),
 }
 
-/// A session with one shard, through the nodes of this process.
+/// A session with one shard, through nodes that run in this process.
 ///
-/// The shard's state machine stands in [`Sessions`](crate::Sessions). A request is sent again, to whoever leads then,
-/// after everything that another attempt can mend, also when the outcome of an attempt is unknown: the shard applies
-/// it once. Between two attempts, `pause` is awaited with the number of attempts so far; what it does is the
-/// caller's, for futures here need no particular runtime. It should grow to about an election timeout.
+/// The shard's state machine must be wrapped in [`Sessions`](crate::Sessions). After any retryable
+/// failure, including an unknown outcome, the request is resent to the current leader, and the
+/// shard applies it only once. Between attempts, the client awaits `pause` with the number of
+/// attempts so far. The caller supplies `pause` because these futures do not depend on a particular
+/// runtime. Its delay should grow to about an election timeout.
 ///
-/// Several requests may be under way at once, up to the session's window. A future that is dropped leaves its
-/// request waiting, as [`SessionError::Unanswered`] does.
+/// Several requests may be in flight at once, up to the session's window. Dropping a future leaves
+/// its request pending, as [`SessionError::Unanswered`] does.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -96,14 +97,14 @@ pub struct SessionClient<P> {
     session: Mutex<ClientSession>,
 }
 
-/// How entries get to whoever leads the shard.
+/// Routes entries to the shard's leader.
 #[derive(Debug)]
 struct Way<P> {
     nodes: Vec<NodeHandle>,
     shard: ShardId,
     attempts_max: u32,
     pause: P,
-    /// The node that has answered last.
+    /// Index of the node that last succeeded.
     leader: AtomicUsize,
 }
 
@@ -112,11 +113,11 @@ where
     P: Fn(u32) -> F,
     F: Future<Output = ()>,
 {
-    /// Opens a session with `shard`, through these nodes; at least one. Each request makes up to `attempts_max`
-    /// attempts.
+    /// Opens a session with `shard` through `nodes`, which must not be empty. Each request makes up
+    /// to `attempts_max` attempts.
     ///
     /// # Errors
-    /// [`SessionError`]; a session that was opened all the same expires.
+    /// [`SessionError`]. If a session was opened despite the error, it expires.
     pub async fn open(
         nodes: Vec<NodeHandle>,
         shard: ShardId,
@@ -134,38 +135,38 @@ where
         Ok(Self { way, session: Mutex::new(ClientSession::opened(&reply)?) })
     }
 
-    /// Has the state machine apply `payload` once. Resolves with its reply.
+    /// Applies `payload` to the state machine once, and resolves to its reply.
     ///
     /// # Errors
-    /// [`SessionError`]: with [`SessionError::Begin`] and [`SessionError::Refused`] it is certainly not applied; of
-    /// the others, see what they say.
+    /// [`SessionError`]. After [`SessionError::Begin`] or [`SessionError::Refused`], the request is
+    /// definitely not applied. For the other variants, see their documentation.
     pub async fn request(&self, payload: &[u8]) -> Result<Answer, SessionError> {
         let (request, payload) = self.lock().begin(payload)?;
         self.finish(request, payload).await
     }
 
-    /// Goes on with a request that was left unanswered.
+    /// Retries a request that was left unanswered.
     ///
     /// # Errors
-    /// As [`SessionClient::request`].
+    /// Same as [`SessionClient::request`].
     pub async fn resume(&self, request: RequestId) -> Result<Answer, SessionError> {
         let payload = self.lock().again(request).ok_or(RequestError::NotWaiting(request))?;
         self.finish(request, payload).await
     }
 
-    /// Forgets a request that was left unanswered. It may have been applied, or be applied until the next
-    /// request of the session is, but not after that.
+    /// Abandons a request that was left unanswered. It may already have been applied, and may still
+    /// be applied before the session's next request, but not after it.
     pub fn give_up(&self, request: RequestId) {
         self.lock().give_up(request);
     }
 
-    /// The requests without an answer, oldest first.
+    /// Returns the unanswered requests, oldest first.
     pub fn waiting(&self) -> Vec<RequestId> {
         self.lock().waiting().collect()
     }
 
-    /// Keeps the session from expiring while there is nothing to ask for; due well before
-    /// [`ClientSession::idle_timeout_ms`].
+    /// Keeps an idle session from expiring. Call it well before [`ClientSession::idle_timeout_ms`]
+    /// elapses.
     ///
     /// # Errors
     /// [`SessionError`].
@@ -174,10 +175,11 @@ where
         self.small(payload).await
     }
 
-    /// Ends the session. Without it, the shard keeps it until it is idle for too long.
+    /// Closes the session. Otherwise the shard keeps it until its idle timeout.
     ///
     /// # Errors
-    /// [`SessionError`]: [`SessionError::Expired`] also if an earlier attempt has closed it.
+    /// [`SessionError`]. [`SessionError::Expired`] can also mean that an earlier attempt closed the
+    /// session.
     pub async fn close(self) -> Result<(), SessionError> {
         let payload = self.lock().close();
         self.small(payload).await
@@ -193,7 +195,7 @@ where
     }
 
     async fn finish(&self, request: RequestId, mut payload: Bytes) -> Result<Answer, SessionError> {
-        // From the first unknown outcome on, a copy may be in the log.
+        // After any unknown outcome, a copy of the request may be in the log.
         let unknown = || drop(self.lock().again(request));
         let mut full = 0;
         loop {
@@ -219,7 +221,7 @@ where
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientSession> {
-        // Nothing panics between two states of a session.
+        // No panic can occur midway through a session update.
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -229,14 +231,14 @@ where
     P: Fn(u32) -> F,
     F: Future<Output = ()>,
 {
-    /// True if no member runs the first release any more.
+    /// Returns true if no member still runs the first release.
     async fn is_upgraded(&self) -> bool {
         let cores = self.nodes[self.leader.load(Ordering::Relaxed)].status().await;
         cores.iter().any(|core| core.identity.is_some_and(|identity| identity.settled))
     }
 
-    /// Proposes an entry to one node after another until it is applied, with its reply. Calls `unknown` each
-    /// time that a copy may have got into the log without an answer.
+    /// Proposes an entry to successive nodes until it is applied, and returns the reply. Calls
+    /// `unknown` whenever a failed attempt may have reached the log.
     async fn propose(
         &self,
         request: Option<RequestId>,
@@ -316,13 +318,14 @@ mod tests {
         LocalCluster::start(&config, machines).unwrap()
     }
 
-    /// Gives an election time to be held; the test's thread has nothing else to do.
+    /// Gives an election time to complete. Blocking is fine, since the test's thread has no other
+    /// work.
     async fn pause(_: u32) {
         std::thread::sleep(Duration::from_millis(2));
     }
 
     async fn requests(nodes: Vec<NodeHandle>) {
-        // The nodes in the wrong order: whoever leads is found.
+        // The client finds the leader regardless of the order of the nodes.
         let client = SessionClient::open(nodes.clone(), SHARD, 10_000, pause).await.unwrap();
         let answers = join_all((0..20).map(|_| client.request(b"+"))).await;
         let mut counts: Vec<u64> = answers
@@ -334,7 +337,7 @@ mod tests {
         assert_eq!(counts, (1..=20).collect::<Vec<u64>>());
         assert!(client.waiting().is_empty());
 
-        // A client that was told nothing sends again.
+        // Simulate a client that lost the reply and retries.
         let (request, payload) = client.lock().begin(b"+").unwrap();
         client.way.propose(None, &payload, || {}).await.unwrap();
         let answer = client.resume(request).await.unwrap();

@@ -1,14 +1,15 @@
-//! Hash slots: CRC16 of the key (or of its hash tag) modulo 16,384, and shards as ranges of slots.
+//! Hash slots. A key's slot is the CRC16 of the key (or of its hash tag) modulo 16,384, and each
+//! shard owns a range of slots.
 
 use coracle_engine::ShardId;
 
-/// Hash slots of a Redis Cluster.
+/// Number of hash slots in Redis Cluster.
 pub(crate) const SLOTS: u16 = 16_384;
 
-/// What a byte adds that has so many others behind it, up to three.
+/// `TABLES[n]` holds the CRC contribution of a byte that is followed by `n` more bytes.
 const TABLES: [[u16; 256]; 4] = tables();
 
-/// CRC16/XMODEM: polynomial 0x1021, start 0, not reflected.
+/// Builds the tables for CRC16/XMODEM: polynomial 0x1021, initial value 0, not reflected.
 const fn tables() -> [[u16; 256]; 4] {
     let mut tables = [[0; 256]; 4];
     let mut byte = 0;
@@ -29,7 +30,7 @@ const fn tables() -> [[u16; 256]; 4] {
     tables
 }
 
-/// Four bytes at a time: the next look-ups need not wait for the last one.
+/// Computes the CRC four bytes at a time, so that the table lookups can run in parallel.
 fn crc16(bytes: &[u8]) -> u16 {
     let (fours, rest) = bytes.as_chunks::<4>();
     let crc = fours.iter().fold(0_u16, |crc, [a, b, c, d]| {
@@ -42,8 +43,8 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, byte| crc << 8 ^ TABLES[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
-/// The hash slot of a key. If the key has a non-empty part in braces, only the first such part
-/// counts, so that related keys can be kept together.
+/// Returns the hash slot of a key. If the key's first pair of braces encloses a non-empty hash tag,
+/// only that tag is hashed, so that related keys can be kept together.
 ///
 /// ```
 /// use coracle::server::slot_of;
@@ -64,14 +65,14 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// The shard that a slot belongs to, in a cluster of `shards` shards.
+/// Returns the shard that owns `slot` in a cluster of `shards` shards.
 #[must_use]
 pub fn shard_of_slot(slot: u16, shards: u32) -> ShardId {
-    // Below `shards`, because the slot is below SLOTS.
+    // The result is less than `shards`, because the slot is less than `SLOTS`.
     ShardId((u64::from(slot) * u64::from(shards) / u64::from(SLOTS)) as u32)
 }
 
-/// The slots of a shard; empty for some if there are more shards than slots.
+/// Returns the slots of a shard. Some ranges are empty if there are more shards than slots.
 #[cfg(feature = "server")]
 #[must_use]
 pub fn slots_of_shard(shard: ShardId, shards: u32) -> std::ops::Range<u16> {

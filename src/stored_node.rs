@@ -1,4 +1,5 @@
-//! [`StoredNode`]: a node's data directory without the node, for tools that look at it or make another one of it.
+//! [`StoredNode`] gives offline access to a node's data directory, for tools that inspect it or
+//! derive a new one from it.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -18,49 +19,49 @@ use crate::data_dir::{
 use crate::members::stored as members;
 use crate::sealed::Identity;
 
-/// How long the last writes of a process that was killed are waited for.
+/// Maximum time to wait for the last writes of a killed process.
 const WRITES_PATIENCE: Duration = Duration::from_secs(10);
 const WRITES_PAUSE: Duration = Duration::from_millis(20);
 
-/// Directories that are named to somebody who has named the one above them.
+/// Maximum number of data directories to suggest when the user names their parent.
 const NAMED_MAX: usize = 8;
 
-/// Why a path is no data directory that can be read.
+/// The reason that a path is not a readable data directory.
 #[derive(Debug, Error)]
 pub enum StoredNodeError {
-    /// There is nothing.
+    /// The path does not exist.
     #[error("{} does not exist", .0.display())]
     NotThere(PathBuf),
-    /// It is a file.
+    /// The path is a file.
     #[error("{} is a file: name the data directory of a node (serve --data-dir)", .0.display())]
     File(PathBuf),
-    /// It has no data.
+    /// The directory is empty.
     #[error("{} is empty: no node has stored anything there yet", .0.display())]
     Empty(PathBuf),
-    /// It is the directory of a core.
+    /// The path is the directory of a single core.
     #[error(
         "{} is the directory of one core: name the data directory that it is in", .0.display()
     )]
     Core(PathBuf),
-    /// It has data directories in it.
+    /// The path is the parent of one or more data directories.
     #[error(
         "{} is no data directory of a node, but has some in it: {}", path.display(), found.join(", ")
     )]
     Above {
         /// The path.
         path: PathBuf,
-        /// Names of some of them.
+        /// Names of some of the data directories.
         found: Vec<String>,
     },
-    /// It is something else.
+    /// The path is an unrelated directory.
     #[error("{} is no data directory of a node: it has no {IDENTITY_FILE}", .0.display())]
     NotOurs(PathBuf),
-    /// Its files can't be used.
+    /// The directory's files are unusable.
     #[error(transparent)]
     Unusable(#[from] DataDirError),
 }
 
-/// What a data directory says of its node.
+/// The node metadata stored in a data directory.
 #[derive(Clone, Debug)]
 pub struct StoredNode {
     path: PathBuf,
@@ -70,7 +71,7 @@ pub struct StoredNode {
 }
 
 impl StoredNode {
-    /// Reads the directory `path`, and changes nothing. The node may run. Blocking.
+    /// Reads the directory `path` without modifying it. The node may be running. Blocking.
     ///
     /// # Errors
     /// [`StoredNodeError`] with the reason.
@@ -103,78 +104,78 @@ impl StoredNode {
         Ok(Self { path: path.to_owned(), identity, incarnation, knowledge })
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Version of the directory's layout.
+    /// Returns the directory's format version.
     #[must_use]
     pub fn format(&self) -> u32 {
         self.identity.format
     }
 
-    /// The name of the cluster.
+    /// Returns the cluster name.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         &self.identity.cluster_id
     }
 
-    /// The cluster that the node belongs to. `None` if it has found none, or if only a version that knows no identities has
-    /// run on this directory.
+    /// Returns the identity of the node's cluster. Returns `None` if the node has no cluster yet,
+    /// or if only versions without cluster identities have used this directory.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterIdentity> {
         self.knowledge.identity
     }
 
-    /// The node.
+    /// Returns the node ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.identity.node)
     }
 
-    /// Its cores.
+    /// Returns the node's number of cores.
     #[must_use]
     pub fn cores(&self) -> u16 {
         self.identity.cores
     }
 
-    /// Shards of the cluster.
+    /// Returns the number of shards in the cluster.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.identity.shards
     }
 
-    /// The members of the cluster and those that were removed, as the node heard last.
+    /// Returns the node's last known member table, including removed members.
     #[must_use]
     pub fn book(&self) -> &MemberTable {
         &self.knowledge.book
     }
 
-    /// The voters of every shard before its first entry.
+    /// Returns the voters of every shard before its first entry.
     #[must_use]
     pub fn first_voters(&self) -> &[NodeId] {
         &self.knowledge.voters
     }
 
-    /// The directory of a core's log.
+    /// Returns the directory of a core's log.
     #[must_use]
     pub fn core_dir(&self, core: CoreId) -> PathBuf {
         core_dir(&self.path, core)
     }
 
-    /// The identity of a core's log.
+    /// Returns the unique ID of a core's log.
     #[must_use]
     pub fn log_id(&self, core: CoreId) -> [u8; 16] {
         (self.incarnation ^ u128::from(core.0)).to_be_bytes()
     }
 
-    /// Keeps nodes from using the directory as long as the result lives. Waits for the last writes of one that was killed.
-    /// Blocking.
+    /// Locks the directory against use by a node until the result is dropped. Waits for the last
+    /// writes of a killed node. Blocking.
     ///
     /// # Errors
-    /// [`DataDirError::InUse`] if a node runs there.
+    /// [`DataDirError::InUse`] if a node is running in the directory.
     pub fn lock(&self) -> Result<StoredNodeLock, DataDirError> {
         let fail = |source| DataDirError::Io { path: self.path.clone(), what: "lock it", source };
         let in_use = || DataDirError::InUse(self.path.clone());
@@ -184,7 +185,7 @@ impl StoredNode {
                 Err(TryLockError::WouldBlock) => return Err(in_use()),
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
             },
-            // A copy that was made without it.
+            // The directory is a copy that was made without the lock file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => lock(&self.path)?,
             Err(error) => return Err(fail(error)),
         };
@@ -209,8 +210,9 @@ impl StoredNode {
         Ok(StoredNodeLock { _files: files })
     }
 
-    /// Begins a data directory of the same node in the empty directory `path`: alone in the new cluster `cluster`, whose name
-    /// is the old one. All other nodes that it knows count as removed there. Blocking.
+    /// Starts creating a data directory for the same node in the empty directory `path`. The node
+    /// becomes the only member of the new cluster `cluster`, which keeps the old name. All other
+    /// known nodes are marked as removed. Blocking.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -221,7 +223,8 @@ impl StoredNode {
     ) -> Result<Successor, DataDirError> {
         let fail = |what| move |source| DataDirError::Io { path: path.to_owned(), what, source };
         let incarnation = random_u128().map_err(fail("draw random numbers"))?;
-        // It may get entries from other nodes, whose format may be newer than this node's.
+        // Use the newest format, because the directory may receive entries from nodes with a newer
+        // format than this one.
         let identity = Identity {
             format: FORMAT,
             incarnation: format!("{incarnation:032x}"),
@@ -232,7 +235,8 @@ impl StoredNode {
         let others: Vec<MemberRecord> =
             book.members().filter(|record| record.id != self.node()).cloned().collect();
         for record in others {
-            // A flaw or a full book is no matter: it was in there before.
+            // Validation and capacity errors do not matter, since the record was already in the
+            // table.
             let _ = book.put(MemberRecord { removed: true, ..record });
         }
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
@@ -247,15 +251,15 @@ impl StoredNode {
     }
 }
 
-/// The number of a cluster that is founded now.
+/// Generates a UUID for a new cluster.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// Fails if the system provides no random numbers.
 pub fn random_cluster_uuid() -> io::Result<ClusterUuid> {
     random_u128().map(ClusterUuid::from_random)
 }
 
-/// Why there is no identity file in the directory `path`.
+/// Determines why the directory `path` has no identity file.
 fn no_identity(path: &Path) -> StoredNodeError {
     let entries = fs::read_dir(path).into_iter().flatten().filter_map(Result::ok);
     let (mut is_empty, mut found, mut is_core) = (true, Vec::new(), false);
@@ -282,28 +286,30 @@ fn no_identity(path: &Path) -> StoredNodeError {
     }
 }
 
-/// Keeps nodes away from a data directory until it is dropped.
+/// A lock that keeps nodes from using a data directory until it is dropped.
 #[derive(Debug)]
 pub struct StoredNodeLock {
     _files: Vec<File>,
 }
 
-/// A data directory that is being made: see [`StoredNode::begin_successor`]. No node starts on it before it is finished.
+/// A data directory under construction; see [`StoredNode::begin_successor`]. No node can start on
+/// it until it is finished.
 #[derive(Debug)]
 pub struct Successor {
     node: StoredNode,
-    /// Whose owner the files get.
+    /// The directory whose owner the new files inherit.
     model: PathBuf,
 }
 
 impl Successor {
-    /// What it will say.
+    /// Returns the metadata that the finished directory will have.
     #[must_use]
     pub fn node(&self) -> &StoredNode {
         &self.node
     }
 
-    /// Writes what makes it a data directory, once the cores' directories are whole and durable. Blocking.
+    /// Writes the metadata files that complete the data directory. Call it once the core
+    /// directories are complete and durable. Blocking.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -318,8 +324,8 @@ impl Successor {
     }
 }
 
-/// Gives all files in `path` the owner of `model`, and the directory its permissions: whoever runs this may be another user
-/// than the node.
+/// Copies the owner of `model` to all files in `path`, and its permissions to the directory. The
+/// tool may run as a different user than the node.
 fn like(path: &Path, model: &Path) -> io::Result<()> {
     let wanted = fs::metadata(model)?;
     let give = |path: &Path| {

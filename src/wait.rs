@@ -1,4 +1,4 @@
-//! Waiting for a future on a plain thread, until a deadline.
+//! Blocks an ordinary thread on a future, with a deadline.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ impl Wake for Unpark {
     }
 }
 
-/// The outcome of `future`, or `None` when it is not there by `deadline`.
+/// Blocks until `future` completes, or returns `None` at `deadline`.
 pub(crate) fn wait_until<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));

@@ -1,12 +1,13 @@
-//! The log on its own: segmented, group-committed, checked on recovery; without Raft, on any thread
-//! per core that [`run`] or [`spawn_core`] starts.
+//! The write-ahead log without Raft: segmented, group-committed and verified on recovery. It runs
+//! on any core started by [`run`] or [`spawn_core`].
 //!
-//! One directory holds one log, and one core writes it. [`open`] reads back what is there, begins a
-//! new generation and starts the log's driver. Then [`Log::append`](coracle_wal::Wal::append) takes
-//! groups of records at once and in order, and [`until_durable`] waits for one of them: whatever was
-//! appended meanwhile, by any number of tasks, shares one durable write.
+//! A directory holds one log, which is written by one core. [`open`] replays the existing records,
+//! starts a new generation and spawns the log's driver. [`Log::append`](coracle_wal::Wal::append)
+//! then accepts groups of records immediately and in order, and [`until_durable`] waits for a
+//! record to become durable. Records appended in the meantime, by any number of tasks, share one
+//! durable write.
 //!
-//! `examples/wal.rs` is a complete program.
+//! See `examples/wal.rs` for a complete program.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,41 +27,41 @@ use crate::runtime::{GlommioEnv, RuntimeError};
 #[doc(inline)]
 pub use crate::uring::{SyncChoice, UringDisk, UringFile, UringOptions};
 
-/// A log on a disk of this machine. Clones are handles of the same log.
+/// A log on a local disk. Clones are handles to the same log.
 pub type Log = Wal<UringDisk>;
 
-/// Why a log could not be opened.
+/// An error from opening a log.
 #[derive(Debug, Error)]
 pub enum OpenLogError {
-    /// Its directory could not be made or opened.
+    /// The directory could not be created or opened.
     #[error("cannot open the log's directory {dir}: {source}")]
     Directory {
         /// The directory.
         dir: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The directory's content is not a log of this kind, or is damaged.
+    /// The directory does not contain a compatible log, or the log is damaged.
     #[error("cannot open the log in {dir}: {source}")]
     Log {
         /// The directory.
         dir: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         source: OpenError,
     },
 }
 
-/// Opens the log in `dir` on this core, or begins one there; the directory is made if need be. Gives
-/// its content to `replay`, oldest first, and starts the log's driver as a task of this core.
+/// Opens or creates the log in `dir` on this core, creating the directory if necessary. Passes the
+/// existing records to `replay`, oldest first, and spawns the log's driver on this core.
 ///
-/// Close the log with [`Log::close`](coracle_wal::Wal::close) before the core ends; without that
-/// nothing acknowledged is lost, and the next start finds an end that may have been torn.
+/// Close the log with [`Log::close`](coracle_wal::Wal::close) before the core ends. If you do not,
+/// no acknowledged record is lost, but the next open may find a torn tail.
 ///
 /// # Errors
-/// See [`OpenLogError`]; what was given to `replay` until then must be forgotten.
+/// See [`OpenLogError`]. On error, discard any records already passed to `replay`.
 ///
 /// # Panics
-/// Outside of a core.
+/// Panics if called outside a core.
 pub async fn open(
     dir: &Path,
     disk: UringOptions,
@@ -75,7 +76,7 @@ pub async fn open(
         .map_err(|source| OpenLogError::Log { dir: dir.to_owned(), source })?;
     let run = async {
         if let Err(failure) = driver.run().await {
-            // Latched: every append and wait from now on says so, too.
+            // The failure is latched, so all later appends and waits also report it.
             tracing::error!(%failure, "the log failed");
         }
     };
@@ -83,22 +84,24 @@ pub async fn open(
     Ok((log, recovery))
 }
 
-/// Waits until the record at `lsn`, as [`Log::append`](coracle_wal::Wal::append) gave it, survives
-/// any crash.
+/// Waits until the record at `lsn`, as returned by [`Log::append`](coracle_wal::Wal::append), is
+/// durable.
 ///
 /// # Errors
-/// [`WalFailure`] when the log ended before.
+/// [`WalFailure`] if the log stops first.
 pub async fn until_durable(log: &Log, lsn: Lsn) -> Result<(), WalFailure> {
-    // A position is the byte behind its record: durable there is beyond the byte before.
+    // An LSN points just past its record, so the record is durable once the log is durable beyond
+    // `lsn - 1`.
     log.durable_beyond(Lsn(lsn.0.saturating_sub(1))).await?;
     Ok(())
 }
 
-/// Runs `task` on a core of its own, unpinned, and waits for its end. For programs that need the log
-/// and no more; others call [`spawn_core`] and keep the handle.
+/// Runs `task` on a new, unpinned core and waits for it to finish. Intended for programs that need
+/// only the log. Other programs should call [`spawn_core`] and keep the handle.
 ///
 /// # Errors
-/// The host cannot run a core (the message says why and what to do), or the task panicked.
+/// Fails if the host cannot run a core (the message gives the cause and the remedy), or if the task
+/// panics.
 pub fn run<T, F, Fut>(task: F) -> Result<T, RuntimeError>
 where
     F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
@@ -108,7 +111,7 @@ where
     spawn_core(CoreSpec::new("coracle-log"), task)?.join()
 }
 
-/// Makes the directory `dir` and those above it, durably. Blocking.
+/// Durably creates the directory `dir` and its parents. Blocking.
 fn make_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());

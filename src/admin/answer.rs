@@ -1,4 +1,4 @@
-//! What a node answers to the requests of its admin port.
+//! Handlers for admin port requests.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -22,7 +22,7 @@ use crate::{
     Member, NodeHandle, NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError,
 };
 
-/// A node, for those who administer it.
+/// The node that an admin port operates on.
 pub(super) struct Administered {
     pub(super) handle: NodeHandle,
     pub(super) options: AdminOptions,
@@ -31,7 +31,8 @@ pub(super) struct Administered {
 }
 
 impl Administered {
-    /// Does what is asked, waiting for the outcome for a bounded time. `follows` gets the bytes that belong behind the reply.
+    /// Executes a request and waits a bounded time for the outcome. Stores any data to send after
+    /// the reply in `follows`.
     pub(super) fn answer(&self, envelope: Envelope, follows: &mut Option<SnapshotCopy>) -> Reply {
         let wait = envelope.wait_ms.map_or(WAIT_DEFAULT, Duration::from_millis).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
@@ -150,7 +151,7 @@ impl Administered {
         })
     }
 
-    /// All cores go by the same values.
+    /// Returns the current settings, which are the same on all cores.
     fn settings(&self, cores: &[CoreStatus]) -> BTreeMap<String, String> {
         let first = cores.first().map(|core| settings::by_name(&core.settings));
         let mut all = first.unwrap_or_default();
@@ -191,7 +192,7 @@ impl Administered {
         Ok(Answer::Reconfigured { term: position.term.0, index: position.index.0 })
     }
 
-    /// Nothing was done because another node leads.
+    /// Builds the failure for a request that was not executed because this node is not the leader.
     pub(super) fn not_leader(
         &self,
         leader: Option<NodeId>,
@@ -219,7 +220,7 @@ impl Administered {
                 ReconfigureRefusal::TermNotCommitted
                 | ReconfigureRefusal::Transferring { .. }
                 | ReconfigureRefusal::UnderWay { .. }
-                // It may have been added on another node just now.
+                // The member may have just been added through another node.
                 | ReconfigureRefusal::NotAMember { .. }
                 | ReconfigureRefusal::NotReady { .. }
                 | ReconfigureRefusal::NoQuorum
@@ -246,7 +247,7 @@ impl Administered {
                 | TransferRefusal::UnderWay { .. }
                 | TransferRefusal::Returning { .. }
                 | TransferRefusal::Silent { .. }
-                // It may have been started again since it said so.
+                // The target may have restarted since it declined.
                 | TransferRefusal::Declines { .. }
                 | TransferRefusal::NobodyElse => FailureKind::NotYet,
             },

@@ -19,7 +19,7 @@ pub(super) struct SnapshotCopy {
 }
 
 impl Administered {
-    /// A snapshot with every write that was acknowledged before the call.
+    /// Takes and opens a snapshot that includes every write acknowledged before the call.
     pub(super) fn copy(&self, shard: ShardId, deadline: Instant) -> Result<SnapshotCopy, Failure> {
         let confirmed =
             within(deadline, self.handle.shard_status(shard))?.map_err(|error| match error {
@@ -39,7 +39,8 @@ impl Administered {
         if index < confirmed.applied {
             return Err(again("an older one was under way".to_owned()));
         }
-        // A confirmed leader has applied an entry of its own term. After a change of leaders there are no such files.
+        // A confirmed leader has applied an entry of its own term. If the leader has changed since,
+        // these files do not exist.
         let id = SnapshotId { shard, index, term: confirmed.term };
         let [manifest, chunks] = id.file_names();
         let cores = self.handle.cores();
@@ -60,14 +61,15 @@ impl Administered {
     }
 }
 
-/// Has the core replace a snapshot whose files are damaged, so that the next attempt succeeds.
+/// Asks the core to replace a snapshot whose files are damaged, so that the next attempt succeeds.
 fn report_if_damaged(core: &RemoteCore, id: SnapshotId, error: &io::Error) {
     let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         || coracle_wal::is_unreadable(error);
     if is_damage {
         tracing::error!("{id} is damaged and will be replaced: {error}");
     }
-    // Files are also missing when the core no longer has the snapshot. It ignores the report then.
+    // The files are also missing if the core has dropped the snapshot, in which case it ignores the
+    // report.
     if is_damage || error.kind() == ErrorKind::NotFound {
         core.report_damaged_snapshot(id);
     }

@@ -1,4 +1,4 @@
-//! The address book, as an admin port shows and changes it.
+//! Admin requests that list and change the member table.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use super::protocol::{Answer, Failure, FailureKind, MemberInfo};
 use crate::{Member, NodeId};
 
 impl Administered {
-    /// The members that the node knows, and those that were removed.
+    /// Returns the members known to this node, including removed ones.
     pub(super) fn members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, Failure> {
         let all = within(deadline, self.handle.members())?;
         Ok(all.iter().map(member_info).collect())
@@ -27,7 +27,7 @@ impl Administered {
         let was_removed = |all: Vec<MemberStatus>| all.iter().any(|known| known.record.id == id);
         match removed {
             Ok(_) => Ok(Answer::Done),
-            // Removing it is what was wanted.
+            // Already removed, which counts as success.
             Err(RemoveMemberError::Unknown(_))
                 if was_removed(within(end, self.handle.members())?) =>
             {
@@ -68,7 +68,7 @@ fn add_failure(error: &AddMemberError) -> Failure {
 fn remove_failure(error: &RemoveMemberError) -> Failure {
     match error {
         RemoveMemberError::Unknown(_) | RemoveMemberError::Storage { .. } => refused(error),
-        // It may have been removed from them, and this node not know it yet.
+        // The member may already have left those shards without this node having seen the change.
         RemoveMemberError::InUse { .. }
         | RemoveMemberError::Overloaded(_)
         | RemoveMemberError::ShuttingDown => not_yet(error),

@@ -1,12 +1,14 @@
-//! The admin port of a node: how it is, who belongs to its shards, and how to change that.
+//! The admin port, used to inspect a node and change the membership of its shards.
 //!
-//! A listener of its own with plain threads, beside the cores and their clients: it answers as long as the process
-//! lives, whatever the cores do, and a core is only asked through its mailbox. What is said is in [`protocol`];
-//! `coraclectl` (in `tools/`) says it.
+//! The port has its own listener and threads, separate from the cores and their clients. It reaches
+//! a core only through the core's mailbox, so it responds for as long as the process runs, whatever
+//! state the cores are in. The wire format is defined in [`protocol`], and `coraclectl` (in
+//! `tools/`) is the client.
 //!
-//! A certificate of the cluster's authority opens the port, and so does the token; without either configured, it is open.
-//! It listens on the loopback interface unless told otherwise, and a connection whose first line is no request is closed,
-//! so that a web page cannot make a browser on the same machine talk to it.
+//! Clients authenticate with either a certificate from the cluster's CA or the admin token. If
+//! neither is configured, the port is unauthenticated. By default it listens on the loopback
+//! interface. A connection whose first line is not a request is closed, so that a web page cannot
+//! reach the port through a browser on the same machine.
 
 mod answer;
 mod copy;
@@ -25,24 +27,24 @@ pub use settings::SETTINGS;
 
 pub use crate::admin_address::AdminAddress;
 
-/// The log filter of the process, as an admin port changes it.
+/// Lets the admin port read and change the log filter of the process.
 pub trait LogFilter: Send + Sync {
-    /// The filter that holds now.
+    /// Returns the current filter.
     fn get(&self) -> String;
 
-    /// Takes another filter.
+    /// Replaces the filter.
     ///
     /// # Errors
-    /// Why it makes no sense; the one before stays.
+    /// Returns the reason if the filter is invalid. The previous filter stays in effect.
     fn set(&self, filter: &str) -> Result<(), String>;
 
-    /// The number of lines that the log has dropped, for the metrics.
+    /// Returns the number of dropped log lines, for metrics.
     fn dropped_lines(&self) -> u64 {
         0
     }
 }
 
-/// What an admin port may do beside its node.
+/// Admin port options, such as log control.
 #[derive(Clone, Default)]
 pub struct AdminOptions {
     /// The log filter, if it can be changed.

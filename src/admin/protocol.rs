@@ -1,4 +1,5 @@
-//! What is said on an admin port: one JSON document per line, an [`Envelope`] with a [`Request`], and a [`Reply`].
+//! The admin protocol: one JSON document per line. The client sends an [`Envelope`] with a
+//! [`Request`] and receives a [`Reply`].
 //!
 //! ```text
 //! {"protocol":1,"request":"status"}
@@ -6,10 +7,13 @@
 //! {"protocol":1,"node":1,"request":{"transfer":{"shard":3,"to":2}}}
 //! {"error":{"kind":"not_leader","leader":3,"admin":"127.0.0.1:9021","message":"..."}}
 //! ```
-//! A request is one operation on the node that is asked. What takes several, or several nodes, is put together by
-//! who asks: `coraclectl` does. All of them may be asked again: what is so already stays so.
 //!
-//! Ids and indices are plain numbers here, as in JSON. A document that is no request ends the connection.
+//! A request is a single operation on the node that receives it. Clients such as `coraclectl`
+//! compose procedures that involve several steps or nodes. All requests are idempotent and safe to
+//! retry.
+//!
+//! IDs and indices are plain numbers here, as in JSON. A document that is not a valid request
+//! closes the connection.
 
 use std::collections::BTreeMap;
 
@@ -17,37 +21,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::Secret;
 
-/// The version of what is said; others are refused.
+/// The protocol version. Requests with any other version are rejected.
 pub const PROTOCOL: u32 = 1;
 
-/// A request, and for whom it is.
+/// A request and its intended recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Envelope {
-    /// [`PROTOCOL`].
+    /// Must equal [`PROTOCOL`].
     pub protocol: u32,
-    /// The cluster that is meant; any other one refuses.
+    /// Name of the intended cluster. Nodes of other clusters reject the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The number of the cluster that is meant ([`NodeStatus::cluster_uuid`]); any other one refuses, also one of the same
-    /// name. A node whose status has no such number does not know this field.
+    /// UUID of the intended cluster ([`NodeStatus::cluster_uuid`]). Nodes of other clusters reject
+    /// the request, even if the name matches. A node whose status has no UUID does not recognize
+    /// this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_uuid: Option<String>,
-    /// The node that is meant; any other one refuses.
+    /// ID of the intended node. Other nodes reject the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
     /// How long to wait for the outcome, in milliseconds; see [`limits`](super::limits).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
-    /// The admin token, for a node that has one.
+    /// The admin token, if the node requires one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Secret>,
-    /// What is wanted.
+    /// The operation to perform.
     pub request: Request,
 }
 
 impl Envelope {
-    /// For whoever gets it.
+    /// Creates an envelope that does not restrict the recipient.
     #[must_use]
     pub fn new(request: Request) -> Self {
         Self {
@@ -66,68 +71,69 @@ impl Envelope {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// How the node is: [`NodeStatus`].
+    /// Returns the [`NodeStatus`].
     Status,
-    /// The members it knows, and those that were removed: a list of [`MemberInfo`].
+    /// Lists the members known to the node, including removed ones, as [`MemberInfo`].
     Members,
-    /// Its replicas: a list of [`ReplicaInfo`].
+    /// Lists the node's replicas as [`ReplicaInfo`].
     Shards,
-    /// Makes changes to who belongs to a shard that it leads, as one.
+    /// Atomically changes the membership of a shard that the node leads.
     Reconfigure {
         /// The shard.
         shard: u32,
-        /// The changes. Without any: leave the joint configuration that the shard is in.
+        /// The changes. An empty list makes the shard leave its joint configuration.
         changes: Vec<MemberChange>,
     },
-    /// Hands over leadership of a shard that it leads.
+    /// Transfers leadership of a shard that the node leads.
     Transfer {
         /// The shard.
         shard: u32,
-        /// To whom; to whoever can take over soonest if left out.
+        /// The target node. Defaults to the node that can take over soonest.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<u64>,
     },
-    /// Hands over all it leads; from then on it declines to lead, until it is started again.
+    /// Transfers leadership of all shards away from the node, which then declines to lead until it
+    /// restarts.
     Drain,
-    /// Takes a snapshot of its replica of a shard.
+    /// Takes a snapshot of the node's replica of a shard.
     Snapshot {
         /// The shard.
         shard: u32,
     },
-    /// What it goes by, where that can be changed while it runs: names and values.
+    /// Returns the names and values of the settings that can be changed at run time.
     Settings,
-    /// Changes one of [`Request::Settings`], until the node ends.
+    /// Changes one of the [`Request::Settings`] until the node stops.
     Set {
-        /// Its name.
+        /// The setting's name.
         name: String,
-        /// Its value.
+        /// The new value.
         value: String,
     },
-    /// Puts a member into the address book.
+    /// Adds a member to the member table.
     AddMember {
         /// `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
         member: String,
     },
-    /// Takes a member out of the address book.
+    /// Removes a member from the member table.
     RemoveMember {
-        /// Its id.
+        /// The member's node ID.
         id: u64,
     },
-    /// Takes a snapshot of a shard that it leads, and sends it: [`Answer::Copy`].
+    /// Takes a snapshot of a shard that the node leads and sends it with [`Answer::Copy`].
     Copy {
         /// The shard.
         shard: u32,
     },
-    /// Measures for a while: [`Answer::Overview`].
+    /// Samples metrics over an interval and returns [`Answer::Overview`].
     Overview {
-        /// For so long, but no longer than the envelope waits.
+        /// Length of the interval in milliseconds, capped at the envelope's wait time.
         ms: u64,
     },
-    /// Records the work of its cores for a while: [`Answer::Trace`].
+    /// Traces the node's cores over an interval and returns [`Answer::Trace`].
     Trace {
-        /// For so long, but no longer than the envelope waits.
+        /// Length of the interval in milliseconds, capped at the envelope's wait time.
         ms: u64,
-        /// Shorter spans are left out.
+        /// Minimum span duration in microseconds. Shorter spans are omitted.
         min_us: u64,
     },
 }
@@ -136,289 +142,292 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberChange {
-    /// The node votes from now on.
+    /// Makes the node a voter.
     AddVoter(u64),
-    /// The node only receives from now on.
+    /// Makes the node a learner, which receives entries but does not vote.
     AddLearner(u64),
-    /// The node does not belong to the shard any more.
+    /// Removes the node from the shard.
     Remove(u64),
 }
 
-/// What comes of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// It was done.
+    /// The request succeeded.
     Ok(Answer),
-    /// It was not done, or nobody knows.
+    /// The request failed, or its outcome is unknown.
     Error(Failure),
 }
 
-/// What a request is answered with.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer {
-    /// To [`Request::Status`].
+    /// Response to [`Request::Status`].
     Status(Box<NodeStatus>),
-    /// To [`Request::Members`].
+    /// Response to [`Request::Members`].
     Members(Vec<MemberInfo>),
-    /// To [`Request::Shards`].
+    /// Response to [`Request::Shards`].
     Shards(Vec<ReplicaInfo>),
-    /// The entry that changed the shard, to [`Request::Reconfigure`].
+    /// Response to [`Request::Reconfigure`]: the log entry that made the change.
     Reconfigured {
-        /// Its term.
+        /// The entry's term.
         term: u64,
-        /// Its index.
+        /// The entry's index.
         index: u64,
     },
-    /// Who leads now, to [`Request::Transfer`].
+    /// Response to [`Request::Transfer`].
     Transferred {
-        /// The node.
+        /// The new leader.
         leader: u64,
     },
-    /// To [`Request::Drain`].
+    /// Response to [`Request::Drain`].
     Drained {
-        /// Shards that were led there and are not any more.
+        /// Number of shards whose leadership was transferred.
         handed_over: u64,
-        /// Shards that are still led there: nobody else could take over in time.
+        /// Shards that the node still leads because no other node could take over in time.
         kept: Vec<u32>,
     },
-    /// The last entry in the snapshot, to [`Request::Snapshot`].
+    /// Response to [`Request::Snapshot`].
     Snapshot {
-        /// Its index.
+        /// Index of the last entry in the snapshot.
         index: u64,
     },
-    /// Names and values, to [`Request::Settings`].
+    /// Response to [`Request::Settings`]: values by name.
     Settings(BTreeMap<String, String>),
-    /// It was done, and there is nothing more to say.
+    /// The request succeeded and returns no data.
     Done,
-    /// To [`Request::Copy`]. The bytes of the chunks follow the line of this reply.
+    /// Response to [`Request::Copy`]. The raw chunk bytes follow the reply line.
     Copy {
-        /// The last entry in the snapshot.
+        /// Index of the last entry in the snapshot.
         index: u64,
         /// The length and the CRC-32 of each chunk.
         chunks: Vec<(u32, u32)>,
     },
-    /// The data of the live page, with one point of history.
+    /// The data shown on the live page, with a single history sample.
     Overview(serde_json::Value),
-    /// To [`Request::Trace`].
+    /// Response to [`Request::Trace`].
     Trace {
         /// The spans of all cores.
         spans: Vec<SpanInfo>,
-        /// The number of spans that found no room.
+        /// Number of spans dropped for lack of space.
         dropped: u64,
     },
 }
 
-/// One piece of work of a core.
+/// A timed unit of work on a core.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanInfo {
     /// `commit`, `flush`, `apply`, or the name of a command.
     pub name: String,
     /// The core.
     pub core: u16,
-    /// The shard of a commit.
+    /// The shard, for `commit` spans.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
-    /// Its start in microseconds since 1970.
+    /// Start time in microseconds since the Unix epoch.
     pub unix_us: u64,
-    /// Its duration in microseconds.
+    /// Duration in microseconds.
     pub us: u64,
 }
 
-/// Why a request was not done.
+/// The reason that a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What to do about it.
+    /// The category, which determines how the client should react.
     pub kind: FailureKind,
-    /// What happened and what to do, for people.
+    /// Human-readable description of the problem and the remedy.
     pub message: String,
-    /// With `not_leader`: who leads, if known.
+    /// For `not_leader`, the leader's ID, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
-    /// With `not_leader`: the admin address of the leader, if known.
+    /// For `not_leader`, the leader's admin address, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<String>,
 }
 
 impl Failure {
-    /// A failure that is not about who leads.
+    /// Creates a failure without a leader hint.
     #[must_use]
     pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), leader: None, admin: None }
     }
 }
 
-/// What to do about a [`Failure`].
+/// The category of a [`Failure`], which determines how the client should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureKind {
-    /// Nothing was done: ask the leader.
+    /// The request had no effect. Send it to the leader.
     NotLeader,
-    /// Nothing was done, and it may work soon: ask again.
+    /// The request had no effect but may succeed soon. Retry it.
     NotYet,
-    /// It may have been done or not: look, or ask again.
+    /// The outcome is unknown. Check the state or retry.
     Unknown,
-    /// Nothing was done, and asking again does not help.
+    /// The request had no effect, and retrying will not help.
     Refused,
-    /// It is no request, or not for this node; the connection ends.
+    /// The request is malformed or addressed to another node. The connection is closed.
     Invalid,
 }
 
-/// A node as it sees itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Name of its cluster.
+    /// The cluster name.
     pub cluster: String,
-    /// The number that the cluster got when it was founded. Left out while the node has found none.
+    /// The UUID assigned when the cluster was created. Omitted until the node belongs to a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_uuid: Option<String>,
-    /// While the node has found no cluster: what it waits for, and what to do.
+    /// If the node does not belong to a cluster yet, describes what it is waiting for and what to
+    /// do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-    /// Its id.
+    /// The node ID.
     pub node: u64,
-    /// The version of its program.
+    /// The software version.
     pub version: String,
-    /// Shards of the cluster.
+    /// Number of shards in the cluster.
     pub shards: u32,
-    /// Shortest time without a leader before an election.
+    /// Minimum time without a leader before an election starts.
     pub election_timeout_ms: u64,
-    /// It was drained and declines to lead until it is started again.
+    /// Whether the node was drained. A drained node declines to lead until it restarts.
     pub drained: bool,
-    /// The disk of one of its cores is stalled: that declines to lead until it is over.
+    /// Whether a core's disk is stalled. That core declines to lead until the stall ends.
     pub stalled: bool,
-    /// What it goes by, where that can be changed while it runs.
+    /// Current values of the settings that can be changed at run time.
     pub settings: BTreeMap<String, String>,
-    /// Its cores; those that have ended are left out.
+    /// Status of each core. Cores that have exited are omitted.
     pub cores: Vec<CoreInfo>,
 }
 
-/// A core of a node.
+/// The status of one core.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoreInfo {
-    /// Its number.
+    /// The core's index.
     pub core: u16,
-    /// Replicas on it.
+    /// Number of replicas on this core.
     pub shards: u32,
-    /// Shards that it leads.
+    /// Number of shards that this core leads.
     pub led: u32,
-    /// Replicas that do not vote and count now, because they have lost their data or have just joined.
+    /// Number of recovering replicas. They have lost their data or just joined, and do not yet vote
+    /// or count toward a quorum.
     pub returning: u64,
-    /// Replicas that take no part any more.
+    /// Number of halted replicas.
     pub halted: u64,
-    /// Proposals that entered the log here as leader, since the start.
+    /// Number of proposals that this core has appended as leader since startup.
     pub proposals: u64,
-    /// Bytes of entries in memory.
+    /// Size in bytes of the log entries in memory.
     pub log_memory_bytes: u64,
-    /// Bytes of its directory.
+    /// Size in bytes of the core's directory.
     pub disk_bytes: u64,
-    /// Why its log stopped, if it did.
+    /// The error that stopped the core's log, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_failure: Option<String>,
 }
 
-/// A member of the cluster as one node knows it. Of what two nodes say of a third, the higher version is newer.
+/// One node's view of a cluster member. If two nodes disagree, the record with the higher version
+/// is newer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// Its id.
+    /// The node ID.
     pub id: u64,
-    /// Grows with each change of its addresses, or of whether it is a member.
+    /// Increases whenever the member's addresses or membership change.
     pub version: u64,
-    /// It is not a member any more.
+    /// Whether the member has been removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
-    /// `host:port` of its core 0 for clients.
+    /// Client address (`host:port`) of core 0.
     pub client: String,
-    /// `host:port` of its core 0 for other nodes.
+    /// Peer address (`host:port`) of core 0.
     pub peer: String,
-    /// `host:port` of its admin port, if it has one and that is known.
+    /// Admin address (`host:port`), if the member has one and it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<String>,
-    /// How many cores it has, if known.
+    /// Number of cores, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cores: Option<u16>,
-    /// Whether a connection to it is up; true for the node itself.
+    /// Whether the member is connected. Always true for the reporting node.
     pub up: bool,
 }
 
-/// What a replica is.
+/// The Raft role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Stands for election, or asks whether it would win.
+    /// Is running an election or a pre-vote.
     Candidate,
-    /// Leads.
+    /// Leads the shard.
     Leader,
 }
 
-/// A shard's copy on one node, as that node sees it.
+/// The status of a replica, as reported by its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
     /// The shard.
     pub shard: u32,
-    /// The core that has it.
+    /// The core that hosts the replica.
     pub core: u16,
-    /// What it is.
+    /// The current role.
     pub role: Role,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
-    /// Last entry known to be committed.
+    /// Index of the last entry known to be committed.
     pub commit: u64,
-    /// Last entry applied.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// Last entry of its log.
+    /// Index of the last entry in the log.
     pub last: u64,
-    /// Who votes; while joint, those that will.
+    /// The voters. In a joint configuration, the incoming voters.
     pub voters: Vec<u64>,
-    /// While joint: who voted before.
+    /// In a joint configuration, the outgoing voters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outgoing: Vec<u64>,
-    /// Who only receives.
+    /// Members that receive entries but do not vote.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub learners: Vec<u64>,
-    /// Voters that will only receive when the joint configuration is left.
+    /// Voters that become learners when the shard leaves the joint configuration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub learners_next: Vec<u64>,
-    /// While joint: nobody has to ask for it to be left.
+    /// Whether the shard leaves the joint configuration automatically.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_leave: bool,
-    /// Whether all that is known to be committed.
+    /// Whether this configuration is known to be committed.
     pub settled: bool,
-    /// The other members as a leader knows them.
+    /// On a leader, the progress of the other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub followers: Vec<FollowerInfo>,
-    /// Why it takes no part any more, if it does not.
+    /// The reason that the replica halted, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<String>,
 }
 
-/// A member of a shard as its leader knows it.
+/// The leader's view of a follower.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerInfo {
     /// The node.
     pub node: u64,
-    /// It has acknowledged everything up to here.
+    /// The highest index up to which the follower has acknowledged all entries.
     pub matched: u64,
-    /// How it is supplied.
+    /// The replication state.
     pub state: FollowerState,
 }
 
-/// How a follower is supplied.
+/// The replication state of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FollowerState {
-    /// With entries, as they come.
+    /// The follower receives entries as they are appended.
     Replicating,
-    /// It is not known what it has, or whether it is there.
+    /// The leader does not know the follower's log position, or whether it is reachable.
     Probing,
-    /// With a snapshot.
+    /// The follower is being sent a snapshot.
     Snapshot,
-    /// It has joined, or lost its data, and does not count yet.
+    /// The follower has just joined or lost its data, and does not yet count toward a quorum.
     Returning,
 }

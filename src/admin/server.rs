@@ -1,13 +1,13 @@
-//! The connections of an admin port.
+//! Connection handling for the admin port.
 //!
-//! | what comes | what happens |
+//! | input | response |
 //! |---|---|
-//! | a line that is a request | it is answered, in order |
-//! | a line that is none, or is too long | the connection is told, and closed |
-//! | nothing, or less than a line, for [`IDLE_MAX`] | the connection is closed |
-//! | plain text where TLS is required, or a request without certificate or token | it is told, and closed |
-//! | no certificate or token within [`LOGIN_MAX`] | the connection is closed |
-//! | one connection too many | it is told, and closed |
+//! | a valid request line | reply, in order |
+//! | an invalid or overlong line | send an error and close |
+//! | no complete line for [`IDLE_MAX`] | close |
+//! | plain text where TLS is required, or a request without certificate or token | send an error and close |
+//! | no certificate or token within [`LOGIN_MAX`] | close |
+//! | a connection over the limit | send an error and close |
 
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -23,7 +23,7 @@ use crate::acceptor::{Acceptor, Timed, receive};
 use crate::security::Security;
 use crate::tls::{HANDSHAKE, Stream};
 
-/// Serves on `listener`, about the node of `handle`, until the result is dropped.
+/// Serves admin requests for `handle` on `listener` until the returned value is dropped.
 pub(crate) fn start(
     listener: TcpListener,
     handle: NodeHandle,
@@ -45,7 +45,8 @@ pub(crate) fn start(
                     from = socket.peer_addr().ok().map(display),
                     "refused an admin connection: {error}"
                 );
-                // Closing with bytes unread would reset the connection, and the refusal might be lost.
+                // Closing with unread bytes would reset the connection, and the error reply might
+                // be lost.
                 socket.shutdown(Shutdown::Write)?;
                 io::copy(
                     &mut Timed { stream: &socket, deadline: Instant::now() + LOGIN_MAX },
@@ -58,7 +59,7 @@ pub(crate) fn start(
     })
 }
 
-/// Answers requests until the other side has no more, or says something that is none.
+/// Serves requests until the client closes the connection or sends an invalid request.
 fn serve(
     mut connection: Connection<'_>,
     security: &Security,
@@ -113,7 +114,7 @@ enum Line {
 
 struct Connection<'a> {
     stream: Stream<Timed<'a>>,
-    /// What was received behind the last line.
+    /// Bytes received after the last complete line.
     buffer: Vec<u8>,
 }
 

@@ -1,4 +1,4 @@
-//! The settings that a running node takes, by their names: as in its configuration file.
+//! Settings that can be changed at run time. They have the same names as in the configuration file.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use coracle_engine::core::{Setting, Settings};
 
 use crate::config::{MIB_MAX, SECONDS_MAX, STALENESS_MS_MAX};
 
-/// The log filter, which is not of a node but of its process.
+/// Name of the log filter setting, which applies to the whole process.
 pub const LOG: &str = "log";
 
-/// Names of all settings and what they take.
+/// The name of each setting and a description of its values.
 pub const SETTINGS: &[(&str, &str)] = &[
     (LOG, "what to log, such as info or coracle_engine=debug"),
     ("priority", "leader priority, -8 to 8"),
@@ -21,7 +21,7 @@ pub const SETTINGS: &[(&str, &str)] = &[
     ("replica_read_staleness_ms", "largest staleness of reads after READONLY, in ms; 0: no limit"),
 ];
 
-/// The values that hold, by name; without the log filter.
+/// Returns the current values by name, excluding the log filter.
 pub fn by_name(settings: &Settings) -> BTreeMap<String, String> {
     let interval_s = settings.snapshot_interval.map_or(0, |interval| interval.as_secs());
     let staleness_ms = settings.replica_read_staleness.map_or(0, |bound| bound.as_millis());
@@ -36,10 +36,10 @@ pub fn by_name(settings: &Settings) -> BTreeMap<String, String> {
     values.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
-/// A setting out of its name and value; without the log filter.
+/// Parses any setting other than the log filter.
 ///
 /// # Errors
-/// What is wrong, and what is allowed.
+/// Returns a message that describes the problem and the allowed values.
 pub fn parse(name: &str, value: &str) -> Result<Setting, String> {
     let number = |max: u64| match value.parse::<u64>() {
         Ok(number) if number <= max => Ok(number),
@@ -47,7 +47,7 @@ pub fn parse(name: &str, value: &str) -> Result<Setting, String> {
     };
     match name {
         "priority" => match value.parse::<i8>() {
-            Ok(priority) => Ok(Setting::Priority(priority)), // the core knows the bounds
+            Ok(priority) => Ok(Setting::Priority(priority)), // the core checks the range
             Err(_) => Err(format!("priority is a number from -8 to 8, not '{value}'")),
         },
         "spread_leaders" => match value {

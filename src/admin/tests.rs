@@ -1,4 +1,4 @@
-//! An admin port on a node of one: what it answers, and what it makes of nonsense.
+//! Tests the admin port of a single-node cluster with valid and invalid requests.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
 use crate::wait::wait_until;
 use crate::{Apply, LocalClusterConfig, Node, ShardId, StateMachine};
 
-/// Longest wait for anything here: generous, because the machine may be slow and busy.
+/// Timeout for every wait. Generous, because the machine may be slow and busy.
 const SOON: Duration = Duration::from_secs(30);
 
 struct Nothing;
@@ -25,7 +25,7 @@ impl StateMachine for Nothing {
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}
 }
 
-/// A log filter that knows one word.
+/// A log filter that accepts only `debug`.
 struct OneWord;
 
 impl LogFilter for OneWord {
@@ -38,7 +38,7 @@ impl LogFilter for OneWord {
     }
 }
 
-/// A node of one with two shards, both of which it leads, and its admin address.
+/// A single node that leads two shards, and its admin address.
 struct Fixture {
     node: Node,
     address: String,
@@ -146,7 +146,7 @@ fn members_come_and_go() {
     );
 }
 
-/// Two clusters had the same name, and one was changed where the other was meant.
+/// The UUID guards against changing the wrong one of two clusters with the same name.
 #[test]
 fn a_request_for_another_cluster_of_the_same_name_is_refused() {
     let fixture = Fixture::start();
@@ -260,13 +260,13 @@ fn nonsense_is_answered_and_ends_the_connection() {
     for document in documents {
         let shown = String::from_utf8_lossy(&document[..document.len().min(60)]).into_owned();
         let mut stream = fixture.connect();
-        // The other side may close while we still write.
+        // The server may close the connection while we are still writing.
         let _ = stream.get_mut().write_all(&document);
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
         let lines = answer.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let replies: Vec<Reply> = lines.map(|l| serde_json::from_slice(l).unwrap()).collect();
-        // One that was too long may be cut off by the reset that follows unread bytes.
+        // The reply to an overlong line may be lost, because unread bytes cause a reset.
         for reply in &replies {
             let invalid =
                 |r: &Reply| matches!(r, Reply::Error(f) if f.kind == FailureKind::Invalid);
@@ -315,7 +315,7 @@ fn connections_are_bounded_and_room_comes_back() {
     let deadline = Instant::now() + SOON;
     loop {
         let mut stream = fixture.connect();
-        // Refused ones may be reset before we have asked.
+        // A rejected connection may be reset before the request is sent.
         let line = serde_json::to_vec(&Envelope::new(Request::Settings)).unwrap();
         let asked = stream.get_mut().write_all(&[&line[..], b"\n"].concat());
         let mut answer = String::new();

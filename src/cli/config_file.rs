@@ -4,7 +4,8 @@ use coracle::memory::{ParseSizeError, parse_size};
 use coracle::{Config, ConfigError};
 use toml::de::{DeTable, DeValue};
 
-/// Parses a configuration file. Returns `maxmemory` separately, in bytes, because [`Config`] has no field for it.
+/// Parses a configuration file. Returns `maxmemory` separately, in bytes, because [`Config`] has no
+/// field for it.
 pub fn parse(text: &str) -> Result<(Config, Option<u64>), ConfigError> {
     let text = text.trim_start_matches('\u{feff}');
     // Syntax errors are left to `Config::from_toml`, which keeps passwords out of its messages.
@@ -18,7 +19,7 @@ pub fn parse(text: &str) -> Result<(Config, Option<u64>), ConfigError> {
     };
     let invalid = |error: ParseSizeError| ConfigError::Toml(format!("maxmemory: {error}"));
     let bytes = bytes.map_err(invalid)?;
-    // The line stays, so that errors in the rest have the right line numbers.
+    // Keep the newline, so that later errors report the right line numbers.
     let rest = [&text[..key.span().start], &text[value.span().end..]].concat();
     Ok((Config::from_toml(&rest)?, Some(bytes)))
 }

@@ -1,4 +1,4 @@
-//! `coracle dev`: a whole cluster in one process, to try things out.
+//! `coracle dev`: runs a whole cluster in one process for experiments.
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -14,19 +14,19 @@ use super::signals::{Request, StopSignals};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Nodes of the cluster.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Cores of each node.
+    /// Number of cores per node.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10))]
     cores: u16,
-    /// Shards of the cluster.
+    /// Number of shards.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     shards: u32,
-    /// First client port; node n uses this + 10(n-1), and 1000 above that for its peers.
+    /// First client port. Node n uses this port + 10(n-1); its peer port is 1000 higher.
     #[arg(long, default_value_t = 7001, value_parser = clap::value_parser!(u16).range(1..=63_000))]
     port: u16,
-    /// Open no admin ports; else they are 2000 above the client ports.
+    /// Disable the admin ports, which are otherwise 2000 above the client ports.
     #[arg(long)]
     no_admin: bool,
     /// HTTP address for the metrics and the live page of node 1 [default: none].
@@ -39,7 +39,7 @@ pub struct Args {
     security: SecurityArgs,
 }
 
-/// Runs the cluster until the process is told to stop.
+/// Runs the cluster until the process receives a stop signal.
 pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
     let temporary = match &args.data_dir {
@@ -70,7 +70,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
         server::builder(node).admin_options(admin.clone()).memory_limit(limit)
     })?;
     super::trim::start(limits)?;
-    // The cluster goes on when the reader is gone (`| head`).
+    // Keep running if stdout is closed, as with `| head`.
     let _ = write_welcome(&mut io::stdout().lock(), &config, temporary.is_some(), args.no_admin);
     if let Request::End(signal) = signals.wait()? {
         tracing::info!("{signal}: draining and stopping");
@@ -79,7 +79,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// In the working directory's file system if it can be, for `/tmp` is often memory.
+/// Creates a data directory in the system's temporary directory, deleted on drop.
 fn temporary_dir() -> std::io::Result<TempDir> {
     tempfile::Builder::new().prefix("coracle-dev-").tempdir()
 }

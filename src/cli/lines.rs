@@ -1,5 +1,5 @@
-//! Lines of the log on their way to stderr. A thread of its own writes them, so that a terminal, a pipe or a disk that
-//! takes nothing never holds up a core.
+//! A queue of log lines for stderr. A dedicated thread writes them, so that a blocked terminal,
+//! pipe or disk never stalls a core.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use std::time::{Duration, Instant};
 
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Lines that wait at most. Further ones are dropped, and counted.
+/// Maximum number of queued lines. Further lines are dropped and counted.
 const LINES_MAX: usize = 4096;
 
-/// Longer lines are cut.
+/// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Longest wait for a slow reader of the log when the process ends.
+/// Maximum time to wait for a slow log reader at exit.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 
 enum Item {
     Line(Vec<u8>),
-    /// To be answered when all lines before it are written.
+    /// Acknowledged once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
-/// The way to stderr.
+/// A non-blocking writer to stderr.
 #[derive(Clone)]
 pub struct Lines {
     queue: SyncSender<Item>,
@@ -33,14 +33,15 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Starts the thread that writes.
+    /// Starts the writer thread.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start() -> io::Result<Self> {
         let (lines, items) = Self::queue(LINES_MAX);
         let dropped = lines.dropped.clone();
-        // Through the queue, which is empty by then, so that the line has the format of all others.
+        // Report through the queue, which is empty by then, so that the line is formatted like all
+        // others.
         let report =
             |lost| tracing::error!("{lost} lines of the log were dropped: stderr took nothing");
         let write = move || write_out(&items, &dropped, &mut io::stderr(), report);
@@ -53,12 +54,12 @@ impl Lines {
         (Self { queue, dropped: Arc::default() }, items)
     }
 
-    /// The number of lines that were dropped so far.
+    /// Returns the number of lines dropped so far.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Waits until all lines are written, for a bounded time: before the process ends.
+    /// Waits a bounded time for all queued lines to be written. Call it before the process exits.
     pub fn flush(&self) {
         let deadline = Instant::now() + FLUSH_MAX;
         let (done, written) = sync_channel(1);
@@ -80,7 +81,7 @@ impl<'a> MakeWriter<'a> for Lines {
     }
 }
 
-/// Takes whole lines, and never waits.
+/// Expects one whole line per write, and never blocks.
 impl Write for &Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut kept = line[..line.len().min(LINE_BYTES_MAX)].to_vec();
@@ -98,7 +99,8 @@ impl Write for &Lines {
     }
 }
 
-/// Writes what is queued until nobody can queue any more. A log that can't be written is nothing to end for.
+/// Writes queued lines until all senders are dropped. Write errors are ignored, since they do not
+/// justify exiting.
 fn write_out(
     items: &Receiver<Item>,
     dropped: &AtomicU64,

@@ -1,7 +1,7 @@
-//! The log of the process: to stderr, with a filter that an admin port may change.
+//! Logging to stderr, with a filter that can be changed through the admin port.
 //!
-//! Changing it holds a lock for a moment, at which a core that logs may have to wait. What the filter leaves out costs
-//! no lock: the answer is kept at the place in the code that asks.
+//! Changing the filter briefly takes a lock, which may block a core that is logging. Disabled log
+//! statements take no lock, because the filter's decision is cached at the call site.
 
 use std::io;
 use std::sync::OnceLock;
@@ -23,25 +23,25 @@ pub enum Format {
     Json,
 }
 
-/// The filter of the log, to be changed.
+/// A handle for changing the log filter.
 pub struct Filter(Handle<EnvFilter, Registry>);
 
-/// Waits for what is logged to be written, for a bounded time. To be called before the process ends.
+/// Waits a bounded time for pending log lines to be written. Call it before the process exits.
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush();
     }
 }
 
-/// Begins to log. Once in a process.
+/// Sets up logging. Call it only once per process.
 ///
 /// # Errors
-/// The system gives no thread.
+/// Fails if the writer thread cannot be spawned.
 pub fn start(filter: EnvFilter, format: Format) -> io::Result<Filter> {
     let out = Lines::start()?;
     let _ = LINES.set(out.clone());
     let (filter, handle) = reload::Layer::new(filter);
-    // To stderr with microseconds: stdout is for what the user asked for.
+    // Log to stderr with microsecond timestamps. Stdout is reserved for command output.
     let lines = tracing_subscriber::fmt::layer().with_timer(UtcTime::rfc_3339()).with_writer(out);
     let lines = match format {
         Format::Text => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).boxed(),

@@ -1,4 +1,4 @@
-//! The command line: what it accepts, where the log goes, how a process is asked to stop.
+//! The command line: argument parsing, logging and signal handling.
 
 mod config_file;
 mod dev;
@@ -26,7 +26,7 @@ use tracing_subscriber::EnvFilter;
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// What to log, e.g. `info`, `debug`, `coracle_engine=trace`.
+    /// Log filter, e.g. `info`, `debug`, `coracle_engine=trace`.
     #[arg(long, global = true, default_value = "info", env = "CORACLE_LOG", value_name = "FILTER")]
     log: String,
     /// Format of the log on stderr.
@@ -51,7 +51,7 @@ enum Command {
     Generate(Generate),
 }
 
-/// Runs the command that the process was started with.
+/// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
     coracle::tune_process();
@@ -59,7 +59,7 @@ pub fn run() -> ExitCode {
         Ok(filter) => filter,
         Err(error) => return fail(&format!("--log '{}': {error}", cli.log)),
     };
-    // To stderr with microseconds: stdout is for what the user asked for.
+    // Block the signals before the log thread starts, so that it inherits the mask.
     if let Err(error) = signals::block() {
         return fail(&format!("SIGTERM and SIGINT can't be waited for: {error}"));
     }
@@ -82,7 +82,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Writes the lines that were logged before a panic, which may tell its reason, before the process ends.
+/// Flushes the log on a fatal panic, since the last lines may explain the cause.
 fn flush_on_panic() {
     let next = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
@@ -98,7 +98,7 @@ fn fail(message: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// A flag goes before what the file says.
+/// Overrides a value from the configuration file if the flag was given.
 fn set<T>(field: &mut T, flag: Option<T>) {
     if let Some(value) = flag {
         *field = value;

@@ -1,10 +1,10 @@
-//! Tells systemd how the service is, as `Type=notify` asks.
+//! Reports the service state to systemd, as `Type=notify` requires.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends a state such as `READY=1`, if a service manager listens.
+/// Sends a state such as `READY=1`, if a service manager is listening.
 pub fn notify(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let address = match socket.as_bytes().strip_prefix(b"@") {

@@ -1,5 +1,6 @@
-//! A node whose log has failed is started again, in the same process: nothing but a start can tell what of the log is on
-//! the disk, and a failed write or flush must never be tried again as if nothing had happened.
+//! Restarts the node in the same process after its log fails. Only recovery at startup can
+//! determine which part of the log is on disk, so a failed write or flush must never simply be
+//! retried.
 
 use std::env;
 use std::error::Error;
@@ -16,28 +17,28 @@ use futures_executor::block_on;
 use super::log;
 use super::signals::Request;
 
-/// Pause before a process starts again that ran for at least [`PROVEN`].
+/// Restart delay for a process that ran for at least [`PROVEN`].
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Pause before one starts again that failed sooner: its disk may be broken.
+/// Restart delay for a process that failed sooner, whose disk may be broken.
 const LONG_PAUSE: Duration = Duration::from_secs(3);
 
-/// A process that ran for so long had a disk that worked.
+/// Uptime after which the disk is assumed to have been working.
 const PROVEN: Duration = Duration::from_secs(10);
 
-/// How long to wait before a start, after a process that ran for `ran`.
+/// Returns the restart delay for a process that ran for `ran`.
 pub fn pause_after(ran: Duration) -> Duration {
     if ran < PROVEN { LONG_PAUSE } else { PAUSE }
 }
 
-/// Sends a request when the log of a core has failed.
+/// Sends a restart request when the log of any core fails.
 pub fn watch(node: NodeHandle, requests: Sender<Request>) -> Result<(), Box<dyn Error>> {
     let mut events = node.subscribe().ok_or("the node's events can't be followed")?;
     let watch = async move {
         loop {
-            // Also before the first event, and when events were missed.
+            // Check the status before the first event too, and after missed events.
             if node.status().await.iter().any(|core| core.storage_failure.is_some()) {
-                // Nobody waits for it any more while the process ends.
+                // The receiver is gone if the process is already exiting.
                 let _ = requests.send(Request::Restart);
                 return;
             }
@@ -54,12 +55,12 @@ pub fn watch(node: NodeHandle, requests: Sender<Request>) -> Result<(), Box<dyn 
     Ok(())
 }
 
-/// Becomes the same program with the same arguments. Returns only if that is not possible.
+/// Re-executes the program with the same arguments. Returns only on failure.
 pub fn begin_anew() -> Box<dyn Error> {
     let mut arguments = env::args_os();
     let name = arguments.next().unwrap_or_else(|| "coracle".into());
     log::flush();
-    // The program that runs, also when another version has taken its file's place.
+    // This path refers to the running binary, even if an upgrade has replaced its file.
     let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
     format!("the log failed, and the program can't be started again: {error}").into()
 }

@@ -10,26 +10,26 @@ use super::set;
 #[derive(Clone, clap::Args)]
 #[command(next_help_heading = "Security")]
 pub struct SecurityArgs {
-    /// File with the password of the default user; or set CORACLE_REQUIREPASS. No flag takes the password itself,
-    /// because the process list would show it.
+    /// File with the password of the default user; or set CORACLE_REQUIREPASS. No flag takes the
+    /// password itself, because the process list would show it.
     #[arg(long, value_name = "FILE")]
     requirepass_file: Option<PathBuf>,
     /// File with users, in the ACL syntax of Redis.
     #[arg(long, value_name = "FILE")]
     acl_file: Option<PathBuf>,
-    /// File with a token that opens the admin port.
+    /// File with the token that grants access to the admin port.
     #[arg(long, value_name = "FILE")]
     admin_token_file: Option<PathBuf>,
-    /// Certificate of this node, PEM. With it, all ports but that for metrics require TLS.
+    /// Certificate of this node (PEM). Makes all ports except the metrics port require TLS.
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
     /// Private key of the certificate.
     #[arg(long, value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Authorities of nodes and administrators; any certificate from them gives full access.
+    /// CA certificates for nodes and administrators; any certificate they issue grants full access.
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Demand of clients a certificate from these authorities.
+    /// Require clients to present a certificate issued by one of these CAs.
     #[arg(long, value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
     /// TLS between nodes [default: require].
@@ -44,12 +44,12 @@ pub struct SecurityArgs {
 }
 
 impl SecurityArgs {
-    /// Flags go before the environment, and that before the file.
+    /// Applies the flags to `config`. Flags override the environment, which overrides the file.
     pub fn apply(self, config: &mut Config) {
         if let Some(file) = self.requirepass_file {
             (config.requirepass, config.requirepass_file) = (None, Some(file));
         } else if let Some(password) = std::env::var_os("CORACLE_REQUIREPASS") {
-            // One that is not UTF-8 is refused later, like an empty one.
+            // A non-UTF-8 password becomes empty, and is rejected later.
             config.requirepass = Some(password.into_string().unwrap_or_default().into());
             config.requirepass_file = None;
         }

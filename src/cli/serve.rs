@@ -21,7 +21,7 @@ pub struct Args {
     /// TOML configuration file; flags override it.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Id of this node, unique in the cluster.
+    /// ID of this node, unique in the cluster.
     #[arg(long, value_name = "N", required_unless_present = "config")]
     id: Option<u64>,
     /// Data directory of this node.
@@ -40,27 +40,28 @@ pub struct Args {
     /// Client address of this node, instead of a --member for it.
     #[arg(long, value_name = "HOST:PORT", requires = "peer", value_parser = parse_host_port)]
     client: Option<(String, u16)>,
-    /// Address for the other nodes.
+    /// Peer address of this node, used by the other nodes.
     #[arg(long, value_name = "HOST:PORT", requires = "client", value_parser = parse_host_port)]
     peer: Option<(String, u16)>,
-    /// Host at which this node listens, if not at that of its --member; such as 0.0.0.0 in a container.
+    /// Host to listen on if it differs from this node's --member, such as 0.0.0.0 in a container.
     #[arg(long, value_name = "HOST", conflicts_with = "client")]
     listen: Option<String>,
-    /// Host by which clients and other nodes reach this node, if it listens at another one (--client, --peer).
+    /// Host to advertise to clients and other nodes if it differs from the listen host (--client,
+    /// --peer).
     #[arg(long, value_name = "HOST", requires = "client")]
     announce: Option<String>,
-    /// Print the configuration that would run, and end.
+    /// Print the effective configuration and exit.
     #[arg(long)]
     check: bool,
     /// Initial voter of a new cluster; repeat for each [default: all members].
     #[arg(long = "voter", value_name = "ID", conflicts_with = "join")]
     voters: Vec<u64>,
-    /// Join an existing cluster through the peer address of any of its members. `coraclectl add` then makes this node a
-    /// member and gives it replicas.
+    /// Join an existing cluster through the peer address of any of its members. `coraclectl add`
+    /// then makes this node a member and gives it replicas.
     #[arg(long, value_name = "HOST:PORT")]
     join: Option<String>,
-    /// Found a new cluster with this node as its first member. Use it once and keep it out of service files;
-    /// not needed on 127.0.0.1.
+    /// Create a new cluster with this node as its first member. Use it once and keep it out of
+    /// service files; not needed on 127.0.0.1.
     #[arg(long, conflicts_with = "join")]
     new_cluster: bool,
     /// Name of the cluster, the same on all nodes [default: coracle].
@@ -72,9 +73,9 @@ pub struct Args {
     /// Interval between heartbeats of a leader [default: 100].
     #[arg(long, value_name = "MS")]
     heartbeat_interval_ms: Option<u64>,
-    /// Serve linearizable reads by leader lease, without a round trip. The value is the largest difference in speed
-    /// between the clocks of any two nodes, the same on all nodes: 200000 covers chrony's corrections. Not safe on machines that are suspended or paused
-    /// [default: no leases].
+    /// Serve linearizable reads by leader lease, without a round trip. The value is the maximum
+    /// clock drift between any two nodes, the same on all nodes: 200000 covers chrony's
+    /// corrections. Not safe on machines that are suspended or paused [default: no leases].
     #[arg(long, value_name = "PPM")]
     lease_drift_ppm: Option<u32>,
     /// Leader priority, -8 to 8 [default: 0].
@@ -83,14 +84,15 @@ pub struct Args {
     /// Balance the number of leaders per node; set it on all nodes [default: off].
     #[arg(long)]
     spread_leaders: bool,
-    /// Largest staleness of reads that this node answers as a follower, after READONLY; 0 means no limit [default: 0].
+    /// Maximum staleness of follower reads after READONLY; 0 means no limit [default: 0].
     #[arg(long, value_name = "MS")]
     replica_read_staleness_ms: Option<u64>,
-    /// Failure detector: phi (adapts to how regular a node's heartbeats are), fixed (the election timeout)
-    /// [default: phi].
+    /// Failure detector: phi (adapts to how regular a node's heartbeats are), fixed (the election
+    /// timeout) [default: phi].
     #[arg(long, value_name = "KIND", value_parser = parse_detector)]
     failure_detector: Option<FailureDetector>,
-    /// How writes are made durable: auto, linked (write, then flush), dsync (one durable write) [default: auto].
+    /// How writes are made durable: auto, linked (write, then flush), dsync (one durable write)
+    /// [default: auto].
     #[arg(long, value_name = "METHOD")]
     sync_method: Option<SyncMethod>,
     /// Size of a log segment [default: 64].
@@ -102,61 +104,63 @@ pub struct Args {
     /// Admin address for `coraclectl` [default: 127.0.0.1, 2000 above the client port].
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "no_admin")]
     admin: Option<AdminAddress>,
-    /// Open no admin port.
+    /// Disable the admin port.
     #[arg(long)]
     no_admin: bool,
     /// HTTP address for Prometheus metrics, health checks and the live page [default: none].
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// Largest number of client connections per core [default: 10000].
+    /// Maximum number of client connections per core [default: 10000].
     #[arg(long, value_name = "N")]
     clients_max: Option<usize>,
-    /// Silence after which TCP probes a client; 0 means never [default: 300].
+    /// Idle time before TCP keepalive probes a client; 0 means never [default: 300].
     #[arg(long, value_name = "S")]
     tcp_keepalive_s: Option<u64>,
     /// Time after which an idle client is disconnected; 0 means never [default: 0].
     #[arg(long, value_name = "S")]
     client_timeout_s: Option<u64>,
-    /// Largest value that clients may store, 1 to 16; the same on all nodes [default: 1].
+    /// Maximum value size, 1 to 16; the same on all nodes [default: 1].
     #[arg(long, value_name = "MIB")]
     value_mib: Option<u64>,
-    /// Memory for the keys and values of this node, such as 500mb or 4gb. Above it, writes that add data are refused; 0 means
-    /// no limit [default: derived from the cgroup, resource limits and RAM].
+    /// Memory for the keys and values of this node, such as 500mb or 4gb. Above it, writes that add
+    /// data are refused; 0 means no limit [default: derived from the cgroup, resource limits and
+    /// RAM].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     maxmemory: Option<u64>,
-    /// Start although the log is damaged, without what was damaged.
+    /// Start even if the log is damaged, discarding the damaged part.
     #[arg(long)]
     start_on_damage: bool,
-    // Last, because a heading holds for all that follow.
+    // Keep these last, because a help heading applies to all later arguments.
     #[command(flatten)]
     security: SecurityArgs,
     #[command(flatten)]
     tiers: TierArgs,
 }
 
-/// Limits of the log, and when snapshots are taken.
+/// Log size limits and snapshot policy.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Log and snapshots")]
 struct TierArgs {
-    /// Memory for recent log entries, over all cores [default: 256].
+    /// Memory for recent log entries, across all cores [default: 256].
     #[arg(long, value_name = "MIB")]
     log_memory_mib: Option<u64>,
-    /// Disk space for logs and snapshots, over all cores; 0 means no limit [default: 0].
+    /// Disk space for logs and snapshots, across all cores; 0 means no limit [default: 0].
     #[arg(long, value_name = "MIB")]
     log_disk_mib: Option<u64>,
-    /// Take a snapshot of a shard when its log is larger than this and than its last snapshot [default: 64].
+    /// Take a snapshot of a shard when its log exceeds both this size and its last snapshot
+    /// [default: 64].
     #[arg(long, value_name = "MIB")]
     snapshot_log_mib: Option<u64>,
     /// Take a snapshot of a changed shard at least this often; 0 means only by size [default: 0].
     #[arg(long, value_name = "S")]
     snapshot_interval_s: Option<u64>,
-    /// Log to keep of each shard after a snapshot, for slow followers [default: 32].
+    /// Log to keep per shard after a snapshot, for slow followers [default: 32].
     #[arg(long, value_name = "MIB")]
     keep_log_mib: Option<u64>,
-    /// How long to keep more log for a follower that is down [default: 60].
+    /// How long to keep extra log for a follower that is down [default: 60].
     #[arg(long, value_name = "S")]
     keep_log_s: Option<u64>,
-    /// Limit for sending snapshots, per core and second; 0 means no limit [default: 0].
+    /// Rate limit for sending snapshots, per core per second; 0 means no limit [default: 0].
     #[arg(long, value_name = "MIB")]
     transfer_mib_per_s: Option<u64>,
     /// Keep old log segments as archive-N files, which you have to delete yourself.
@@ -181,7 +185,7 @@ fn parse_host_port(text: &str) -> Result<(String, u16), String> {
     host_port(text).ok_or_else(|| "expected HOST:PORT".to_owned())
 }
 
-/// A host as it stands before `:PORT`.
+/// Wraps an IPv6 address in brackets, so that `:PORT` can be appended.
 fn bracketed(host: String) -> String {
     if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host }
 }
@@ -204,7 +208,8 @@ fn parse_detector(text: &str) -> Result<FailureDetector, String> {
 }
 
 impl Args {
-    /// The file's settings, if there is one, with the flags in front of them. Also returns `maxmemory`, if it is given.
+    /// Loads the configuration file, if any, and applies the flags on top. Also returns
+    /// `maxmemory`, if it is set.
     fn into_config(self) -> Result<(Config, Option<u64>), Box<dyn Error>> {
         let (mut config, maxmemory) = match &self.config {
             Some(path) => {
@@ -261,7 +266,8 @@ impl Args {
     }
 }
 
-/// Runs a node until the process is told to stop. When the log of a core fails, the node starts again.
+/// Runs a node until the process receives a stop signal. Restarts the node if the log of a core
+/// fails.
 pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
     let only_check = args.check;
     let (config, maxmemory) = args.into_config()?;

@@ -1,12 +1,12 @@
-//! SIGTERM and SIGINT ask the process to stop.
+//! Handles SIGTERM and SIGINT.
 //!
-//! | when | what happens |
+//! | signal arrives | effect |
 //! |---|---|
-//! | while the node starts | the process ends at once: reading a long log is not to be waited for |
-//! | while it runs | it drains and stops |
-//! | again while it stops | the process ends at once: a disk that does not answer is not, either |
+//! | during startup | exit immediately, rather than wait for a long log to be read |
+//! | while the node runs | drain and stop |
+//! | again during shutdown | exit immediately, rather than wait for an unresponsive disk |
 //!
-//! Ending at once is like a crash: nothing that was acknowledged is lost.
+//! Exiting immediately is equivalent to a crash: no acknowledged write is lost.
 
 #![allow(unsafe_code, reason = "the signal mask")]
 
@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use super::log;
 
-/// Why a process should stop what it does.
+/// A request to stop the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Somebody wants it to end, by the signal of this name.
+    /// The named signal asked the process to exit.
     End(&'static str),
-    /// The process itself wants to begin anew.
+    /// The process needs to restart itself.
     Restart,
 }
 
@@ -33,15 +33,16 @@ pub enum Request {
 pub struct StopSignals {
     requests: mpsc::Receiver<Request>,
     own: mpsc::Sender<Request>,
-    /// Set when somebody waits for the first signal.
+    /// Set once the first signal should trigger a graceful stop instead of an immediate exit.
     awaited: Arc<AtomicBool>,
 }
 
 impl StopSignals {
-    /// Watches for the signals on a thread of its own. No thread may have been started before [`block`].
+    /// Watches for the signals on a dedicated thread. No thread may be started before [`block`] is
+    /// called.
     ///
     /// # Errors
-    /// What the system said.
+    /// Returns the OS error if blocking the signals or spawning the thread fails.
     pub fn watch() -> io::Result<Self> {
         let set = block()?;
         let awaited = Arc::new(AtomicBool::new(false));
@@ -62,21 +63,21 @@ impl StopSignals {
         Ok(Self { requests, own, awaited })
     }
 
-    /// The start is over: the next signal is kept for [`StopSignals::wait`].
+    /// Marks startup as complete, so that the next signal is delivered to [`StopSignals::wait`].
     pub fn drain_from_now_on(&self) {
         self.awaited.store(true, Ordering::SeqCst);
     }
 
-    /// Waits for one of the signals, or for a request of the process itself.
+    /// Waits for a stop signal or an internal request.
     ///
     /// # Errors
-    /// Signals cannot be watched for.
+    /// Fails if signals can no longer be received.
     pub fn wait(&self) -> io::Result<Request> {
         self.drain_from_now_on();
         self.requests.recv().map_err(io::Error::other)
     }
 
-    /// Whether one of the signals comes within `pause`; gives its name.
+    /// Waits up to `pause` for a stop signal and returns its name.
     pub fn wait_for_end(&self, pause: Duration) -> Option<&'static str> {
         match self.requests.recv_timeout(pause) {
             Ok(Request::End(signal)) => Some(signal),
@@ -84,7 +85,7 @@ impl StopSignals {
         }
     }
 
-    /// For requests of the process itself.
+    /// Returns a sender for internal requests.
     pub fn requester(&self) -> mpsc::Sender<Request> {
         self.own.clone()
     }
@@ -94,7 +95,8 @@ fn name_of(signal: libc::c_int) -> &'static str {
     if signal == libc::SIGINT { "SIGINT" } else { "SIGTERM" }
 }
 
-/// Takes the signals away from this thread and all that it starts later, so that [`wait_for`] gets them.
+/// Blocks the signals in this thread and the threads it spawns later, so that [`wait_for`] receives
+/// them.
 pub fn block() -> io::Result<libc::sigset_t> {
     // SAFETY: `set` is initialised by sigemptyset before it is read; the other arguments are valid
     // signals and pointers.

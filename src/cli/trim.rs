@@ -1,7 +1,8 @@
-//! Returns freed memory to the system after much data was deleted.
+//! Returns freed memory to the OS after large deletions.
 //!
-//! glibc keeps freed memory unless it lies at the end of a heap. `malloc_trim` releases the rest, but it locks each heap
-//! while it works. So it runs on its own thread, and only after the data has shrunk considerably.
+//! glibc keeps freed memory unless it is at the end of a heap. `malloc_trim` releases the rest, but
+//! locks each heap while it works. It therefore runs on its own thread, and only after the data has
+//! shrunk considerably.
 
 #![allow(unsafe_code, reason = "calls malloc_trim")]
 
@@ -10,17 +11,18 @@ use std::time::{Duration, Instant};
 
 use coracle::MemoryLimit;
 
-/// Interval between checks of the size of the data.
+/// Interval between checks of the data size.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Smallest decrease that is worth trimming for.
+/// Smallest decrease that triggers a trim.
 const DECREASE_BYTES_MIN: u64 = 8 << 20;
 
-/// Polls after a decrease at which the heaps are trimmed. A background thread or a running snapshot may free the deleted
-/// data much later.
+/// Number of polls after a decrease at which the heaps are trimmed. Trimming repeats because a
+/// background thread or a running snapshot may free the deleted data much later.
 const TRIM_AT_POLLS: [u32; 7] = [0, 1, 2, 4, 10, 30, 120];
 
-/// Starts a thread that trims the heaps when the usage of `limits` has decreased. It runs until the process ends.
+/// Starts a thread that trims the heaps when the usage of `limits` has decreased. It runs until the
+/// process ends.
 pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
     let run = move || {
         let (mut schedule, mut pause) = (Schedule::default(), POLL);
@@ -32,7 +34,8 @@ pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
             if schedule.is_due(limits.iter().map(MemoryLimit::used_bytes).sum()) {
                 trim();
             }
-            // Leaves the heaps to the cores most of the time, however long trimming takes.
+            // Pause in proportion to the trim time, so that the heaps stay unlocked most of the
+            // time.
             pause = POLL.max(10 * began.elapsed());
         }
     };

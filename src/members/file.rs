@@ -1,6 +1,6 @@
-//! The two files of the data directory that say to which cluster a node belongs, and who else does.
+//! The two files in the data directory that record the node's cluster and its members.
 //!
-//! `members.toml`, the address book:
+//! `members.toml` holds the member table:
 //!
 //! ```text
 //! # comment
@@ -16,7 +16,8 @@
 //! removed = true              if it is
 //! incarnation = "0f..."       in hexadecimal, if known
 //! ```
-//! `cluster.toml`, the identity:
+//!
+//! `cluster.toml` holds the cluster identity:
 //!
 //! ```text
 //! format = 1
@@ -26,14 +27,18 @@
 //! join = "10.0.0.1:8001"      where the node asks for the members, until it knows some
 //! protocol = 7                once no member can go back to an older protocol
 //! ```
-//! Both have the format of the directory (`data_dir.rs`), which is raised when the node commits to an upgrade.
 //!
-//! Both are replaced as a whole and durably, and kept twice (`sealed.rs`). At the first start `cluster.toml` comes first. So
-//! a directory with `members.toml` alone was written by a version that knew no identities, and gets a provisional one.
+//! Both files carry the directory's format (`data_dir.rs`), which is raised when the node commits
+//! to an upgrade.
 //!
-//! Where both copies of a file are lost, the seal of the other one has what must not be forgotten: who voted first, and
-//! which cluster it is. The rest comes from the other nodes. Without that the node does not start: it could found its
-//! cluster anew, or vote where it has no vote.
+//! Each file is replaced atomically and durably, and stored in two copies (`sealed.rs`). The first
+//! start writes `cluster.toml` first. A directory with only `members.toml` was therefore written by
+//! a version without cluster identities, and is given a provisional identity.
+//!
+//! If both copies of one file are lost, the seal of the other file supplies the essential facts:
+//! the initial voters and the cluster UUID. The other nodes supply the rest. Without those facts
+//! the node refuses to start, because it could create its cluster a second time or vote in a shard
+//! where it is not a voter.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -53,7 +58,7 @@ use crate::data_dir::{
 use crate::sealed::Identity;
 use crate::sealed::{self, Found, Seal, Text, Unusable};
 
-/// Largest file that is read: far more than all records take.
+/// Maximum file size, far more than a full member table needs.
 const BYTES_MAX: u64 = (BOOK_RECORDS_MAX * (256 + 3 * HOST_BYTES_MAX)) as u64;
 
 const COMMENT: &str = "\
@@ -65,7 +70,7 @@ const CLUSTER_COMMENT: &str = "\
 # Which cluster this node belongs to. It is written by the node; do not edit or copy it.
 ";
 
-/// What `cluster.toml` says.
+/// The contents of `cluster.toml`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cluster {
@@ -165,17 +170,18 @@ impl Line {
     }
 }
 
-/// What the files say.
+/// The contents of both files.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Stored {
     pub(super) knowledge: Knowledge,
-    /// Both copies of both files are there and whole. If not, they are to be written again.
+    /// Whether both copies of both files are intact. If not, they need to be rewritten.
     pub(super) whole: bool,
-    /// The identity was drawn just now, and is nowhere yet.
+    /// Whether the identity was just generated and is not yet stored.
     pub(super) is_drawn: bool,
 }
 
-/// Reads both files in the directory `dir`, which is that of `owner`; `None` if the node has never run. Blocking.
+/// Reads both files in `dir`, which must belong to `owner`. Returns `None` if the node has never
+/// run. Blocking.
 ///
 /// # Errors
 /// [`DataDirError::Io`] and [`DataDirError::Members`].
@@ -194,7 +200,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     let mut seals = seals().filter(|seal| is_same_directory(&seal.owner, owner));
     let mut is_drawn = false;
     let (found, cluster) = match (found, cluster) {
-        // The first start was cut short.
+        // The first start was interrupted.
         (Ok(None), Ok(None | Some(Found { value: (None, ..), .. }))) => return Ok(None),
         (Ok(Some(found)), Ok(Some(cluster))) => (found, cluster),
         (Ok(Some(found)), cluster) => {
@@ -208,7 +214,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                     Some(ClusterUuid::from_random(random_u128().map_err(fail)?))
                 }
             };
-            // Its replicas may be blank if it was stopped before the cluster was whole.
+            // The node's replicas may be empty if it stopped before the cluster was fully formed.
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
@@ -243,13 +249,14 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     Ok(Some(Stored { knowledge, is_drawn, whole }))
 }
 
-/// Compares identities without their formats, which differ between files while the format is being raised.
+/// Compares identities without their formats, which differ between files while the format is being
+/// raised.
 fn is_same_directory(one: &Identity, other: &Identity) -> bool {
     Identity { format: other.format, ..one.clone() } == *other
 }
 
-/// What the members of other nodes are, by the data directory `dir` of one of them. `None` if there is none that can
-/// be read.
+/// Reads the member table from another node's data directory. Returns `None` if it is missing or
+/// unreadable.
 pub(super) fn read_book(dir: &Path) -> Option<MemberTable> {
     let found = sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body));
     found.ok()?.map(|found| found.value.book)
@@ -273,7 +280,7 @@ fn read_as<T>(
     })
 }
 
-/// The format comes first: a newer one may have keys that this version does not know.
+/// Checks the format before the rest is parsed, because a newer format may have unknown keys.
 fn check_format(text: &str) -> Result<(), String> {
     #[derive(Deserialize)]
     struct Format {
@@ -290,7 +297,7 @@ fn describe(error: toml::de::Error) -> String {
     error.message().to_owned()
 }
 
-/// Returns the identity, the address to join at, and whether the upgrade is complete.
+/// Returns the identity, the join address, and whether the upgrade is complete.
 fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, bool), String> {
     check_format(text)?;
     let cluster: Cluster = toml::from_str(text).map_err(describe)?;
@@ -315,13 +322,14 @@ fn parse(text: &str) -> Result<Knowledge, String> {
     Ok(Knowledge { voters, book, ..Knowledge::default() })
 }
 
-/// Replaces what has changed of `before`, which is on disk, durably. Blocking.
+/// Durably rewrites the files in which `now` differs from `before`, the state on disk. Blocking.
 ///
-/// The book comes before the identity: a node that knows its cluster knows others, too. At the first start it is the
-/// other way round. A raised format comes before both.
+/// The member table is written before the identity, so that a node that knows its cluster also
+/// knows other members. The first start uses the opposite order. A raised format is written before
+/// both.
 ///
 /// # Errors
-/// [`DataDirError::Io`]; what was not replaced is as before then.
+/// [`DataDirError::Io`]. Files that were not yet replaced keep their previous contents.
 pub(super) fn write(
     (dir, owner): (&Path, &Identity),
     before: Option<&Knowledge>,
@@ -350,7 +358,7 @@ pub(super) fn write(
         write_cluster(dir, &seal, now)?;
         return write_book(dir, &seal, now);
     };
-    // The seal of the book names the cluster, too.
+    // The member table's seal also includes the cluster UUID.
     let uuid = |knowledge: &Knowledge| knowledge.identity.map(|own| own.uuid);
     if (&before.voters, &before.book, uuid(before)) != (&now.voters, &now.book, uuid(now)) {
         write_book(dir, &seal, now)?;
@@ -501,7 +509,7 @@ mod tests {
         let identity = found.knowledge.identity.unwrap();
         assert!(!identity.settled && identity.phase == Phase::Founding);
         assert_eq!(found.knowledge.book, stored().book);
-        // A start that was cut short before it had written both.
+        // Simulate a start that was interrupted before it wrote both files.
         fs::remove_file(file).unwrap();
         assert_eq!(get(dir.path()).unwrap(), None);
         put(dir.path(), None, &Knowledge::default());

@@ -1,15 +1,18 @@
-//! Reconciles `--member` and `--join` with the stored member table, so that neither overrides the other silently.
+//! Reconciles `--member` and `--join` with the stored member table, so that neither silently
+//! overrides the other.
 //!
-//! A flag that differs from the table is either an instruction or a leftover from before the cluster changed. To tell
-//! which, the node keeps the flags of its last start in `last-start.toml`.
+//! A flag that differs from the table is either a deliberate change or a leftover from before the
+//! cluster changed. To distinguish the two, the node stores the flags of its last start in
+//! `last-start.toml`.
 //!
 //! | flag that differs from the table | result |
 //! |---|---|
-//! | `--member`, changed since the last start | obeyed |
+//! | `--member`, changed since the last start | applied |
 //! | `--member`, unchanged; the member has moved or was removed since | a warning |
-//! | `--join`, changed along with this node's own address, and naming no member | refused: this looks like a copy |
+//! | `--join`, changed along with this node's own address, and naming no member | rejected: the directory looks like a copy |
 //!
-//! Older releases do not write the file. Without it, `--member` flags count as changed if this node's own address has.
+//! Older releases do not write the file. Without it, `--member` flags count as changed if this
+//! node's own address has changed.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -46,7 +49,7 @@ impl Flags {
 /// Returns the configured members that take precedence over the stored table. Blocking.
 ///
 /// # Errors
-/// [`DataDirError::Foreign`] if `--join` cannot be obeyed.
+/// [`DataDirError::Foreign`] if `--join` conflicts with the stored cluster.
 pub(super) fn members_to_obey(
     config: &Config,
     dir: &Path,
@@ -115,8 +118,8 @@ pub(super) fn members_to_obey(
     Ok(named)
 }
 
-/// Returns the id and the version of each record that one of the `obeyed` flags has replaced, now or at an earlier start.
-/// Other nodes still have these records, and must not bring them back. Blocking.
+/// Returns the ID and version of each record that one of the `obeyed` flags has replaced, now or at
+/// an earlier start. Other nodes still hold these records and must not reinstate them. Blocking.
 pub(super) fn replaced_versions(
     config: &Config,
     dir: &Path,
@@ -157,7 +160,7 @@ mod tests {
     use super::*;
     use crate::NodeId;
 
-    /// The configuration of node 1, with the hosts of nodes 1 and 2.
+    /// Returns the configuration of node 1, given the hosts of nodes 1 and 2.
     fn config(own: &str, other: &str) -> Config {
         let members = [format!("1={own}:1,{own}:2"), format!("2={other}:1,{other}:2")];
         Config::new(NodeId(1), "", members.iter().map(|text| text.parse().unwrap()).collect())
@@ -191,7 +194,7 @@ mod tests {
         let obeys = |own, other| {
             members_to_obey(&config(own, other), dir.path(), Some(&stored())).unwrap().len() == 2
         };
-        // As left by an older release.
+        // No `last-start.toml` yet, as after an older release.
         assert!(!obeys("a", "b"));
         assert!(obeys("copy-a", "copy-b"));
 

@@ -1,9 +1,9 @@
-//! Whether a blank node can know that there is no cluster yet.
+//! Determines whether a node without data can be sure that no cluster exists yet.
 //!
-//! It asks the nodes that it is told of, and waits for others to reach it. That is not enough where others may be down.
-//! A node whose peers reach it at a loopback address can only have peers on its own machine, so this machine has all that
-//! there is to know: the data directories beside its own, and the processes that run. On a network, nobody can know it but
-//! the operator, who says so once with `--new-cluster`.
+//! The node asks the configured members and waits for other nodes to contact it, but that is not
+//! enough if they may be down. If the node's peer address is a loopback address, all its peers run
+//! on the same machine, so the sibling data directories and the running processes give a complete
+//! picture. On a network only the operator can be sure, and confirms it once with `--new-cluster`.
 
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -16,17 +16,17 @@ use super::file;
 use crate::limits::{FOUND_AFTER, FOUND_AFTER_LOCAL, NEIGHBOURS_MAX};
 use crate::{Config, data_dir};
 
-/// What a blank node knows of others before it has asked anybody.
+/// The information that a node without data has about other nodes before it contacts any.
 pub(super) struct Prospects {
-    /// Whether it may found a cluster without others.
+    /// Whether the node may create a cluster on its own.
     pub(super) alone: Alone,
-    /// How long others are given to reach it.
+    /// Time to wait for other nodes to make contact.
     pub(super) wait: Duration,
-    /// Nodes that have their data beside its own, and count it among the members of their cluster.
+    /// Nodes in sibling data directories that list this node as a member of their cluster.
     pub(super) neighbours: Vec<MemberRecord>,
 }
 
-/// Looks at the configuration and at the directories beside the node's own. Blocking.
+/// Inspects the configuration and the siblings of the node's data directory. Blocking.
 pub(super) fn prospects(config: &Config, dir: &Path) -> Prospects {
     let own = config.own_member().map(crate::Member::record);
     let neighbours = own.map(|own| neighbours(config, dir, &own)).unwrap_or_default();
@@ -54,7 +54,8 @@ fn is_loopback(host: &str) -> bool {
     }
 }
 
-/// Nodes of the same cluster name whose directories lie beside `dir`, and that reach `own` where it is reached now.
+/// Returns the nodes in sibling directories of `dir` that have the same cluster name and list `own`
+/// at its current peer address.
 fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberRecord> {
     let (Ok(dir), mut found) = (dir.canonicalize(), Vec::new()) else { return Vec::new() };
     let beside = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
@@ -75,7 +76,7 @@ fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberReco
                 path.display(),
                 own.id
             );
-            // Without its incarnation, which would say that it has greeted this node.
+            // Omit the incarnation, which would imply that the node has already contacted this one.
             found.push(MemberRecord {
                 version: 0,
                 removed: false,

@@ -1,18 +1,19 @@
-//! Which cluster this node belongs to, and who else does: the thread that keeps it.
+//! The membership thread, which tracks the node's cluster identity and member table.
 //!
-//! The thread owns a [`MembershipService`], which decides, its files in the data directory, and the resolving of host
-//! names; cores may wait for neither. [`MembershipEvent`]s bring the reports of other nodes and the wishes of
-//! operators; it stores each change, and then passes it on to all cores.
+//! The thread owns a [`MembershipService`], which makes the decisions. It also writes the
+//! membership files and resolves host names, since cores must not block on either. It receives
+//! reports from other nodes and requests from operators as [`MembershipEvent`]s, stores each
+//! change, and then sends the change to all cores.
 //!
-//! | case | what it does |
+//! | case | handling |
 //! |---|---|
-//! | the configuration has other addresses for this node than the book, or the directory is another | the node says so with a higher version |
-//! | this node was removed | it says nothing; it may be added again |
-//! | the book cannot be written | orders are refused; what others say is used all the same, and stored later |
-//! | the identity cannot be written | the node goes on without it, and takes it over when it hears of it again |
-//! | the upgrade stage cannot be written | cores keep the stored one; it is stored later |
-//! | a name cannot be resolved | at the start: an error, if the configuration names it; later: the last address is used |
-//! | a core's mailbox is full | it is told again soon |
+//! | this node's configured addresses or data directory differ from its record in the member table | announce the record with a higher version |
+//! | this node was removed | announce nothing; the node may be added again |
+//! | the member table cannot be written | reject operator requests; apply reports from other nodes anyway and store them later |
+//! | the identity cannot be written | continue without it, and adopt it when it is next received |
+//! | the upgrade stage cannot be written | cores keep the stored stage; store it later |
+//! | a name cannot be resolved | at startup, fail if the name is in the configuration; later, use the last address |
+//! | a core's mailbox is full | retry shortly |
 
 mod file;
 mod flags;
@@ -51,35 +52,35 @@ use founding::Prospects;
 use names::Names;
 pub(crate) use names::resolve;
 
-/// The keeper before its thread runs.
+/// The membership service and its I/O state, before the thread starts.
 pub(crate) struct MembershipHandle {
     dir: PathBuf,
     owner: Identity,
     service: MembershipService,
-    /// What the files say.
+    /// The state that is on disk.
     stored: Knowledge,
     names: Names,
     news: MembershipEvents,
     mailboxes: Vec<Mailbox>,
-    /// What the cores were told last.
+    /// The latest update for the cores.
     update: Arc<MemberUpdate>,
-    /// Mailboxes of cores that still have to be told.
+    /// Mailboxes of the cores that have not yet received `update`.
     untold: Vec<Mailbox>,
-    /// Cores without blank replicas.
+    /// Cores that have no blank replicas left.
     formed: BTreeSet<CoreId>,
-    /// The files could not be written at the last attempt, and that is in the log.
+    /// Whether the last write of the files failed and the failure was logged.
     failing: bool,
-    /// When there is something to try again, or names to look up: not before this time.
+    /// Earliest time for the next retry or name resolution.
     next_at: Instant,
-    /// When it began: the clock of the service.
+    /// The start time, which is the origin of the service's clock.
     began: Instant,
-    /// Why there is no cluster yet, as it was last said in the log.
+    /// The last logged reason that the node has no cluster yet.
     reported: Option<Waiting>,
-    /// Told as soon as there is a cluster.
+    /// Dropped as soon as the node belongs to a cluster, which notifies the receiver.
     found: Option<mpsc::Sender<()>>,
 }
 
-/// A running keeper; ends when it is dropped.
+/// A running membership thread. Dropping it stops the thread.
 pub(crate) struct MembershipThread {
     news: MembershipQueue,
     thread: Option<JoinHandle<()>>,
@@ -88,7 +89,7 @@ pub(crate) struct MembershipThread {
 impl Drop for MembershipThread {
     fn drop(&mut self) {
         while !self.news.post(MembershipEvent::Stop) {
-            thread::sleep(MEMBERS_TELL_INTERVAL); // full: the keeper is emptying it
+            thread::sleep(MEMBERS_TELL_INTERVAL); // the queue is full and being drained
         }
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the membership thread panicked");
@@ -97,11 +98,12 @@ impl Drop for MembershipThread {
 }
 
 impl MembershipHandle {
-    /// Reads and completes what is known of the cluster, and stores it. `admin` is where this node is administered, if
-    /// anywhere. Blocking: before any core runs.
+    /// Loads the stored cluster state, merges the configuration into it, and stores the result.
+    /// `admin` is this node's admin address, if any. Blocks, so call it before any core runs.
     ///
     /// # Errors
-    /// A file or a name is not usable, or the voters are others than at the first start.
+    /// Fails if a file or host name is unusable, or if the configured voters differ from those of
+    /// the first start.
     pub(crate) fn open(
         config: &Config,
         data_dir: &DataDir,
@@ -144,7 +146,7 @@ impl MembershipHandle {
         let join = config.join.as_deref().and_then(host_port);
         service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
         replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
-        // Before the member table forgets the old address.
+        // Record the move before the member table loses the old address.
         if moves::is_marked(&dir) {
             service.resume_move();
         } else if service.is_move_unconfirmed() {
@@ -177,7 +179,7 @@ impl MembershipHandle {
         keeper.resolve_join()?;
         let before = found.as_ref().filter(|_| whole);
         if let Err(error) = file::write((&keeper.dir, &keeper.owner), before, &keeper.stored) {
-            // A full disk: it goes on with what it has, and stores the rest later.
+            // The disk may be full. Continue with the stored state and write the changes later.
             let Some(found) = found.filter(|found| {
                 !is_drawn && found.identity.is_some() && found.identity == keeper.stored.identity
             }) else {
@@ -192,17 +194,17 @@ impl MembershipHandle {
         Ok((keeper, queue))
     }
 
-    /// The voters of every shard before its first entry.
+    /// Returns the voters of every shard before its first entry.
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         self.stored.voters.clone()
     }
 
-    /// What the cores begin with.
+    /// Returns the initial membership state for the cores.
     pub(crate) fn update(&self) -> &MemberUpdate {
         &self.update
     }
 
-    /// The address to join at.
+    /// Returns the resolved join address, if any.
     pub(crate) fn join(&self) -> Option<String> {
         let (host, port) = self.stored.join.as_deref().and_then(host_port)?;
         match resolve(&host) {
@@ -215,7 +217,8 @@ impl MembershipHandle {
         }
     }
 
-    /// The nodes of the cluster on our own host, as far as they are known; one that we join at is the first.
+    /// Returns the known nodes on this host. If the node joins through this host, a placeholder for
+    /// that node comes first.
     pub(crate) fn members_here(&self) -> Vec<NodeId> {
         let own_id = self.service.own().id;
         let members = &self.update.members;
@@ -234,7 +237,8 @@ impl MembershipHandle {
         here
     }
 
-    /// Whether this node is about to found a cluster by itself. The receiver ends when it has.
+    /// If this node is about to create a cluster on its own, returns a receiver that disconnects
+    /// once it has.
     pub(crate) fn founds_alone(&mut self) -> Option<mpsc::Receiver<()>> {
         let waits = self.stored.identity.is_none()
             && self.service.waits_for(Duration::ZERO) == Some(Waiting::ForCallers);
@@ -243,10 +247,11 @@ impl MembershipHandle {
         waits.then_some(told)
     }
 
-    /// Starts the thread. Call it once the cores are open: a start that fails must not finish an upgrade.
+    /// Starts the thread. Call it only after the cores are open, because a failed start must not
+    /// complete an upgrade.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub(crate) fn start(mut self, news: MembershipQueue) -> std::io::Result<MembershipThread> {
         self.decide(|_, _| {});
         let name = format!("coracle-{}-book", self.service.own().id);
@@ -286,7 +291,7 @@ impl MembershipHandle {
                 }
                 Poll::Ready(MembershipEvent::Remove { id, answer }) => {
                     drop(answer.send(self.remove(id)));
-                    // It may have been the last member with an older version.
+                    // The removed member may have been the last one on an older version.
                     self.decide(|_, _| {});
                 }
                 Poll::Ready(MembershipEvent::AskWaiting(answer)) => {
@@ -307,7 +312,7 @@ impl MembershipHandle {
         }
     }
 
-    /// How long there is nothing to do, unless news come.
+    /// Returns how long the thread may sleep unless an event arrives.
     fn pause(&self) -> Option<Duration> {
         let wait = self.next_at.saturating_duration_since(Instant::now());
         if !self.untold.is_empty() {
@@ -325,7 +330,7 @@ impl MembershipHandle {
         self.stored != *self.service.knowledge()
     }
 
-    /// What has to be done again, names that may have other addresses by now, and whether there is a cluster.
+    /// Runs periodic work: retries, name resolution, and the check whether to create a cluster.
     fn look_after(&mut self) {
         self.tell_untold();
         if self.stored.identity.is_none() {
@@ -345,14 +350,16 @@ impl MembershipHandle {
                 MEMBERS_RESOLVE_INTERVAL
             };
         if misknown && let Some(error) = self.service.announce() {
-            // Not at once, each time: two processes with the same id would never come to rest.
+            // Announcements are rate-limited. Otherwise two processes with the same ID would
+            // override each other in a tight loop.
             tracing::warn!("this node's addresses were not sent to the other nodes: {error:?}");
         }
         self.save();
         self.tell();
     }
 
-    /// Has the service decide something, which it may need 128 random bits for, stores what has changed, and tells it.
+    /// Calls `decide` with the service and 128 random bits, then stores any changes and sends them
+    /// to the cores.
     fn decide(&mut self, decide: impl FnOnce(&mut MembershipService, u128)) {
         let random = match random_u128() {
             Ok(random) => random,
@@ -367,7 +374,8 @@ impl MembershipHandle {
         }
         let is_saved = self.save();
         if !is_saved && self.stored.identity != self.service.knowledge().identity {
-            // What this node did as a member of a cluster that it does not remember would be lost with it.
+            // Roll back. If the node acted under an identity that is not stored, its work would be
+            // lost along with the identity.
             return self.service.restore(before);
         }
         self.note_changes(&before);
@@ -377,7 +385,7 @@ impl MembershipHandle {
         }
     }
 
-    /// Says once why there is no cluster yet, if that is not over soon.
+    /// Logs once why the node has no cluster yet, unless the wait is brief.
     fn report(&mut self, now: Duration) {
         let waiting = self.service.waits_for(now);
         let soon = now < FOUND_REPORT_AFTER && waiting != Some(Waiting::ForOrder);
@@ -404,13 +412,13 @@ impl MembershipHandle {
                 "node {id} has no data, and waits for node {founder}, which founds a new cluster, or for any node of an \
                  existing one"
             ),
-            // The core that asks there says what is missing.
+            // The core that contacts the join address logs the problem.
             Some(Waiting::ForJoin | Waiting::ForCallers) | None => {}
         }
         self.reported = waiting;
     }
 
-    /// Tells the operator.
+    /// Logs the changes since `before` for the operator.
     fn note_changes(&self, before: &Knowledge) {
         let now = self.service.knowledge();
         if let Some(identity) =
@@ -487,7 +495,8 @@ impl MembershipHandle {
         Ok(removed)
     }
 
-    /// Stores an order and tells the cores; or goes back to what was `before`.
+    /// Stores an operator's change and sends it to the cores. Rolls back to `before` if it cannot
+    /// be stored.
     fn carry_out(&mut self, before: Knowledge) -> Result<(), String> {
         if let Err(error) =
             file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())
@@ -501,7 +510,7 @@ impl MembershipHandle {
         Ok(())
     }
 
-    /// Stores what has changed. Returns whether all is stored.
+    /// Stores any changes. Returns true if none remain unsaved.
     fn save(&mut self) -> bool {
         if !self.is_unsaved() {
             return true;
@@ -521,7 +530,7 @@ impl MembershipHandle {
         }
     }
 
-    /// Returns what the cores should know. It has the identity and the upgrade stage that are on disk.
+    /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
     fn current(&mut self) -> MemberUpdate {
         let mut book: MemberTable = self.service.knowledge().book.clone();
         book.set_stage(self.stored.book.stage());
@@ -549,7 +558,8 @@ impl MembershipHandle {
         }
     }
 
-    /// Who the members are, at addresses that need no name server. This node is there in any case.
+    /// Returns the members with their peer hosts resolved to IP addresses. Always includes this
+    /// node.
     fn views(&mut self) -> Vec<MemberView> {
         let own = self.service.own();
         let others = self.service.knowledge().book.members().filter(|record| record.id != own.id);
@@ -558,8 +568,8 @@ impl MembershipHandle {
         shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
     }
 
-    /// At the start, the cluster to join must have an address: better said then than later. Members may get theirs later,
-    /// as in Kubernetes, where a pod has none before it runs.
+    /// Checks that the join host resolves, in order to fail early. Members may resolve later, as in
+    /// Kubernetes, where a pod has no address before it runs.
     fn resolve_join(&self) -> Result<(), StartError> {
         if let Some((host, _)) = self.service.knowledge().join.as_deref().and_then(host_port) {
             resolve(&host)?;
@@ -572,7 +582,7 @@ fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
     knowledge.book.get(id).is_some_and(|known| known.removed)
 }
 
-/// The voters of the first start, if the configuration does not contradict them.
+/// Returns the voters of the first start, or an error if the configuration contradicts them.
 fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> {
     let sorted = |ids: &[NodeId]| {
         let mut ids = ids.to_vec();
@@ -589,7 +599,8 @@ fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> 
     }
 }
 
-/// Clients are told the names that the operators have given; only peers are reached from here.
+/// Resolves only the peer host, which this node connects to. Clients receive the client host as
+/// configured.
 fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
     MemberView {
         id: record.id,
@@ -603,7 +614,7 @@ fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> Membe
     }
 }
 
-/// Wakes a thread that is parked.
+/// A waker that unparks a thread.
 struct Unpark(Thread);
 
 impl Wake for Unpark {

@@ -1,5 +1,5 @@
-//! Remembers across restarts that a node has a new address which not all members have accepted. Until they have, the data
-//! directory may be a copy of a node that still runs.
+//! Records across restarts that a node has a new address that not all members have accepted. Until
+//! they have, the data directory may be a copy of a node that is still running.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -20,7 +20,8 @@ pub(super) fn mark(dir: &Path) -> Result<(), DataDirError> {
     marked.map_err(|source| DataDirError::Io { path, what: "create it", source })
 }
 
-/// Removes the mark. If that fails, the members confirm the move again after the next start. Blocking.
+/// Removes the mark. If that fails, the members confirm the move again after the next start.
+/// Blocking.
 pub(super) fn unmark(dir: &Path) {
     if let Err(error) = fs::remove_file(dir.join(FILE)) {
         tracing::debug!(%error, "cannot remove {FILE}");

@@ -1,4 +1,4 @@
-//! Host names of members become addresses here, on a thread that may wait for name servers.
+//! Resolves the host names of members, on a thread that is allowed to block on DNS.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,7 @@ use coracle_engine::members::MemberRecord;
 
 use crate::runtime::{self, ResolveError};
 
-/// Host names and the addresses that they had last.
+/// Host names and their last known addresses.
 #[derive(Default)]
 pub(super) struct Names {
     known: BTreeMap<String, Name>,
@@ -16,12 +16,12 @@ pub(super) struct Names {
 #[derive(Default)]
 struct Name {
     address: Option<String>,
-    /// It had none at the last attempt, and that is in the log.
+    /// Whether the last lookup failed and the failure was logged.
     failing: bool,
 }
 
 impl Names {
-    /// The address of a host; the last one, if it has none now.
+    /// Resolves a host, falling back to its last known address.
     pub(super) fn resolve(&mut self, host: &str) -> String {
         match resolve(host) {
             Ok(address) if address == host => address,
@@ -40,7 +40,7 @@ impl Names {
         }
     }
 
-    /// Forgets those that no member has any more.
+    /// Drops the names that none of `members` uses.
     pub(super) fn keep(&mut self, members: &[&MemberRecord]) {
         let used = |host: &String| {
             members.iter().any(|member| [&member.client_host, &member.peer_host].contains(&host))
@@ -48,16 +48,16 @@ impl Names {
         self.known.retain(|host, _| used(host));
     }
 
-    /// Whether there are hosts that are names.
+    /// Returns true if any host is a name rather than an IP address.
     pub(super) fn any(&self) -> bool {
         !self.known.is_empty()
     }
 }
 
-/// The IP address of a host, in the form that goes before `:port`.
+/// Resolves a host to an IP address, formatted so that `:port` can be appended.
 pub(crate) fn resolve(host: &str) -> Result<String, ResolveError> {
     let addresses = runtime::resolve(&format!("{host}:1"))?;
-    // Clients of a dual-stack name more often come over IPv4.
+    // Prefer IPv4, which clients of a dual-stack name use more often.
     let address = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
     Ok(match address.map(SocketAddr::ip) {
         Some(IpAddr::V6(ip)) => format!("[{ip}]"),

@@ -1,4 +1,4 @@
-//! What a data directory says about its cluster, read and written without a node.
+//! Reads and writes a data directory's cluster state without a running node.
 
 use std::path::Path;
 
@@ -8,18 +8,19 @@ use super::file;
 use crate::data_dir::DataDirError;
 use crate::sealed::Identity;
 
-/// Reads both files in `dir`, which is that of `owner`; `None` if the node has never run. One that was written by a version
-/// without identities has none here.
+/// Reads both files in `dir`, which must belong to `owner`. Returns `None` if the node has never
+/// run. The result has no identity if the files were written by a version without cluster
+/// identities.
 pub(crate) fn read(dir: &Path, owner: &Identity) -> Result<Option<Knowledge>, DataDirError> {
     let found = file::read(dir, owner)?;
-    // The identity that a start would draw says nothing about what is stored.
+    // Discard a newly generated identity, since it is not part of the stored state.
     Ok(found.map(|found| match found.is_drawn {
         false => found.knowledge,
         true => Knowledge { identity: None, ..found.knowledge },
     }))
 }
 
-/// Writes both files to `dir`, which has none and becomes that of `owner`.
+/// Writes both files for `owner` to `dir`, which must not contain them yet.
 pub(crate) fn write(
     dir: &Path,
     owner: &Identity,

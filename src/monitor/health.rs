@@ -1,19 +1,19 @@
-//! The problems that a sample shows, each with advice.
+//! Detects problems in a sample and attaches advice to each.
 
 use serde::Serialize;
 
 use super::sample::{Sample, behind, led_by};
 use crate::{CoreMetrics, MemberRecord};
 
-/// Share of its limit from which the disk of a core is worth a warning.
+/// Disk usage of a core, as a percentage of its limit, above which a warning is raised.
 const DISK_WARNING_PERCENT: u64 = 85;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Severity {
-    /// The node serves, and needs attention.
+    /// The node is serving but needs attention.
     Warning,
-    /// The node does not do its part yet; restarting it would not help.
+    /// The node is not fully participating yet. A restart would not help.
     NotReady,
     /// The node needs a restart.
     Failed,
@@ -26,7 +26,7 @@ pub(super) struct Problem {
     advice: &'static str,
 }
 
-/// The facts that decide whether a node's replicas do their part in their shards.
+/// Indicators of whether a node's replicas are participating in their shards.
 #[derive(Clone, Copy, Debug, Default)]
 struct Participation {
     is_removed: bool,
@@ -48,7 +48,8 @@ impl Participation {
         }
     }
 
-    /// Returns the reasons why the node is not ready, that is, why it is not safe to stop another node.
+    /// Returns the reasons why the node is not ready, that is, why it is not safe to stop another
+    /// node.
     fn problems(self) -> Vec<Problem> {
         let problem = |text, advice| Problem { severity: Severity::NotReady, text, advice };
         if self.is_removed {
@@ -74,7 +75,7 @@ impl Participation {
     }
 }
 
-/// The most severe problems come first.
+/// Returns the problems in `sample`, most severe first.
 pub(super) fn problems(sample: &Sample) -> Vec<Problem> {
     let cores = sample.answers.iter().enumerate();
     let mut found: Vec<_> =

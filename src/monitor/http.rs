@@ -1,4 +1,4 @@
-//! One `GET` or `HEAD` per connection, bounded in size and time.
+//! A minimal HTTP server: one `GET` or `HEAD` per connection, with size and time limits.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};
@@ -37,7 +37,7 @@ impl Response {
     }
 }
 
-/// Answers a request with what `get` returns for its path.
+/// Serves one request, calling `get` with its path to build the response.
 pub(super) fn serve(mut stream: TcpStream, get: impl Fn(&str) -> Response) -> io::Result<()> {
     let (mut received, deadline) = (Vec::new(), Instant::now() + MONITOR_REQUEST_TIMEOUT);
     while receive(&mut Timed { stream: &stream, deadline }, &mut received)? {

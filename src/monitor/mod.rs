@@ -1,8 +1,9 @@
-//! The monitoring port of a node: metrics for Prometheus, health checks, and a live page, over HTTP.
+//! The monitoring port of a node, which serves Prometheus metrics, health checks and a live page
+//! over HTTP.
 //!
-//! Like the admin port it runs on plain threads and asks the cores through their mailboxes, so it answers while a core
-//! hangs. Every request takes a new `sample`; `health` judges it, and `prometheus` and `overview` render it. Nothing here
-//! changes the node.
+//! Like the admin port, it runs on its own threads and queries the cores through their mailboxes,
+//! so it responds even if a core hangs. Every request takes a new `sample`, which `health`
+//! evaluates and `prometheus` and `overview` render. The port is read-only.
 
 mod health;
 mod http;
@@ -25,7 +26,7 @@ use crate::NodeHandle;
 use crate::acceptor::Acceptor;
 use crate::limits::MONITOR_INTERVAL;
 
-/// A running monitoring port. Dropping it ends its threads.
+/// A running monitoring port. Dropping it stops its threads.
 pub(crate) struct Monitor {
     _acceptor: Acceptor,
     _sampling: mpsc::Sender<()>,
@@ -99,7 +100,8 @@ impl Pages {
     }
 }
 
-/// Fails with the problems that are at least this severe.
+/// Runs a health check that fails if any problem has at least severity `least`, and lists those
+/// problems.
 fn check(sample: &Sample, least: Severity) -> Response {
     let problems = health::problems(sample).into_iter().filter(|problem| problem.severity >= least);
     let lines: String = problems.map(|problem| problem.text + "\n").collect();

@@ -1,4 +1,4 @@
-//! The data of the live page: the present state, and rates and latencies of the last minutes.
+//! Data for the live page: the current state, and rates and latencies over the last few minutes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn push(&mut self, sample: Sample) {
-        // Sums over fewer cores could not be compared with the others.
+        // Skip incomplete samples, whose sums are not comparable with the others.
         if sample.answers.iter().any(Option::is_none) {
             return;
         }
@@ -46,7 +46,7 @@ fn between(before: &Sample, after: &Sample) -> Value {
     point
 }
 
-/// Watches the node for a while, and returns an overview with that one point of history.
+/// Measures the node for `time`, and returns an overview with that single point of history.
 pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
     let mut history = History::default();
     history.push(Sample::take(node, false));
@@ -57,7 +57,7 @@ pub(crate) fn measure(node: &NodeHandle, time: Duration) -> Value {
 }
 
 pub(super) fn render(node: &NodeHandle, sample: &Sample, history: &History) -> Value {
-    // Ids go as text: JavaScript would round large ones.
+    // Send IDs as strings, because JavaScript would round large numbers.
     let members = sample.members.iter().map(|member| {
         let record = &member.record;
         json!({

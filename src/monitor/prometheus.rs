@@ -1,4 +1,4 @@
-//! A sample in the text format of Prometheus.
+//! Renders a sample in the Prometheus text format.
 
 use std::fmt::{Arguments, Display, Write as _};
 
@@ -9,7 +9,7 @@ use crate::{Histogram, NodeHandle, ShardMetrics};
 
 pub(super) const TYPE: &str = "text/plain; version=0.0.4";
 
-/// Names that end in `_total` are counters, all others gauges.
+/// Per-core metrics. Names that end in `_total` are counters, and the rest are gauges.
 #[rustfmt::skip]
 const BY_CORE: &[Reading<u64>] = &[
     ("proposals_total", "Proposals appended as leader.", |core| core.counters.proposals),
@@ -43,10 +43,11 @@ const BY_CORE: &[Reading<u64>] = &[
     ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
 ];
 
-/// The series of the node and its cores. Their number does not depend on the number of shards.
+/// Renders the series of the node and its cores. Their number does not depend on the number of
+/// shards.
 pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64>) -> String {
     let mut out = Exposition::default();
-    // A valid name has no character that needs escaping.
+    // A valid cluster name contains no characters that need escaping.
     let (cluster, id, version) = (node.cluster_id(), sample.node, env!("CARGO_PKG_VERSION"));
     out.head("coracle_node_info", "The identity of this node.");
     out.line(format_args!(
@@ -81,7 +82,7 @@ pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64
     out.0
 }
 
-/// The series of each replica.
+/// Renders the series of each replica.
 pub(super) fn shards(sample: &Sample) -> String {
     let mut out = Exposition::default();
     let mut family = |name, help, read: fn(&ShardMetrics) -> Option<u64>| {

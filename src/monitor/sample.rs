@@ -1,4 +1,4 @@
-//! The state of a node at one moment, as far as its cores answer in time.
+//! A point-in-time view of a node, from the cores that respond in time.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::{CoreMetrics, Histogram, MemberStatus, NodeHandle, NodeId, ShardMetri
 pub(super) struct Sample {
     pub(super) taken: Instant,
     pub(super) node: NodeId,
-    /// By the number of the core; `None` for one that has not answered.
+    /// Metrics by core index, or `None` for a core that did not respond.
     pub(super) answers: Vec<Option<CoreMetrics>>,
     pub(super) members: Vec<MemberStatus>,
     pub(super) is_removed: bool,
@@ -48,24 +48,25 @@ impl Sample {
     }
 }
 
-/// Starts a question and returns the wait for its answer, so that one silent core does not use up the time of the others.
+/// Starts a query and returns a closure that waits for its result, so that one unresponsive core
+/// does not use up the time of the others.
 fn ask<T>(question: impl Future<Output = T>, deadline: Instant) -> impl FnOnce() -> Option<T> {
     let mut question = Box::pin(question);
     let ready = question.as_mut().now_or_never();
     move || ready.or_else(|| wait_until(deadline, question))
 }
 
-/// The number of replicas of a core that have this leader.
+/// Returns the number of replicas on `core` whose leader is `leader`.
 pub(super) fn led_by(core: &CoreMetrics, leader: Option<NodeId>) -> u64 {
     core.shards.iter().filter(|shard| shard.leader == leader).count() as u64
 }
 
-/// The number of replicas of a core that have a leader and have not caught up with it.
+/// Returns the number of replicas on `core` that have a leader but have not caught up with it.
 pub(super) fn behind(core: &CoreMetrics) -> u64 {
     core.shards.iter().filter(|shard| shard.leader.is_some() && !shard.is_caught_up).count() as u64
 }
 
-/// Name, description, and the way to read a value.
+/// A metric's name, help text and accessor.
 pub(super) type Reading<T> = (&'static str, &'static str, fn(&CoreMetrics) -> T);
 
 pub(super) const LATENCIES: [Reading<Histogram>; 4] = [

@@ -1,4 +1,4 @@
-//! The flags with which the tools of this workspace connect.
+//! TLS connection flags shared by the tools in this workspace.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use crate::CredentialsError;
 /// The flags for TLS.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ConnectorArgs {
-    /// Connect with TLS, and trust these authorities.
+    /// Connect with TLS, trusting these CA certificates.
     #[arg(
         long,
         global = true,
@@ -17,7 +17,7 @@ pub struct ConnectorArgs {
         help_heading = "Security"
     )]
     tls_ca: Option<PathBuf>,
-    /// Show this certificate.
+    /// Client certificate to present.
     #[arg(
         long,
         global = true,
@@ -26,7 +26,7 @@ pub struct ConnectorArgs {
         help_heading = "Security"
     )]
     tls_cert: Option<PathBuf>,
-    /// Its private key [default: in the file of the certificate].
+    /// Private key of the certificate [default: in the file of the certificate].
     #[arg(
         long,
         global = true,
@@ -38,10 +38,10 @@ pub struct ConnectorArgs {
 }
 
 impl ConnectorArgs {
-    /// `None` stands for plain text.
+    /// Builds a TLS connector from the flags, or returns `None` for plain text.
     ///
     /// # Errors
-    /// A file cannot be used, or one is missing.
+    /// Fails if a file is unusable or a required flag is missing.
     pub fn connector(&self) -> Result<Option<Connector>, CredentialsError> {
         match (&self.tls_ca, self.tls_cert.as_deref(), self.tls_key.as_deref()) {
             (_, None, Some(key)) => Err(CredentialsError::new(key, "--tls-key needs --tls-cert")),

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The use of TLS on one kind of port. A running cluster goes through the modes in order, with a rolling restart for each.
+/// The TLS mode of one kind of port. To enable TLS on a running cluster, step through the modes in
+/// order, with a rolling restart for each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
@@ -25,13 +26,15 @@ pub enum TlsMode {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TlsConfig {
-    /// The certificate of the node, followed by any intermediate ones. It names the node's hosts.
+    /// The node's certificate, followed by any intermediate certificates. It must name the node's
+    /// hosts.
     pub cert: PathBuf,
-    /// Its private key, not encrypted.
+    /// The certificate's private key, unencrypted.
     pub key: PathBuf,
-    /// The authorities of nodes and administrators. Any certificate from them gives full access to the cluster.
+    /// The CA certificates for nodes and administrators. Any certificate they issue grants full
+    /// access to the cluster.
     pub ca: Option<PathBuf>,
-    /// If set, the client ports demand a certificate from these authorities, or from `ca`.
+    /// If set, the client ports require a certificate issued by one of these CAs or by `ca`.
     pub client_ca: Option<PathBuf>,
     /// The mode of the client ports.
     pub clients: TlsMode,
@@ -42,12 +45,12 @@ pub struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Requires TLS on all ports.
+    /// Creates a configuration that requires TLS on all ports.
     pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
         Self { cert: cert.into(), key: key.into(), ca: Some(ca.into()), ..Self::default() }
     }
 
-    /// The reason why these settings cannot work, if there is one.
+    /// Returns the reason that these settings are invalid, if any.
     pub(crate) fn flaw(&self, has_admin_token: bool) -> Option<&'static str> {
         if self.cert.as_os_str().is_empty() || self.key.as_os_str().is_empty() {
             Some("TLS needs a certificate and its key: give --tls-cert and --tls-key")

@@ -1,4 +1,4 @@
-//! The failures of TLS in words that say which side has to change what.
+//! Translates TLS errors into messages that say which side needs to change what.
 
 use std::io;
 
@@ -30,7 +30,7 @@ pub(crate) fn explain(error: &Error) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, format!("TLS: {text}"))
 }
 
-/// The end of a sentence about a certificate.
+/// Describes a certificate error, as the predicate of a sentence about the certificate.
 pub(super) fn flaw_of(flaw: &Certificate) -> String {
     match flaw {
         Certificate::UnknownIssuer | Certificate::BadSignature => {
@@ -46,7 +46,8 @@ pub(super) fn flaw_of(flaw: &Certificate) -> String {
                 expected.to_str()
             )
         }
-        // rustls hands these two on without a type of its own, and both are what `openssl` makes by default.
+        // rustls has no dedicated variants for these two errors, and `openssl` produces both by
+        // default.
         other if other.to_string().contains("CaUsedAsEndEntity") => {
             "is that of an authority; use one that the authority has issued".to_owned()
         }

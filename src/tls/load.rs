@@ -1,4 +1,4 @@
-//! Makes the configurations of rustls from PEM files.
+//! Builds rustls configurations from PEM files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,16 +20,16 @@ use super::explain::{explain, flaw_of};
 use super::{TlsConfig, TlsMode};
 use crate::credentials::{self, CredentialsError, Reloaded, read_text};
 
-/// The side of TLS that connects: the authorities that it trusts, and its own certificate if it has one.
+/// Client-side TLS settings: the trusted CAs and an optional client certificate.
 #[derive(Clone, Debug)]
 pub struct Connector(Reloaded<ClientConfig>);
 
 impl Connector {
-    /// Trusts the authorities in the PEM file `ca`. `identity` is a certificate and its key; peer ports demand one.
-    /// The files are read again when they change.
+    /// Creates a connector that trusts the CAs in the PEM file `ca`. `identity` is a certificate
+    /// and its key, which peer ports require. The files are reloaded when they change.
     ///
     /// # Errors
-    /// A file cannot be used.
+    /// Fails if a file is unreadable or invalid.
     pub fn new(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Self, CredentialsError> {
         let (ca, identity) =
             (ca.to_owned(), identity.map(|(cert, key)| [cert, key].map(Path::to_owned)));
@@ -57,7 +57,7 @@ impl Connector {
     }
 }
 
-/// The side of TLS that accepts, for one kind of port.
+/// Server-side TLS settings for one kind of port.
 #[derive(Clone, Debug)]
 pub(crate) struct Port {
     pub(crate) takes_plain_text: bool,
@@ -72,7 +72,7 @@ impl Port {
     }
 }
 
-/// All TLS of a node; `None` stands for plain text.
+/// All TLS settings of a node. `None` means plain text.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeTls {
     pub(crate) clients: Option<Port>,
@@ -82,7 +82,8 @@ pub(crate) struct NodeTls {
 }
 
 impl NodeTls {
-    /// Loads a configuration without flaws. With a token, the admin port does without a certificate.
+    /// Loads a validated configuration. With an admin token, client certificates are optional on
+    /// the admin port.
     pub(crate) fn load(tls: &TlsConfig, has_admin_token: bool) -> Result<Self, CredentialsError> {
         let port = |mode, trusted: Vec<PathBuf>, is_optional| {
             if mode == TlsMode::Off {
@@ -114,7 +115,7 @@ impl NodeTls {
 }
 
 impl TlsConfig {
-    /// The reason why peers with the same authorities would refuse a node at `host`, if there is one.
+    /// Returns the reason, if any, that peers trusting the same CAs would reject a node at `host`.
     pub(crate) fn objection_of_peers(&self, host: &str) -> Option<String> {
         let ca = self.ca.clone().filter(|_| self.peers != TlsMode::Off)?;
         let chain = certificates(&self.cert).ok()?;
@@ -126,7 +127,7 @@ impl TlsConfig {
     }
 }
 
-/// Whether a certificate names `host`.
+/// Returns true if the certificate is valid for `host`.
 pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let both = ParsedCertificate::try_from(certificate).ok().zip(server_name(host).ok());
     both.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
@@ -134,7 +135,8 @@ pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool
 
 const HAS_VERSIONS: &str = "the provider has cipher suites for TLS 1.2 and 1.3";
 
-/// Never the default of the process, which belongs to the program that embeds us.
+/// Returns our own crypto provider. The process-wide default belongs to the embedding program and
+/// is never used.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
@@ -151,13 +153,14 @@ fn server_config(own: CertifiedKey, verifier: Arc<dyn ClientCertVerifier>) -> Se
         .expect(HAS_VERSIONS)
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    // A cache of sessions would be a lock between cores, and would let a certificate outlive its expiry.
+    // A session cache would need a lock shared between cores, and would let a certificate be used
+    // past its expiry.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config
 }
 
-/// Without authorities, nobody is asked for a certificate.
+/// Builds a client certificate verifier. If `trusted` is empty, no certificate is requested.
 fn verifier(
     trusted: &[PathBuf],
     is_optional: bool,

@@ -1,10 +1,11 @@
-//! TLS for clients, peers and the admin port, with rustls.
+//! TLS for clients, peers and the admin port, using rustls.
 //!
-//! A node has one certificate and a [`TlsMode`] for each kind of port. TLS and plain text share a port and are told apart
-//! by their first byte, so the addresses in redirections hold for both. Files are read again when they change; open
-//! connections keep the certificates that they began with.
+//! A node has one certificate, and a [`TlsMode`] for each kind of port. TLS and plain text share a
+//! port and are distinguished by the first byte, so the addresses in redirects work for both. Files
+//! are reloaded when they change, and open connections keep the certificates that they started
+//! with.
 //!
-//! [`TlsConfig`] configures a node, and a [`Connector`] a program that connects to one.
+//! [`TlsConfig`] configures a node, and [`Connector`] configures a program that connects to one.
 
 #[cfg(feature = "server")]
 mod args;

@@ -1,4 +1,4 @@
-//! TLS over the sockets of plain threads. That of cores is in `runtime::tls`.
+//! TLS for sockets on ordinary threads. Cores use `runtime::tls`.
 
 use std::io::{self, Read, Write};
 
@@ -6,7 +6,7 @@ use rustls::Connection;
 
 use super::{Connector, Port, closed_in_handshake, explain};
 
-/// A socket, with TLS or without. Written bytes may stay in a buffer until [`Write::flush`].
+/// A socket with or without TLS. Written bytes may stay buffered until [`Write::flush`].
 #[derive(Debug)]
 pub struct Stream<S> {
     socket: S,
@@ -14,16 +14,17 @@ pub struct Stream<S> {
 }
 
 impl<S: Read + Write> Stream<S> {
-    /// Plain text.
+    /// Wraps a socket without TLS.
     pub fn plain(socket: S) -> Self {
         Self { socket, tls: None }
     }
 
-    /// With a connector, does the handshake and checks that the other side is `host`.
+    /// Wraps a client socket. With a connector, performs the handshake and verifies that the server
+    /// is `host`.
     ///
     /// # Errors
-    /// Those of the socket, or [`io::ErrorKind::PermissionDenied`] if TLS fails. A refusal of our own certificate may
-    /// come with the first read instead.
+    /// Returns socket errors, or [`io::ErrorKind::PermissionDenied`] if TLS fails. A rejected
+    /// client certificate may instead be reported by the first read.
     pub fn connect(socket: S, connector: Option<&Connector>, host: &str) -> io::Result<Self> {
         match connector {
             Some(connector) => Self::shake_hands(socket, connector.begin(host)?),
@@ -31,13 +32,15 @@ impl<S: Read + Write> Stream<S> {
         }
     }
 
-    /// As [`Stream::connect`], for a socket that does not block: the first write begins the handshake, and reads finish it.
+    /// Like [`Stream::connect`], for a non-blocking socket. The first write starts the handshake,
+    /// and reads complete it.
     ///
     /// # Errors
-    /// `host` is not a host name.
+    /// Fails if `host` is not a valid host name.
     pub fn begin(socket: S, connector: Option<&Connector>, host: &str) -> io::Result<Self> {
         let mut tls = connector.map(|connector| connector.begin(host).map(Box::new)).transpose()?;
-        // What is written during the handshake has to wait here: the socket would not tell when to write it again.
+        // Buffer all data written during the handshake, because the socket would not signal when to
+        // retry the write.
         tls.iter_mut().for_each(|tls| tls.set_buffer_limit(None));
         Ok(Self { socket, tls })
     }
@@ -65,12 +68,12 @@ impl<S: Read + Write> Stream<S> {
         Ok(Self { socket, tls: Some(Box::new(tls)) })
     }
 
-    /// The socket, for its options.
+    /// Returns the underlying socket, for setting options.
     pub fn socket(&mut self) -> &mut S {
         &mut self.socket
     }
 
-    /// Whether the other side has shown a trusted certificate.
+    /// Returns true if the peer presented a trusted certificate.
     pub(crate) fn is_certified(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.peer_certificates().is_some())
     }
@@ -85,11 +88,11 @@ fn send(tls: &mut Connection, socket: &mut impl Write) -> io::Result<()> {
     Ok(())
 }
 
-/// False at the end of the stream.
+/// Reads and processes TLS records. Returns false at the end of the stream.
 fn receive(tls: &mut Connection, socket: &mut (impl Read + Write)) -> io::Result<bool> {
     let count = tls.read_tls(socket)?;
     if let Err(error) = tls.process_new_packets() {
-        let _ = send(tls, socket); // the alert, if the other side is still there
+        let _ = send(tls, socket); // send the alert if possible
         return Err(explain(&error));
     }
     Ok(count > 0)
@@ -100,7 +103,7 @@ impl<S: Read + Write> Read for Stream<S> {
         let Some(tls) = &mut self.tls else { return self.socket.read(buf) };
         while tls.wants_read() {
             let is_handshaking = tls.is_handshaking();
-            // Our protocols notice a message that is cut off, so an end without close_notify is no error.
+            // Our protocols detect truncated messages, so EOF without close_notify is not an error.
             if !receive(tls, &mut self.socket)? {
                 return Ok(0);
             }
