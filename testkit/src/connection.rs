@@ -1,4 +1,4 @@
-//! One blocking connection to a RESP server.
+//! A blocking connection to a RESP server.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -7,44 +7,47 @@ use std::time::{Duration, Instant};
 
 use super::resp::{Reply, encode, encode_auth, parse};
 
-/// Bytes read at once.
+/// Maximum number of bytes per read.
 const CHUNK_BYTES: usize = 64 << 10;
 
 trait Layer: Read + Write + Send + Sync + Debug {}
 
 impl<T: Read + Write + Send + Sync + Debug> Layer for T {}
 
-/// A connection. After an error it is of no more use: a late reply could be taken for the next one.
+/// A RESP connection. Do not reuse it after an error, because a late reply could be mistaken for
+/// the next one.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
     layer: Option<Box<dyn Layer>>,
-    /// What has arrived, and how many bytes of it were given out.
+    /// The receive buffer. `taken` is the number of its bytes already consumed.
     received: Vec<u8>,
     taken: usize,
     timeout: Duration,
 }
 
 impl Connection {
-    /// Connects; this, each later send, and each wait for a reply takes at most `timeout`.
+    /// Connects to `address`. The connect, each send, and each wait for a reply take at most
+    /// `timeout`.
     ///
     /// # Errors
-    /// What the operating system says, or that the time is over.
+    /// Returns the I/O error, which may be a timeout.
     pub fn open(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         Self::over(TcpStream::connect_timeout(&address, timeout)?, timeout)
     }
 
-    /// Over a stream that is connected, by whichever side.
+    /// Wraps a connected stream, whichever side opened it.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Fails if the socket options cannot be set.
     pub fn over(stream: TcpStream, timeout: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(timeout))?;
         Ok(Self { stream, layer: None, received: Vec::new(), taken: 0, timeout })
     }
 
-    /// Sends and receives through a layer over a clone of its socket, such as TLS.
+    /// Routes all I/O through `layer`, such as TLS, which must wrap a clone of this connection's
+    /// socket.
     #[must_use]
     pub fn through(self, layer: impl Read + Write + Send + Sync + Debug + 'static) -> Self {
         Self { layer: Some(Box::new(layer)), ..self }
@@ -57,7 +60,7 @@ impl Connection {
     /// Sends `AUTH`.
     ///
     /// # Errors
-    /// As [`Connection::reply`] and [`Reply::into_result`].
+    /// Same as [`Connection::reply`] and [`Reply::into_result`].
     pub fn log_in(&mut self, user: Option<&str>, password: &str) -> io::Result<()> {
         self.send_raw(&encode_auth(user, password))?;
         self.reply()?.into_result().map(drop)
@@ -66,16 +69,16 @@ impl Connection {
     /// Sends a command and waits for its reply.
     ///
     /// # Errors
-    /// As [`Connection::reply`].
+    /// Same as [`Connection::reply`].
     pub fn call(&mut self, words: &[&[u8]]) -> io::Result<Reply<'static>> {
         self.send(words)?;
         self.reply()
     }
 
-    /// Sends a command given as text with spaces between its words, and waits for its reply.
+    /// Sends a command given as space-separated words, and waits for its reply.
     ///
     /// # Errors
-    /// As [`Connection::reply`].
+    /// Same as [`Connection::reply`].
     pub fn command(&mut self, line: &str) -> io::Result<Reply<'static>> {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         self.call(&words)
@@ -84,32 +87,32 @@ impl Connection {
     /// Sends a command.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns the I/O error if the write fails.
     pub fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {
         self.send_raw(&encode(words))
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns the I/O error if the write fails.
     pub fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.top().write_all(bytes)?;
         self.top().flush()
     }
 
-    /// The same connection once more, for a thread that sends while another waits for replies.
+    /// Clones the socket, so that one thread can send while another waits for replies.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns the I/O error if the socket cannot be cloned.
     pub fn sender(&self) -> io::Result<TcpStream> {
         self.stream.try_clone()
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the sending direction.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns the I/O error if the shutdown fails.
     pub fn finish(&mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)
     }
@@ -117,7 +120,8 @@ impl Connection {
     /// Waits for a reply.
     ///
     /// # Errors
-    /// The connection has failed or ended, there was no reply in time, or what came is none.
+    /// Fails if the connection breaks or closes, the reply times out, or the data is not valid
+    /// RESP.
     pub fn reply(&mut self) -> io::Result<Reply<'static>> {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -133,10 +137,10 @@ impl Connection {
         }
     }
 
-    /// Reads until the other side closes, or resets, the connection; gives what it sent.
+    /// Reads until the peer closes or resets the connection, and returns the unconsumed bytes.
     ///
     /// # Panics
-    /// When the connection stays open for longer than its timeout without a byte.
+    /// Panics if the connection stays open and idle for longer than its timeout.
     #[track_caller]
     pub fn drain_lossy(&mut self) -> Vec<u8> {
         loop {
@@ -179,7 +183,7 @@ impl Connection {
     }
 }
 
-/// The bytes behind the last reply. The end of the stream is an error.
+/// Reads the raw bytes after the last reply. The end of the stream is an error.
 impl Read for Connection {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.taken == self.received.len() {
@@ -196,7 +200,8 @@ mod tests {
 
     use super::*;
 
-    /// A connection to a server that says `text` and then closes, or waits for us to close.
+    /// Connects to a server that sends `text`, and then either closes the connection or waits for
+    /// the client to close it.
     fn connected(text: &'static [u8], closes: bool) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,5 +1,5 @@
-//! What the simulator, the load tester and the tests of whole processes have in common. Nothing here knows Coracle:
-//! it sees what any client sees.
+//! Utilities shared by the simulator, the load tester and the process-level tests. This crate does
+//! not depend on Coracle, and sees only what any client sees.
 
 pub mod connection;
 pub mod history;

@@ -1,4 +1,4 @@
-//! Programs that never outlive the one that starts them, and write what they say into a file.
+//! Child processes that never outlive their parent and write their output to a file.
 
 #![allow(unsafe_code, reason = "signals, and children that die with their parent")]
 
@@ -10,10 +10,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// Lines that are shown of what a program has said last.
+/// Number of trailing output lines to show.
 const LINES_SHOWN: usize = 60;
 
-/// A running program. Dropping it kills it.
+/// A running child process, which is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -23,10 +23,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command`; what it prints is appended to `log`. It gets no signal that a terminal sends to us.
+    /// Starts `command` and appends its output to `log`. The child does not receive signals from
+    /// the parent's terminal.
     ///
     /// # Errors
-    /// The log can't be written, or the program not be started.
+    /// Fails if the log cannot be opened or the program cannot be started.
     pub fn start(name: &str, mut command: Command, log: &Path) -> io::Result<Self> {
         let log_start = fs::metadata(log).map_or(0, |metadata| metadata.len() as usize);
         let output = File::options().create(true).append(true).open(log)?;
@@ -36,32 +37,33 @@ impl Process {
             .stdout(output.try_clone()?)
             .stderr(output)
             .process_group(0);
-        // SAFETY: `die_with_parent` makes system calls only; it takes no lock and allocates nothing.
+        // SAFETY: `die_with_parent` makes system calls only; it takes no lock and allocates
+        // nothing.
         unsafe { command.pre_exec(die_with_parent) };
         let child = spawn(command)?;
         Ok(Self { name: name.to_owned(), child, log: log.to_owned(), log_start })
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its name in messages.
+    /// Returns the name used in messages.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// What it has printed.
+    /// Returns the output of the process so far.
     #[must_use]
     pub fn output(&self) -> String {
         let bytes = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(bytes.get(self.log_start..).unwrap_or_default()).into_owned()
     }
 
-    /// The last lines of what it has printed.
+    /// Returns the last lines of the output.
     #[must_use]
     pub fn last_lines(&self) -> String {
         let output = self.output();
@@ -69,46 +71,47 @@ impl Process {
         lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n")
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Panics
-    /// The operating system refuses.
+    /// Panics if the signal cannot be sent.
     pub fn signal(&self, signal: libc::c_int) {
         let id = libc::pid_t::try_from(self.child.id()).expect("a process id");
-        // SAFETY: a plain system call; the child is not reaped before `self` is gone, so the id is its.
+        // SAFETY: a plain system call. The child is not reaped before `self` is dropped, so the ID
+        // still refers to it.
         let result = unsafe { libc::kill(id, signal) };
         assert_eq!(result, 0, "kill {}: {}", self.name, io::Error::last_os_error());
     }
 
-    /// Stops it where it stands.
+    /// Suspends the process with SIGSTOP.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
     }
 
-    /// Lets it go on.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
         self.signal(libc::SIGCONT);
     }
 
-    /// Ends it at once, as `kill -9` does.
+    /// Kills the process immediately, like `kill -9`.
     pub fn kill(mut self) {
         self.end_now();
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
     fn end_now(&mut self) {
-        // Errors mean that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 impl Drop for Process {
-    /// Shows its last words if a test has failed.
+    /// Kills the process, and prints its last output if a test has failed.
     fn drop(&mut self) {
         self.end_now();
         if std::thread::panicking() {
@@ -117,7 +120,8 @@ impl Drop for Process {
     }
 }
 
-/// Between `fork` and `exec`: system calls only. Signals that our threads block are not blocked there.
+/// Unblocks all signals in the child and sets its parent-death signal. Runs between `fork` and
+/// `exec`, so it may only make system calls.
 fn die_with_parent() -> io::Result<()> {
     // SAFETY: `none` is initialised by sigemptyset before it is read.
     let unblocked = unsafe {
@@ -135,8 +139,8 @@ fn die_with_parent() -> io::Result<()> {
     }
 }
 
-/// Starts a child from a thread that lives as long as this program: the parent-death signal of Linux
-/// comes when the *thread* that started the child ends, and test threads end early.
+/// Spawns a child from a thread that lives as long as this program. Linux sends the parent-death
+/// signal when the *thread* that spawned the child exits, and test threads exit early.
 fn spawn(command: Command) -> io::Result<Child> {
     type Order = (Command, Sender<io::Result<Child>>);
     static SPAWNER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! A minimal RESP2 client codec: commands out, replies in.
+//! A minimal RESP2 client codec that encodes commands and parses replies.
 //!
 //! A command is an array of bulk strings. A reply is one of
 //!
@@ -8,8 +8,8 @@
 //! *len\r\n…            array, *-1 is nil
 //! ```
 //!
-//! [`parse`] borrows from the receive buffer and allocates only for arrays, which a load test meets
-//! in `CLUSTER SLOTS` and nowhere else. What a length field promises is never allocated in advance.
+//! [`parse`] borrows from the receive buffer and allocates only for arrays, which a load test sees
+//! only in `CLUSTER SLOTS`. It never preallocates based on a length field.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -17,16 +17,16 @@ use std::io;
 
 use thiserror::Error;
 
-/// Longest line (status, error, number) that is accepted, in bytes.
+/// Maximum length in bytes of a status, error or number line.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// Longest bulk string that is accepted: Redis' own default of `proto-max-bulk-len`.
+/// Maximum length of a bulk string, equal to the Redis default of `proto-max-bulk-len`.
 const BULK_BYTES_MAX: u64 = 512 << 20;
-/// Deepest nesting of arrays that is accepted; `CLUSTER SLOTS` needs four.
+/// Maximum nesting depth of arrays. `CLUSTER SLOTS` needs four.
 const DEPTH_MAX: usize = 8;
-/// Most elements of one array; `CLUSTER SLOTS` has at most one per slot.
+/// Maximum number of elements in an array. `CLUSTER SLOTS` has at most one per slot.
 const ARRAY_LEN_MAX: u64 = 1 << 20;
 
-/// One reply. What [`parse`] gives is borrowed from the bytes that it was given.
+/// A RESP reply. Replies returned by [`parse`] borrow from its input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply<'a> {
     /// `+OK`
@@ -44,10 +44,11 @@ pub enum Reply<'a> {
 }
 
 impl Reply<'_> {
-    /// Turns an error reply into an error.
+    /// Converts an error reply into an I/O error.
     ///
     /// # Errors
-    /// [`io::ErrorKind::PermissionDenied`], unless the command may succeed later or on another node.
+    /// [`io::ErrorKind::PermissionDenied`], unless the command may succeed later or on another
+    /// node.
     pub fn into_result(self) -> io::Result<Self> {
         let Self::Error(text) = self else { return Ok(self) };
         let passes = ["MOVED", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN", "IOERR"]
@@ -59,7 +60,7 @@ impl Reply<'_> {
         ))
     }
 
-    /// The same, which borrows nothing.
+    /// Converts the reply into one that owns its data.
     #[must_use]
     pub fn into_owned(self) -> Reply<'static> {
         match self {
@@ -72,7 +73,7 @@ impl Reply<'_> {
         }
     }
 
-    /// The text of an error, if this is one.
+    /// Returns the message if this is an error reply.
     #[must_use]
     pub fn error(&self) -> Option<&str> {
         match self {
@@ -81,7 +82,7 @@ impl Reply<'_> {
         }
     }
 
-    /// The text of a bulk or simple string; `None` for anything else.
+    /// Returns the text of a bulk or simple string, or `None` for other replies.
     #[must_use]
     pub fn text(&self) -> Option<String> {
         match self {
@@ -104,10 +105,10 @@ impl fmt::Display for Reply<'_> {
     }
 }
 
-/// The peer does not speak RESP2. The stream has no known boundaries any more: close it.
+/// A RESP2 protocol error. Message boundaries are lost, so the stream must be closed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum RespError {
-    /// A reply starts with a byte that is no type.
+    /// A reply starts with an unknown type byte.
     #[error("not a RESP server? a reply starts with byte 0x{0:02x}")]
     UnknownType(u8),
     /// A length or an integer is not a number.
@@ -116,17 +117,17 @@ pub enum RespError {
     /// A bulk string does not end in CR LF.
     #[error("a bulk string does not end in CR LF")]
     BadTerminator,
-    /// A limit of this codec is passed.
+    /// A reply exceeds a limit of this codec.
     #[error("reply too large: {what} is over {max}")]
     TooLarge {
-        /// What is too large.
+        /// The item that is too large.
         what: &'static str,
-        /// What is allowed.
+        /// The limit.
         max: u64,
     },
 }
 
-/// The command `parts`.
+/// Encodes the command `parts`.
 #[must_use]
 pub fn encode(parts: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
@@ -134,7 +135,7 @@ pub fn encode(parts: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// The command `AUTH`.
+/// Encodes an `AUTH` command.
 #[must_use]
 pub fn encode_auth(user: Option<&str>, password: &str) -> Vec<u8> {
     encode(&Vec::from_iter(["AUTH"].into_iter().chain(user).chain([password]).map(str::as_bytes)))
@@ -168,10 +169,11 @@ pub fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// The first reply in `input` and how many bytes it takes; `None` while it is not complete.
+/// Parses the first reply in `input`, and returns it with its length in bytes. Returns `None` if
+/// the reply is incomplete.
 ///
 /// # Errors
-/// [`RespError`] when `input` cannot become a RESP2 reply, whatever follows.
+/// [`RespError`] if `input` is not a prefix of any valid RESP2 reply.
 pub fn parse(input: &[u8]) -> Result<Option<(Reply<'_>, usize)>, RespError> {
     parse_at(input, 0, 0)
 }
@@ -193,7 +195,7 @@ fn parse_at(input: &[u8], start: usize, depth: usize) -> Parsed<'_> {
     }
 }
 
-/// The bytes up to the next CR LF, and the position after it.
+/// Returns the bytes up to the next CR LF, and the position after it.
 fn line(input: &[u8], start: usize) -> Result<Option<(&[u8], usize)>, RespError> {
     let window = &input[start..];
     let mut from = 0;
@@ -218,7 +220,7 @@ fn number(line: &[u8]) -> Result<i64, RespError> {
         .ok_or_else(|| RespError::BadNumber(String::from_utf8_lossy(line).into_owned()))
 }
 
-/// A length field: `None` is nil.
+/// Parses a length field. Returns `None` for nil.
 fn length(line: &[u8], what: &'static str, max: u64) -> Result<Option<usize>, RespError> {
     let value = number(line)?;
     if value == -1 {

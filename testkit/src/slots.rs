@@ -1,5 +1,5 @@
-//! Who leads which slots of a Redis Cluster, as the servers say it. `CLUSTER SLOTS` lists ranges with their owner
-//! first:
+//! Parses the slot ownership that Redis Cluster servers report. `CLUSTER SLOTS` lists slot ranges,
+//! each with its owner first:
 //!
 //! ```text
 //! [[first, last, [host, port, id, …], replica…], …]
@@ -12,19 +12,19 @@ use thiserror::Error;
 
 use super::resp::Reply;
 
-/// Slots in a Redis Cluster.
+/// Number of slots in a Redis Cluster.
 pub const SLOTS: usize = 16_384;
 
-/// `CLUSTER SLOTS` cannot be understood.
+/// An error from parsing a `CLUSTER SLOTS` reply.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum SlotsError {
     /// The server answered with an error.
     #[error("the server refuses CLUSTER SLOTS: {0}")]
     Refused(String),
-    /// The reply has another shape than the documented one.
+    /// The reply does not have the documented structure.
     #[error("CLUSTER SLOTS: {0}")]
     Malformed(&'static str),
-    /// A host name has no address.
+    /// A host name cannot be resolved.
     #[error("CLUSTER SLOTS names {0}, which cannot be resolved")]
     Unresolvable(String),
     /// No slot has an owner.
@@ -37,17 +37,17 @@ pub enum SlotsError {
 pub struct SlotRange {
     /// First slot.
     pub first: u16,
-    /// Last slot, included.
+    /// Last slot, inclusive.
     pub last: u16,
-    /// Where its commands go.
+    /// The address of the node that serves the range.
     pub owner: SocketAddr,
 }
 
-/// Reads a `CLUSTER SLOTS` reply. `asked` is where it came from: it stands in for hosts that the
-/// server leaves empty ("the address you used").
+/// Parses a `CLUSTER SLOTS` reply from the server at `asked`. That address is used for hosts that
+/// the server leaves empty, which means "the address you used".
 ///
 /// # Errors
-/// [`SlotsError`]; never panics, whatever the server said.
+/// [`SlotsError`]. No reply can cause a panic.
 pub fn parse_cluster_slots(
     reply: &Reply<'_>,
     asked: SocketAddr,
@@ -59,7 +59,7 @@ pub fn parse_cluster_slots(
     named_ranges(reply)?.into_iter().map(resolved).collect()
 }
 
-/// A range of slots with its nodes as the server names them.
+/// A range of slots and its nodes, with unresolved host names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedRange {
     /// The slots.
@@ -68,7 +68,7 @@ pub struct NamedRange {
     pub nodes: Vec<(String, u16)>,
 }
 
-/// Reads a `CLUSTER SLOTS` reply without resolving hosts.
+/// Parses a `CLUSTER SLOTS` reply without resolving hosts.
 ///
 /// # Errors
 /// [`SlotsError`].
@@ -130,8 +130,8 @@ fn resolve(host: &str, port: u16, asked: SocketAddr) -> Result<SocketAddr, Slots
         .ok_or_else(|| SlotsError::Unresolvable(format!("{host}:{port}")))
 }
 
-/// Reads the text of a `MOVED` error (`MOVED <slot> <host>:<port>`). Host names are left to the next
-/// `CLUSTER SLOTS`: resolving one would hold up every other client of the thread.
+/// Parses the text of a `MOVED` error (`MOVED <slot> <host>:<port>`). Host names are left to the
+/// next `CLUSTER SLOTS`, because resolving one would block every other client on the thread.
 #[must_use]
 pub fn parse_moved(text: &str, asked: SocketAddr) -> Option<(u16, SocketAddr)> {
     let mut words = text.strip_prefix("MOVED ")?.split(' ');

@@ -1,5 +1,6 @@
-//! Histories of each command, good and bad, and generated ones against a brute force that has a model of its own.
-//! Whatever the quick way can judge, it must judge as the search does.
+//! Valid and invalid histories for each command, and generated histories checked against a
+//! brute-force search with an independent model. The fast path must agree with the search on every
+//! history that it can decide.
 
 use End::{Refused, Unknown};
 use proptest::prelude::*;
@@ -35,7 +36,7 @@ fn read(start: u64, end: u64, value: Option<&str>) -> Operation {
     op(start, at(end, found(value)), Call::Get)
 }
 
-/// What all ways to decide say, which must be the same.
+/// Runs all checkers, asserts that they agree, and returns their verdict.
 #[track_caller]
 fn is_linearizable(history: &[Operation]) -> bool {
     let found = check(history);
@@ -165,7 +166,7 @@ fn many_operations_of_unknown_outcome_are_no_burden() {
     assert!(matches!(check(&history), Err(HistoryError::NotLinearizable { .. })));
 }
 
-/// What a command makes of a value, and what it replies.
+/// Applies a command to a value, and returns the new value and the reply.
 fn run(call: &Call, value: Option<&str>) -> (Option<String>, Reply) {
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).expect("it was text");
     let same = value.map(str::to_owned);
@@ -189,7 +190,7 @@ fn run(call: &Call, value: Option<&str>) -> (Option<String>, Reply) {
     }
 }
 
-/// Tries every order: true if a key that starts empty can have behaved so.
+/// Tries every order. Returns true if an initially empty key could have produced the history.
 fn brute_force(history: &[Operation], done: u32, value: Option<&str>) -> bool {
     let is_done = |nth: usize| done & (1 << nth) != 0;
     let end = |nth: usize| match history[nth].end {
@@ -211,7 +212,7 @@ fn brute_force(history: &[Operation], done: u32, value: Option<&str>) -> bool {
     })
 }
 
-/// The commands that go together on one key.
+/// Picks a command from a family of commands that can be mixed on one key.
 fn call(family: u8, kind: u8, nth: usize) -> Call {
     let value = format!("v{nth}");
     match (family, kind % 5) {
@@ -226,7 +227,7 @@ fn call(family: u8, kind: u8, nth: usize) -> Call {
     }
 }
 
-/// What an operation could have replied in another run of the same history.
+/// Returns a different reply that the operation could have received in another run.
 fn confused(call: &Call, reply: &Reply, with: &Call) -> Reply {
     match (call, reply, with) {
         (Call::SetNx(_), Reply::Ok, _) => Reply::Nil,
@@ -239,8 +240,8 @@ fn confused(call: &Call, reply: &Reply, with: &Call) -> Reply {
     }
 }
 
-/// Up to seven operations at moments that are all different. They are run in some order that the
-/// moments allow; then some are told to have replied something else.
+/// Generates up to seven operations with distinct timestamps. They run in an order that the
+/// timestamps allow, and some replies are then altered.
 fn histories() -> impl Strategy<Value = Vec<Operation>> {
     let moments = Just((1..=21).collect::<Vec<u64>>()).prop_shuffle();
     let kinds = prop::collection::vec((0..5_u8, 0..8_u8, 0..12_u8, 0..7_usize), 1..=7);

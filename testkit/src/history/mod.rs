@@ -1,20 +1,23 @@
-//! What clients did and saw, and whether one copy of the data could have shown it to them.
+//! Records client histories and checks them for linearizability.
 //!
-//! A [`Recorder`] notes the start and the end of each operation. [`Recorder::check`] then decides, key by
-//! key, whether the operations can be put into one order that agrees with real time (what ended before
-//! another began comes first) and in which every reply is right: linearizability (Herlihy and Wing,
-//! 1990). Keys are independent, so a history is linearizable if that of each key is.
+//! A [`Recorder`] records the start and end of each operation. [`Recorder::check`] then decides for
+//! each key whether the operations have a total order in which every reply is correct, and which
+//! respects real time: an operation that ended before another began comes first. This is
+//! linearizability (Herlihy and Wing, 1990). Keys are independent, so a history is linearizable if
+//! the history of each key is.
 //!
-//! An operation that failed without saying whether it took effect may do so at any time after its start,
-//! or never. One that was *refused* has no effect. The read of all keys at the end of a run is an
-//! operation like others: it finds acknowledged writes that were lost.
+//! An operation with an unknown outcome may take effect at any time after its start, or never. A
+//! *refused* operation has no effect. The final read of all keys at the end of a run is an ordinary
+//! operation, and detects acknowledged writes that were lost.
 //!
-//! A read with a bound on staleness began, for the judge, when the bound began ([`Recorder::backdate`]): it must see what
-//! had ended by then, and may see whatever was there since, but nothing of the time after its end.
+//! A bounded-staleness read is treated as if it had started at the beginning of its staleness
+//! window ([`Recorder::backdate`]). It must see every operation that had ended by then and may see
+//! later ones, but none that started after the read ended.
 //!
-//! Expiry goes by the time of the log, the largest clock in any entry so far. Clients do not know it, but
-//! they know which clocks they have sent ([`LogTime`]), hence bounds of it ([`Times`]). A key must not be
-//! gone before its deadline can have come, must be gone when it surely has, and does not come back.
+//! Expiry is based on *log time*, the largest clock value in any entry so far. Clients do not know
+//! the log time, but they know which clock values they have sent ([`LogTime`]) and can derive
+//! bounds on it ([`Times`]). A key must not disappear before its deadline could have passed, must
+//! be gone once the deadline has certainly passed, and must not reappear.
 
 #[cfg(test)]
 mod command_tests;
@@ -37,52 +40,55 @@ use super::resp;
 
 pub use self::times::{Entry, LogTime, Times};
 
-/// When a key expires.
+/// The expiry time of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deadline {
-    /// At this time.
+    /// An absolute time.
     At(u64),
-    /// So long after the time of the log when the operation takes effect.
+    /// A duration after the log time at which the operation takes effect.
     After(u64),
 }
 
-/// What an operation asks for.
+/// The command of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     /// `SET key value`, with `PX` or `PXAT` if it expires: replies [`Reply::Ok`].
     Set(Bytes, Option<Deadline>),
-    /// `SET key value NX`: replies [`Reply::Ok`] if there was none, else [`Reply::Nil`].
+    /// `SET key value NX`: replies [`Reply::Ok`] if the key did not exist, otherwise
+    /// [`Reply::Nil`].
     SetNx(Bytes),
-    /// `SET key value GET`: replies what was there, as [`Call::Get`] does.
+    /// `SET key value GET`: replies with the old value, like [`Call::Get`].
     SetGet(Bytes),
     /// `GET key`: replies [`Reply::Value`] or [`Reply::Nil`].
     Get,
-    /// `DEL key`: replies how many there were.
+    /// `DEL key`: replies with the number of deleted keys.
     Del,
-    /// `INCRBY key n`: replies the new value, or [`Reply::Error`] if the old one is not a number.
+    /// `INCRBY key n`: replies with the new value, or [`Reply::Error`] if the old one is not a
+    /// number.
     Incr(i64),
-    /// `APPEND key value`: replies the new length.
+    /// `APPEND key value`: replies with the new length.
     Append(Bytes),
-    /// `PEXPIRE` or `PEXPIREAT`: replies 1, or 0 if there is none.
+    /// `PEXPIRE` or `PEXPIREAT`: replies 1, or 0 if the key does not exist.
     Expire(Deadline),
-    /// `PERSIST key`: replies 1, or 0 if there is none or it does not expire.
+    /// `PERSIST key`: replies 1, or 0 if the key does not exist or has no expiry.
     Persist,
-    /// `PEXPIRETIME key`: replies when it expires, -1 for never, -2 if there is none.
+    /// `PEXPIRETIME key`: replies with the expiry time, -1 if there is no expiry, or -2 if the key
+    /// does not exist.
     ExpireTime,
 }
 
-/// What was replied.
+/// The reply to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Done.
+    /// The command succeeded.
     Ok,
-    /// Nothing there, or nothing done.
+    /// The key does not exist, or the command had no effect.
     Nil,
     /// A value.
     Value(Bytes),
     /// A number.
     Int(i64),
-    /// The value is of the wrong kind for it; nothing done.
+    /// The value has the wrong type for the command, which had no effect.
     Error,
 }
 
@@ -94,35 +100,35 @@ impl From<&resp::Reply<'_>> for Reply {
             resp::Reply::Integer(number) => Self::Int(*number),
             resp::Reply::Nil => Self::Nil,
             resp::Reply::Error(_) => Self::Error,
-            // No command here replies so: it is a value that nobody wrote.
+            // No modeled command replies like this, so map it to a value that was never written.
             other => Self::Value(other.to_string().into()),
         }
     }
 }
 
-/// How an operation ended.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// With this reply, at this moment.
+    /// The operation completed at this timestamp with this reply.
     Replied(u64, Reply),
-    /// Nobody knows whether it took effect.
+    /// The operation may or may not have taken effect.
     Unknown,
-    /// It had no effect.
+    /// The operation had no effect.
     Refused,
 }
 
-/// One operation on one key. Moments are places in the order of all starts and ends.
+/// One operation on one key. Timestamps are positions in the sequence of all starts and ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who did it, for messages.
+    /// The client that issued the operation, for error messages.
     pub client: u32,
-    /// When it began.
+    /// The start timestamp.
     pub start: u64,
-    /// What it asked for.
+    /// The command.
     pub call: Call,
-    /// How it ended.
+    /// The outcome.
     pub end: End,
-    /// What is known of the time of the log.
+    /// The known bounds on the log time.
     pub times: Times,
 }
 
@@ -144,10 +150,10 @@ impl fmt::Display for Operation {
     }
 }
 
-/// Why a history is wrong.
+/// The reason that a history failed the check.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum HistoryError {
-    /// A value was read that nobody wrote.
+    /// A read returned a value that was never written.
     #[error("{read}\nread a value that nobody wrote")]
     Phantom {
         /// The read.
@@ -158,18 +164,18 @@ pub enum HistoryError {
         "{operation}\ncan't be explained; the value could have been {possible}; before it:\n{story}"
     )]
     NotLinearizable {
-        /// The first operation that has no explanation.
+        /// The first operation that cannot be explained.
         operation: Box<Operation>,
-        /// What could have been there when it ended.
+        /// The values that the key could have had when the operation ended.
         possible: String,
-        /// What came before, and what was under way.
+        /// The preceding and concurrent operations.
         story: String,
     },
-    /// The search was given up. Says nothing about the history; there are too many operations under way at
-    /// once.
+    /// The search was abandoned because too many operations are concurrent. The history may or may
+    /// not be linearizable.
     #[error("undecided after {steps} steps")]
     Undecided {
-        /// Steps of the search.
+        /// Number of search steps taken.
         steps: u64,
     },
 }
@@ -180,11 +186,11 @@ pub enum HistoryError {
 pub struct KeyError {
     /// The key.
     pub key: Bytes,
-    /// What is wrong with it.
+    /// The error in the key's history.
     pub error: HistoryError,
 }
 
-/// Names an operation of a [`Recorder`].
+/// Identifies an operation in a [`Recorder`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperationId {
     key: Bytes,
@@ -200,12 +206,12 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// An operation begins. Until it is said how it ended, its outcome is unknown.
+    /// Records the start of an operation. Its outcome is unknown until its end is recorded.
     pub fn begin(&mut self, client: u32, key: &Bytes, call: Call) -> OperationId {
         self.begin_at(client, key, call, Times::UNKNOWN)
     }
 
-    /// The same with what is known of the time of the log when it begins.
+    /// Like `begin`, with the bounds on the log time that are known at the start.
     pub fn begin_at(&mut self, client: u32, key: &Bytes, call: Call, times: Times) -> OperationId {
         let start = self.tick();
         let operations = self.keys.entry(key.clone()).or_default();
@@ -213,25 +219,25 @@ impl Recorder {
         OperationId { key: key.clone(), place: operations.len() - 1 }
     }
 
-    /// It may find what there was at an earlier moment, as if it had begun then.
+    /// Moves the operation's start back to `start`, so that it may observe the state at that time.
     pub fn backdate(&mut self, id: &OperationId, start: u64) {
         if let Some(operation) = self.operation(id) {
             operation.start = start.min(operation.start);
         }
     }
 
-    /// The last moment so far.
+    /// Returns the latest timestamp.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.clock
     }
 
-    /// It ended with a reply.
+    /// Records that the operation ended with `reply`.
     pub fn replied(&mut self, id: &OperationId, reply: Reply) {
         self.replied_by(id, reply, u64::MAX);
     }
 
-    /// It ended with a reply, when the time of the log was at most `high`.
+    /// Records that the operation ended with `reply`, at a log time of at most `high`.
     pub fn replied_by(&mut self, id: &OperationId, reply: Reply, high: u64) {
         let now = self.tick();
         self.replied += 1;
@@ -241,34 +247,34 @@ impl Recorder {
         }
     }
 
-    /// It ended, and surely had no effect.
+    /// Records that the operation ended and definitely had no effect.
     pub fn refused(&mut self, id: &OperationId) {
         if let Some(operation) = self.operation(id) {
             operation.end = End::Refused;
         }
     }
 
-    /// How many operations have ended with a reply.
+    /// Returns the number of operations that ended with a reply.
     #[must_use]
     pub fn replies(&self) -> u64 {
         self.replied
     }
 
-    /// All keys that were used.
+    /// Returns all keys that were used.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.keys.keys()
     }
 
-    /// The operations on a key so far, in the order in which they were begun.
+    /// Returns the operations on a key so far, in the order in which they were begun.
     #[must_use]
     pub fn history(&self, key: &Bytes) -> &[Operation] {
         self.keys.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Checks all keys. Returns how many could not be decided.
+    /// Checks all keys, and returns the number of keys that could not be decided.
     ///
     /// # Errors
-    /// The first key whose history is wrong.
+    /// Returns the first key whose history is invalid.
     pub fn check(&self) -> Result<u32, KeyError> {
         let mut undecided = 0;
         for error in self.errors() {
@@ -280,7 +286,7 @@ impl Recorder {
         Ok(undecided)
     }
 
-    /// The keys whose histories are wrong, or can't be decided.
+    /// Returns an error for each key whose history is invalid or undecided.
     pub fn errors(&self) -> impl Iterator<Item = KeyError> {
         self.keys.iter().filter_map(|(key, history)| {
             let error = check(history).err()?;
@@ -298,7 +304,7 @@ impl Recorder {
     }
 }
 
-/// Decides whether one key that begins without a value could have given this history.
+/// Checks whether a single, initially empty key could have produced this history.
 ///
 /// # Errors
 /// [`HistoryError`].
@@ -312,7 +318,8 @@ pub fn check(history: &[Operation]) -> Result<(), HistoryError> {
     search::Search::new(history).run().map(drop)
 }
 
-/// Whether an operation read a value that begins with nothing that anybody wrote before it ended.
+/// Returns true if `read` returned a value whose prefix no operation could have written before the
+/// read ended.
 fn is_phantom(read: &Operation, history: &[Operation]) -> bool {
     let End::Replied(end, Reply::Value(value)) = &read.end else { return false };
     let written = |operation: &Operation| {

@@ -1,4 +1,4 @@
-//! One key, as the key-value server keeps it.
+//! A sequential model of one key in the key-value server.
 
 use std::rc::Rc;
 
@@ -10,11 +10,11 @@ use super::{Call, Deadline, Reply, Times};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct State {
     pub(super) value: Option<Rc<[u8]>>,
-    /// When it expires: not before the first and not after the second time.
+    /// The earliest and latest possible expiry time.
     pub(super) deadline: Option<(u64, u64)>,
 }
 
-/// What an operation makes of a state.
+/// The effect of an operation on a state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Same,
@@ -28,10 +28,11 @@ impl State {
         Self { value: Some(value.into()), deadline }
     }
 
-    /// Does one operation, whose reply was this, unless nobody knows. `None` if that cannot be.
+    /// Applies one operation, given its reply if that is known. Returns `None` if the reply is
+    /// impossible in this state.
     ///
-    /// That a key expires is not part of this; it is a step of its own ([`State::may_expire`]), which
-    /// must come before an operation that finds nothing.
+    /// Expiry is a separate step ([`State::may_expire`]), which must precede an operation that
+    /// finds the key missing.
     pub(super) fn after(&self, call: &Call, times: &Times, reply: Option<&Reply>) -> Option<Next> {
         if let Call::Set(value, deadline) = call {
             let right = reply.is_none_or(|reply| *reply == Reply::Ok);
@@ -52,14 +53,14 @@ impl State {
         reply.is_none_or(|reply| *reply == own).then_some(next)
     }
 
-    /// Whether an operation with these times surely does not find this value any more.
+    /// Returns true if the value has certainly expired for an operation with these times.
     fn has_expired(&self, call: &Call, times: &Times) -> bool {
         let is_query = matches!(call, Call::Get | Call::ExpireTime);
         let at = if is_query { times.low.max(times.clock) } else { times.low };
         self.deadline.is_some_and(|(_, high)| high <= at)
     }
 
-    /// Whether it can be gone when the time of the log is at most `high`.
+    /// Returns true if the value may have expired when the log time is at most `high`.
     pub(super) fn may_expire(&self, high: u64) -> bool {
         self.deadline.is_some_and(|(low, _)| low <= high)
     }
@@ -99,13 +100,13 @@ impl State {
                 (Reply::Int(1), Next::Changed(Self { deadline: None, ..self.clone() }))
             }
             Call::Persist => (Reply::Int(0), Next::Same),
-            // With a deadline there is more than one right answer, see `after`.
+            // With a deadline, several replies are valid; see `after`.
             Call::ExpireTime if old.is_some() => (Reply::Int(-1), Next::Same),
             Call::ExpireTime => (Reply::Int(-2), Next::Same),
         }
     }
 
-    /// Whether a read gives this reply; quicker than [`State::after`].
+    /// Returns true if a read would give this reply. Faster than [`State::after`].
     pub(super) fn reads(&self, times: &Times, reply: &Reply) -> bool {
         match (&self.value, reply) {
             (Some(own), Reply::Value(value)) => {
@@ -117,7 +118,7 @@ impl State {
     }
 }
 
-/// Between which times the deadline lies that an operation sets.
+/// Returns the bounds on the deadline that an operation sets.
 fn window(deadline: Option<Deadline>, times: &Times) -> Option<(u64, u64)> {
     deadline.map(|deadline| match deadline {
         Deadline::At(at) => (at, at),
@@ -125,13 +126,13 @@ fn window(deadline: Option<Deadline>, times: &Times) -> Option<(u64, u64)> {
     })
 }
 
-/// A value as a number, if it is one as the server writes it.
+/// Parses a value as an integer, accepting only the server's canonical form.
 pub(super) fn number(value: &[u8]) -> Option<i64> {
     let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == value).then_some(number)
 }
 
-/// The reply to a `GET` of this.
+/// Returns the reply to a `GET` of `value`.
 fn found(value: Option<&[u8]>) -> Reply {
     value.map_or(Reply::Nil, |value| Reply::Value(Bytes::copy_from_slice(value)))
 }

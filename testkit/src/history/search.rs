@@ -1,33 +1,34 @@
-//! The search for an order that explains a history.
+//! Searches for a linearization of a history.
 //!
-//! Starts and ends are walked through in order. A *configuration* is a state in which the key can be now
-//! and what was done to get there: which of the operations under way have taken effect. When an operation
-//! ends, it must have taken effect: each configuration in which it has not is followed further ("just in
-//! time", Lowe 2017). What keeps their number small, without losing an order that explains the history:
+//! The search processes starts and ends in order. A *configuration* is a possible current state of
+//! the key, together with the set of pending operations that have already taken effect. An
+//! operation must have taken effect by the time it ends, so each configuration in which it has not
+//! is expanded at that point ("just in time", Lowe 2017). These rules limit the number of
+//! configurations without losing any valid order:
 //!
-//! * An operation that changes nothing and whose reply is right now takes effect at once: it will never
-//!   be easier.
-//! * A `SET` may be *hidden*: put right before another write that overwrites whatever there was, where
-//!   nobody sees it. So no subset of writes is ever tried out for hiding: when a `SET` ends, it is looked
-//!   up whether such a write took effect since it began. For the same reason, such a write never follows one
-//!   that nobody has seen.
-//! * An operation of unknown outcome need not take effect at all; so it does only if something sees it
-//!   before it is overwritten, and of several that are alike, the oldest goes first.
-//! * A configuration is dropped if another one has the same state, and of the operations of unknown
-//!   outcome only such as the first has used, too.
+//! * An operation that changes nothing takes effect as soon as its reply matches the state, since
+//!   waiting cannot help.
+//! * A `SET` may be *hidden*: placed directly before a blind write (one that overwrites any state),
+//!   where no operation observes it. The search never enumerates subsets of writes to hide.
+//!   Instead, when a `SET` ends, it checks whether a blind write has taken effect since the `SET`
+//!   began. For the same reason, a blind write never follows an unobserved write.
+//! * An operation with an unknown outcome need not take effect, so it does only if it is observed
+//!   before being overwritten. Among equivalent operations, the oldest goes first.
+//! * A configuration is dropped if another one has the same state and has used only a subset of its
+//!   unknown-outcome operations.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::model::{Next, State, number};
 use super::{Call, End, HistoryError, Operation, Reply};
 
-/// Steps after which the search is given up: well below a second.
+/// Number of steps after which the search gives up, which takes well under a second.
 const STEPS_MAX: u64 = 400_000;
 
-/// What values that nobody sees are made of; not a digit.
+/// The filler byte for values that are never read. Must not be a digit.
 const UNSEEN: u8 = b'?';
 
-/// Operations of a story.
+/// Maximum number of operations listed in an error.
 const STORY_MAX: usize = 40;
 
 /// A set of operations, one bit each.
@@ -66,25 +67,25 @@ impl Bits {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Config {
     state: State,
-    /// Operations under way that have taken effect and will end with a reply.
+    /// Pending operations that have taken effect and will end with a reply.
     done: Bits,
     /// Operations of unknown outcome that have taken effect.
     used: Bits,
-    /// When a write took effect last that overwrites whatever there was; 0 for never.
+    /// Timestamp at which the last blind write took effect, or 0 if none has.
     blind_at: u64,
 }
 
-/// An operation as the search needs it.
+/// An operation, annotated for the search.
 struct Op<'h> {
     operation: &'h Operation,
-    /// `None` if unknown.
+    /// `None` if the outcome is unknown.
     reply: Option<&'h Reply>,
-    /// Unknown ones with the same number can stand for each other.
+    /// The equivalence class. Unknown-outcome operations in the same class are interchangeable.
     alike: Option<usize>,
 }
 
 impl<'h> Op<'h> {
-    /// The value that it read.
+    /// Returns the value that the operation read.
     fn value_read(&self) -> Option<&'h [u8]> {
         match self.reply {
             Some(Reply::Value(value)) => Some(value),
@@ -92,7 +93,7 @@ impl<'h> Op<'h> {
         }
     }
 
-    /// Whether it changes nothing, as its reply says.
+    /// Returns true if the operation changed nothing, judging by its reply.
     fn is_read(&self) -> bool {
         matches!(
             (&self.operation.call, self.reply),
@@ -103,7 +104,7 @@ impl<'h> Op<'h> {
         )
     }
 
-    /// Whether it takes effect in the same way whatever there was.
+    /// Returns true if the operation's effect does not depend on the previous state.
     fn is_blind(&self) -> bool {
         match self.operation.call {
             Call::Set(..) => true,
@@ -112,7 +113,7 @@ impl<'h> Op<'h> {
         }
     }
 
-    /// Whether a `SET` may be put right before it.
+    /// Returns true if a `SET` can be hidden directly before this operation.
     fn hides(&self) -> bool {
         match self.operation.call {
             Call::Set(..) => true,
@@ -124,9 +125,9 @@ impl<'h> Op<'h> {
 
 pub(super) struct Search<'h> {
     ops: Vec<Op<'h>>,
-    /// All values that were read, in order.
+    /// All values that were read, sorted.
     read: Vec<&'h [u8]>,
-    /// Moment, whether an end, and operation.
+    /// Each event is a timestamp, a flag that is true for an end, and an operation index.
     events: Vec<(u64, bool, usize)>,
     open: Vec<usize>,
     configs: Vec<Config>,
@@ -139,7 +140,7 @@ impl<'h> Search<'h> {
         for operation in history {
             let reply = match &operation.end {
                 End::Replied(_, reply) => Some(reply),
-                // A read that nobody saw the answer of says nothing.
+                // A read without a reply provides no information.
                 End::Unknown if matches!(operation.call, Call::Get | Call::ExpireTime) => continue,
                 End::Unknown => None,
                 End::Refused => continue,
@@ -157,7 +158,7 @@ impl<'h> Search<'h> {
             End::Unknown | End::Refused => None,
         });
         let mut events: Vec<_> = starts.chain(ends).collect();
-        // At one moment, starts come first: what touches overlaps.
+        // At equal timestamps, starts sort first, so operations that touch count as overlapping.
         events.sort_unstable();
         let start = Config {
             state: State::NONE,
@@ -168,7 +169,7 @@ impl<'h> Search<'h> {
         Self { ops, read, events, open: Vec::new(), configs: vec![start], steps: 0 }
     }
 
-    /// Decides. Returns how many steps it took.
+    /// Runs the search, and returns the number of steps taken.
     pub(super) fn run(mut self) -> Result<u64, HistoryError> {
         for (now, is_end, at) in std::mem::take(&mut self.events) {
             if !is_end {
@@ -198,7 +199,8 @@ impl<'h> Search<'h> {
         Ok(self.steps)
     }
 
-    /// Operation `at` ends: adds the configurations in which it has taken effect.
+    /// Handles the end of operation `at` by adding the configurations in which it has taken effect
+    /// to `after`.
     fn end(&mut self, config: &Config, at: usize, now: u64, after: &mut Vec<Config>) {
         let finish = |mut config: Config, after: &mut Vec<Config>| {
             config.done.clear(at);
@@ -211,9 +213,10 @@ impl<'h> Search<'h> {
         if matches!(operation.call, Call::Set(..)) && operation.start < config.blind_at {
             finish(config.clone(), after); // hidden
         }
-        // Configurations on the way, each with whether its last step was of use only if it is seen.
+        // Intermediate configurations, each with a flag that is set if its last step is useful only
+        // once observed.
         let mut ways = vec![(config.clone(), false)];
-        let mut known: HashSet<(Config, bool)> = HashSet::new(); // only asked, never walked
+        let mut known: HashSet<(Config, bool)> = HashSet::new(); // never iterated
         while let Some((config, unseen)) = ways.pop() {
             self.steps += 1;
             if self.steps > STEPS_MAX {
@@ -235,7 +238,7 @@ impl<'h> Search<'h> {
         }
     }
 
-    /// The configurations one step away that may help operation `wanted` to take effect.
+    /// Returns the successor configurations that may help operation `wanted` take effect.
     fn steps_from(
         &self,
         config: &Config,
@@ -251,7 +254,7 @@ impl<'h> Search<'h> {
                 continue;
             }
             if op.alike.is_some_and(|class| !alike.insert(class)) {
-                continue; // an older one of its kind goes first
+                continue; // an older equivalent one goes first
             }
             if (op.is_blind() && unseen) || !self.may_lead_to(op, wanted) {
                 continue;
@@ -259,7 +262,7 @@ impl<'h> Search<'h> {
             let Operation { call, times, .. } = op.operation;
             let state = match config.state.after(call, times, op.reply) {
                 Some(Next::Changed(state)) => self.without_what_nobody_sees(state),
-                // A `DEL` that finds nothing has removed what a hidden `SET` had put there.
+                // A `DEL` of an absent key may have removed the value of a hidden `SET`.
                 Some(Next::Same) if op.hides() && self.could_be_hidden(config) => {
                     config.state.clone()
                 }
@@ -286,7 +289,7 @@ impl<'h> Search<'h> {
         next
     }
 
-    /// Whether a `SET` is under way that could be hidden now, and could not before.
+    /// Returns true if a pending `SET` could be hidden now and could not before.
     fn could_be_hidden(&self, config: &Config) -> bool {
         let could = |at: &usize| {
             let Operation { call, start, .. } = self.ops[*at].operation;
@@ -296,11 +299,12 @@ impl<'h> Search<'h> {
         self.open.iter().any(could)
     }
 
-    /// Of a value that nobody ever reads, nor one that begins with it, only the length matters.
+    /// Replaces a value with filler of the same length if no read returns a value that starts with
+    /// it, since then only its length matters.
     fn without_what_nobody_sees(&self, mut state: State) -> State {
         if let Some(value) = &mut state.value {
             let may_be_number = value.first().is_none_or(|b| *b == b'-' || b.is_ascii_digit());
-            // The first value that is not below this one is one that begins with it, if any does.
+            // If any read value starts with this one, the first that is not less than it does.
             let at = self.read.partition_point(|read| *read < &value[..]);
             let is_read = self.read.get(at).is_some_and(|read| read.starts_with(value));
             if !may_be_number && !is_read {
@@ -310,8 +314,9 @@ impl<'h> Search<'h> {
         state
     }
 
-    /// Whether a write can be of use for what ends now. A `SET` of unknown outcome is not if a read waits
-    /// for another value and nothing else is under way that could need this one, or could need that it expires.
+    /// Returns true if a write can help the operation that is ending. A `SET` with an unknown
+    /// outcome cannot if that operation read a different value, and no other pending operation
+    /// could depend on the `SET`'s value or its expiry.
     fn may_lead_to(&self, op: &Op<'_>, wanted: usize) -> bool {
         let Op { reply: Some(Reply::Value(value)), .. } = &self.ops[wanted] else { return true };
         let Call::Set(part, deadline) = &op.operation.call else { return true };
@@ -326,8 +331,8 @@ impl<'h> Search<'h> {
             || self.open.iter().any(needs)
     }
 
-    /// Lets all operations take effect that change nothing and whose replies are right now. Returns
-    /// whether there were any.
+    /// Applies all pending read-only operations whose replies match the current state. Returns true
+    /// if there were any.
     fn read_eagerly(&self, config: &mut Config) -> bool {
         let mut any = false;
         for &at in &self.open {
@@ -372,7 +377,7 @@ impl<'h> Search<'h> {
     }
 }
 
-/// Finds operations of unknown outcome that nobody can tell apart.
+/// Groups indistinguishable unknown-outcome operations into equivalence classes.
 fn find_alike(ops: &mut [Op<'_>], read: &[&[u8]]) {
     let was_seen = |part: &[u8]| {
         let digits = part.iter().all(u8::is_ascii_digit) || part.first() == Some(&b'-');
@@ -401,7 +406,7 @@ fn find_alike(ops: &mut [Op<'_>], read: &[&[u8]]) {
     }
 }
 
-/// Drops configurations that can do nothing which another one could not.
+/// Drops dominated configurations, which allow nothing that another configuration does not.
 fn undominated(configs: Vec<Config>) -> Vec<Config> {
     let mut groups: BTreeMap<(State, Bits), Vec<(Bits, u64)>> = BTreeMap::new();
     for Config { state, done, used, blind_at } in configs {

@@ -1,4 +1,4 @@
-//! Good and bad histories, a comparison with trying out every order, and long ones.
+//! Tests with valid, invalid and long histories, and a comparison with brute-force search.
 #![allow(clippy::unwrap_used)]
 
 use fastrand::Rng;
@@ -27,7 +27,7 @@ fn lost(start: u64, call: Call) -> Operation {
     Operation { client: 0, start, call, end: End::Unknown, times: Times::UNKNOWN }
 }
 
-/// Some time after now.
+/// Sets an expiry at an unspecified later time.
 const EXPIRE: Call = Call::Expire(Deadline::After(1));
 
 #[track_caller]
@@ -90,7 +90,7 @@ fn an_operation_of_unknown_outcome_may_take_effect_late_or_never() {
     bad(&back);
 }
 
-/// What the first write put there is gone before anybody saw it, by a deletion of which nobody knows.
+/// A deletion with an unknown outcome removes the first write's value before any read observes it.
 #[test]
 fn a_deletion_that_finds_nothing_may_have_removed_what_nobody_saw() {
     let read = |at| op(at, at + 1, Call::Get, value("b"));
@@ -169,14 +169,14 @@ fn a_recorder_keeps_keys_apart_and_tells_the_story() {
     assert!(text.contains("\"v\"") && text.contains("client 2: Get -> Nil"), "{text}");
 }
 
-/// Tries out every order.
+/// Tries every order.
 fn brute_force(history: &[Operation], placed: u32, state: &State) -> bool {
     let known = |at: usize| matches!(history[at].end, End::Replied(..));
     let open: Vec<usize> = (0..history.len()).filter(|at| placed >> at & 1 == 0).collect();
     if open.iter().all(|at| !known(*at)) {
         return true;
     }
-    // It expires after what has taken effect, and before the rest ends.
+    // Expiry happens after the operations already placed and before any remaining one ends.
     let highs = open.iter().map(|at| &history[*at]).filter(|op| matches!(op.end, End::Replied(..)));
     let high = highs.map(|op| op.times.high).min().unwrap();
     if state.may_expire(high) && brute_force(history, placed, &State::NONE) {
@@ -225,7 +225,8 @@ fn any_call(rng: &mut Rng) -> Call {
     }
 }
 
-/// A history that one copy has shown to clients; with a bad copy, or a liar, it may be none.
+/// Generates a history from a single copy of the data. With `lies`, some replies are altered, so it
+/// may be invalid.
 fn random(rng: &mut Rng, count: usize, clients: u32, lies: bool) -> Vec<Operation> {
     let unknown = [0, 10, 40][rng.usize(..3)];
     let mut state = State::NONE;
@@ -299,7 +300,8 @@ fn it_agrees_with_trying_out_every_order() {
     assert!(fine > 5000 && wrong > 3000, "{fine} and {wrong}");
 }
 
-/// A long history of a key under fire: unique values, many at once, many of unknown outcome.
+/// Generates a long history of a contended key, with unique values and many concurrent and
+/// unknown-outcome operations.
 fn long(rng: &mut Rng, count: usize, clients: u32, unknown: u32) -> Vec<Operation> {
     let mut state = State::NONE;
     let (mut now, mut planned, mut free) = (0, Vec::new(), vec![0_u64; clients as usize]);
@@ -345,7 +347,7 @@ fn long_histories_with_much_under_way_are_decided_in_few_steps() {
         let history = long(&mut rng, 300, clients, unknown);
         let steps = Search::new(&history).run().unwrap();
         most = most.max(steps);
-        // One read too late of a value that was overwritten long ago.
+        // Append a stale read of a value that was overwritten long ago.
         let mut wrong = history;
         let read = |op: &&Operation| {
             op.call == Call::Get && matches!(op.end, End::Replied(_, Reply::Value(_)))
@@ -376,7 +378,8 @@ fn dozens_of_lost_increments_are_no_trouble() {
     bad(&history);
 }
 
-/// Sets to "old", then to "new" and is told so; then reads, with a bound that reaches back to `since`.
+/// Writes "old" and then "new", both acknowledged, and then checks a read whose staleness bound
+/// reaches back to `since`.
 fn read_with_bound(since: impl Fn(u64, u64) -> u64, found: &'static str) -> Result<u32, KeyError> {
     let mut recorder = Recorder::default();
     let key = Bytes::from_static(b"k");

@@ -1,4 +1,5 @@
-//! Keys that expire: one copy of the data with a log that carries clocks, right and wrong.
+//! Tests of key expiry, using correct and faulty single-copy stores whose log entries carry clock
+//! values.
 #![allow(clippy::unwrap_used)]
 
 use fastrand::Rng;
@@ -8,16 +9,16 @@ use super::*;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     None,
-    /// A read goes by the reader's clock alone.
+    /// A read uses only the reader's clock.
     ReadersClock,
     Never,
-    /// A while before the deadline.
+    /// Keys expire some time before their deadline.
     Early,
-    /// A while after the deadline.
+    /// Keys expire some time after their deadline.
     Late,
 }
 
-/// What a client does: nothing, something that has not taken effect, something that has.
+/// A client's state: idle, or with an operation that has or has not taken effect yet.
 enum Client {
     Idle,
     Asked(OperationId, Call, u64),
@@ -32,7 +33,7 @@ struct Copy {
 }
 
 impl Copy {
-    /// The reply, and the clock that went to the log for it.
+    /// Executes a call. Returns the reply, and whether the call's clock value entered the log.
     fn perform(&mut self, call: &Call, clock: u64, flaw: Flaw) -> (Reply, bool) {
         if flaw == Flaw::Never {
             self.log_time = self.log_time.max(clock);
@@ -50,7 +51,7 @@ impl Copy {
             if flaw == Flaw::ReadersClock {
                 return (if *call == Call::Get { Reply::Nil } else { Reply::Int(-2) }, false);
             }
-            in_log = true; // it lets the time advance
+            in_log = true; // this advances the log time
         }
         if in_log {
             self.log_time = self.log_time.max(clock);
@@ -118,7 +119,7 @@ fn is_accepted(seed: u64, flaw: Flaw) -> bool {
         clients[at] = match std::mem::replace(&mut clients[at], Client::Idle) {
             Client::Idle => {
                 let call = call(&mut rng, now, clock.max(log_time.low()));
-                // A read may let the time advance.
+                // A read may advance the log time.
                 let is_read = matches!(call, Call::Get | Call::ExpireTime);
                 let low = if is_read { log_time.low() } else { log_time.low().max(clock) };
                 log_time.begin(clock);
@@ -150,7 +151,7 @@ fn what_expires_in_time_is_accepted_and_nothing_else() {
     }
 }
 
-/// Nobody knows of either, but only both together explain the read.
+/// Both writes have unknown outcomes, and only the two together explain the read.
 #[test]
 fn a_value_that_expires_makes_room_for_another_one() {
     let times = |low| Times { low, high: u64::MAX, clock: low };
@@ -166,7 +167,7 @@ fn a_value_that_expires_makes_room_for_another_one() {
         Operation { client: 1, start, call, end, times: times(low) }
     };
     let [a, b, c] = ["a", "b", "c"].map(Bytes::from);
-    // All of these make a value of nothing, and none of them would make it of `b`.
+    // Each of these creates its value from an absent key, but would not from `b`.
     let makers = [
         (Call::SetNx(c.clone()), c.clone()),
         (Call::Append(c.clone()), c.clone()),

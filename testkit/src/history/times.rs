@@ -1,51 +1,51 @@
-//! What can be known of the time of each shard's log: the largest clock in any entry so far.
+//! Bounds on each shard's log time, which is the largest clock value in any entry so far.
 
 use std::collections::BTreeMap;
 
-/// Between which bounds the time of the log was while an operation was under way.
+/// Bounds on the log time during an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
-    /// When it took effect, the time of the log was this, or later.
+    /// A lower bound on the log time when the operation took effect.
     pub low: u64,
-    /// When it took effect, the time of the log was this, or earlier.
+    /// An upper bound on the log time when the operation took effect.
     pub high: u64,
-    /// The clock that the operation itself carried.
+    /// The clock value that the operation itself carried.
     pub clock: u64,
 }
 
 impl Times {
-    /// Nothing is known.
+    /// Bounds that allow any log time.
     pub const UNKNOWN: Self = Self { low: 0, high: u64::MAX, clock: 0 };
 }
 
-/// How an entry ended.
+/// The outcome of a proposed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// It was applied.
+    /// The entry was applied.
     Applied,
-    /// It surely was not, and will not be.
+    /// The entry was not applied and never will be.
     Dropped,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// Bounds of the time of one shard's log.
+/// Tracks bounds on one shard's log time.
 #[derive(Clone, Debug, Default)]
 pub struct LogTime {
     low: u64,
-    /// Clocks of entries that may have been applied and are not under way any more.
+    /// The largest clock value of the finished entries that may have been applied.
     settled: u64,
-    /// Clocks of entries under way, and how many have each.
+    /// The number of in-flight entries for each clock value.
     open: BTreeMap<u64, u32>,
 }
 
 impl LogTime {
-    /// An entry with this clock is proposed.
+    /// Records that an entry with this clock value was proposed.
     pub fn begin(&mut self, clock: u64) {
         *self.open.entry(clock).or_insert(0) += 1;
     }
 
-    /// Its outcome is known, or will never be.
+    /// Records the final outcome of an entry, which may be unknown.
     pub fn end(&mut self, clock: u64, entry: Entry) {
         if let Some(count) = self.open.get_mut(&clock) {
             *count -= 1;
@@ -61,13 +61,13 @@ impl LogTime {
         }
     }
 
-    /// The time of the log is this, or later.
+    /// Returns a lower bound on the log time.
     #[must_use]
     pub fn low(&self) -> u64 {
         self.low
     }
 
-    /// The time of the log is this, or earlier.
+    /// Returns an upper bound on the log time.
     #[must_use]
     pub fn high(&self) -> u64 {
         self.open.last_key_value().map_or(0, |(clock, _)| *clock).max(self.settled)

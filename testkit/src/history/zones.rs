@@ -1,17 +1,19 @@
-//! The quick way to accept the history of a key that was only set and read, each value set at most once.
+//! A fast path that accepts histories with only sets and gets, in which each value is set at most
+//! once.
 //!
-//! Gibbons and Korach ("Testing shared memories", 1997) do it in O(n log n). All operations on one
-//! value form a *cluster*: its write and the reads that saw it. Let `f` be the earliest end in a
-//! cluster and `s` its latest start. If `f < s`, the value must have been in the register from `f` to
-//! `s`: a **forward zone** `[f, s]`. Else all its operations overlap and may take effect together at
-//! one moment of the **backward zone** `[s, f]`. A history is linearizable if and only if
+//! It uses the O(n log n) algorithm of Gibbons and Korach ("Testing shared memories", 1997). All
+//! operations on one value form a *cluster*: its write and the reads that saw it. Let `f` be the
+//! earliest end in a cluster and `s` its latest start. If `f < s`, the value must have been in the
+//! register from `f` to `s`, which is a **forward zone** `[f, s]`. Otherwise all its operations
+//! overlap and may take effect together at any point in the **backward zone** `[s, f]`. A history
+//! is linearizable if and only if
 //!
 //! 1. no read ends before the write of its value starts,
 //! 2. no two forward zones overlap, and
 //! 3. no backward zone lies within a forward zone.
 //!
-//! A write without a reply may take effect at any time after its start, or never: it ends
-//! at infinity, so without a read its backward zone lies within nothing.
+//! A write without a reply may take effect at any time after its start, or never. It is treated as
+//! ending at infinity, so unless it is read, no forward zone contains its backward zone.
 
 use std::collections::HashMap;
 
@@ -39,8 +41,8 @@ impl Cluster {
     }
 }
 
-/// Whether a register that starts empty could have given this history. `None` if the key was used for more than this
-/// can judge.
+/// Returns whether an initially empty register could have produced this history, or `None` if the
+/// history has operations that this algorithm does not support.
 pub(super) fn is_linearizable(history: &[Operation]) -> Option<bool> {
     let Some(mut clusters) = clusters(history)? else { return Some(false) };
     clusters.sort_by_key(Cluster::low);
@@ -48,17 +50,19 @@ pub(super) fn is_linearizable(history: &[Operation]) -> Option<bool> {
     if forward.windows(2).any(|pair| pair[1].low() < pair[0].high()) {
         return Some(false);
     }
-    // Forward zones do not overlap here: only the last one that begins before it can hold a backward zone.
+    // Forward zones are disjoint here, so only the last one that starts before a backward zone can
+    // contain it.
     Some(!backward.iter().any(|inner| {
         let before = forward.partition_point(|zone| zone.low() < inner.low());
         before > 0 && inner.high() < forward[before - 1].high()
     }))
 }
 
-/// The clusters; nothing within if a read saw what nobody had written. `None` as for [`is_linearizable`].
+/// Builds the clusters. Returns `Some(None)` if a read saw a value that had not been written, and
+/// `None` in the same cases as [`is_linearizable`].
 fn clusters(history: &[Operation]) -> Option<Option<Vec<Cluster>>> {
     let mut clusters: HashMap<Option<&[u8]>, Cluster> = HashMap::new();
-    // Emptiness was "written" before everything else.
+    // Treat the initial empty state as a write that precedes all operations.
     clusters.insert(None, Cluster { write_start: 0, first_end: 0, last_start: 0 });
     for operation in history {
         let value = match &operation.call {
