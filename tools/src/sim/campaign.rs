@@ -1,4 +1,4 @@
-//! Many seeds on all cores: who runs them, what they add up to, what is done about a failure.
+//! Runs many seeds in parallel, sums up the results and shrinks failures.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -17,16 +17,17 @@ use super::shrink::{Shrunk, shrink};
 use super::workload::Workload;
 use super::world::World;
 
-/// One seed in so many is run twice, and must go the same way.
+/// One in this many seeds is run twice to check determinism.
 const REPEATED_ONE_IN: u64 = 100;
 
-/// Runs that [`Campaign::check`] spends on shrinking.
+/// Maximum number of runs that [`Campaign::check`] spends on shrinking.
 const SHRINK_RUNS_MAX: u32 = 300;
 
-/// Runs a plan; the second argument asks for the story.
+/// A function that runs a plan. The second argument enables the readable event log.
 pub type Runner<'a> = dyn Fn(&Plan, bool) -> Report + Sync + 'a;
 
-/// Which seeds to run. By default the first 1000, all of them, on all cores.
+/// A range of seeds to run. The default runs the first 1000 seeds on all cores, and continues after
+/// a failure.
 ///
 /// ```no_run
 /// # use coracle_tools::sim::{Campaign, kv::KvWorkload};
@@ -39,13 +40,13 @@ pub type Runner<'a> = dyn Fn(&Plan, bool) -> Report + Sync + 'a;
 pub struct Campaign {
     /// The first seed.
     pub first_seed: u64,
-    /// How many seeds; without it, as many as the time allows.
+    /// Number of seeds. `None` runs as many as the time limit allows.
     pub seeds: Option<u64>,
-    /// No seed is begun after this time.
+    /// Time limit, after which no new seed is started.
     pub time: Option<Duration>,
-    /// No seed is begun after a failure.
+    /// Whether to stop starting seeds after the first failure.
     pub until_failure: bool,
-    /// Threads.
+    /// Number of threads.
     pub jobs: usize,
 }
 
@@ -55,12 +56,12 @@ impl Default for Campaign {
     }
 }
 
-/// A seed that failed. Shown as a sentence.
+/// A failed seed. Displays as one sentence.
 #[derive(Clone, Debug)]
 pub struct Failed {
     /// The seed.
     pub seed: u64,
-    /// What went wrong.
+    /// The failure.
     pub failure: Failure,
 }
 
@@ -72,14 +73,15 @@ impl fmt::Display for Failed {
     }
 }
 
-/// The lowest seed that failed, cut down to what its failure needs. Shown with its plan as TOML.
+/// The lowest failed seed, shrunk to a minimal failing plan. Its `Display` output includes the plan
+/// as TOML.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// The seed, and how it failed as it was drawn.
+    /// The seed and its failure before shrinking.
     pub failed: Failed,
-    /// What is left of its plan, and how that fails.
+    /// The shrunk plan and its failure.
     pub shrunk: Shrunk,
-    /// All that was run, and all that failed.
+    /// Totals of the campaign, including all failures.
     pub total: Total,
 }
 
@@ -93,12 +95,12 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// What a campaign added up to.
+/// Totals of a campaign.
 #[derive(Clone, Debug, Default)]
 pub struct Total {
     /// Seeds run.
     pub seeds: u64,
-    /// Seeds run twice to see whether they go the same way.
+    /// Seeds run twice to check determinism.
     pub repeated: u64,
     /// Simulated time.
     pub simulated: Duration,
@@ -106,7 +108,7 @@ pub struct Total {
     pub elapsed: Duration,
     /// Injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Requests of clients that were answered, certainly not done, and unknown.
+    /// Client requests by outcome: answered, definitely not executed, and unknown.
     pub requests: [u64; 3],
     /// Seeds that failed, in no particular order.
     pub failures: Vec<Failed>,
@@ -130,25 +132,25 @@ impl Total {
         }
     }
 
-    /// Seeds that ran the connection layer.
+    /// Returns the number of seeds that ran the connection layer.
     #[must_use]
     pub fn connection_seeds(&self) -> u64 {
         self.faults.get(super::connections::RUNS).copied().unwrap_or(0)
     }
 
-    /// Seeds that ran batches.
+    /// Returns the number of seeds that ran batches.
     #[must_use]
     pub fn batch_seeds(&self) -> u64 {
         self.faults.get(super::batches::RUNS).copied().unwrap_or(0)
     }
 
-    /// Seeds in a minute.
+    /// Returns the number of seeds run per minute.
     #[must_use]
     pub fn seeds_per_minute(&self) -> f64 {
         self.seeds as f64 * 60.0 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// Simulated hours in a minute.
+    /// Returns the simulated hours per minute of real time.
     #[must_use]
     pub fn hours_per_minute(&self) -> f64 {
         self.simulated.as_secs_f64() / 60.0 / self.elapsed.as_secs_f64().max(1e-9)
@@ -174,7 +176,7 @@ impl fmt::Display for Total {
 }
 
 impl Campaign {
-    /// So many seeds, from 0.
+    /// Creates a campaign of `seeds` seeds, starting at 0.
     #[must_use]
     pub fn of(seeds: u64) -> Self {
         Self {
@@ -186,10 +188,10 @@ impl Campaign {
         }
     }
 
-    /// Runs the seeds with a workload, which `make` makes anew for each.
+    /// Runs the seeds, calling `make` to create a fresh workload for each run.
     ///
     /// # Errors
-    /// The lowest seed that failed, shrunk.
+    /// Returns the lowest failed seed with its shrunk plan.
     pub fn check<W: Workload>(
         &self,
         make: impl Fn(&Settings, &World) -> W + Sync,
@@ -202,12 +204,12 @@ impl Campaign {
         Err(Box::new(Counterexample { failed, shrunk, total }))
     }
 
-    /// Runs the seeds; `progress` is told after each one.
+    /// Runs the seeds and calls `progress` after each one.
     pub fn run(&self, runner: &Runner<'_>, progress: &(dyn Fn(&Total) + Sync)) -> Total {
         self.run_plans(&Plan::draw, runner, progress)
     }
 
-    /// As [`Campaign::run`], with the plan that `draw` makes of each seed.
+    /// Like [`Campaign::run`], but uses `draw` to generate the plan for each seed.
     pub fn run_plans(
         &self,
         draw: &(dyn Fn(u64) -> Plan + Sync),
@@ -265,7 +267,7 @@ fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
     (report, repeated)
 }
 
-/// Runs a plan; a panic, which is an assertion of the product's own, is a failure like any other.
+/// Runs a plan, and reports a panic (a failed assertion in the product) as an ordinary failure.
 pub fn run_caught(plan: &Plan, runner: &Runner<'_>, story: bool) -> Report {
     keep_panics();
     PANIC.set(Panic::Kept(None));
@@ -284,11 +286,11 @@ pub fn run_caught(plan: &Plan, runner: &Runner<'_>, story: bool) -> Report {
     }
 }
 
-/// What becomes of a panic's message.
+/// How panic messages are handled.
 enum Panic {
-    /// It is printed where it happens, as usual.
+    /// The message is printed immediately, as usual.
     Printed,
-    /// It is kept for the report; here it is, with its place, once there is one.
+    /// The message is captured for the report. Holds the message and its location after a panic.
     Kept(Option<String>),
 }
 
@@ -296,7 +298,7 @@ thread_local! {
     static PANIC: RefCell<Panic> = const { RefCell::new(Panic::Printed) };
 }
 
-/// Keeps the messages of panics for the report, in threads that run a plan.
+/// Installs a panic hook that captures messages on threads that are running a plan.
 fn keep_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

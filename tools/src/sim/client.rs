@@ -1,5 +1,6 @@
-//! Clients of a simulated cluster: they find the leader, try again what was certainly not done, and give up
-//! what may have been done. Reads that any replica may answer they ask of any.
+//! Clients of a simulated cluster. They find the leader, retry requests that were definitely not
+//! executed, and abandon requests with unknown outcomes. Bounded-staleness reads go to a random
+//! replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,21 +22,21 @@ use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
-/// Attempts of one request in a row that are known to have done nothing, before a client gives up.
+/// Maximum consecutive attempts without effect before a client abandons a request.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// Counts of what clients saw.
+/// Counts of request outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Requests answered.
     pub replied: u64,
-    /// Requests that were certainly not done.
+    /// Requests that were definitely not executed.
     pub refused: u64,
-    /// Requests of which nobody knows.
+    /// Requests with an unknown outcome.
     pub unknown: u64,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 pub struct Clients<W> {
     world: World,
     cluster: Rc<RefCell<Cluster>>,
@@ -43,27 +44,27 @@ pub struct Clients<W> {
     shards: u32,
     request_timeout: Duration,
     burst: Duration,
-    /// Who has answered last for a shard.
+    /// The node that last answered for each shard.
     leaders: RefCell<BTreeMap<ShardId, usize>>,
-    /// The first answer that the workload found wrong.
+    /// The first reply that the workload rejected as wrong.
     wrong: RefCell<Option<String>>,
     tally: Cell<Tally>,
-    /// Whether disks have a reserve for what gives space back, and must take it.
+    /// Whether disks have a reserve for space-freeing commands, and must accept them.
     has_reserves: Cell<bool>,
-    /// Whether a write was refused since then.
+    /// Whether a write was refused for lack of space while `has_reserves` was set.
     met_full_disk: Cell<bool>,
     /// Clients that have not finished.
     running: Cell<u32>,
 }
 
-/// The way into a core.
+/// A way to reach a core.
 enum Way {
-    /// From another thread, as an embedder has it.
+    /// From another thread, like an embedding application.
     Mailbox(RemoteCore),
-    /// From a task of the same core, as a server's connection has it.
+    /// From a task on the same core, like a server connection.
     Handle {
         core: CoreHandle,
-        /// The time of its node, if it is up.
+        /// The node's current time, if the node is up.
         now: Option<Duration>,
     },
 }
@@ -87,7 +88,7 @@ impl Way {
         }
     }
 
-    /// What the core can answer without a turn.
+    /// Returns the reply if the core can answer without a turn.
     fn answer_now(&self, request: &Request) -> Option<Bytes> {
         let Self::Handle { core, now: Some(now) } = self else { return None };
         core.answer_now(request.shard, &request.payload, *now)
@@ -104,12 +105,12 @@ impl Way {
 /// How one attempt ended.
 enum Attempt {
     Ended(Outcome),
-    /// Certainly nothing was done; perhaps this node knows better.
+    /// The request was definitely not executed. May hold a leader hint.
     Again(Option<NodeId>),
 }
 
 impl<W: Workload> Clients<W> {
-    /// No client yet.
+    /// Creates the shared state, without starting any client.
     pub fn new(
         world: &World,
         cluster: &Rc<RefCell<Cluster>>,
@@ -138,28 +139,29 @@ impl<W: Workload> Clients<W> {
         self.wrong.borrow_mut().take()
     }
 
-    /// What clients saw so far.
+    /// Returns the outcome counts so far.
     pub fn tally(&self) -> Tally {
         self.tally.get()
     }
 
-    /// From now on, or no longer, no node may refuse what gives space back because its disk is full.
+    /// Sets whether nodes must accept space-freeing commands even when their disks are full.
     pub fn expect_reserves(&self, expected: bool) {
         self.has_reserves.set(expected);
     }
 
-    /// Whether a full disk has refused what takes space, since [`Clients::expect_reserves`].
+    /// Returns true if a full disk has refused a write since [`Clients::expect_reserves`] was
+    /// enabled.
     pub fn met_full_disk(&self) -> bool {
         self.met_full_disk.get()
     }
 
-    /// Whether all clients have finished.
+    /// Returns true if all clients have finished.
     pub fn are_done(&self) -> bool {
         self.running.get() == 0
     }
 
-    /// Starts a client that does so many operations with pauses of up to `think_max` between them, and
-    /// begins none after `end`.
+    /// Starts a client that performs `operations` operations with pauses of up to `think_max`. It
+    /// starts no operation after `end`.
     pub fn start(
         self: &Rc<Self>,
         client: u32,
@@ -191,17 +193,17 @@ impl<W: Workload> Clients<W> {
         });
     }
 
-    /// Starts a client that asks for the whole state, each read until it is answered.
+    /// Starts a client that reads the whole state, retrying each read until it is answered.
     pub fn start_final_reads(self: &Rc<Self>, client: u32) {
         self.start_list(client, W::final_read);
     }
 
-    /// Starts a client that gives space back in every shard, and tries until it has.
+    /// Starts a client that frees space in every shard, retrying until it succeeds.
     pub fn start_relief(self: &Rc<Self>, client: u32) {
         self.start_list(client, W::relief);
     }
 
-    /// Starts a client that does what `next` says, each thing until it is answered.
+    /// Starts a client that sends the requests from `next`, retrying each until it is answered.
     fn start_list(
         self: &Rc<Self>,
         client: u32,
@@ -234,7 +236,8 @@ impl<W: Workload> Clients<W> {
         });
     }
 
-    /// When an operation begins that is due in `think`: with others, if clients do things at once.
+    /// Returns the start time of an operation that is due after `think`, rounded up to the next
+    /// burst if bursts are enabled.
     fn begin(&self, think: Duration) -> Duration {
         let due = self.world.now() + think;
         match self.burst.as_nanos() {
@@ -251,7 +254,7 @@ impl<W: Workload> Clients<W> {
         self.cluster.borrow().clock(at).unix_ms(self.world.now())
     }
 
-    /// Does one operation with all requests that it takes. Whether it was answered.
+    /// Performs one operation, which may take several requests. Returns true if it was answered.
     async fn perform(
         &self,
         client: u32,
@@ -287,7 +290,7 @@ impl<W: Workload> Clients<W> {
         }
     }
 
-    /// Sends a request to one node after another until one of them does something about it.
+    /// Sends a request to one node after another until an attempt has a final outcome.
     async fn ask(&self, request: &Request, rng: &mut Rng, attempts_max: u32) -> Outcome {
         if request.staleness.is_some() {
             return self.ask_anybody(request, rng).await;
@@ -302,7 +305,8 @@ impl<W: Workload> Clients<W> {
             let way = {
                 let cluster = self.cluster.borrow();
                 let guess = hint.take().map(|id| cluster.place(id));
-                // Who has found a leader stays with it, until it says no: also when it leads no more.
+                // Clients stay with a known leader until it refuses a request, even after it has
+                // been deposed.
                 let found = self.leaders.borrow().get(&request.shard).copied();
                 let guess = guess.or(found.filter(|_| attempt == 0 && rng.f64() < 0.8));
                 let at = guess.unwrap_or_else(|| rng.usize(..cluster.len()));
@@ -326,8 +330,9 @@ impl<W: Workload> Clients<W> {
         Outcome::Refused
     }
 
-    /// Sends a read that any replica may answer to one of them, or to its leader. Once only: what the answer has to show
-    /// is as of its beginning, and the judge knows that of the first attempt.
+    /// Sends a bounded-staleness read to a random replica, which may be the leader. Does not retry,
+    /// because the staleness bound applies from the start of the read, and the checker knows that
+    /// time only for the first attempt.
     async fn ask_anybody(&self, request: &Request, rng: &mut Rng) -> Outcome {
         self.way(rng).await;
         let at = self.random_node(rng);
@@ -343,8 +348,9 @@ impl<W: Workload> Clients<W> {
         outcome
     }
 
-    /// Has somebody ask one node after another how shards are, as confirmed, until `end`. `committed` tells up to where a
-    /// shard is: an answer that does not know what was committed before it was asked for is wrong.
+    /// Starts a task that requests the confirmed status of random shards from random nodes until
+    /// `end`. `committed` returns a shard's commit index. A status is wrong if it misses entries
+    /// that were committed before the request.
     pub fn start_statuses(
         self: &Rc<Self>,
         pause_max: Duration,
@@ -374,13 +380,14 @@ impl<W: Workload> Clients<W> {
         });
     }
 
-    /// The way between client and node. Without jitter where clients do things at once.
+    /// Simulates the network delay between client and node. There is no jitter if bursts are
+    /// enabled.
     async fn way(&self, rng: &mut Rng) {
         let micros = if self.burst.is_zero() { rng.u64(20..500) } else { 20 };
         self.world.sleep(Duration::from_micros(micros)).await;
     }
 
-    /// The way to the core that has a shard on a node, one of the two that there are.
+    /// Picks one of the two ways to reach the core that hosts `shard` on a node.
     fn way_to(&self, cluster: &Cluster, at: usize, shard: ShardId, rng: &mut Rng) -> Option<Way> {
         if rng.bool() {
             return cluster.core_of(at, shard).map(Way::Mailbox);
@@ -430,7 +437,7 @@ impl<W: Workload> Clients<W> {
             match self.in_time(way.query(request)).await {
                 Some(Ok(reply)) => Attempt::Ended(Outcome::Replied(reply)),
                 Some(Err(QueryError::NotLeader { leader, .. })) => Attempt::Again(leader),
-                // A read changes nothing.
+                // A read has no effects, so it is safe to retry.
                 Some(Err(_)) | None => Attempt::Again(None),
             }
         }

@@ -3,46 +3,47 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-/// Where the wall clocks begin, milliseconds since 1970: early enough that a machine which asks its real
-/// clock is far off.
+/// Initial wall clock time, in milliseconds since 1970. It is early enough that any use of the real
+/// clock stands out.
 pub(super) const UNIX_START_MS: u64 = 1_000_000_000_000;
 
 const PPM: i128 = 1_000_000;
 
-/// The clocks of one machine. They go on while its processes come and go.
+/// The clocks of one machine. They keep running across process restarts.
 #[derive(Debug, Default)]
 pub struct HostClock {
-    /// Deviation in parts per million, and since when: true time and the time shown then.
+    /// Drift in parts per million. `since` holds the true and the local time at which the drift
+    /// last changed.
     ppm: Cell<i32>,
     since: Cell<(Duration, Duration)>,
     wall_offset_ms: Cell<i64>,
 }
 
 impl HostClock {
-    /// The monotonic time that the machine shows at the true time `now`.
+    /// Returns the machine's monotonic time at the true time `now`.
     #[must_use]
     pub fn monotonic(&self, now: Duration) -> Duration {
         let (since, shown) = self.since.get();
         shown + scale(now.saturating_sub(since), PPM + i128::from(self.ppm.get()))
     }
 
-    /// The wall clock that the machine shows at the true time `now`, milliseconds since 1970.
+    /// Returns the machine's wall clock at the true time `now`, in milliseconds since 1970.
     #[must_use]
     pub fn unix_ms(&self, now: Duration) -> u64 {
         let shown = UNIX_START_MS + self.monotonic(now).as_millis() as u64;
         shown.saturating_add_signed(self.wall_offset_ms.get())
     }
 
-    /// How long it truly takes until the machine's clock has moved by `shown`, at least.
+    /// Returns the true time that the machine's clock needs to advance by at least `shown`.
     #[must_use]
     pub fn truly(&self, shown: Duration) -> Duration {
         let rate = PPM + i128::from(self.ppm.get());
-        // Rounded up: who sleeps for the rest of a time must not find some of it left for ever.
+        // Round up, or a task that sleeps for the remaining time might never reach its deadline.
         let nanos = (shown.as_nanos() as i128 * PPM + rate - 1) / rate;
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Lets the clocks deviate by so many parts per million from now on.
+    /// Sets the drift from `now` on, in parts per million.
     pub fn set_rate(&self, now: Duration, ppm: i32) {
         self.since.set((now, self.monotonic(now)));
         self.ppm.set(ppm);

@@ -1,4 +1,5 @@
-//! The nodes of a simulated cluster: how they start, stop, die and come back, and what is done to them.
+//! The nodes of a simulated cluster: starting, stopping, crashing and restarting them, and
+//! injecting faults.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,32 +24,32 @@ use super::settings::Settings;
 use super::watch::{Checks, host_of, log_id};
 use super::world::{ProcessId, World};
 
-/// Processes that are not nodes.
+/// The process for all tasks that do not belong to a node.
 pub const CLIENTS: ProcessId = ProcessId(0);
 
-/// The process of a node in one of its lives, counted from 1.
+/// Returns the process ID for an incarnation of a node. Incarnations count from 1.
 fn process_id(at: usize, incarnation: u32) -> ProcessId {
     ProcessId((at as u32 + 1) << 20 | incarnation)
 }
 
-/// What a node is up to.
+/// The state of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// No process runs.
+    /// No process is running.
     Down,
-    /// Its process runs, though perhaps not all of its cores have opened their logs.
+    /// The process is running, but some cores may still be opening their logs.
     Up,
-    /// Its process was asked to stop.
+    /// The process was asked to stop.
     Stopping,
-    /// It refuses to start, or has lost its disk: it takes no part any more.
+    /// The node is permanently out, because it refuses to start or has lost its disk.
     Lost(String),
 }
 
-/// What the tasks of one process tell about it.
+/// Status reported by the tasks of one process.
 #[derive(Default)]
 struct Report {
     handles: RefCell<Vec<Option<CoreHandle>>>,
-    /// Cores that have ended in order.
+    /// Number of cores that have shut down cleanly.
     ended: Cell<usize>,
     /// Why a core could not start.
     refused: RefCell<Option<Refusal>>,
@@ -57,13 +58,13 @@ struct Report {
 /// Why a process could not start.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// The error.
+    /// The error message.
     pub text: String,
-    /// Whether it is about what the disk holds, and not about the moment.
+    /// Whether the cause is the disk's content rather than a transient error.
     pub damage: bool,
 }
 
-/// One machine with its disks and, at times, a process.
+/// A machine with its disks and, while it is up, a process.
 pub struct Node {
     id: NodeId,
     device: SimDevice,
@@ -72,27 +73,28 @@ pub struct Node {
     incarnation: u32,
     process: ProcessId,
     mailboxes: Vec<Mailbox>,
-    /// Those of cores that still have to be told to stop.
+    /// Mailboxes of the cores that have not yet received the stop request.
     untold: Vec<Mailbox>,
-    /// The voters that it is started with; none if it is to join.
+    /// The initial voters passed at startup. Empty for a joining node.
     voters: Vec<NodeId>,
-    /// What it keeps of its cluster and its members.
+    /// The stored cluster identity and member table.
     members: members::File,
-    /// The number of its disk: how many it has had.
+    /// Number of disks that the node has had, which identifies the current one.
     disk_number: u128,
-    /// Whether they are to hand over leadership first.
+    /// Whether the cores hand over leadership before they stop.
     drains: bool,
     report: Rc<Report>,
     health: Health,
-    /// Its disk was damaged: what it holds may be less than what it promised, and it may notice.
+    /// Whether the disk was damaged. It may hold less than the node promised, and the node may
+    /// detect that.
     damaged: bool,
-    /// Batches that the logs of cores must reach before they can testify to what was damaged.
+    /// Pairs of a core and the batch count that its log must reach before it can detect the damage.
     vouched: Vec<(u32, u64)>,
-    /// An operation of its disk has failed: only a disk without its cache can be trusted again.
+    /// Whether a disk operation has failed. The disk cannot be trusted until its cache is dropped.
     disk_failed: bool,
 }
 
-/// All machines.
+/// All machines of the cluster.
 pub struct Cluster {
     world: World,
     net: Net,
@@ -108,7 +110,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Machines with empty disks, and no process yet.
+    /// Creates machines with empty disks and no processes.
     #[must_use]
     pub fn new(
         world: &World,
@@ -159,7 +161,8 @@ impl Cluster {
         self.serves = true;
     }
 
-    /// Keeps all cores in the middle of an upgrade until `time`, so that they write records of the old format first.
+    /// Keeps all cores in the middle of an upgrade until `time`, so that they write records of the
+    /// old format first.
     pub fn upgrade_at(&mut self, time: Duration) {
         self.upgrade_at = time;
     }
@@ -169,74 +172,74 @@ impl Cluster {
     }
 }
 
-/// What came of looking after the nodes.
+/// An event found by polling the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
     /// A node that was asked to stop has stopped.
     Stopped(usize),
-    /// A node must be started again, its disk's cache dropped first: an operation of the disk has failed.
+    /// A disk operation failed. The node must be restarted after dropping its disk's cache.
     Failed(usize),
-    /// A node refuses to start because of what its disk holds, and the disk was damaged.
+    /// A node refuses to start because its disk was damaged.
     Lost(usize),
 }
 
 impl Cluster {
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // there always are some
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// What a node is up to.
+    /// Returns the state of a node.
     #[must_use]
     pub fn health(&self, at: usize) -> &Health {
         &self.nodes[at].health
     }
 
-    /// Whether a node's disk may have lost what the node promised.
+    /// Returns true if a node's disk may have lost data that the node promised.
     #[must_use]
     pub fn is_damaged(&self, at: usize) -> bool {
         self.nodes[at].damaged || matches!(self.nodes[at].health, Health::Lost(_))
     }
 
-    /// Whether an operation of a node's disk has failed since the node's process began.
+    /// Returns true if a disk operation has failed since the node's process started.
     #[must_use]
     pub fn has_failed_disk(&self, at: usize) -> bool {
         self.nodes[at].disk_failed
     }
 
-    /// How often a node was started.
+    /// Returns how many times a node has been started.
     #[must_use]
     pub fn incarnation(&self, at: usize) -> u32 {
         self.nodes[at].incarnation
     }
 
-    /// The disk of a node.
+    /// Returns the disk of a node.
     #[must_use]
     pub fn device(&self, at: usize) -> &SimDevice {
         &self.nodes[at].device
     }
 
-    /// The directories of a node's cores.
+    /// Returns the directories of a node's cores.
     #[must_use]
     pub fn disks(&self, at: usize) -> &[SimDisk] {
         &self.nodes[at].disks
     }
 
-    /// The clocks of a node.
+    /// Returns the clocks of a node.
     #[must_use]
     pub fn clock(&self, at: usize) -> &HostClock {
         &self.nodes[at].clock
     }
 
-    /// The place of a node with this id.
+    /// Returns the index of the node with this ID.
     #[must_use]
     pub fn place(&self, id: NodeId) -> usize {
         id.0 as usize - 1
     }
 
-    /// Which node leads a shard, as far as the nodes themselves know.
+    /// Returns the leader of a shard according to the running nodes.
     #[must_use]
     pub fn leader_of(&self, shard: ShardId) -> Option<usize> {
         let views = self.nodes.iter().filter(|node| node.health == Health::Up).flat_map(|node| {
@@ -253,20 +256,21 @@ impl Cluster {
             .map(|leader| self.place(leader))
     }
 
-    /// Which core of a node hosts a shard.
+    /// Returns the core that hosts a shard on a node.
     #[must_use]
     pub fn hosting(&self, at: usize, shard: ShardId) -> CoreId {
         CoreId::hosting(shard, self.settings.shards, self.nodes[at].disks.len() as u16)
     }
 
-    /// Shards that all running nodes have handed over because they led more than their share.
+    /// Returns the number of leadership transfers that the running nodes made to balance leaders.
     #[must_use]
     pub fn leaders_spread(&self) -> u64 {
         let handles = self.nodes.iter().flat_map(|node| node.report.handles.borrow().clone());
         handles.flatten().map(|handle| handle.counters().leaders_spread).sum()
     }
 
-    /// The way into the core of a node that hosts a shard; `None` if no process runs.
+    /// Returns a cross-thread handle to the core that hosts a shard on a node, or `None` if no
+    /// process is running.
     #[must_use]
     pub fn core_of(&self, at: usize, shard: ShardId) -> Option<RemoteCore> {
         let node = &self.nodes[at];
@@ -277,7 +281,8 @@ impl Cluster {
         Some(RemoteCore::new(node.mailboxes[usize::from(core.0)].clone()))
     }
 
-    /// The way into the same core for tasks of its own thread, as its server's connections have it.
+    /// Returns a same-thread handle to the core that hosts a shard on a node, as server connections
+    /// use it.
     #[must_use]
     pub fn handle_of(&self, at: usize, shard: ShardId) -> Option<CoreHandle> {
         let node = &self.nodes[at];
@@ -326,7 +331,7 @@ impl Cluster {
             let mut config = config.clone();
             config.core = CoreId(core as u16);
             config.peer_listen = format!("n{}:{}", node.id, PEER_PORT + core as u16);
-            // A segment keeps the size that it was made with, whatever the configuration says later.
+            // A segment keeps its original size even if the configuration changes later.
             config.wal.segment_bytes <<= u32::from(self.random.f64() < 0.1);
             config.tiers = self.settings.tier_config(config.wal.segment_bytes);
             config.wal.log_id = log_id(node.id, config.core);
@@ -358,7 +363,7 @@ impl Cluster {
         }
     }
 
-    /// What a process knows of its cluster and its members when it starts.
+    /// Loads the cluster identity and member table for a starting process.
     fn open_members(
         &mut self,
         at: usize,
@@ -369,7 +374,7 @@ impl Cluster {
             nodes: self.nodes.iter().map(|node| node.id).collect(),
             voters: node.voters.clone(),
             disk: node.disk_number << 64 | u128::from(node.id.0),
-            // With another disk it is started as at first, but for that.
+            // After a disk replacement the node starts with the same options, except for this one.
             ordered: node.disk_number == 1 && node.voters == [node.id],
             found_after: Duration::from_millis(self.random.u64(0..100)),
         };
@@ -418,7 +423,7 @@ impl Cluster {
         }
     }
 
-    /// Notes what was damaged since the last call, and what it takes to notice it.
+    /// Records new damage, and the batch count that the log must reach to detect it.
     fn note_what_was_damaged(&mut self, at: usize) {
         let margin = self.settings.writes_in_flight as u64 + 2;
         for damage in self.nodes[at].device.drain_damage() {
@@ -427,21 +432,21 @@ impl Cluster {
         }
     }
 
-    /// Batches that the log of a core has written since its process began.
+    /// Returns the number of batches that a core's log has written since its process started.
     fn batches(&self, at: usize, core: u32) -> u64 {
         let handles = self.nodes[at].report.handles.borrow();
         let handle = handles.get(core as usize).and_then(Option::as_ref);
         handle.map_or(0, |handle| handle.counters().wal_batches)
     }
 
-    /// Whether a node has damage of which its log cannot know yet.
+    /// Returns true if a node has damage that its log cannot detect yet.
     fn has_hidden_damage(&mut self, at: usize) -> bool {
         self.note_what_was_damaged(at);
         let vouched = std::mem::take(&mut self.nodes[at].vouched);
         vouched.into_iter().any(|(core, batches)| self.batches(at, core) < batches)
     }
 
-    /// Ends the process of a node at once; with `power_cut`, what its disk had not made durable goes too.
+    /// Kills the process of a node. With `power_cut`, data that is not durable may be lost too.
     pub fn crash(&mut self, at: usize, power_cut: bool) {
         if matches!(self.nodes[at].health, Health::Lost(_)) {
             return;
@@ -471,7 +476,8 @@ impl Cluster {
         self.checks.ended(node.id);
     }
 
-    /// Asks the process of a node to stop in order; with `drain`, after it has handed over what it leads.
+    /// Asks the process of a node to shut down cleanly. With `drain`, it hands over leadership
+    /// first.
     pub fn stop(&mut self, at: usize, drain: bool) {
         let node = &mut self.nodes[at];
         if node.health != Health::Up {
@@ -483,14 +489,14 @@ impl Cluster {
         node.drains = drain;
     }
 
-    /// The process of a node does not run until it is resumed.
+    /// Pauses the process of a node until it is resumed.
     pub fn pause(&mut self, at: usize) {
         let node = &self.nodes[at];
         self.world.story(|| format!("node {} is paused", node.id));
         self.world.pause(node.process);
     }
 
-    /// The process of a node runs again.
+    /// Resumes the process of a node.
     pub fn resume(&mut self, at: usize) {
         let node = &self.nodes[at];
         self.world.story(|| format!("node {} goes on", node.id));
@@ -498,7 +504,7 @@ impl Cluster {
         self.world.resume(node.process);
     }
 
-    /// Takes a node out for good.
+    /// Takes a node out permanently.
     pub fn lose(&mut self, at: usize, why: &str) {
         self.crash(at, true);
         self.world.story(|| format!("node {} is lost: {why}", self.nodes[at].id));
@@ -506,8 +512,9 @@ impl Cluster {
         self.checks.damaged(self.nodes[at].id);
     }
 
-    /// Whether a node may come back with an empty disk. Nodes that are all blank and name each other found a new
-    /// cluster: so one of the first voters keeps its disk until others have something.
+    /// Returns true if a node may restart with an empty disk. Initial voters that are all empty
+    /// would bootstrap a new cluster, so an initial voter keeps its disk until another one has
+    /// stored state.
     #[must_use]
     pub fn may_wipe(&self, at: usize) -> bool {
         let own = &self.nodes[at];
@@ -515,7 +522,7 @@ impl Cluster {
         own.voters.len() <= 1 || own.voters.iter().any(keeps)
     }
 
-    /// A node loses its disk and gets an empty one; it is down.
+    /// Stops a node and replaces its disk with an empty one.
     pub fn wipe(&mut self, at: usize) {
         self.crash(at, true);
         let node = &mut self.nodes[at];
@@ -535,19 +542,20 @@ impl Cluster {
         self.checks.wiped(node.id);
     }
 
-    /// Whether a node's disk is as it should be, and its replica of a shard votes and counts.
+    /// Returns true if a node's disk is undamaged and its replica of `shard` is a full member.
     #[must_use]
     pub fn is_settled(&self, at: usize, shard: ShardId) -> bool {
         !self.is_damaged(at) && self.checks.is_settled(self.nodes[at].id, shard)
     }
 
-    /// Whether a node has started, and what its replicas have found is not known yet.
+    /// Returns true if a node has started but not all of its replicas have been observed yet.
     #[must_use]
     pub fn is_starting(&self, at: usize) -> bool {
         self.nodes[at].health == Health::Up && !self.checks.is_up(self.nodes[at].id)
     }
 
-    /// Notes that a node's disk may hold less than the node promised; `hidden` if no log can find out.
+    /// Records that a node's disk may hold less than the node promised. `hidden` means that the log
+    /// cannot detect this.
     pub fn note_damage(&mut self, at: usize, hidden: bool) {
         self.nodes[at].damaged = true;
         if hidden {
@@ -555,15 +563,15 @@ impl Cluster {
         }
     }
 
-    /// Notes that an operation of a node's disk will fail.
+    /// Records that an operation on a node's disk will fail.
     pub fn note_disk_error(&mut self, at: usize) {
         self.nodes[at].disk_failed = true;
     }
 
-    /// Looks after the nodes: what has happened since the last look.
+    /// Polls the nodes and returns the events since the last call.
     ///
     /// # Errors
-    /// A node with an undamaged disk refuses to start.
+    /// Fails if a node with an undamaged disk refuses to start.
     pub fn look(&mut self) -> Result<Vec<News>, String> {
         let mut news = Vec::new();
         for at in 0..self.len() {
@@ -574,7 +582,7 @@ impl Cluster {
                 self.note_what_was_damaged(at);
             }
             let node = &mut self.nodes[at];
-            // A full mailbox is tried again.
+            // If a mailbox is full, the next poll retries.
             let drains = node.drains;
             node.untold
                 .retain(|mailbox| !if drains { mailbox.drain_and_stop() } else { mailbox.stop() });

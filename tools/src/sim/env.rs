@@ -1,4 +1,4 @@
-//! The engine's seam to the outside, simulated: one core of one process.
+//! The simulated environment of one core in one process.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -16,10 +16,10 @@ use super::disk::SimDisk;
 use super::net::{HostId, Net, SimListener, SimReader, SimWriter};
 use super::world::{ProcessId, World};
 
-/// The longest that giving way takes: as long as a turn of other tasks.
+/// Maximum duration of a yield, about one turn of other tasks.
 const YIELD_NS_MAX: u64 = 20_000;
 
-/// What a core of a simulated process sees of the world.
+/// The environment of one core in a simulated process.
 #[derive(Clone)]
 pub struct SimEnv(Rc<Inner>);
 
@@ -33,7 +33,7 @@ struct Inner {
 }
 
 impl SimEnv {
-    /// The environment of one core. `random` is all the randomness that it gets.
+    /// Creates the environment of one core. `random` is its only source of randomness.
     #[must_use]
     pub fn new(
         world: World,

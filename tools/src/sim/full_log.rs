@@ -1,16 +1,19 @@
-//! What a core keeps in its log, on a log that is full: what hardly happens to a cluster, because it refuses writes before.
+//! Tests a core's storage on a full log. A cluster rarely gets there, because it refuses writes
+//! earlier.
 //!
-//! Some shards write entries, votes and bases until the log takes no more, and go on. Snapshots always succeed, and the real
-//! [`Compactor`] decides what to do with the log. The process is killed and loses power, and reads its log again. A
-//! plain model knows what was written. After each opening:
+//! A few shards write entries, votes and bases, and keep writing after the log is full. Snapshots
+//! always succeed, and the real [`Compactor`] manages the log. The process crashes or loses power,
+//! and then recovers its log. A simple model records all writes. Checked after each recovery:
 //!
-//! * **history**: each shard is as it was after one of its writes, which is not older than the last one that was promised.
+//! * `history`: each shard's state is the result of one of its writes, no older than the last write
+//!   reported as durable.
 //!
-//! And always:
+//! Checked at all times:
 //!
-//! * **end**: the log counts all that it has taken, also of a write of which it refused the rest: what replaces older
-//!   records must be durable before those are given up;
-//! * **relief**: when nobody writes any more, the log takes what waited for room, without anybody's help.
+//! * `end`: the log's end covers all accepted records, even if the rest of their write was refused.
+//!   Replacement records must be durable before the older records are trimmed.
+//! * `relief`: once writes stop, the log accepts the writes that were waiting for space, without
+//!   outside help.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -36,14 +39,14 @@ use super::world::{ProcessId, Step, World};
 
 /// The process that owns the log.
 const PROCESS: ProcessId = ProcessId(1);
-/// Longest virtual time that an opening, or the way out of a full log, may take.
+/// Maximum virtual time to open the log, or to recover from a full log.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How often a core looks for room, and after its log.
+/// Interval at which a core checks for free space and maintains its log.
 const TICK: Duration = Duration::from_millis(5);
 
 type Shared = Rc<RefCell<Model>>;
 
-/// What the log of a shard says.
+/// The state stored in a shard's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
     term: Term,
@@ -57,26 +60,26 @@ struct State {
 struct Write {
     number: u64,
     hard_state: Option<(Term, Option<NodeId>)>,
-    /// So many entries stay of those before.
+    /// Number of existing entries that the write keeps.
     keeps: usize,
     entries: Vec<Term>,
 }
 
-/// A shard.
+/// The model of a shard.
 #[derive(Debug, Default)]
 struct Shard {
-    /// As of the last promise.
+    /// The state after the last write reported as durable.
     promised: State,
-    /// Since then, in order.
+    /// Later writes, in order.
     writes: VecDeque<Write>,
     newest: State,
     count: u64,
-    /// So many entries are never replaced any more.
+    /// Number of entries that will never be replaced.
     committed: usize,
     snapshot: usize,
-    /// What the log was told last of where it begins.
+    /// The last base written to the log.
     compacted: LogIndex,
-    /// A snapshot under way: of which entry, and when it is done.
+    /// The index and completion time of the snapshot in progress.
     running: Option<(usize, Duration)>,
 }
 
@@ -84,9 +87,9 @@ struct Shard {
 struct Model {
     shards: BTreeMap<ShardId, Shard>,
     openings: u32,
-    /// Nobody writes any more.
+    /// Whether the shards have stopped writing.
     quiet: bool,
-    /// Nothing waits.
+    /// Whether the storage has no pending work.
     rests: bool,
     finding: Option<Finding>,
 }
@@ -98,7 +101,7 @@ impl State {
         }
     }
 
-    /// Whether a restart found this.
+    /// Returns true if the recovered shard has this state.
     fn is(&self, found: &RecoveredShard) -> bool {
         let (base, last) = (found.base.0.0 as usize, found.last.0 as usize);
         let HardState { term, vote, .. } = found.hard_state;
@@ -113,7 +116,7 @@ impl State {
 }
 
 impl Shard {
-    /// All writes up to this one are durable.
+    /// Records that all writes up to `number` are durable.
     fn promise(&mut self, number: u64) {
         let durable = self.writes.partition_point(|write| write.number <= number);
         for write in self.writes.drain(..durable) {
@@ -125,7 +128,8 @@ impl Shard {
         self.committed = self.committed.max(stay.min(self.promised.entries.len()));
     }
 
-    /// Which of the states since the last promise a restart found. Of a write with many entries, the first ones may be there.
+    /// Returns the state, from the last durable write onward, that matches the recovered shard.
+    /// Only a prefix of a write's entries may have survived.
     fn recognise(&self, found: &RecoveredShard) -> Option<State> {
         let mut state = self.promised.clone();
         if state.is(found) {
@@ -153,7 +157,7 @@ impl Model {
         self.finding.get_or_insert(Finding { invariant, message });
     }
 
-    /// Checks what an opening found of all shards, and goes on from there.
+    /// Checks the recovered state of all shards, and resets the model to it.
     fn check(&mut self, found: &BTreeMap<ShardId, Result<RecoveredShard, String>>) {
         let nothing = Ok(RecoveredShard::default());
         let mut wrong = None;
@@ -187,9 +191,9 @@ struct Core {
     storage: Storage<SimDisk>,
     compactor: Compactor,
     budget: Budget,
-    /// Ends of what was appended and of what was durable when the log was looked after last.
+    /// The appended and durable ends at the last maintenance.
     looked: (Lsn, Lsn),
-    /// Largest payload.
+    /// Maximum payload size.
     payload_max: usize,
     rng: Rng,
 }
@@ -223,10 +227,11 @@ impl Core {
         }
     }
 
-    /// A shard votes, or gets entries, maybe in the place of others.
+    /// Makes a random shard vote or append entries, possibly replacing existing ones.
     fn write(&mut self) {
         let accepts = self.storage.is_accepting();
-        // What was under way when the log became full. Candidates that nobody elects are rare.
+        // A full log still gets the writes that were already in progress. Failed candidacies are
+        // rare.
         if !accepts && (self.storage.is_overdue() || self.rng.u8(..32) > 0) {
             return;
         }
@@ -238,7 +243,7 @@ impl Core {
         let last = shard.newest.entries.len();
         let votes = self.rng.u8(..8) == 0;
         let mut keeps = last;
-        // What waits for room can't replace what is in its way.
+        // A write that waits for space cannot replace the entries that block it.
         let replaces = votes && self.rng.bool() && !self.storage.wal().is_nearly_full();
         if replaces && shard.committed < last {
             keeps = self.rng.usize(shard.committed..last);
@@ -266,7 +271,7 @@ impl Core {
         self.storage.take(*id, &mut ready);
     }
 
-    /// Has the compactor decide, as the loop does.
+    /// Runs the compactor, as the core loop does.
     fn maintain(&mut self) {
         let now = self.world.now();
         let wal = self.storage.wal().clone();
@@ -367,7 +372,7 @@ fn mark(number: u64) -> WriteMark {
     WriteMark { term: Term(0), index: LogIndex(0), rewrites: number }
 }
 
-/// An entry whose size follows from what it is.
+/// Returns an entry whose size is derived from its index and term.
 fn entry(index: usize, term: Term, payload_max: usize) -> Entry {
     let bytes = (index * 7919 + term.0 as usize * 104_729) % payload_max;
     let payload = Bytes::from(vec![index as u8; bytes]);
@@ -384,10 +389,10 @@ struct Scenario<'w> {
     rng: Rng,
 }
 
-/// Runs the scenario of the world's seed. The same seed gives the same trace.
+/// Runs the scenario for the world's seed. The same seed gives the same trace.
 ///
 /// # Errors
-/// The first [`Finding`].
+/// Returns the first [`Finding`].
 pub fn run(world: &World) -> Result<(), Finding> {
     let outcome = Scenario::new(world).live();
     world.kill(PROCESS);
@@ -436,7 +441,7 @@ impl<'w> Scenario<'w> {
         self.open()
     }
 
-    /// Opens the log, and lets its core work.
+    /// Opens the log and starts its core.
     fn open(&mut self) -> Result<(), Finding> {
         let before = self.model.borrow().openings;
         self.model.borrow_mut().quiet = false;
@@ -487,7 +492,7 @@ impl<'w> Scenario<'w> {
         Err(Finding { invariant, message: format!("{what} after {PATIENCE:?}") })
     }
 
-    /// Whether it is done before `until`.
+    /// Runs the world, and returns true if `done` holds before `until`.
     fn run_until(&self, until: Duration, done: impl Fn(&Model) -> bool) -> Result<bool, Finding> {
         let mut polls = 0;
         loop {
@@ -504,7 +509,7 @@ impl<'w> Scenario<'w> {
 }
 
 impl Model {
-    /// The newest snapshot of each shard.
+    /// Returns the newest snapshot of each shard.
     fn snapshots(&self) -> BTreeMap<ShardId, (LogIndex, Term)> {
         let newest = |(id, shard): (&ShardId, &Shard)| {
             let term = shard.promised.entries.get(shard.snapshot.checked_sub(1)?)?;

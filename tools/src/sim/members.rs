@@ -1,4 +1,5 @@
-//! What a simulated node keeps of its cluster and its members: the real decisions, on a file that is replaced at once.
+//! A simulated node's cluster identity and member table. Runs the real membership logic on a file
+//! that is replaced atomically.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -19,32 +20,33 @@ use futures_util::future::{Either, select};
 
 use super::env::SimEnv;
 
-/// Port of core 0 for clients, of all nodes.
+/// Client port of core 0 on every node.
 pub const CLIENT_PORT: u16 = 7000;
-/// Port of core 0 for peers, of all nodes.
+/// Peer port of core 0 on every node.
 pub const PEER_PORT: u16 = 9000;
 
-/// How often a node without a cluster looks whether it founds one, and a full mailbox is tried again.
+/// Interval at which a node without a cluster checks whether to bootstrap one, and at which a full
+/// mailbox is retried.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What outlives a process: a file on the node's disk.
+/// The membership file on a node's disk, which outlives the process.
 pub type File = Rc<RefCell<Option<Knowledge>>>;
 
-/// What a node is told at its start, besides its own id.
+/// A node's startup options, other than its ID.
 pub struct Beginning {
-    /// All nodes that there will ever be: everybody knows where they are.
+    /// All nodes that will ever exist. Every node knows their addresses.
     pub nodes: Vec<NodeId>,
-    /// Those that vote at first; the others belong to no shard until a change adds them.
+    /// The initial voters. Other nodes belong to no shard until a membership change adds them.
     pub voters: Vec<NodeId>,
-    /// The number of its disk.
+    /// The number that identifies the node's disk.
     pub disk: u128,
-    /// It is the first start of the cluster's only node, and the operator says so.
+    /// Whether the operator has declared this the first start of a single-node cluster.
     pub ordered: bool,
-    /// How long others are given to reach it before it founds a cluster.
+    /// How long the node waits for contact from others before it bootstraps a cluster.
     pub found_after: Duration,
 }
 
-/// The members as a process knows them when it starts.
+/// Creates the membership service of a starting process.
 #[must_use]
 pub fn open(own: NodeId, beginning: Beginning, file: &File) -> MembershipService {
     let Beginning { nodes, voters, disk, ordered, found_after } = beginning;
@@ -70,7 +72,8 @@ fn record(id: NodeId) -> MemberRecord {
     MemberRecord::new(id, (&host, CLIENT_PORT), (&host, PEER_PORT))
 }
 
-/// Returns the update for the cores of a process. With `is_upgrading`, it never says that the upgrade is complete.
+/// Returns the update for the cores of a process. With `is_upgrading`, it never says that the
+/// upgrade is complete.
 #[must_use]
 pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     let Knowledge { identity, book, .. } = service.knowledge();
@@ -94,7 +97,7 @@ pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     MemberUpdate { identity: *identity, book: Arc::new(book), members }
 }
 
-/// Keeps the members for as long as the process lives.
+/// Runs the membership service for the lifetime of the process.
 pub async fn keep(
     env: SimEnv,
     mut service: MembershipService,
@@ -134,7 +137,7 @@ pub async fn keep(
                 let removed = service.remove(id).ok_or(RemoveMemberError::Unknown(id));
                 let _ = answer.send(removed);
             }
-            Some(MembershipEvent::AskWaiting(answer)) => drop(answer.send(None)), // nobody does here
+            Some(MembershipEvent::AskWaiting(answer)) => drop(answer.send(None)), // unused here
             Some(MembershipEvent::Stop) => return,
             None => service.look(now, random),
         }

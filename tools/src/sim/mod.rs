@@ -1,12 +1,12 @@
-//! The simulator: whole clusters in one thread, from one seed.
+//! The simulator, which runs whole clusters on one thread from one seed.
 //!
-//! A seed draws a [`Plan`]: a cluster, its surroundings, and a list of faults. [`run()`] runs it with the
-//! clients of a [`Workload`] and reports what was violated, if anything was. A [`Campaign`] runs many seeds and
-//! shrinks a failure. To run a state machine of your own, begin with [`workload`]; `docs/simulation.md` tells
-//! the rest.
+//! A seed generates a [`Plan`]: a cluster, its environment and a list of faults. [`run()`] runs the
+//! plan with the clients of a [`Workload`] and reports any violation. A [`Campaign`] runs many
+//! seeds and shrinks a failure. To test your own state machine, start with [`workload`]. See
+//! `docs/simulation.md` for details.
 //!
-//! What is real: the Raft core, the shard loop, the frame codec, the links between nodes, the log. What is
-//! simulated: [disks](disk), the [network](net), clocks, the scheduler ([`world`]).
+//! The Raft core, the shard loop, the frame codec, the links between nodes and the log are the real
+//! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
 
 pub mod batches;
 pub mod campaign;

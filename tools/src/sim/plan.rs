@@ -1,5 +1,5 @@
-//! The faults of a run: a list with times, drawn from the seed before anything runs, so that a run that
-//! fails can be cut down by leaving faults out.
+//! The fault schedule of a run. It is drawn from the seed before the run starts, so that a failing
+//! run can be shrunk by removing faults.
 
 use std::fmt;
 
@@ -10,25 +10,25 @@ use serde::{Deserialize, Serialize};
 use super::program::Flaw;
 use super::settings::{Settings, log_uniform, one_of};
 
-/// Whom a fault hits.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
-    /// This node; the first is 0.
+    /// A specific node, counted from 0.
     Node(u32),
-    /// Whoever leads this shard at that moment; nobody, if nobody does.
+    /// The leader of this shard at the time of the fault, if there is one.
     LeaderOf(u32),
-    /// Whose replica of this shard has applied least.
+    /// The node whose replica of this shard has the lowest applied index.
     BehindIn(u32),
 }
 
-/// A few nodes: bit 0 is the first one. Bits of nodes that are not there mean nothing.
+/// A set of nodes, with bit 0 for the first node. Bits of nonexistent nodes are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Bits(pub u32);
 
 impl Bits {
-    /// The nodes, of so many that there are.
+    /// Returns the nodes in the set, for a cluster of `count` nodes.
     pub fn nodes(self, count: u32) -> impl Iterator<Item = NodeId> {
         (0..count.min(u32::BITS))
             .filter(move |at| self.0 >> at & 1 == 1)
@@ -36,20 +36,20 @@ impl Bits {
     }
 }
 
-/// How members change.
+/// How a membership change is carried out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum How {
-    /// One voter at once, more jointly.
+    /// Directly for a single voter, and through joint consensus for more.
     #[default]
     Auto,
-    /// Jointly in any case.
+    /// Always through joint consensus.
     Joint,
-    /// Jointly, until somebody asks for the end of it.
+    /// Through a joint configuration that lasts until it is explicitly left.
     UntilLeft,
 }
 
-/// A kind of operation of a disk.
+/// A kind of disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskOp {
@@ -61,21 +61,21 @@ pub enum DiskOp {
     Names,
 }
 
-/// What a process or its disk lacks for a moment.
+/// A resource that a process or its disk temporarily lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lack {
-    /// File descriptors: the system has none.
+    /// The system is out of file descriptors.
     Files,
-    /// File descriptors: the process has as many as it may have, until it ends.
+    /// The process is at its file descriptor limit, which a restart clears.
     OwnFiles,
     /// Memory.
     Memory,
-    /// An answer: every one is an error.
+    /// The disk answers with I/O errors.
     Answers,
 }
 
-/// Damage to what a disk holds.
+/// A kind of damage to stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Damage {
@@ -83,35 +83,35 @@ pub enum Damage {
     Rot,
     /// The next write lands elsewhere.
     Misdirected,
-    /// The next write is reported, but not done.
+    /// The next write reports success but is lost.
     LostWrite,
-    /// A block cannot be read any more.
+    /// A block becomes unreadable.
     Unreadable,
-    /// A block has its older content again.
+    /// A block reverts to its older content.
     Stale,
     /// Flushes report success and do nothing, from now on.
     Lying,
 }
 
-/// What somebody does to the files of a node that does not run.
+/// A change to the files of a stopped node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tampering {
-    /// One is removed.
+    /// A file is removed.
     Missing,
-    /// Two of a kind exchange their names.
+    /// Two files of the same kind swap names.
     Swapped,
 }
 
-/// Something bad that happens. Times are milliseconds; nodes are counted from 0.
+/// An injected fault. Times are in milliseconds, and nodes are counted from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs)] // the fields are explained above
 pub enum Fault {
-    /// The process dies, what it wrote stays in the disk's cache; it comes back.
+    /// The process crashes and restarts. Its writes stay in the disk's cache.
     Crash { who: Who, down_ms: u64 },
-    /// The machine loses power: what was not durable is lost, kept or torn; it comes back. With
-    /// `mid_write`, the next time that its disk is changing something.
+    /// The machine loses power and restarts. Non-durable data is lost, kept or torn. With
+    /// `mid_write`, the power cut waits until the disk is next being modified.
     PowerCut {
         who: Who,
         down_ms: u64,
@@ -120,11 +120,11 @@ pub enum Fault {
     },
     /// All machines lose power at once.
     PowerCutAll { down_ms: u64 },
-    /// The process is stopped in order and started again.
+    /// The process shuts down cleanly and restarts.
     Stop { who: Who, down_ms: u64 },
-    /// The process does not run for a while.
+    /// The process is paused for a while.
     Pause { who: Who, ms: u64 },
-    /// The disk is lost for good; the node comes back with an empty one.
+    /// The disk is lost permanently, and the node restarts with an empty one.
     Wipe {
         who: Who,
         #[serde(default)]
@@ -132,11 +132,12 @@ pub enum Fault {
     },
     /// An operator asks a node for a snapshot of a shard.
     AskSnapshot { who: Who, shard: u32 },
-    /// An operator asks a node to hand over leadership of a shard, to this node or to anybody.
+    /// An operator asks a node to transfer leadership of a shard to node `to`, or to any node.
     Transfer { who: Who, shard: u32, to: Option<u32> },
-    /// An operator asks a node to hand over all that it leads. It is stopped and started again later.
+    /// An operator asks a node to transfer all its leaderships. The node stops and restarts later.
     Drain { who: Who, down_ms: u64 },
-    /// An operator asks the leader of a shard to make these nodes voters and these learners, and to remove these.
+    /// An operator asks the leader of a shard to add `voters` and `learners`, and to remove
+    /// `removed`.
     ChangeMembers {
         shard: u32,
         #[serde(default)]
@@ -150,49 +151,50 @@ pub enum Fault {
     },
     /// An operator asks the leader of a shard to leave a joint configuration.
     LeaveJoint { shard: u32 },
-    /// An operator works at it for a while that these nodes, and no others, become the voters of a shard.
+    /// An operator tries for `ms` to make exactly these nodes the voters of a shard.
     ReplaceVoters { shard: u32, voters: Bits, ms: u64 },
-    /// Nothing gets from one node to another.
+    /// All traffic from one node to another is blocked.
     Block { from: u32, to: u32, ms: u64 },
-    /// The nodes in the bit set `side` and the others do not hear each other; with `one_way`, only the others
-    /// do not hear `side`.
+    /// Traffic between the nodes in the bit set `side` and the others is blocked. With `one_way`,
+    /// only traffic from `side` is blocked.
     Partition { side: u32, one_way: bool, ms: u64 },
-    /// A node hears nobody, or nobody hears it.
+    /// A node's inbound traffic, outbound traffic or both are blocked.
     Isolate { who: Who, inbound: bool, outbound: bool, ms: u64 },
-    /// What one node sends to another crawls.
+    /// Traffic from one node to another is slowed down.
     Clog { from: u32, to: u32, ms: u64 },
-    /// One node reads nothing of what another sends.
+    /// One node stops reading the data that another sends.
     SlowReader { from: u32, to: u32, ms: u64 },
     /// All connections between two nodes break.
     Reset { a: u32, b: u32 },
-    /// Nothing that the disk is asked for is done for a while.
+    /// The disk completes no operation for a while.
     DiskStall { who: Who, ms: u64 },
     /// An operation of the disk fails, once or from now on.
     DiskError { who: Who, op: DiskOp, sticky: bool },
-    /// Whatever leaves nothing behind when it fails does so for a while: opening, creating, renaming, removing, reading.
+    /// For a while, the operations whose failure has no side effects fail: opening, creating,
+    /// renaming, removing and reading.
     DiskLacks { who: Who, what: Lack, ms: u64 },
-    /// The disk takes no more for a while.
+    /// The disk is full for a while.
     DiskFull { who: Who, ms: u64 },
-    /// What the disk holds is damaged.
+    /// Stored data is damaged.
     Damage { who: Who, what: Damage },
-    /// The machine loses power, and before it comes back somebody has been at its files.
+    /// The machine loses power, and its files are tampered with before it restarts.
     Tamper { who: Who, what: Tampering, down_ms: u64 },
-    /// The process dies again and again while it starts.
+    /// The process crashes repeatedly during startup.
     ManyStarts { who: Who, starts: u32, each_ms: u64 },
     /// The wall clock of a node jumps.
     WallClock { who: Who, jump_ms: i64 },
     /// The clocks of a node run faster or slower, in parts per million.
     ClockRate { who: Who, ppm: i32 },
-    /// These nodes have a program whose state machines have a flaw, until it is mended.
+    /// These nodes run a program with flawed state machines until it is fixed.
     Program { nodes: Bits, flaw: Flaw, ms: u64 },
 }
 
-/// A fault and its time, since the beginning.
+/// A fault and its scheduled time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timed {
-    /// Milliseconds since the beginning.
+    /// Milliseconds since the start of the run.
     pub at_ms: u64,
-    /// What happens.
+    /// The fault.
     #[serde(flatten)]
     pub fault: Fault,
 }
@@ -208,7 +210,7 @@ impl fmt::Display for Who {
 }
 
 impl Fault {
-    /// A short name, for counting.
+    /// Returns a short name for the fault counters.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -252,26 +254,27 @@ impl Fault {
     }
 }
 
-/// Everything that a run is made of.
+/// The complete description of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// Where all other decisions come from.
+    /// The seed for all other random decisions.
     pub seed: u64,
-    /// The cluster and its surroundings.
+    /// The cluster and its environment.
     pub settings: Settings,
-    /// What happens, ordered by time.
+    /// The faults, ordered by time.
     #[serde(default)]
     pub faults: Vec<Timed>,
 }
 
-/// Longest time for which a disk may lack something: shorter than a log waits for it.
+/// Maximum duration of a disk resource shortage. Shorter than the log's retry timeout.
 const LACK_MS_MAX: u64 = 8000;
 
-/// Longest time for which a process has no descriptor left: longer than anybody waits.
+/// Maximum duration of a file descriptor leak. Longer than any retry timeout.
 const LEAK_MS_MAX: u64 = 60_000;
 
-/// Kinds of faults, to choose from: a run with few kinds goes deeper into each than a run with all.
+/// Number of fault kinds to choose from. A run with few kinds explores each more deeply than a run
+/// with all.
 const KINDS: u32 = 18;
 
 impl Plan {
@@ -332,15 +335,15 @@ impl Plan {
         let mut rng = Rng::with_seed(super::world::derive(seed, "liveness"));
         settings.draw_liveness(&mut rng);
         settings.spread_leaders = Rng::with_seed(super::world::derive(seed, "spread")).f64() < 0.4;
-        // Pages take more than the budgets were drawn for.
+        // Sealed pages need more space than the drawn budgets allow for.
         let has_room = settings.tiers.disk_bytes_max == 0 && !settings.fills_up;
         let mut rng = Rng::with_seed(super::world::derive(seed, "seals"));
         settings.seals_snapshots = has_room && rng.f64() < 0.4;
         Self { seed, settings, faults }
     }
 
-    /// Draws a plan for a run of the [connection layer](super::connections): a small cluster, a short time, and busy
-    /// clients.
+    /// Draws a plan for a run of the [connection layer](super::connections): a small cluster, a
+    /// short time, and busy clients.
     #[must_use]
     pub fn draw_for_connections(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(super::world::derive(seed, "connections"));
@@ -349,7 +352,7 @@ impl Plan {
         if settings.nodes > 1 && rng.bool() {
             faults.extend(move_leadership(rng, &settings));
         }
-        // With more, the clients would hardly get anything done.
+        // With more faults, the clients would hardly get anything done.
         rng.shuffle(&mut faults);
         faults.truncate(8);
         faults.sort_by_key(|timed| timed.at_ms);
@@ -382,8 +385,8 @@ pub(super) fn draw_faults(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// Cuts off one leader of a shard after another, while many clients want something of it: so logs part, and
-/// part again before they were made alike.
+/// Cuts off successive leaders of a shard under heavy client load, so that logs diverge again
+/// before they have been reconciled.
 fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     settings.clients = settings.clients.max(8);
@@ -391,7 +394,7 @@ fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     settings.operations = settings.operations.max(100);
     settings.chaos_ms = settings.chaos_ms.max(30 * timeout);
     if rng.bool() {
-        // Much happens before anything is durable.
+        // Slow flushes let a lot happen before data is durable.
         settings.flush_ms_max = log_uniform(rng, timeout / 50, timeout / 3);
         settings.tight_limits = true;
     }
@@ -400,19 +403,20 @@ fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     let deposals = rng.u32(2..=6);
     let mut faults = Vec::new();
     for _ in 0..deposals {
-        // Not everybody is back when the next one goes.
+        // The previous leader may still be cut off when the next one is hit.
         let ms = rng.u64(timeout..6 * timeout);
         let inbound = rng.f64() < 0.7;
         let who = Who::LeaderOf(shard);
         let fault = match rng.u8(..6) {
-            // Long enough for another leader, short enough that clients still wait for this one.
+            // Long enough to elect another leader, and short enough that clients still wait for
+            // this one.
             0 | 1 => Fault::Pause { who, ms: rng.u64(3 * timeout / 2..4 * timeout) },
             2 => Fault::PowerCut { who, down_ms: ms, mid_write: rng.bool() },
             _ => Fault::Isolate { who, inbound, outbound: !inbound || rng.f64() < 0.8, ms },
         };
         faults.push(Timed { at_ms, fault });
         if rng.f64() < 0.4 {
-            // While it catches up.
+            // Hit the lagging replica while it catches up.
             let who = Who::BehindIn(shard);
             let fault = Fault::PowerCut { who, down_ms: 1, mid_write: true };
             faults.push(Timed { at_ms: at_ms + ms + rng.u64(..timeout / 3), fault });
@@ -422,7 +426,8 @@ fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     faults
 }
 
-/// Leadership that is handed over, mostly by whom it concerns, and sometimes while the successor is cut off.
+/// Draws leadership transfers. Most are requested from the leader, and some while the successor is
+/// cut off.
 fn move_leadership(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     let mut faults = Vec::new();
@@ -438,7 +443,7 @@ fn move_leadership(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
         }
         faults.push(Timed { at_ms, fault: Fault::Transfer { who, shard, to } });
         if rng.f64() < 0.25 {
-            // It has told its successor, and hears of nothing that follows.
+            // The leader notifies its successor, but then receives nothing.
             let (who, ms) = (Who::LeaderOf(shard), rng.u64(timeout / 2..2 * timeout));
             let fault = Fault::Isolate { who, inbound: true, outbound: false, ms };
             faults.push(Timed { at_ms: at_ms + rng.u64(..4), fault });
@@ -454,12 +459,12 @@ fn move_leadership(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// Members that come and go, a few of them again and again, and things that happen to whom it concerns.
+/// Draws membership changes, some of them repeated, and faults on the nodes involved.
 fn change_members(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     settings.chaos_ms = settings.chaos_ms.max(rng.u64(20..60) * timeout);
     let mut faults = Vec::new();
-    // Most is about one shard: so changes meet each other.
+    // Most changes target one shard, so that they overlap.
     let favourite = rng.u32(..settings.shards);
     let steady = rng.f64() < 0.5;
     for _ in 0..log_uniform(rng, 1, 40) {
@@ -488,7 +493,7 @@ fn change_members(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
         };
         faults.push(Timed { at_ms, fault });
         if rng.f64() < 0.2 {
-            // The leader makes the change alone, and another one knows nothing of it.
+            // The leader appends the change in isolation, so the next leader does not have it.
             let (who, ms) = (Who::LeaderOf(shard), rng.u64(timeout..5 * timeout));
             let fault = Fault::Isolate { who, inbound: true, outbound: true, ms };
             faults.push(Timed { at_ms: at_ms.saturating_sub(rng.u64(..2)), fault });
@@ -501,7 +506,7 @@ fn change_members(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     faults
 }
 
-/// One node founds the cluster, others join its shards, and then its disk is lost.
+/// One node bootstraps the cluster, the others join its shards, and then its disk is lost.
 fn lose_founder(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     let joined_ms = settings.chaos_ms / 2;
@@ -516,7 +521,7 @@ fn lose_founder(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// Disks that are full for long while clients write much, and nodes that lose power meanwhile.
+/// Draws long periods of full disks under heavy writes, with power cuts during them.
 fn fill_disks(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     settings.clients = settings.clients.max(5);
@@ -525,14 +530,15 @@ fn fill_disks(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     settings.chaos_ms = settings.chaos_ms.max(30 * timeout);
     settings.spares = 1;
     if settings.nodes == 1 || rng.bool() {
-        // Segments that are large beside the states and what is in flight, as in life. Followers take more of that.
+        // As in production, segments are large compared to the state and the data in flight.
+        // Followers accept more data in flight.
         let (segment_bytes, value_bytes_max) =
             if settings.nodes == 1 { (512 << 10, 40_000) } else { (1 << 20, 20_000) };
         settings.fills_up = true;
         settings.segment_bytes = segment_bytes;
         settings.value_bytes_max = value_bytes_max;
         settings.keys = 100; // deleting all of them fits the reserve of a segment
-        settings.tiers.archive = false; // what is archived stays on the disk
+        settings.tiers.archive = false; // archived files stay on the disk
     }
     let mut faults = Vec::new();
     for _ in 0..rng.u32(2..=6) {
@@ -547,7 +553,7 @@ fn fill_disks(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     faults
 }
 
-/// Programs with a bug in their state machines, on one node or on some. Nodes that are restarted meanwhile have to restore
+/// Draws state machine bugs on one or more nodes. Nodes that restart meanwhile have to restore
 /// snapshots.
 fn flaw_programs(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
@@ -569,15 +575,15 @@ fn flaw_programs(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// Descriptors, memory or answers of the disk are missing for a while, often of nodes that start meanwhile: then they have
-/// much to open and to read.
+/// Draws temporary shortages of descriptors or memory, and I/O errors. They often hit starting
+/// nodes, which have many files to open and read.
 fn lack_something(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     let mut faults = Vec::new();
     for _ in 0..log_uniform(rng, 1, 8) {
         let (at_ms, who) = (rng.u64(..settings.chaos_ms), draw_who(rng, settings));
         let what = one_of(rng, &[Lack::Files, Lack::Memory, Lack::Answers]);
-        // A start waits for ten seconds.
+        // Startup retries for ten seconds.
         let ms = log_uniform(rng, 5, 6 * timeout).min(LACK_MS_MAX);
         faults.push(Timed { at_ms, fault: Fault::DiskLacks { who, what, ms } });
         if rng.f64() < 0.6 {
@@ -585,7 +591,8 @@ fn lack_something(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
             let fault = Fault::Crash { who, down_ms };
             let at_ms = at_ms.saturating_sub(rng.u64(..5));
             faults.push(Timed { at_ms, fault });
-            // Once more when its log is open, and its shards apply what the snapshots do not have.
+            // Repeat the fault once the log is open and the shards replay the entries after their
+            // snapshots.
             let at_ms = at_ms + down_ms.max(ms) + log_uniform(rng, 1, timeout);
             let ms = log_uniform(rng, 5, timeout).min(LACK_MS_MAX);
             faults.push(Timed { at_ms, fault: Fault::DiskLacks { who, what, ms } });
@@ -599,7 +606,7 @@ fn lack_something(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// Files that are gone or mixed up, disks that fill up, and processes that die as often as they start.
+/// Draws missing or swapped files, full disks, and repeated crashes during startup.
 fn tamper_and_restart(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     let timeout = settings.election_timeout_ms;
     let mut faults = Vec::new();
@@ -620,7 +627,7 @@ fn tamper_and_restart(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     faults
 }
 
-/// What may go wrong while members change.
+/// Draws a fault to inject during a membership change.
 fn disturb(rng: &mut Rng, who: Who, shard: u32, timeout: u64) -> Fault {
     let (ms, inbound) = (log_uniform(rng, 1, 4 * timeout), rng.bool());
     match rng.u8(..8) {
@@ -637,7 +644,7 @@ fn disturb(rng: &mut Rng, who: Who, shard: u32, timeout: u64) -> Fault {
 
 fn draw_fault(rng: &mut Rng, settings: &Settings, kind: u32) -> Fault {
     let who = draw_who(rng, settings);
-    // From much shorter than an election to several of them.
+    // Durations range from much less than an election timeout to several timeouts.
     let ms = log_uniform(rng, 5, 6 * settings.election_timeout_ms);
     let down_ms = log_uniform(rng, 1, 4 * settings.election_timeout_ms);
     let (from, to) = (rng.u32(..settings.nodes), rng.u32(..settings.nodes));

@@ -1,8 +1,9 @@
-//! Programs with a bug in their state machine, and mended ones: what an embedder may bring.
+//! Simulates an embedding application whose state machine has a bug that is later fixed.
 //!
-//! A flawed machine panics at certain entries, or refuses every snapshot that it is to restore. On all nodes that have the
-//! flaw it is the same entries, whenever they are applied; other nodes apply them as if nothing were. What has halted by
-//! that is restarted by the operators, again and again; after the mending it must take part, with everything there.
+//! A flawed machine panics at certain entries, or rejects every snapshot that it should restore.
+//! All nodes with the flaw panic at the same entries, whenever they apply them, while other nodes
+//! apply those entries normally. Operators keep restarting the halted replicas. After the fix,
+//! those replicas must participate again with all their data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,22 +17,22 @@ use coracle_engine::{
 };
 use serde::{Deserialize, Serialize};
 
-/// What is wrong with a program.
+/// A bug in a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Flaw {
-    /// Its machines refuse snapshots, when they have read all of them.
+    /// State machines reject a snapshot after reading all of it.
     Refuses,
-    /// Its machines panic at entries whose index is a multiple of this.
+    /// State machines panic at entries whose index is a multiple of this number.
     Panics(u64),
 }
 
-/// Which nodes run a program with a flaw. Clones are the same programs.
+/// The flaw of each node that runs a flawed program. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Programs(Rc<RefCell<BTreeMap<NodeId, Flaw>>>);
 
 impl Programs {
-    /// From now on a node has a flawed program, or a mended one.
+    /// Sets a node's flaw, or fixes its program with `None`.
     pub fn set(&self, node: NodeId, flaw: Option<Flaw>) {
         let mut flaws = self.0.borrow_mut();
         match flaw {
@@ -44,7 +45,7 @@ impl Programs {
         self.0.borrow().get(&node).copied()
     }
 
-    /// The state machine `inner`, as the program of `node` has it.
+    /// Wraps `inner` so that it has the current flaw of `node`.
     #[must_use]
     pub fn machine(&self, node: NodeId, inner: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
         Box::new(Programmed { programs: self.clone(), node, inner })
@@ -76,7 +77,7 @@ impl StateMachine for Programmed {
             && entry.index.0.is_multiple_of(every)
         {
             reply.extend_from_slice(b"half an answer");
-            resume_unwind(Box::new("a flaw of the program")); // without a report for each
+            resume_unwind(Box::new("a flaw of the program")); // skips the panic hook
         }
         self.inner.apply(entry, reply);
     }

@@ -1,24 +1,26 @@
-//! One run: chaos, healing of a quorum, convergence, service, healing of the rest, a final look at what
-//! survived on disk.
+//! A single run: chaos, service with a healed quorum, convergence of all nodes, and a final check
+//! of the durable state.
 //!
 //! # Phases
-//! 1. **Chaos**: the faults of the plan happen while clients work.
-//! 2. **Quorum**: a random quorum of the undamaged nodes, in every configuration that a shard may have by then,
-//!    is brought up and connected; everybody else is cut off. Within a bound every shard must answer reads of
-//!    its whole state, and clients must get their work done: a stall is a bug.
-//! 3. **All**: everybody who is not lost comes back. Within a bound all members of each shard have applied the same.
-//!    Where leaders spread by themselves, they do, and stay then (see `run/spread.rs`).
-//!    Then, in some runs, all disks fill up, and what gives space back must be taken (see `run/full.rs`).
-//! 4. **Scan**: all lose power at once and start again from what is durable; the whole state is read again.
-//!    Nothing that was acknowledged may be missing.
+//! 1. **Chaos**: the plan's faults are injected while clients work.
+//! 2. **Quorum**: a random set of undamaged nodes that is a quorum in every possible configuration
+//!    of every shard is started and connected. All other nodes are cut off. Within a time limit,
+//!    every shard must answer reads of its whole state and clients must finish their work. A stall
+//!    is a bug.
+//! 3. **All**: all nodes that are not lost return. Within a time limit, all members of each shard
+//!    must have applied the same entries. If leader balancing is enabled, leaders must become
+//!    balanced and then stay in place (see `run/spread.rs`). In some runs all disks then fill up,
+//!    and space-freeing commands must be accepted (see `run/full.rs`).
+//! 4. **Scan**: all nodes lose power at once and restart from their durable state, and the whole
+//!    state is read again. No acknowledged write may be missing.
 //!
 //! # Budget
-//! Damage to what a disk has promised to keep (rot, misdirected and lost writes, unreadable blocks, loss of
-//! the disk) leaves a quorum of every configuration that a shard may come to (see `run/churn.rs`), so that every
-//! promise survives somewhere. A node
-//! that finds such damage must refuse to start; it then stays away. Of the last batches of a log nobody can
-//! know whether they were ever written, so a node that goes down before its log has moved on from the damage
-//! is taken out. All other faults have no budget.
+//! Damage to durable data (bit rot, misdirected and lost writes, unreadable blocks, loss of the
+//! disk) always spares a quorum of every configuration that a shard may reach (see `run/churn.rs`),
+//! so that all promised data survives somewhere. A node that finds such damage must refuse to
+//! start, and then stays down. Damage to the last batches of a log is indistinguishable from
+//! batches that were never written, so a node that goes down before its log has advanced past the
+//! damage is taken out. All other faults are unlimited.
 
 mod churn;
 mod faults;
@@ -51,37 +53,37 @@ use super::workload::Workload;
 use super::world::{Step, World};
 use churn::Operators;
 
-/// What a run must not do.
+/// A violation found in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Short name of what was violated.
+    /// Short name of the violated invariant.
     pub invariant: String,
     /// The details.
     pub message: String,
-    /// When, since the beginning.
+    /// Simulated time since the start of the run.
     pub at: Duration,
 }
 
-/// What a run was like.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// What went wrong, if anything did.
+    /// The failure, if any.
     pub failure: Option<Failure>,
-    /// Hash of all that happened.
+    /// Hash of all events.
     pub trace_hash: u64,
     /// Simulated time.
     pub simulated: Duration,
-    /// Tasks run.
+    /// Number of task polls.
     pub polls: u64,
     /// Injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What clients saw.
+    /// Outcomes of client requests.
     pub tally: Tally,
-    /// What happened, if asked for.
+    /// The readable event log, if requested.
     pub story: Vec<String>,
 }
 
-/// Something that is due at a certain time.
+/// A scheduled action.
 #[derive(Clone, Copy, Debug)]
 enum Due {
     Fault(Fault),
@@ -93,14 +95,14 @@ enum Due {
     MakeRoom(usize),
     Mend(usize),
     MendProgram(NodeId),
-    /// A process that was asked to stop and has not.
+    /// Kills a process that was asked to stop and has not done so.
     StopByForce(usize, u32),
 }
 
 /// A scenario without a cluster.
 type Scenario = fn(&World) -> Result<(), Finding>;
 
-/// Runs a scenario without a cluster; `name` begins the names of what it may violate.
+/// Runs a scenario without a cluster. `name` is the prefix of its invariant names.
 fn run_alone(name: &str, scenario: Scenario, plan: &Plan, story: bool) -> Report {
     let world = World::new(plan.seed);
     if story {
@@ -132,7 +134,7 @@ pub(super) trait ScopeClients {
     fn are_done(&self) -> bool;
     /// Takes the first violation: the name of the invariant, and a message.
     fn take_wrong(&self) -> Option<(&'static str, String)>;
-    /// Returns how the requests have ended so far.
+    /// Returns the outcome counts of the requests so far.
     fn tally(&self) -> Tally;
 }
 
@@ -172,17 +174,18 @@ struct Driver<W: Workload> {
     settings: Settings,
     agenda: BTreeMap<(Duration, u64), Due>,
     agenda_count: u64,
-    /// Nodes that lose power the next time that their disks are changing something, and for how long.
+    /// Nodes that lose power when their disk is next being modified, and their downtimes.
     cuts: Vec<(usize, Duration)>,
-    /// How many faults hold the way from one node to another, by (from, to).
+    /// Number of active faults that block each path, by (from, to).
     blocks: BTreeMap<(usize, usize), u32>,
     rng: Rng,
 }
 
-/// Runs a plan with a workload made from the plan. `story` keeps a readable account.
+/// Runs a plan with the workload that `make` creates. If `story` is set, records a readable event
+/// log.
 ///
-/// First come the log alone ([`wal_only`]), whose trims are harder than those of the engine, and what a core keeps in a log
-/// that is full ([`full_log`]).
+/// Two scenarios run before the cluster: the log alone ([`wal_only`]), with more aggressive trims
+/// than the engine makes, and a core's storage on a full log ([`full_log`]).
 pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, story: bool) -> Report {
     let mut alone = Vec::new();
     for (name, scenario) in [("log", wal_only::run as Scenario), ("full log", full_log::run)] {
@@ -203,7 +206,7 @@ pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, stor
     report
 }
 
-/// Runs the cluster of a plan. If `users` returns some, the nodes run the RESP server for them.
+/// Runs the cluster of a plan. If `users` returns clients, the nodes run the RESP server for them.
 pub(super) fn run_cluster<W: Workload>(
     plan: &Plan,
     make: &dyn Fn(&Settings, &World) -> W,
@@ -218,7 +221,7 @@ pub(super) fn run_cluster<W: Workload>(
     run_with_clients(plan, make, &clients, story)
 }
 
-/// Runs the cluster of a plan, without the scenarios of the log alone.
+/// Runs the cluster of a plan, without the log-only scenarios.
 pub(super) fn run_with_clients<W: Workload>(
     plan: &Plan,
     make: &dyn Fn(&Settings, &World) -> W,
@@ -351,7 +354,8 @@ impl<W: Workload> Driver<W> {
         }
     }
 
-    /// Ends all faults, brings a majority up, cuts the others off; everything must work then.
+    /// Ends all faults, starts a quorum, cuts off the other nodes, and checks that the cluster
+    /// works.
     fn serve_with_a_quorum(&mut self) -> Result<(), Failure> {
         self.agenda.clear();
         self.cuts.clear();
@@ -360,8 +364,8 @@ impl<W: Workload> Driver<W> {
         let mut sound: Vec<usize> =
             (0..self.nodes()).filter(|at| !self.cluster.borrow().is_damaged(*at)).collect();
         self.rng.shuffle(&mut sound);
-        // Those who have lost their data do not count before a majority has taken them back. In a cluster that
-        // is as good as new, all are needed.
+        // Nodes that lost their data do not count until a majority has readmitted them. A nearly
+        // new cluster needs all nodes.
         let least = (0..sound.len()).find(|size| self.is_quorum(&sound[..*size]));
         let size = self.rng.usize(least.unwrap_or(sound.len())..=sound.len());
         let (quorum, others) = sound.split_at(size);
@@ -392,7 +396,7 @@ impl<W: Workload> Driver<W> {
         self.work_must_get_done(1000)
     }
 
-    /// Whether these nodes can decide in every shard, whatever has become of its members.
+    /// Returns true if these nodes are a quorum in every possible configuration of every shard.
     fn is_quorum(&self, nodes: &[usize]) -> bool {
         let cluster = self.cluster.borrow();
         (0..self.settings.shards).map(ShardId).all(|shard| {
@@ -405,7 +409,7 @@ impl<W: Workload> Driver<W> {
         })
     }
 
-    /// Clients do some work, and the whole state is read; both within a bound.
+    /// Checks that clients finish some work and read the whole state within the time limit.
     fn work_must_get_done(&mut self, first_client: u32) -> Result<(), Failure> {
         let deadline = self.world.now() + self.patience();
         self.start_clients(first_client, 3, deadline);
@@ -424,7 +428,7 @@ impl<W: Workload> Driver<W> {
         Ok(())
     }
 
-    /// Everybody who is not lost or damaged comes back, and must become like the others.
+    /// Brings back all nodes that are not lost or damaged, and checks that their replicas converge.
     fn bring_all_back(&mut self) -> Result<(), Failure> {
         self.world.story(|| "everybody comes back".to_owned());
         self.net.heal();
@@ -433,11 +437,11 @@ impl<W: Workload> Driver<W> {
             if !self.cluster.borrow().is_damaged(at) {
                 self.revive(at);
             } else if renew && self.cluster.borrow().may_wipe(at) {
-                // Somebody has replaced its disk.
+                // Simulate an operator replacing the disk.
                 self.cluster.borrow_mut().wipe(at);
                 self.revive(at);
             } else {
-                // What it holds is worth nothing any more.
+                // The node's data can no longer be trusted.
                 self.cluster.borrow_mut().lose(at, "its disk was damaged");
             }
         }
@@ -460,7 +464,7 @@ impl<W: Workload> Driver<W> {
         self.leaders_must_spread()
     }
 
-    /// What was acknowledged survives a power cut of everybody.
+    /// Checks that acknowledged writes survive a power cut on all nodes.
     fn scan(&mut self) -> Result<(), Failure> {
         self.world.story(|| "final scan: everybody loses power".to_owned());
         let sound = self.sound();
@@ -484,7 +488,7 @@ impl<W: Workload> Driver<W> {
         (0..self.nodes()).filter(|at| !self.cluster.borrow().is_damaged(*at)).collect()
     }
 
-    /// A node that is not quite well is restarted.
+    /// Starts a node, first killing it if it is stopping or has had a disk failure.
     fn revive(&self, at: usize) {
         let mut cluster = self.cluster.borrow_mut();
         if *cluster.health(at) == Health::Stopping || cluster.has_failed_disk(at) {
@@ -493,7 +497,7 @@ impl<W: Workload> Driver<W> {
         cluster.start(at);
     }
 
-    /// How long a healthy majority may take for anything.
+    /// Returns the time limit for a healthy majority to finish any task.
     fn patience(&self) -> Duration {
         Duration::from_secs(120) + 200 * self.settings.election_timeout()
     }
@@ -511,7 +515,7 @@ impl<W: Workload> Driver<W> {
         self.agenda.insert((self.world.now() + delay, self.agenda_count), due);
     }
 
-    /// Runs until `until`, or until `done`, which it says.
+    /// Runs until the time `until`, or until `done` holds. Returns true if `done` held.
     fn advance(&mut self, until: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, Failure> {
         const STEPS_PER_LOOK: u32 = 32;
         let (mut polls_now, mut steps) = (0, 0);
@@ -557,7 +561,7 @@ impl<W: Workload> Driver<W> {
         }
     }
 
-    /// Cuts the power of those who are to lose it while they write.
+    /// Executes a pending mid-write power cut if the node's disk is being modified.
     fn cut_power(&mut self) {
         let ready = |at: usize| self.cluster.borrow().device(at).is_writing();
         let Some(place) = self.cuts.iter().position(|(at, _)| ready(*at)) else { return };
@@ -610,7 +614,7 @@ impl<W: Workload> Driver<W> {
     }
 }
 
-/// The host of a node that is counted from 0.
+/// Returns the host of a node, counted from 0.
 fn host(at: usize) -> HostId {
     host_of(NodeId(at as u64 + 1))
 }

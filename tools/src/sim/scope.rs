@@ -1,11 +1,11 @@
-//! The kinds of runs that `cargo sim` makes, and which seed gets which.
+//! The kinds of runs that `cargo sim` performs, and their assignment to seeds.
 
 use super::plan::Plan;
 use super::run::{Report, run};
 use super::sessions::WithSessions;
 use super::{batches, connections};
 
-/// Which part of the product a run is about.
+/// The part of the product that a run tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scope {
@@ -18,7 +18,8 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// The default for a seed: one in four runs the connection layer, and one in eight runs batches.
+    /// Returns the default scope of a seed. One seed in four runs the connection layer, and one in
+    /// eight runs batches.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         match seed % 8 {
@@ -38,7 +39,7 @@ impl Scope {
         }
     }
 
-    /// Runs a plan with the built-in workload. `story` keeps a readable account.
+    /// Runs a plan with the built-in workload. If `story` is set, records a readable event log.
     #[must_use]
     pub fn run(self, plan: &Plan, story: bool) -> Report {
         match self {

@@ -1,6 +1,6 @@
-//! Snapshots that are *sealed*, as many formats are: each chunk fills whole pages and ends with its own CRC-32. Then the
-//! files of two shards often have the same length and checksum, so a node that confuses them can notice it by their labels
-//! only.
+//! *Sealed* snapshots, in which each chunk fills whole pages and ends with its own CRC-32, as in
+//! many real formats. The files of two shards then often have the same length and checksum, so a
+//! node can detect a mix-up only by their labels.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::hook::LeaderHook;
@@ -57,8 +57,8 @@ impl StateMachine for Sealed {
     }
 }
 
-/// Writes the content of a chunk, zeros up to the end of the page, the length of the content, and the checksum of all
-/// that.
+/// Writes each chunk as its content, zero padding to fill the page, the content's length, and a
+/// checksum of all three.
 struct Sealing(Box<dyn SnapshotStream>);
 
 impl SnapshotStream for Sealing {

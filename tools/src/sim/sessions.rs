@@ -1,17 +1,19 @@
-//! Any workload through client sessions: what may have been done is asked for again, and is done once.
+//! Runs any workload through client sessions, which retry requests with unknown outcomes and apply
+//! them once.
 //!
-//! [`WithSessions`] stands between the simulator and a [`Workload`]. In half of the seeds it puts the state machines
-//! into [`Sessions`], and the writes of the workload's clients into sessions, each with a client of its own for every
-//! shard. Where the workload would be told that nobody knows, its request is sent again, and the workload gets
-//! the answer in the end: to its judge that is one operation, which took longer. One that was done twice or
-//! was lost then shows like any other wrong answer.
+//! [`WithSessions`] sits between the simulator and a [`Workload`]. In half of the seeds it wraps
+//! the state machines in [`Sessions`] and sends the workload's writes through sessions, one per
+//! client and shard. Instead of reporting an unknown outcome, it resends the request and eventually
+//! passes the reply to the workload, whose checker sees one longer operation. A duplicated or lost
+//! write then shows up like any other wrong reply.
 //!
-//! On the way clients also do what sessions have to bear: they lose answers and ask again, send copies of requests that
-//! were answered long ago, leave requests unanswered and come back to them, acknowledge what they never got an answer
-//! to, let their sessions expire, close them, and change the limits under way.
+//! Clients also exercise the cases that sessions must handle. They lose replies and retry, resend
+//! requests that were answered long ago, abandon requests and resume them, acknowledge requests
+//! whose replies they never received, let sessions expire, close sessions, and change the limits.
 //!
-//! What is wrong at once: an answered request that is applied when it comes again, or is answered differently; a
-//! request that was sent once and is told to be a duplicate, or acknowledged.
+//! These errors are reported immediately: an answered request is applied again or gets a different
+//! reply when it is resent, or a request that was sent once is reported as a duplicate or as
+//! acknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,37 +31,37 @@ use super::timers::WithTimers;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
-/// Answered requests of a shard that are kept to be sent again.
+/// Maximum answered requests per shard that are kept for resending.
 const OLD_MAX: usize = 16;
 
 /// A workload whose writes go through sessions.
 pub struct WithSessions<W> {
     inner: W,
     world: World,
-    /// `None`: this seed has no sessions.
+    /// `None` if this seed has no sessions.
     habits: Option<Habits>,
-    /// What each client is doing.
+    /// The pending step of each client.
     doing: BTreeMap<u32, Doing>,
     /// The session that each client has with a shard.
     sessions: BTreeMap<(u32, ShardId), ClientSession>,
-    /// Requests that were answered, to be sent again.
+    /// Answered requests that are kept for resending.
     old: BTreeMap<ShardId, Vec<Old>>,
-    /// The final reads have begun: what they have to write needs no session.
+    /// Whether the final reads have started. Any writes that they need bypass sessions.
     is_over: bool,
 }
 
-/// The habits of a seed.
+/// The session behavior of a seed.
 struct Habits {
     rng: Rng,
-    /// Share of writes that go through a session.
+    /// Fraction of writes that go through a session.
     share: f64,
-    /// How often a request is sent again before its client gives up.
+    /// Maximum retries of a request.
     tries: u32,
-    /// Share of answers that get lost on the way to the client.
+    /// Fraction of replies that are lost on the way to the client.
     lost: f64,
-    /// Share of requests given up that may be asked for again later.
+    /// Fraction of abandoned requests that may be resumed later.
     resumed: f64,
-    /// Share of writes before which something else is proposed.
+    /// Fraction of writes that are preceded by an extra proposal.
     aside: f64,
     idle_timeout_ms: u64,
 }
@@ -100,32 +102,32 @@ struct Old {
     reply: Option<Bytes>,
 }
 
-/// What a client waits for.
+/// The request that a client is waiting on.
 enum Doing {
     /// A read.
     Read,
     /// A write outside of sessions.
     Plain,
-    /// Something on the way to this write.
+    /// An extra proposal that precedes this write.
     Aside(Aside, Request),
-    /// A session, for this write.
+    /// The opening of a session for this write.
     Opening { write: Request, tries: u32 },
-    /// A write that was sent so many times before.
+    /// A write in a session, which has been sent `tries` times before.
     Asking { shard: ShardId, request: RequestId, tries: u32 },
 }
 
-/// What is proposed besides the writes of the workload.
+/// An extra proposal that is not part of the workload.
 enum Aside {
-    /// A clock, limits, a session kept alive or closed.
+    /// A clock tick, a change of limits, a keep-alive or the closing of a session.
     Small,
     /// A copy of a request that was answered.
     Copy { reply: Option<Bytes> },
-    /// A request that was left unanswered, and that the workload knows nothing more of.
+    /// A resumed request whose outcome was already reported to the workload as unknown.
     Resumed(RequestId),
 }
 
 impl WithSessions<WithTimers<KvWorkload>> {
-    /// Clients of the key-value server, some of which set timers.
+    /// Creates clients of the key-value server, some of which set timers.
     pub fn make(settings: &Settings, world: &World) -> Self {
         let inner = WithTimers::over(KvWorkload::make(settings, world), settings, world);
         Self::over(inner, settings, world)
@@ -133,7 +135,7 @@ impl WithSessions<WithTimers<KvWorkload>> {
 }
 
 impl<W: Workload> WithSessions<W> {
-    /// Puts the clients of a workload into sessions, in half of the seeds.
+    /// Wraps a workload so that its clients use sessions in half of the seeds.
     pub fn over(inner: W, settings: &Settings, world: &World) -> Self {
         Self {
             inner,
@@ -146,7 +148,7 @@ impl<W: Workload> WithSessions<W> {
         }
     }
 
-    /// Sends a request of the workload on its way.
+    /// Wraps a request of the workload for sending.
     fn send(&mut self, client: u32, request: Request) -> Request {
         let Some(habits) = &mut self.habits else { return request };
         if !request.write {
@@ -168,7 +170,7 @@ impl<W: Workload> WithSessions<W> {
             self.doing.insert(client, Doing::Opening { write, tries: 0 });
             return Request { shard, payload: ClientSession::open(), write: true, staleness: None };
         };
-        // What was left unanswered may fill the window; an expired session is not here.
+        // Unanswered requests may fill the window. Expired sessions have already been removed.
         let (request, payload) = loop {
             match session.begin(&write.payload) {
                 Ok(begun) => break begun,
@@ -179,7 +181,7 @@ impl<W: Workload> WithSessions<W> {
         Request { shard, payload, write: true, staleness: None }
     }
 
-    /// Something to propose before a write, sometimes.
+    /// Occasionally draws an extra proposal to send before a write.
     fn aside(&mut self, client: u32, shard: ShardId, unix_ms: u64) -> Option<(Aside, Bytes)> {
         let habits = self.habits.as_mut()?;
         if habits.rng.f64() >= habits.aside {
@@ -210,7 +212,7 @@ impl<W: Workload> WithSessions<W> {
         })
     }
 
-    /// Something besides the writes of the workload was answered.
+    /// Checks the reply to an extra proposal.
     fn aside_answered(
         &mut self,
         client: u32,
@@ -251,7 +253,8 @@ impl<W: Workload> WithSessions<W> {
         }
     }
 
-    /// A request of a session ended. What the workload is told, or `None` to send this again.
+    /// Handles the end of a request in a session. The inner result is the outcome for the workload,
+    /// or `Err` with the request to resend.
     fn asked(
         &mut self,
         client: u32,
@@ -265,7 +268,7 @@ impl<W: Workload> WithSessions<W> {
         let Some(session) = self.sessions.get_mut(&key) else {
             return Err(format!("client {client} has lost its session with shard {shard}"));
         };
-        // With one copy, a refusal is one of the request.
+        // A refusal is definitive only if the request was sent once.
         let not_done = if tries == 0 { Outcome::Refused } else { Outcome::Unknown };
         let payload = session.instead(request).unwrap_or_default();
         let outcome = match outcome {
@@ -305,7 +308,7 @@ impl<W: Workload> WithSessions<W> {
                         old.remove(habits.rng.usize(..OLD_MAX));
                     }
                     old.push(Old { payload, reply: answer.reply.clone() });
-                    // Without its reply, it is one that was done at some time.
+                    // If the reply is gone, the write was applied at an unknown time.
                     Ok(Ok(answer.reply.map_or(Outcome::Unknown, Outcome::Replied)))
                 }
                 Err(RequestError::Full) => {
@@ -325,7 +328,7 @@ impl<W: Workload> WithSessions<W> {
         }
     }
 
-    /// The workload is told how its request ended.
+    /// Reports the outcome of a request to the workload.
     fn tell(&mut self, client: u32, now: Duration, outcome: Outcome) -> Result<Then, String> {
         Ok(match self.inner.ended(client, now, outcome)? {
             Then::Done => Then::Done,

@@ -1,8 +1,10 @@
-//! What a seed draws before anything runs: the cluster, its limits, the weather, the work.
+//! The settings drawn from a seed before a run: the cluster, its limits, the disk and network
+//! behavior, and the workload.
 //!
-//! Sizes and limits are small and odd on purpose: a window of one message, a segment of sixteen blocks, a
-//! log that takes one batch at a time. Times are long or short as a whole, because a cluster with an election
-//! timeout of ten seconds is, for everything but the disk, the same cluster in slow motion.
+//! Sizes and limits are deliberately small and odd, such as a window of one message, a segment of
+//! sixteen blocks, or a log that accepts one batch at a time. Durations scale together, because
+//! apart from the disk, a cluster with a ten-second election timeout is the same cluster in slow
+//! motion.
 
 use std::time::Duration;
 
@@ -19,18 +21,19 @@ use serde::{Deserialize, Serialize};
 use super::disk::{DiskWeather, Latency};
 use super::world::derive;
 
-/// A cluster and its surroundings. Everything that is not here follows from the seed.
+/// A cluster and its environment. All other parameters are derived from the seed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Nodes, 1 to 7, and those that join.
+    /// Number of nodes: 1 to 7, plus the joiners.
     pub nodes: u32,
-    /// So many of the nodes, the last ones, belong to nothing at first; the others are the voters of all shards.
+    /// Number of nodes, counted from the last, that start without any membership. The others are
+    /// the initial voters of all shards.
     #[serde(default)]
     pub joiners: u32,
-    /// Cores of each node.
+    /// Number of cores of each node.
     pub cores: Vec<u16>,
-    /// Shards of the cluster.
+    /// Number of shards.
     pub shards: u32,
     /// See `coracle_engine::core::CoreConfig`.
     pub election_timeout_ms: u64,
@@ -38,66 +41,67 @@ pub struct Settings {
     pub heartbeat_interval_ms: u64,
     /// Size of a log segment.
     pub segment_bytes: u64,
-    /// Segments prepared ahead.
+    /// Number of segments prepared in advance.
     pub spares: usize,
-    /// Durable writes in flight.
+    /// Maximum durable writes in flight.
     pub writes_in_flight: usize,
-    /// Bytes that a log takes beyond what is durable.
+    /// Maximum bytes that a log accepts beyond its durable end.
     pub wal_buffer_bytes_max: usize,
-    /// Largest batch of a log.
+    /// Maximum size of a log batch.
     pub batch_bytes_max: usize,
-    /// Letters that a core's mailbox takes.
+    /// Capacity of a core's mailbox, in messages.
     pub mailbox_letters: usize,
     /// Whether the limits of the engine are small as well.
     pub tight_limits: bool,
     /// Whether ready tasks run in a random order.
     pub shuffle_tasks: bool,
-    /// Clients.
+    /// Number of clients.
     pub clients: u32,
     /// Operations of each client during chaos.
     pub operations: u32,
     /// Longest pause of a client between two operations.
     pub think_ms_max: u64,
-    /// Clients begin at the same moments: multiples of this many milliseconds; 0 for any.
+    /// Clients start operations together at multiples of this many milliseconds. 0 allows any time.
     #[serde(default)]
     pub burst_ms: u64,
-    /// Different keys.
+    /// Number of distinct keys.
     pub keys: u32,
-    /// Largest value.
+    /// Maximum value size.
     pub value_bytes_max: usize,
-    /// How long faults happen.
+    /// Duration of the chaos phase, in which faults are injected.
     pub chaos_ms: u64,
-    /// Frames may be lost, repeated, reordered and damaged.
+    /// Whether frames may be lost, duplicated, reordered and corrupted.
     pub frame_faults: bool,
-    /// The network is slow and uneven.
+    /// Whether the network is slow and uneven.
     pub net_weather: bool,
-    /// The disk is slow, uneven, and transfers less than it was asked for.
+    /// Whether disks are slow and uneven, and make short transfers.
     pub disk_weather: bool,
-    /// Making something durable takes up to so long; every node draws its own time. 0 for the usual.
+    /// Upper bound from which each node draws its flush latency. 0 keeps the usual latency.
     #[serde(default)]
     pub flush_ms_max: u64,
-    /// What is kept of the logs, and when snapshots are taken.
+    /// Log retention and snapshot settings.
     #[serde(default)]
     pub tiers: TierSettings,
-    /// Leaders may answer reads by lease, with this bound on the drift of clocks; 0 if they may not.
+    /// Clock drift bound for lease reads. 0 disables leases.
     #[serde(default)]
     pub lease_drift_ppm: u32,
-    /// Shards with nothing to do do not fall asleep.
+    /// Whether quiescing of idle shards is disabled.
     #[serde(default)]
     pub sleepless: bool,
-    /// Nodes hand over leaders until all lead about as many shards.
+    /// Whether nodes transfer leadership until all lead about the same number of shards.
     #[serde(default)]
     pub spread_leaders: bool,
-    /// Peers are suspected after a fixed time.
+    /// Whether the failure detector uses a fixed timeout.
     #[serde(default)]
     pub fixed_detector: bool,
-    /// Before the end, the disks of all nodes fill up, and stay full until space was given back.
+    /// Whether the disks of all nodes fill up near the end of the run, and stay full until space is
+    /// freed.
     #[serde(default)]
     pub fills_up: bool,
-    /// Chunks of snapshots end with their own checksum, and fill whole pages.
+    /// Whether snapshot chunks fill whole pages and end with their own checksum.
     #[serde(default)]
     pub seals_snapshots: bool,
-    /// Leader priority of each node; 0 for those that are not named.
+    /// Leader priority of each node. Nodes that are not listed have priority 0.
     #[serde(default)]
     pub priorities: Vec<i8>,
 }
@@ -110,24 +114,24 @@ pub struct TierSettings {
     pub log_memory_bytes: u64,
     /// Bytes of a core's directory; 0 for no bound.
     pub disk_bytes_max: u64,
-    /// Growth of a shard's log after which it gets a snapshot.
+    /// Log growth of a shard that triggers a snapshot.
     pub snapshot_log_bytes: u64,
-    /// Time after which it gets one; 0 for never.
+    /// Interval that triggers a snapshot; 0 for never.
     pub snapshot_interval_ms: u64,
-    /// Bytes of log that stay behind a snapshot.
+    /// Bytes of log that are retained although a snapshot covers them.
     pub keep_log_bytes: u64,
-    /// How long log stays for a slow follower.
+    /// How long the log is retained for a slow follower.
     pub keep_log_ms: u64,
     /// Bandwidth of transfers; 0 for no bound.
     pub transfer_bytes_per_s: u64,
     /// Whether compacted segments are kept.
     pub archive: bool,
-    /// What the chunks of snapshots have about.
+    /// Approximate size of snapshot chunks.
     pub chunk_bytes: usize,
 }
 
 impl Default for TierSettings {
-    /// So much of everything that a run never gets there, as it was before there were tiers.
+    /// Returns limits so large that a run never reaches them.
     fn default() -> Self {
         let TierConfig { log_memory_bytes, snapshot_log_bytes, keep_log_bytes, .. } =
             TierConfig::default();
@@ -146,11 +150,11 @@ impl Default for TierSettings {
 }
 
 impl TierSettings {
-    /// Draws them. `needed` is what the states of a core may take at most.
+    /// Draws the settings. `needed` is the maximum total size of a core's states.
     fn draw(rng: &mut Rng, election_timeout_ms: u64, segment_bytes: u64, needed: u64) -> Self {
-        // The smallest budget has room for the log's own needs, and for each state three times: as the old
-        // snapshot, the new one, and one that is received. The segments here have room for a few batches, which
-        // are mostly padding, so it takes more of them for the same records than in life.
+        // The smallest budget covers the log's own needs and three copies of each state: the old
+        // snapshot, the new one and one being received. These segments hold only a few batches,
+        // which are mostly padding, so the same records need more segments than in production.
         let disk_min = DISK_SEGMENTS * segment_bytes + 3 * needed;
         let snapshot_log_bytes = log_uniform(rng, 300, 100_000);
         let odd_time = |rng: &mut Rng| match rng.u8(..4) {
@@ -187,8 +191,8 @@ impl TierSettings {
     }
 }
 
-/// By how much any clock may be faster than any other: one that runs at 1.1 times the true speed, and one at 0.9,
-/// which the plans draw, and a little for rounding.
+/// Maximum drift between any two clocks. Plans draw rates of 1.1 and 0.9 times the true speed, and
+/// this adds a margin for rounding.
 const LEASE_DRIFT_PPM: u32 = 223_000;
 
 /// Segments in the smallest budget that is drawn.
@@ -205,13 +209,14 @@ pub fn one_of<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.usize(..values.len())]
 }
 
-/// Half of the logs write at once whatever they have, so that writes overtake each other.
+/// Returns 0 for half of the logs, which then write all data immediately, so that writes overtake
+/// each other.
 pub(super) fn beside_bytes_min(writes_in_flight: usize) -> usize {
     if writes_in_flight.is_multiple_of(2) { 0 } else { BESIDE_BYTES_MIN }
 }
 
 impl Settings {
-    /// Draws them.
+    /// Draws the settings.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
         let nodes = one_of(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
@@ -231,7 +236,7 @@ impl Settings {
         let keys = rng.u32(1..=16);
         let value_bytes_max =
             if large { 40_000 } else { one_of(rng, &[16, 100, 1000, 5000, 5000]) };
-        // A row is a thousand bytes and a value; files have whole blocks.
+        // A row takes a thousand bytes plus one value, and files occupy whole blocks.
         let needed = u64::from(keys) * (value_bytes_max as u64 + 1200) + u64::from(shards) * 16_384;
         let tiers = TierSettings::draw(rng, election_timeout_ms, segment_bytes, needed);
         Self {
@@ -318,7 +323,7 @@ impl Settings {
         settings
     }
 
-    /// Draws nodes that may join.
+    /// Draws additional nodes that may join.
     pub fn draw_joiners(&mut self, rng: &mut Rng) {
         let most_cores = self.cores.iter().copied().max().unwrap_or(1);
         self.joiners = one_of(rng, &[0, 1, 1, 2, 2, 3]);
@@ -326,19 +331,19 @@ impl Settings {
         self.cores.extend((0..self.joiners).map(|_| rng.u16(1..=most_cores)));
     }
 
-    /// The voters that all shards begin with.
+    /// Returns the initial voters of all shards.
     pub fn initial_voters(&self) -> impl Iterator<Item = NodeId> + use<> {
         let count = self.nodes.saturating_sub(self.joiners).max(1);
         (1..=u64::from(count)).map(NodeId)
     }
 
-    /// The same as a configuration.
+    /// Returns the initial voters as a configuration.
     #[must_use]
     pub fn initial_configuration(&self) -> Configuration {
         Configuration::of_voters(self.initial_voters()).unwrap_or_default()
     }
 
-    /// Draws what there is about leadership.
+    /// Draws the lease and leader priority settings.
     pub fn draw_leadership(&mut self, rng: &mut Rng) {
         if rng.f64() < 0.4 {
             self.lease_drift_ppm = LEASE_DRIFT_PPM;
@@ -348,26 +353,26 @@ impl Settings {
         }
     }
 
-    /// Draws what there is about sleeping shards.
+    /// Draws the quiescence and failure detector settings.
     pub fn draw_liveness(&mut self, rng: &mut Rng) {
         self.sleepless = rng.f64() < 0.1;
         self.fixed_detector = rng.f64() < 0.3;
     }
 
-    /// How the silence of a node is told from its end.
+    /// Returns the failure detection method.
     #[must_use]
     pub fn detection(&self) -> Detection {
         if self.fixed_detector { Detection::Fixed } else { Detection::Phi }
     }
 
-    /// Whether leaders may answer reads by lease.
+    /// Returns the lease configuration, if leaders may answer reads by lease.
     #[must_use]
     pub fn lease(&self) -> Option<LeaseConfig> {
         let drift_ppm = self.lease_drift_ppm;
         (drift_ppm > 0).then_some(LeaseConfig { drift_ppm })
     }
 
-    /// How the logs are kept.
+    /// Returns the options of the write-ahead logs.
     #[must_use]
     pub fn wal_options(&self) -> Options {
         let mut options = Options::default();
@@ -380,7 +385,8 @@ impl Settings {
         options
     }
 
-    /// What is kept of the logs. A core whose segments are larger than the settings say has more disk.
+    /// Returns the log retention configuration. A core with larger segments than the settings
+    /// specify gets a larger disk budget.
     #[must_use]
     pub fn tier_config(&self, segment_bytes: u64) -> TierConfig {
         let tiers = &self.tiers;
@@ -401,7 +407,8 @@ impl Settings {
         }
     }
 
-    /// The limits of the engine. What is not part of the settings follows from `seed`.
+    /// Returns the engine's limits. Limits that are not part of the settings are derived from
+    /// `seed`.
     #[must_use]
     pub fn limits(&self, seed: u64) -> Limits {
         let group = self.wal_options().group_bytes_max() - APPEND_GROUP_MARGIN_BYTES;
@@ -439,7 +446,7 @@ impl Settings {
         }
     }
 
-    /// How fast the disk of a node is.
+    /// Draws the behavior of a node's disk.
     #[must_use]
     pub fn draw_disk_weather(&self, rng: &mut Rng) -> DiskWeather {
         let drawn = DiskWeather::draw(rng);
@@ -452,7 +459,7 @@ impl Settings {
         weather
     }
 
-    /// Shortest time without a leader before an election.
+    /// Returns the minimum time without a leader before an election.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.election_timeout_ms)

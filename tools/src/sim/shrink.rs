@@ -1,22 +1,22 @@
-//! Cutting a failing plan down to what its failure needs.
+//! Shrinks a failing plan to the parts that its failure needs.
 
 use super::campaign::{Runner, run_caught};
 use super::plan::{Plan, Timed};
 use super::run::{Failure, Report};
 
-/// A plan that still fails, and how.
+/// A shrunk plan and its failure.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
     /// The plan.
     pub plan: Plan,
     /// Its failure.
     pub failure: Failure,
-    /// Runs that it took.
+    /// Number of runs spent on shrinking.
     pub runs: u32,
 }
 
 impl Shrunk {
-    /// The plan as `cargo sim --plan` reads it, under a comment that tells the failure.
+    /// Formats the plan for `cargo sim --plan`, preceded by a comment that describes the failure.
     #[must_use]
     pub fn to_toml(&self) -> String {
         let Failure { invariant, message, at } = &self.failure;
@@ -35,16 +35,16 @@ struct Shrinker<'a> {
     runs_max: u32,
 }
 
-/// Cuts down `plan`, which fails with `failure`, in at most `runs_max` runs. What is left violates the
+/// Shrinks `plan`, which fails with `failure`, in at most `runs_max` runs. The result violates the
 /// same invariant.
 pub fn shrink(plan: &Plan, failure: &Failure, runner: &Runner<'_>, runs_max: u32) -> Shrunk {
     let mut shrinker =
         Shrinker { runner, best: plan.clone(), failure: failure.clone(), runs: 0, runs_max };
-    // What happens after the failure needs no fault.
+    // Faults after the failure are irrelevant.
     let end_ms = failure.at.as_millis() as u64 + 1;
     shrinker.attempt(|plan| plan.faults.retain(|timed| timed.at_ms < end_ms));
     shrinker.attempt(|plan| plan.settings.chaos_ms = plan.settings.chaos_ms.min(end_ms));
-    // Faults first: they explain most. Then what surrounds them, then faults again.
+    // Remove faults first, because they explain the most. Then simplify the settings, and repeat.
     for _ in 0..2 {
         shrinker.drop_faults();
         shrinker.simplify();
@@ -53,7 +53,7 @@ pub fn shrink(plan: &Plan, failure: &Failure, runner: &Runner<'_>, runs_max: u32
 }
 
 impl Shrinker<'_> {
-    /// Keeps a change if the failure stays the same.
+    /// Applies a change and keeps it if the same invariant is still violated.
     fn attempt(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
         let mut plan = self.best.clone();
         change(&mut plan);
@@ -71,7 +71,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Leaves out faults, in large pieces first.
+    /// Removes faults, starting with large groups.
     fn drop_faults(&mut self) {
         let mut piece = self.best.faults.len();
         while piece > 0 {

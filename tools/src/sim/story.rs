@@ -1,4 +1,4 @@
-//! What the product logs while a story is told becomes part of the story.
+//! Copies the product's log output into the event log of a run.
 
 use std::cell::RefCell;
 use std::io;
@@ -10,15 +10,16 @@ use tracing_subscriber::fmt::MakeWriter;
 use super::world::World;
 
 thread_local! {
-    /// Where the lines of this thread go.
+    /// The world that receives this thread's log lines.
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
 }
 
-/// A second subscriber, which stays. With a single one, tracing lets the thread that reaches a log line first decide
-/// whether anybody wants it, for all threads; and that thread may have no story.
+/// A second, permanent subscriber. With only one subscriber, tracing lets the first thread that
+/// reaches a log statement decide for all threads whether it is enabled, and that thread may have
+/// no event log.
 static SECOND: OnceLock<Dispatch> = OnceLock::new();
 
-/// Runs `work`, and tells what it logs as part of the world's story.
+/// Runs `work` and adds its log output to the world's event log.
 pub fn with_logs<T>(world: &World, work: impl FnOnce() -> T) -> T {
     SECOND.get_or_init(subscriber);
     WORLD.set(Some(world.clone()));
@@ -48,7 +49,7 @@ impl<'a> MakeWriter<'a> for Lines {
     }
 }
 
-/// Collects the text of one event, and tells it when it is complete.
+/// Collects the text of one event, and adds it to the event log when dropped.
 struct Line(Vec<u8>);
 
 impl io::Write for Line {

@@ -1,20 +1,20 @@
-//! Any workload with timers beside it: each fires once, not before its time, and in the end all have.
+//! Adds timers to any workload, and checks that each fires exactly once and never early.
 //!
-//! [`WithTimers`] stands between the simulator and a [`Workload`]. In half of the seeds it puts the state machines into
-//! [`Timers`], and before some writes of the workload's clients it sets a timer, cancels one, or changes the limits. What a
-//! timer is to give to the machine is a number of its own, which never gets to the machine of the workload: it is taken
-//! on the way, on every replica, and noted with the index of the entry.
+//! [`WithTimers`] sits between the simulator and a [`Workload`]. In half of the seeds it wraps the
+//! state machines in [`Timers`], and before some of the workload's writes it sets a timer, cancels
+//! one or changes the limits. Each timer's payload is a unique token. The token never reaches the
+//! workload's state machine: every replica intercepts it and records it with the entry's index.
 //!
-//! In some seeds it also has leaders propose something at an interval, which does nothing.
+//! In some seeds, leaders also propose a no-op at a fixed interval.
 //!
-//! What is wrong:
-//! - a number that comes at two different indices: it has fired twice. Replicas that apply the same entry, and those that
-//!   start again and apply it again, see it at the same one;
-//! - a number that comes before the hook of any leader was called at its time or later;
-//! - one that comes although its timer was cancelled, or that nobody has set;
-//! - one that has not come when a client is told that there is no such timer, or in the end, when all faults are over, the
-//!   wall clocks are right, and there was time;
-//! - two calls for one interval of one leader.
+//! These are violations:
+//! - A token arrives at two different indices, so its timer fired twice. Other replicas and
+//!   restarted replicas apply the same entry and therefore see the same index.
+//! - A token arrives before any leader's hook was called at or after its due time.
+//! - A token arrives although its timer was cancelled or never set.
+//! - A token has not arrived when a client learns that its timer does not exist, or at the end of
+//!   the run, after all faults have ended, the wall clocks are correct and enough time has passed.
+//! - One leader's hook is called twice in one interval.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,44 +34,44 @@ use super::settings::{Settings, log_uniform, one_of};
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
-/// What the payload of every timer begins with, and no payload of a workload.
+/// Prefix of every timer payload. No workload payload starts with it.
 const MARK: &[u8] = b"\xfftimer";
 
-/// What leaders propose at an interval.
+/// The payload that leaders propose at a fixed interval.
 const BEAT: &[u8] = b"\xffbeat";
 
-/// A number that a timer fires with.
+/// The unique number that a timer delivers when it fires.
 type Token = u64;
 
-/// A workload beside which timers fire.
+/// A workload with added timers.
 pub struct WithTimers<W> {
     inner: W,
     world: World,
-    /// `None`: this seed has no timers.
+    /// `None` if this seed has no timers.
     habits: Option<Habits>,
     doing: BTreeMap<u32, Doing>,
     audit: Rc<RefCell<Audit>>,
     tokens: Token,
-    /// Timers that are there as far as clients know.
+    /// Timers that exist as far as clients know.
     known: BTreeMap<ShardId, Vec<(TimerId, Token)>>,
-    /// Those that have to fire.
+    /// Timers that must fire.
     required: BTreeSet<Token>,
-    /// Those that must not.
+    /// Timers that must not fire.
     cancelled: BTreeSet<Token>,
-    /// The final reads have begun.
+    /// Whether the final reads have started.
     is_over: bool,
 }
 
-/// The habits of a seed.
+/// The timer behavior of a seed.
 struct Habits {
     rng: Rng,
-    /// Share of writes before which something is done about timers.
+    /// Fraction of writes that are preceded by a timer operation.
     aside: f64,
-    /// Share of that which cancels.
+    /// Fraction of timer operations that are cancellations.
     cancels: f64,
     /// How far ahead timers are set.
     horizon_ms: u64,
-    /// How often leaders propose something.
+    /// Interval of the leaders' periodic proposals.
     beat: Option<Duration>,
 }
 
@@ -84,7 +84,7 @@ impl Habits {
             aside: one_of(&mut rng, &[0.05, 0.2, 0.5]),
             cancels: one_of(&mut rng, &[0.0, 0.2, 0.5]),
             horizon_ms: log_uniform(&mut rng, 5, settings.chaos_ms / 2 + 5),
-            // Not so often that replicas are never alike.
+            // Keep the interval long enough for replicas to converge.
             beat: (rng.u8(..3) == 0).then(|| {
                 let least = 5 * settings.heartbeat_interval_ms;
                 Duration::from_millis(log_uniform(&mut rng, least, 10 * least))
@@ -94,11 +94,11 @@ impl Habits {
     }
 }
 
-/// What a client waits for.
+/// The request that a client is waiting on.
 enum Doing {
     Read,
     Write,
-    /// Something about timers, before this write.
+    /// A timer operation that precedes this write.
     Aside(Aside, Request),
 }
 
@@ -108,18 +108,18 @@ enum Aside {
     Configure,
 }
 
-/// What all replicas have seen.
+/// Observations from all replicas.
 #[derive(Default)]
 struct Audit {
     /// When each timer is due.
     due_ms: BTreeMap<Token, u64>,
-    /// Which entry has fired it.
+    /// The entry that fired each timer.
     fired: BTreeMap<Token, (ShardId, LogIndex)>,
     /// The latest wall clock that a hook was called with.
     clock_ms: u64,
-    /// When each leader was called last for its interval.
+    /// Time of each leader's last periodic hook call.
     beats: BTreeMap<(ShardId, Term), Duration>,
-    /// The first thing that is wrong.
+    /// The first violation.
     wrong: Option<String>,
 }
 
@@ -163,7 +163,7 @@ impl Audit {
 }
 
 impl<W: Workload> WithTimers<W> {
-    /// Puts timers beside a workload, in half of the seeds.
+    /// Wraps a workload, adding timers in half of the seeds.
     pub fn over(inner: W, settings: &Settings, world: &World) -> Self {
         Self {
             inner,
@@ -191,7 +191,7 @@ impl<W: Workload> WithTimers<W> {
         Request { payload: Entry::Plain(request.payload).encode(), ..request }
     }
 
-    /// Something to propose before a write, sometimes.
+    /// Occasionally draws a timer operation to send before a write.
     fn aside(&mut self, shard: ShardId, now: Duration) -> Option<(Aside, Bytes)> {
         let habits = self.habits.as_mut().filter(|_| !self.is_over)?;
         let rng = &mut habits.rng;
@@ -214,7 +214,7 @@ impl<W: Workload> WithTimers<W> {
         self.tokens += 1;
         let token = self.tokens;
         let now_ms = UNIX_START_MS + now.as_millis() as u64;
-        // Sometimes it is due already.
+        // Sometimes the timer is already due.
         let at_ms = now_ms - habits.horizon_ms / 8 + rng.u64(..=habits.horizon_ms);
         self.audit.borrow_mut().due_ms.insert(token, at_ms);
         let mut payload = BytesMut::from(MARK);
@@ -368,7 +368,7 @@ impl<W: Workload> Workload for WithTimers<W> {
     }
 }
 
-/// Between timers and the workload's machine: takes what fires.
+/// Sits between the timers and the workload's state machine, and intercepts fired timers.
 struct Receiver {
     inner: Box<dyn StateMachine>,
     world: World,
@@ -428,7 +428,7 @@ impl LeaderHook for Receiver {
     }
 }
 
-/// Around the timers: knows what clocks leaders have seen.
+/// Wraps the timers and records the wall clock times that leaders have seen.
 struct Caller {
     timers: Timers<Receiver>,
     audit: Rc<RefCell<Audit>>,

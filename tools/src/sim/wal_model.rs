@@ -1,54 +1,55 @@
-//! A plain model of a log: what was appended, what was promised, and whether an opening keeps to it.
+//! A simple model of a log. It tracks appended and acknowledged records, and checks each recovery
+//! against them.
 
 use std::hash::{DefaultHasher, Hasher};
 
 use coracle_wal::{Disk, Lsn, OpenError, Record, Wal, WalFailure};
 
-/// A promise that the log has broken.
+/// A violated guarantee of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Which.
+    /// Name of the invariant.
     pub invariant: &'static str,
-    /// How.
+    /// Description of the violation.
     pub message: String,
 }
 
-/// What was appended since the log began.
+/// The records appended since the log was created.
 #[derive(Default)]
 pub struct Model {
-    /// Records that the log must have, or may have lost since they were not acknowledged.
+    /// The log's records. Unacknowledged ones may be lost.
     pub records: Vec<Vec<u8>>,
-    /// Where each ends.
+    /// The end position of each record.
     pub lsns: Vec<Lsn>,
-    /// Counts of records at which a group ends.
+    /// The record count at the end of each group.
     pub group_ends: Vec<usize>,
-    /// Digest of every record that was ever appended, by its number; also of those that were cut off.
+    /// Digest of every record ever appended, by number, including truncated records.
     ever: Vec<u64>,
-    /// What ends before has been given up.
+    /// The trim position. Records that end before it may be gone.
     pub trimmed: Lsn,
-    /// How many records were said to be durable.
+    /// Number of records reported as durable.
     pub acknowledged: usize,
-    /// How often the log was opened, with success or without.
+    /// Number of attempts to open the log, successful or not.
     pub openings: u64,
-    /// Why the last opening failed.
+    /// The error of the last failed attempt to open the log.
     pub refused: Option<OpenError>,
-    /// Why the log has ended.
+    /// The failure that stopped the log.
     pub failure: Option<WalFailure>,
-    /// The log was told to end.
+    /// Whether the log was asked to close.
     pub closing: bool,
-    /// The first broken promise.
+    /// The first violation.
     pub finding: Option<Finding>,
 }
 
 impl Model {
-    /// Keeps the first broken promise.
+    /// Stores a violation if it is the first.
     pub fn report(&mut self, invariant: &'static str, message: String) {
         self.finding.get_or_insert(Finding { invariant, message });
     }
 
-    /// Appends a group of so many records, of about this size.
+    /// Appends a group of `records` records of about `len` bytes each.
     pub fn append<D: Disk>(&mut self, wal: &Wal<D>, records: usize, len: usize) {
-        // Numbers are never used again, so that a record that comes back from the dead is noticed.
+        // Numbers are never reused, so that a truncated record is detected if it reappears.
         let bodies: Vec<Vec<u8>> = (self.ever.len() as u64..)
             .take(records)
             .map(|number| {
@@ -69,7 +70,7 @@ impl Model {
         }
     }
 
-    /// The log says that all up to `durable` is durable.
+    /// Records that the log reports everything up to `durable` as durable.
     pub fn acknowledge(&mut self, durable: Lsn) {
         let acknowledged = self.lsns.partition_point(|lsn| *lsn <= durable);
         if acknowledged < self.acknowledged {
@@ -78,12 +79,12 @@ impl Model {
         self.acknowledged = acknowledged;
     }
 
-    /// How many records have been given up.
+    /// Returns the number of trimmed records.
     pub fn given_up(&self) -> usize {
         self.lsns.partition_point(|lsn| *lsn < self.trimmed)
     }
 
-    /// Checks what an opening found, and goes on from there.
+    /// Checks the recovered records, and resets the model to them.
     pub fn check(&mut self, found: &[(Vec<u8>, Lsn)]) {
         let given_up = self.given_up();
         let start = match found.first() {
@@ -111,7 +112,7 @@ impl Model {
         }
         self.records.truncate(end);
         self.group_ends.retain(|group_end| *group_end <= end);
-        // What was found is promised from here on, like what was acknowledged.
+        // Recovered records count as acknowledged from now on.
         self.acknowledged = end;
         self.lsns.truncate(end);
         for (lsn, found) in self.lsns[start..].iter_mut().zip(found) {
@@ -119,8 +120,8 @@ impl Model {
         }
     }
 
-    /// Checks what is left of a damaged log: whatever is found was appended, in that order. It may have
-    /// been cut off since, if it was damage that made it come back.
+    /// Checks that all records recovered from a damaged log were appended, in that order. Damage
+    /// may bring back records that had been truncated.
     pub fn check_rest(&mut self, found: &[(Vec<u8>, Lsn)]) {
         let mut next = 0;
         let appended = found.iter().all(|(payload, _)| {

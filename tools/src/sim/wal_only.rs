@@ -1,23 +1,27 @@
-//! The log alone on the simulated disk: what no cluster does to it, because the engine never trims.
+//! Tests the log alone on the simulated disk, with more aggressive trims than the engine makes.
 //!
-//! One process appends groups of records, trims and closes; it is killed, loses power, meets failed and
-//! short writes, stalls and a full disk, and opens the log again and again. Errors that leave nothing in doubt come at any
-//! time, also while the log opens. At the end of some seeds the disk is damaged, or a file is gone. A plain model
-//! (`wal_model.rs`) knows what was appended. After each opening:
+//! One process appends groups of records, trims and closes the log. It crashes, loses power, meets
+//! failed and short writes, stalls and a full disk, and reopens the log repeatedly. Errors without
+//! side effects occur at any time, including while the log opens. At the end of some seeds, the
+//! disk is damaged or a file is missing. A simple model (`wal_model.rs`) records all appends.
+//! Checked after each recovery:
 //!
-//! * **prefix**: what is found is a stretch of what was appended, byte for byte and in order; it ends
-//!   between groups and begins no later than the oldest record that was not given up;
-//! * **durability**: it has everything that was said to be durable, or was found before;
-//! * **opens**: without damage, no crash makes the log refuse to open;
-//! * **damage**: with it, the log says so or has lost nothing, and what it can still read was appended,
-//!   in that order.
+//! * `prefix`: the recovered records are a contiguous range of the appended ones, byte for byte and
+//!   in order. The range ends at a group boundary and starts no later than the oldest untrimmed
+//!   record.
+//! * `durability`: the range includes all records that were reported as durable or recovered
+//!   earlier.
+//! * `opens`: without damage, no crash prevents the log from opening.
+//! * `damage`: with damage, the log either reports it or has lost nothing. All records that it can
+//!   still read were appended, in that order.
 //!
-//! And always:
+//! Checked at all times:
 //!
-//! * **patience**: no error ends the log that leaves nothing in doubt;
-//! * **room**: starts that write nothing do not make the log larger, whenever they are killed.
+//! * `patience`: errors without side effects never stop the log.
+//! * `room`: restarts that write nothing do not grow the log, whenever they are killed.
 //!
-//! The disk damages only what a later batch vouches for: of the last batch nobody can know.
+//! Damage is injected only into data that a later batch confirms as durable, because damage to the
+//! last batch cannot be detected.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -36,25 +40,25 @@ use super::world::{ProcessId, Step, World};
 /// The process that owns the log.
 const PROCESS: ProcessId = ProcessId(1);
 const BLOCK: u64 = BLOCK_BYTES as u64;
-/// Longest virtual time an opening may take: many stalls in a row.
+/// Maximum virtual time to open the log. Allows for many consecutive stalls.
 const OPENING_MAX: Duration = Duration::from_secs(600);
-/// Where a segment's header has the position of its first byte, and its size (`docs/wal-format.md`).
+/// Offsets of a segment's base position and size in its header (`docs/wal-format.md`).
 const BASE_AT: usize = 48;
 const BYTES_AT: usize = 56;
-/// Where a batch has its magic number.
+/// Offset of the magic number in a batch.
 const MAGIC_AT: usize = 4;
 const MAGIC: &[u8] = b"CWb1";
 
 type Shared = Rc<RefCell<Model>>;
 
-/// How often the process does what, out of 64.
+/// The behavior of the process. `trim` and `close` are frequencies out of 64.
 #[derive(Clone, Copy, Debug)]
 struct Habits {
     trim: u8,
     close: u8,
     /// Longest pause between two steps.
     pause_us: u64,
-    /// Largest record.
+    /// Maximum record size.
     len: usize,
 }
 
@@ -66,14 +70,15 @@ struct Scenario<'w> {
     habits: Habits,
     rng: Rng,
     names_in_doubt: bool,
-    /// What is written may be in doubt: the log may end.
+    /// Whether injected errors may leave written data in an unknown state, which allows the log to
+    /// fail.
     may_fail: bool,
 }
 
-/// Runs the scenario of the world's seed. The same seed gives the same trace.
+/// Runs the scenario for the world's seed. The same seed gives the same trace.
 ///
 /// # Errors
-/// The first [`Finding`].
+/// Returns the first [`Finding`].
 pub fn run(world: &World) -> Result<(), Finding> {
     world.shuffle_tasks();
     let outcome = Scenario::new(world).live();
@@ -116,7 +121,8 @@ impl<'w> Scenario<'w> {
             self.trouble_the_opening();
             self.open_again()?;
             for _ in 0..self.rng.u64(1..5) {
-                // In steps of the process, so that a seed costs much the same whatever its pace.
+                // Measure in steps of the process, so that a seed's cost does not depend on its
+                // pace.
                 let steps = if self.rng.u8(..16) == 0 { 400 } else { 40 };
                 let span = Duration::from_micros(self.habits.pause_us * self.rng.u64(..steps) / 2);
                 self.run_for(span)?;
@@ -124,8 +130,8 @@ impl<'w> Scenario<'w> {
                     self.disturb();
                 }
             }
-            // A name whose sync has failed is never durable for sure, whatever later syncs say, and a new
-            // process cannot know: only a cut shows the truth.
+            // After a failed directory sync, a name may not be durable even if later syncs succeed.
+            // A new process cannot detect this, so cut the power to reveal the true state.
             let power = self.rng.bool() || std::mem::take(&mut self.names_in_doubt);
             self.crash(power);
             self.device.heal();
@@ -141,7 +147,7 @@ impl<'w> Scenario<'w> {
             4 | 5 => self.lose_a_header(),
             _ => {
                 self.open_again()?;
-                // What an opening gives to its visitor is durable.
+                // Records that recovery passes to its visitor must be durable.
                 self.crash(true);
                 self.open_again()
             }
@@ -154,7 +160,7 @@ impl<'w> Scenario<'w> {
                 let kind = OpKind::HARMLESS[self.rng.usize(..OpKind::HARMLESS.len())];
                 self.fail_for_now(kind, DiskError::Io);
             }
-            // Also where room was kept: the file system copies on write.
+            // A copy-on-write file system can run out of space even in preallocated files.
             9 => self.fail_for_now(OpKind::WriteDurable, DiskError::NoSpace),
             0 => {
                 self.may_fail = true;
@@ -174,7 +180,7 @@ impl<'w> Scenario<'w> {
         }
     }
 
-    /// The next few operations of a kind fail.
+    /// Fails the next few operations of a kind.
     fn fail_for_now(&mut self, kind: OpKind, error: DiskError) {
         let kinds: &'static [OpKind] = match kind {
             OpKind::WriteDurable => &[OpKind::WriteDurable],
@@ -186,7 +192,7 @@ impl<'w> Scenario<'w> {
         self.device.fail(kinds, error, Some(self.rng.u32(1..6)));
     }
 
-    /// Before some openings: descriptors or memory are short for a while, or the disk has a hiccup.
+    /// Sometimes injects a brief descriptor shortage or I/O error before the log is opened.
     fn trouble_the_opening(&mut self) {
         if self.rng.u8(..4) == 0 {
             let kind = OpKind::HARMLESS[self.rng.usize(..OpKind::HARMLESS.len())];
@@ -195,12 +201,13 @@ impl<'w> Scenario<'w> {
         }
     }
 
-    /// Many starts that write nothing, killed at any moment.
+    /// Starts the process many times without appending, and kills it at random times.
     fn start_many_times(&mut self) -> Result<(), Finding> {
         self.open_with(self.options.clone(), true)?;
         self.run_for(Duration::from_millis(50))?;
         self.crash(false);
-        // A file may be under way to become a segment, and another one to take the place of one that is there.
+        // Allow for one file that is being prepared as a new segment, and one that will replace an
+        // existing file.
         let most =
             self.device.used() + (self.options.spares as u64 + 2) * self.options.segment_bytes;
         for _ in 0..self.rng.u32(5..30) {
@@ -222,7 +229,7 @@ impl<'w> Scenario<'w> {
         Ok(())
     }
 
-    /// A file is gone. If it held records, the log says so.
+    /// Removes a file. If it held records, the log must report the damage.
     fn miss_a_file(&mut self) -> Result<(), Finding> {
         self.open_again()?;
         let span = Duration::from_millis(self.rng.u64(1..20));
@@ -231,7 +238,7 @@ impl<'w> Scenario<'w> {
         let disk = self.device.disk(0);
         let mut names: Vec<String> =
             disk.durable_files().into_iter().map(|(name, ..)| name).collect();
-        // Mostly one of the newest.
+        // Prefer the newest files.
         names.retain(|name| self.rng.bool() || name.starts_with("seg-"));
         let Some(last) = names.len().checked_sub(1) else { return Ok(()) };
         let back =
@@ -240,8 +247,8 @@ impl<'w> Scenario<'w> {
         self.after_damage()
     }
 
-    /// The header of one of the newest segments is again that of an earlier use of its file. If it held records, the log
-    /// says so.
+    /// Reverts the header of one of the newest segments to that of the file's previous use. If the
+    /// segment held records, the log must report the damage.
     fn lose_a_header(&mut self) -> Result<(), Finding> {
         self.open_again()?;
         let span = Duration::from_millis(self.rng.u64(1..20));
@@ -256,7 +263,7 @@ impl<'w> Scenario<'w> {
         self.after_damage()
     }
 
-    /// A process: opens the log and works on it until it is killed.
+    /// Starts a process that opens the log and uses it until it is killed.
     fn start(&mut self, options: Options, idle: bool) {
         let (world, model, habits) = (self.world.clone(), self.model.clone(), self.habits);
         let (disk, mut rng) = (self.device.disk(0), self.rng.fork());
@@ -288,7 +295,7 @@ impl<'w> Scenario<'w> {
                 match rng.u8(..64) {
                     draw if draw < habits.trim => trim(&wal, &model, &mut rng),
                     draw if draw < habits.trim + habits.close => {
-                        // It does not wait for room.
+                        // Closing does not wait for space.
                         model.borrow_mut().closing = true;
                         wal.close().await;
                         return;
@@ -317,7 +324,7 @@ impl<'w> Scenario<'w> {
         finding.map_or(Ok(()), Err)
     }
 
-    /// A log ends only when what it wrote is in doubt.
+    /// Checks that the log fails only when the state of its written data is unknown.
     fn check_failure(&self) {
         let mut model = self.model.borrow_mut();
         if let Some(failure) = model.failure.take()
@@ -338,7 +345,7 @@ impl<'w> Scenario<'w> {
         }
     }
 
-    /// Opens the log on a disk in good order, which must succeed, and lets its process work.
+    /// Opens the log on an undamaged disk, which must succeed, and starts the workload.
     fn open_again(&mut self) -> Result<(), Finding> {
         self.open_with(self.options.clone(), false)?;
         match self.model.borrow_mut().refused.take() {
@@ -350,7 +357,7 @@ impl<'w> Scenario<'w> {
         }
     }
 
-    /// Opens the log. A refusal is left in the model.
+    /// Opens the log. An error is stored in the model.
     fn open_with(&mut self, options: Options, idle: bool) -> Result<(), Finding> {
         let before = self.model.borrow().openings;
         self.model.borrow_mut().closing = false;
@@ -366,8 +373,8 @@ impl<'w> Scenario<'w> {
         Ok(())
     }
 
-    /// Damages something that a later batch vouches for: the one with which this opening begins does so
-    /// for all that was found.
+    /// Damages data that a later batch confirms as durable. The first batch written after opening
+    /// confirms all recovered records.
     fn damage(&mut self) -> Result<(), Finding> {
         self.open_with(self.options.clone(), true)?;
         self.crash(false);
@@ -390,8 +397,9 @@ impl<'w> Scenario<'w> {
         self.after_damage()
     }
 
-    /// The last write before a crash lands on another place. It is lost, which nobody can know, nor that
-    /// something else is if it has covered all that follows. But nothing may pass for what it is not.
+    /// Misdirects the last write before a crash. Its loss cannot be detected, nor can the loss of
+    /// other data if the write overwrote everything after that data. The log must still never
+    /// return wrong records.
     fn misdirect(&mut self) -> Result<(), Finding> {
         self.open_again()?;
         let span = Duration::from_millis(self.rng.u64(1..20));
@@ -412,7 +420,7 @@ impl<'w> Scenario<'w> {
         for lost in damages {
             if let Some((base, _)) = header_of(&disk, lost.file) {
                 let mut model = self.model.borrow_mut();
-                // A batch is lost as a whole: the one that was hit may have begun before.
+                // A batch is lost as a whole, and the affected batch may start before the damage.
                 let before = (lost.position / BLOCK).saturating_sub(1);
                 let from = batch_of(&disk, lost.file, before).map_or(0, u64::from) * BLOCK;
                 let kept = model.lsns.partition_point(|lsn| lsn.0 <= base + from);
@@ -426,7 +434,7 @@ impl<'w> Scenario<'w> {
         self.open_with(self.options.clone(), true)?;
         let refused = self.model.borrow_mut().refused.take();
         match refused {
-            None => return Ok(()), // it has lost nothing: the opening was checked
+            None => return Ok(()), // nothing was lost: the recovery was checked
             Some(OpenError::Damaged(_)) => self.world.count("wal/damage reported"),
             Some(error) => {
                 let message = format!("refused for another reason: {error}");
@@ -477,12 +485,12 @@ fn trim(wal: &Wal<SimDisk>, model: &Shared, rng: &mut Rng) {
     let mut model = model.borrow_mut();
     let at = model.lsns.len() * rng.usize(..101) / 100;
     let Some(lsn) = model.lsns.get(at).copied() else { return };
-    // The log does not give up what is not durable.
+    // The log never trims beyond its durable end.
     model.trimmed = model.trimmed.max(lsn.min(wal.durable()));
     wal.trim(lsn);
 }
 
-/// The position of a segment's first byte, and its size.
+/// Returns the base position and size of a segment.
 fn header_of(disk: &SimDisk, file: u32) -> Option<(u64, u64)> {
     let mut header = [0; 64];
     disk.read_durable(file, 0, &mut header);
@@ -490,7 +498,7 @@ fn header_of(disk: &SimDisk, file: u32) -> Option<(u64, u64)> {
     Some((number(BASE_AT)?, number(BYTES_AT)?))
 }
 
-/// The file of the segment that holds a record, and the position of its first byte.
+/// Returns the file and base position of the segment that holds a record.
 fn segment_of(disk: &SimDisk, lsn: Lsn) -> Option<(u32, u64)> {
     let files = disk.durable_files();
     let segments = files.iter().filter(|(name, ..)| name.starts_with("seg-"));
@@ -500,7 +508,7 @@ fn segment_of(disk: &SimDisk, lsn: Lsn) -> Option<(u32, u64)> {
     })
 }
 
-/// The first block of the batch that `block` of a segment belongs to.
+/// Returns the first block of the batch that contains `block` of a segment.
 fn batch_of(disk: &SimDisk, file: u32, block: u64) -> Option<u32> {
     let begins = |block: &u64| {
         let mut head = [0; MAGIC_AT + MAGIC.len()];

@@ -1,5 +1,5 @@
-//! What the simulator shows its checks: every turn of every core, every frame that is sent, every entry that
-//! is applied, every disk.
+//! Feeds the checks with every turn of every core, every frame sent, every entry applied and every
+//! disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use super::net::{HostId, Net};
 use super::settings::{Settings, one_of};
 use super::world::World;
 
-/// All checks of a run. Clones are the same checks.
+/// All checks of a run. Clones share the same state.
 #[derive(Clone)]
 pub struct Checks(Rc<Inner>);
 
@@ -30,18 +30,18 @@ struct Inner {
     contact: RefCell<Contact>,
 }
 
-/// How far the replicas are, for the end of a run.
+/// The progress of the replicas, for the checks at the end of a run.
 #[derive(Default)]
 struct Progress {
-    /// What each replica has applied last.
+    /// The applied index of each replica.
     applied: BTreeMap<(NodeId, ShardId), LogIndex>,
-    /// Nodes with a core whose log has failed since somebody asked.
+    /// Whether each node has had a core's log fail since the last query.
     failed: BTreeMap<NodeId, bool>,
-    /// Bytes of each core's directory, and the most that it should settle at.
+    /// The size in bytes of each core's directory, and the budget that it must eventually fit.
     disk: BTreeMap<(NodeId, CoreId), (u64, u64)>,
 }
 
-/// What names a core's log.
+/// Returns the ID of a core's log.
 #[must_use]
 pub fn log_id(node: NodeId, core: CoreId) -> [u8; 16] {
     let mut id = [0; 16];
@@ -50,14 +50,14 @@ pub fn log_id(node: NodeId, core: CoreId) -> [u8; 16] {
     id
 }
 
-/// The host of a node.
+/// Returns the host of a node.
 #[must_use]
 pub fn host_of(node: NodeId) -> HostId {
     HostId(node.0 as u16)
 }
 
 impl Checks {
-    /// Checks that have seen nothing yet.
+    /// Creates the checks of a run.
     pub fn new(world: &World, settings: &Settings, devices: &[SimDevice]) -> Self {
         let ids = (1..).map(NodeId);
         let nodes: Vec<(NodeId, u16)> = ids.zip(settings.cores.iter().copied()).collect();
@@ -83,12 +83,12 @@ impl Checks {
         }))
     }
 
-    /// The first violation, if there was one.
+    /// Returns the first violation, if any.
     pub fn violation(&self) -> Option<Violation> {
         if self.0.watch.is_violated() { self.0.watch.violation() } else { None }
     }
 
-    /// A process of a node begins.
+    /// Records that a node's process started.
     pub fn started(&self, node: NodeId, cores: u16) {
         self.0.watch.checker_mut().started(node, cores);
         self.resumed(node);
@@ -98,83 +98,83 @@ impl Checks {
         progress.applied.retain(|(of, _), _| *of != node);
     }
 
-    /// The process of a node goes on after a pause.
+    /// Records that a node's process resumed after a pause.
     pub fn resumed(&self, node: NodeId) {
         self.0.contact.borrow_mut().resumed(node);
     }
 
-    /// The process of a node has ended.
+    /// Records that a node's process ended.
     pub fn ended(&self, node: NodeId) {
         self.0.watch.checker_mut().stopped(node);
     }
 
-    /// The disks of a node were replaced by empty ones.
+    /// Records that a node's disks were replaced by empty ones.
     pub fn wiped(&self, node: NodeId) {
         self.0.watch.checker_mut().wiped(node);
     }
 
-    /// A node has told an operator that it has a snapshot.
+    /// Checks a snapshot that a node has reported to an operator.
     pub fn snapshot_told(&self, node: NodeId, shard: ShardId, index: LogIndex) {
         let found = self.0.watch.checker_mut().snapshot_told(node, shard, index);
         self.0.watch.keep(found);
     }
 
-    /// Index of the last entry of a shard that was ever committed.
+    /// Returns the highest index ever committed in a shard.
     pub fn committed(&self, shard: ShardId) -> LogIndex {
         self.0.watch.checker().committed(shard)
     }
 
-    /// Whether a node votes and counts in a shard, and that is on its disk.
+    /// Returns true if a node is durably a full member of a shard.
     pub fn is_settled(&self, node: NodeId, shard: ShardId) -> bool {
         self.0.watch.checker().is_settled(node, shard)
     }
 
-    /// Whether a node has something of every shard on its present disk.
+    /// Returns true if a node's current disk holds state for every shard.
     pub fn has_stored_all(&self, node: NodeId) -> bool {
         self.0.watch.checker().has_stored_all(node)
     }
 
-    /// The newest configuration of a shard that was ever committed.
+    /// Returns the newest committed configuration of a shard.
     pub fn configuration(&self, shard: ShardId) -> Configuration {
         self.0.watch.checker().configuration(shard)
     }
 
-    /// That, and all that may yet be committed.
+    /// Returns the newest committed configuration, and all configurations that may still commit.
     pub fn possible_configurations(&self, shard: ShardId) -> Vec<Configuration> {
         self.0.watch.checker().possible_configurations(shard)
     }
 
-    /// Whether all replicas of a node were seen since its process began.
+    /// Returns true if all replicas of a node have been observed since its process started.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.0.watch.checker().is_up(node)
     }
 
-    /// The disks of a node give errors.
+    /// Records that a node's disks return errors.
     pub fn disk_error(&self, node: NodeId) {
         self.0.watch.checker_mut().disk_error(node);
     }
 
-    /// The program of a node has a flaw: its replicas may halt.
+    /// Records that a node runs a flawed program, so its replicas may halt.
     pub fn flawed(&self, node: NodeId) {
         self.0.watch.checker_mut().flawed(node);
     }
 
-    /// The disk of a node was damaged.
+    /// Records that a node's disk was damaged.
     pub fn damaged(&self, node: NodeId) {
         self.0.watch.checker_mut().damaged(node);
     }
 
-    /// Whether the log of a core of this node has failed since the last call.
+    /// Returns true if the log of one of this node's cores has failed since the last call.
     pub fn take_storage_failure(&self, node: NodeId) -> bool {
         self.0.progress.borrow_mut().failed.insert(node, false).unwrap_or(false)
     }
 
-    /// What watches the turns of a core.
+    /// Returns an observer for the turns of a core.
     pub fn observer(&self) -> Box<dyn Observer> {
         Box::new(Turns { checks: self.clone(), watch: self.0.watch.observer(), failed: false })
     }
 
-    /// Watches the frames of a network.
+    /// Checks all frames sent on a network.
     pub fn tap(&self, net: &Net) {
         let watch = self.0.watch.clone();
         net.set_tap(Rc::new(move |sent| {
@@ -189,7 +189,7 @@ impl Checks {
         }));
     }
 
-    /// Watches what arrives.
+    /// Records all frames that arrive on a network.
     pub fn tap_arrivals(&self, net: &Net) {
         let inner = self.0.clone();
         net.set_arrival_tap(Rc::new(move |frame| {
@@ -198,14 +198,14 @@ impl Checks {
             if frame.is_pulse() {
                 inner.contact.borrow_mut().pulsed(from, to, now);
             }
-            // The network damages frames, and their receivers do not hear those either.
+            // Frames corrupted by the network are skipped, because their receivers reject them too.
             for (shard, _) in frame.messages().unwrap_or_default() {
                 inner.contact.borrow_mut().heard(from, to, shard, now);
             }
         }));
     }
 
-    /// A state machine that tells what is applied to it.
+    /// Wraps a state machine so that it reports the entries that it applies.
     pub fn machine(
         &self,
         node: NodeId,
@@ -215,15 +215,16 @@ impl Checks {
         self.0.watch.machine(node, shard, machine)
     }
 
-    /// What is committed in each shard.
+    /// Returns the commit index of each shard.
     pub fn commits(&self) -> Vec<LogIndex> {
         let checker = self.0.watch.checker();
         (0..self.0.shards).map(|shard| checker.committed(ShardId(shard))).collect()
     }
 
-    /// Whether those of these nodes that belong to a shard count in it and have applied what was committed when
-    /// `commits` were asked for, for all shards: hooks may propose all the time. That it was the same is checked with
-    /// every entry. No change of members is half done.
+    /// Returns true if, in every shard, the members among `nodes` are full members and have applied
+    /// up to `commits`, and no membership change is half done. The target is fixed in advance
+    /// because hooks may propose continuously. Equality of the applied entries is checked
+    /// separately, for each entry.
     pub fn have_converged(&self, nodes: &[NodeId], commits: &[LogIndex]) -> bool {
         let progress = self.0.progress.borrow();
         let checker = self.0.watch.checker();
@@ -242,14 +243,14 @@ impl Checks {
             })
     }
 
-    /// The node that has applied least of a shard in its present life.
+    /// Returns the node with the lowest applied index of a shard in its current process.
     pub fn behind_in(&self, shard: ShardId) -> Option<NodeId> {
         let progress = self.0.progress.borrow();
         let of_shard = progress.applied.iter().filter(|((_, id), _)| *id == shard);
         of_shard.min_by_key(|(_, applied)| **applied).map(|((node, _), _)| *node)
     }
 
-    /// Where the replicas are, for messages.
+    /// Describes the progress of the replicas for error messages.
     pub fn describe(&self) -> String {
         let progress = self.0.progress.borrow();
         let shards = (0..self.0.shards).map(ShardId).map(|shard| {
@@ -302,7 +303,8 @@ impl Observer for Turns {
         for shard in core.touched() {
             let (raft, place) = (shard.raft(), (core.node, shard.id()));
             let mut contact = self.checks.0.contact.borrow_mut();
-            // Also of a replica that halts in the turn in which it becomes a candidate.
+            // Check halted replicas too, because one may halt in the turn in which it becomes a
+            // candidate.
             let mut found = contact.term(place.0, place.1, raft.hard_state());
             if shard.halted().is_none() {
                 let leads = raft.role() == Role::Leader;
@@ -314,7 +316,7 @@ impl Observer for Turns {
     }
 }
 
-/// The durable image of a simulated disk, for the checks.
+/// The checks' view of a simulated disk's durable state.
 struct Durable {
     disk: SimDisk,
     changes: RefCell<Vec<DurableChange>>,

@@ -1,10 +1,12 @@
-//! What clients ask of a simulated cluster, and which answers are wrong: the part that users bring.
+//! The user-supplied part of a simulation: the requests that clients send, and the checks on their
+//! replies.
 //!
-//! A [`Workload`] gives the state machine of each shard, makes up operations, and is told how each ended.
-//! It keeps the history and judges it. The simulator does the rest: it finds the leader, tries again what
-//! was certainly not done, and reports what may have been done as unknown.
+//! A [`Workload`] provides the state machine of each shard, generates operations and receives their
+//! outcomes. It records the history and checks it. The simulator does the rest: it finds the
+//! leader, retries requests that were definitely not executed, and reports requests that may have
+//! been executed as unknown.
 //!
-//! The smallest one that is of use, a counter for each shard:
+//! A minimal useful workload, with one counter per shard:
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -29,16 +31,16 @@
 //!
 //! #[derive(Default)]
 //! struct Increments {
-//!     /// What each client waits for: the shard, and the least that the counter has to be.
+//!     /// The shard and minimum expected count of each pending request, by client.
 //!     asked: BTreeMap<u32, (ShardId, u64)>,
-//!     /// The highest count that anybody was told, by shard.
+//!     /// The highest count in any reply, by shard.
 //!     told: BTreeMap<ShardId, u64>,
 //! }
 //!
 //! impl Increments {
 //!     fn request(&mut self, client: u32, shard: ShardId, write: bool) -> Request {
 //!         let told = self.told.get(&shard).copied().unwrap_or(0);
-//!         // A write comes after all that was told before it began; a read sees it.
+//!         // A read sees all counts returned before it began, and a write exceeds them.
 //!         self.asked.insert(client, (shard, told + u64::from(write)));
 //!         Request { shard, payload: Bytes::new(), write, staleness: None }
 //!     }
@@ -71,7 +73,7 @@
 //!             .then(|| (format!("read counter {shard}"), self.request(ask.client, shard, false)))
 //!     }
 //!     fn verdict(&mut self) -> Result<(), String> {
-//!         Ok(()) // every answer was judged when it came
+//!         Ok(()) // every reply was checked on arrival
 //!     }
 //! }
 //!
@@ -81,17 +83,17 @@
 //! }
 //! ```
 //!
-//! `tools/examples/own_state_machine.rs` is a longer one, with two bugs to find.
+//! `tools/examples/own_state_machine.rs` is a longer example, with two bugs to find.
 //!
-//! # Duties
-//! - **Same seed, same run.** All chance comes from [`Ask::rng`], all time from the arguments. No hash
-//!   map is iterated, no file read, no thread started: a run that goes another way the second time is
-//!   reported as a violation of `determinism`.
-//! - **[`Outcome::Unknown`] is not a failure.** The request may have been done, or be done later, or never.
-//!   A judge that takes it for "not done" reports bugs that are none. To ask again, the machine has to
-//!   know the request by an id of its own.
-//! - **The judge must not know too much.** Clients work at the same time: one that asks before another one was
-//!   answered may see the state before or after it.
+//! # Requirements
+//! - **Same seed, same run.** Take all randomness from [`Ask::rng`] and all time from the
+//!   arguments. Do not iterate over hash maps, read files or start threads. A run that differs when
+//!   repeated is reported as a violation of `determinism`.
+//! - **[`Outcome::Unknown`] is not a failure.** The request may have been executed, may be executed
+//!   later, or may never be. A checker that treats it as "not executed" reports false bugs. To
+//!   retry safely, the state machine must recognise the request by an ID.
+//! - **Allow for concurrency.** Clients run concurrently. A request that is sent before another one
+//!   is answered may see the state before or after that request.
 
 use std::time::Duration;
 
@@ -99,17 +101,17 @@ use bytes::Bytes;
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 
-/// What a client is about to do something with.
+/// The context in which a client starts an operation.
 pub struct Ask<'a> {
-    /// Which client asks, from 0.
+    /// The client's number, from 0.
     pub client: u32,
-    /// Shards of the cluster.
+    /// Number of shards in the cluster.
     pub shards: u32,
-    /// Time since the beginning.
+    /// Simulated time since the start of the run.
     pub now: Duration,
-    /// Wall clock of the node that the client talks to, milliseconds since 1970; it may jump.
+    /// Wall clock of the node that the client talks to, in milliseconds since 1970. It may jump.
     pub unix_ms: u64,
-    /// Randomness of this client.
+    /// This client's random number generator.
     pub rng: &'a mut Rng,
 }
 
@@ -118,74 +120,79 @@ pub struct Ask<'a> {
 pub struct Request {
     /// The shard.
     pub shard: ShardId,
-    /// What the state machine gets.
+    /// The input for the state machine.
     pub payload: Bytes,
-    /// Whether it goes through the log (`apply`) or only reads (`query`).
+    /// Whether the request goes through the log (`apply`) or only reads (`query`).
     pub write: bool,
-    /// A read that any replica may answer, from a state at most so old, by the clock of its node. It is asked for once,
-    /// of one node. `None`: it is linearizable.
+    /// Maximum staleness of a read that any replica may answer, measured by that node's clock. Such
+    /// a read is sent once, to one node. `None` makes the read linearizable.
     pub staleness: Option<Duration>,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// With this reply.
+    /// The request succeeded with this reply.
     Replied(Bytes),
-    /// It was certainly not done.
+    /// The request was definitely not executed.
     Refused,
-    /// It may have been done, or be done later.
+    /// The request may have been executed, or may be executed later.
     Unknown,
 }
 
-/// What follows a reply.
+/// A client's next step after a reply.
 #[derive(Clone, Debug)]
 pub enum Then {
-    /// The operation is over.
+    /// The operation is complete.
     Done,
-    /// The same operation goes on with another request.
+    /// The operation continues with another request.
     Ask(Request),
 }
 
-/// Clients and their judge. See the [module](self).
+/// Generates client operations and checks their results. See the [module](self) documentation.
 pub trait Workload: 'static {
-    /// The state machine of a shard, empty.
+    /// Creates an empty state machine for a shard.
     fn machine(&self, shard: ShardId) -> Box<dyn StateMachine>;
 
-    /// The next operation of a client, in words for the story, and its first request.
+    /// Returns a description of a client's next operation for the event log, and the operation's
+    /// first request.
     fn next(&mut self, ask: Ask<'_>) -> (String, Request);
 
-    /// How a client's request ended. A client does one thing at a time.
+    /// Handles the outcome of a client's request. Each client has one request outstanding at a
+    /// time.
     ///
     /// # Errors
-    /// What is wrong with the answer, in words.
+    /// Returns a description of the problem if the reply is wrong.
     fn ended(&mut self, client: u32, now: Duration, outcome: Outcome) -> Result<Then, String>;
 
-    /// Whether an entry changes nothing. It may then be [read in order](coracle_engine::core::CoreHandle::read_in_order_here).
+    /// Returns true if an entry is read-only. It may then be [read in
+    /// order](coracle_engine::core::CoreHandle::read_in_order_here).
     fn changes_nothing(&self, _payload: &Bytes) -> bool {
         false
     }
 
-    /// Reads that show the whole state, asked one after another when all faults are over. Each is answered
-    /// through [`Workload::ended`], as an operation of client `ask.client`. `None` after the last one.
+    /// Returns read `number` of a series that covers the whole state, or `None` after the last one.
+    /// The reads run sequentially after all faults have ended. Each outcome is passed to
+    /// [`Workload::ended`] as an operation of client `ask.client`.
     fn final_read(&mut self, number: usize, ask: Ask<'_>) -> Option<(String, Request)>;
 
-    /// Something that gives space back in the end, for each shard one after another: a disk that is full takes it,
-    /// for [`StateMachine::frees_space`] says so. Answered as [`Workload::final_read`] is. `None` after the last one, and if
-    /// there is no such thing.
+    /// Returns request `number` of a series that eventually frees space in every shard. A full disk
+    /// accepts these requests because [`StateMachine::frees_space`] returns true for them. Outcomes
+    /// are reported as for [`Workload::final_read`]. Returns `None` after the last request, or if
+    /// the workload has none.
     fn relief(&mut self, _number: usize, _ask: Ask<'_>) -> Option<(String, Request)> {
         None
     }
 
-    /// Whether all has happened that the state machines do by themselves, by their hooks. Waited for at the end of a
-    /// run, when all faults are over.
+    /// Returns true once the state machines have finished all work that their hooks initiate. The
+    /// simulator waits for this at the end of a run, after all faults have ended.
     fn is_done(&self) -> bool {
         true
     }
 
-    /// Judges the whole history, the final reads included.
+    /// Checks the whole history, including the final reads.
     ///
     /// # Errors
-    /// What is wrong, in words.
+    /// Returns a description of the violation.
     fn verdict(&mut self) -> Result<(), String>;
 }

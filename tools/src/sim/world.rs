@@ -1,18 +1,20 @@
-//! Virtual time, tasks and randomness: all that happens in a simulation happens here, in one thread.
+//! Virtual time, tasks and randomness. The whole simulation runs here, on one thread.
 //!
 //! # Order
-//! Ready tasks run first in, first out, or, if the seed says so, in an order drawn from the seed. When none
-//! is ready, time jumps to the next timer; timers of the same instant fire in the order they were set. A
-//! poll takes no time, but giving way does, so that a task that never stops giving way does not stop time.
+//! Ready tasks run first in, first out or, for some seeds, in an order drawn from the seed. When no
+//! task is ready, time jumps to the next timer. Timers with the same deadline fire in the order in
+//! which they were set. A poll takes no time but a yield does, so a task that yields forever does
+//! not stop time.
 //!
 //! # Processes
-//! Every task belongs to a process. Killing a process drops its tasks wherever they wait; pausing it lets
-//! them be woken but not run. Callbacks ([`World::call_at`]) belong to nobody: they are the hardware.
+//! Every task belongs to a process. Killing a process drops its tasks at their await points. Tasks
+//! of a paused process can be woken but do not run. Callbacks ([`World::call_at`]) model the
+//! hardware and belong to no process.
 //!
 //! # Determinism
-//! Randomness comes from streams that are derived from the seed and a label, so that one part drawing more
-//! numbers does not change what another part draws. What happens is folded into a hash
-//! ([`World::trace`]); two runs of a seed must give the same one.
+//! Random streams are derived from the seed and a label, so drawing more numbers in one part does
+//! not affect another part. All events are folded into a hash ([`World::trace`]), which must be the
+//! same for two runs of a seed.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -31,24 +33,24 @@ use fastrand::Rng;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessId(pub u32);
 
-/// Polls without any time passing after which a simulation is taken to be stuck in a loop.
+/// Number of polls at one instant after which the simulation is considered stuck.
 const POLLS_PER_INSTANT_MAX: u64 = 1_000_000;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Identifies a task; never given to another one.
+/// The unique ID of a task.
 type TaskId = u64;
 
 struct Slot {
     process: ProcessId,
-    /// Taken out while it runs.
+    /// `None` while the task is being polled.
     task: Option<Task>,
     handle: Arc<TaskHandle>,
     waker: Waker,
 }
 
-/// What a waker needs. Wakers are `Send` by contract; here they never leave the thread, and the lock is
-/// never contended.
+/// The state behind a waker. Wakers must be `Send`, but these never leave the thread, so the lock
+/// is never contended.
 struct TaskHandle {
     id: TaskId,
     queued: AtomicBool,
@@ -93,7 +95,7 @@ impl PartialOrd for Timer {
 }
 
 impl Ord for Timer {
-    /// Reversed: the heap gives the earliest.
+    /// Reverses the order, so that the heap yields the earliest timer.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
     }
@@ -112,36 +114,36 @@ struct Inner {
     held: RefCell<Vec<TaskId>>,
     order: RefCell<Option<Rng>>,
     polls: Cell<u64>,
-    /// The process whose task runs now.
+    /// The process of the currently running task.
     running: Cell<Option<ProcessId>>,
-    /// What processes are called in the story.
+    /// Process names for the event log.
     names: RefCell<BTreeMap<ProcessId, String>>,
     hash: Cell<u64>,
     story: RefCell<Option<Vec<String>>>,
     counts: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-/// A handle to the simulated world. Clones are the same world.
+/// A handle to the simulated world. Clones refer to the same world.
 #[derive(Clone)]
 pub struct World(Rc<Inner>);
 
-/// A reference that does not keep the world alive, for what the world itself owns.
+/// A weak reference to the world, for objects that the world itself owns.
 #[derive(Clone)]
 pub struct WeakWorld(Weak<Inner>);
 
-/// What one step of the world was.
+/// The result of one step of the world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A task ran, or a timer fired.
     Ran,
-    /// Nothing is left to do before the time asked for.
+    /// Nothing is due before the requested time.
     Idle,
     /// Tasks wake each other without time passing.
     Stuck,
 }
 
 impl World {
-    /// An empty world at time zero.
+    /// Creates an empty world at time zero.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Rc::new(Inner {
@@ -164,47 +166,47 @@ impl World {
         }))
     }
 
-    /// The seed that everything follows from.
+    /// Returns the seed.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.0.seed
     }
 
-    /// A reference for what the world itself owns.
+    /// Returns a weak reference, for objects that the world itself owns.
     #[must_use]
     pub fn downgrade(&self) -> WeakWorld {
         WeakWorld(Rc::downgrade(&self.0))
     }
 
-    /// Ready tasks run in an order drawn from the seed from now on.
+    /// Runs ready tasks in an order drawn from the seed from now on.
     pub fn shuffle_tasks(&self) {
         *self.0.order.borrow_mut() = Some(self.rng_for("task order"));
     }
 
-    /// Lines told by [`World::story`] are kept from now on.
+    /// Enables the event log, which records the lines passed to [`World::story`].
     pub fn keep_story(&self) {
         self.0.story.borrow_mut().get_or_insert_default();
     }
 
-    /// Takes the lines told so far.
+    /// Takes the lines recorded so far.
     #[must_use]
     pub fn take_story(&self) -> Vec<String> {
         self.0.story.borrow_mut().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Time since the beginning.
+    /// Returns the simulated time since the start.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.0.now.get()
     }
 
-    /// An independent stream of random numbers for the part named `label`.
+    /// Returns an independent stream of random numbers for the part named `label`.
     #[must_use]
     pub fn rng_for(&self, label: &str) -> Rng {
         Rng::with_seed(derive(self.0.seed, label))
     }
 
-    /// Tells something to whoever reads the story. `line` is called only if somebody does.
+    /// Adds a line to the event log. Calls `line` only if the event log is enabled.
     pub fn story(&self, line: impl FnOnce() -> String) {
         if self.0.story.borrow().is_none() {
             return;
@@ -215,12 +217,13 @@ impl World {
         }
     }
 
-    /// What a process is called in the story.
+    /// Sets the name of a process in the event log.
     pub fn name(&self, process: ProcessId, name: impl Into<String>) {
         self.0.names.borrow_mut().insert(process, name.into());
     }
 
-    /// The name of the process that runs now, with a colon; nothing if none does, or it has no name.
+    /// Returns the name of the running process followed by a colon, or an empty string if no named
+    /// process is running.
     #[must_use]
     pub fn speaker(&self) -> String {
         let names = self.0.names.borrow();
@@ -228,14 +231,14 @@ impl World {
         name.map(|name| format!("{name}: ")).unwrap_or_default()
     }
 
-    /// Folds something that happened into the trace hash.
+    /// Folds an event into the trace hash.
     pub fn trace(&self, kind: u64, value: u64) {
         let folded = (self.0.hash.get() ^ kind).wrapping_mul(0x0000_0100_0000_01b3);
         let folded = (folded.rotate_left(23) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0.hash.set(folded ^ (folded >> 29));
     }
 
-    /// The hash of all that happened, the time included.
+    /// Returns the hash of all events and the current time.
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
         self.0.hash.get() ^ derive(self.0.polls.get(), "polls") ^ self.now().as_nanos() as u64
@@ -246,13 +249,13 @@ impl World {
         *self.0.counts.borrow_mut().entry(kind).or_insert(0) += 1;
     }
 
-    /// The faults counted so far, by kind.
+    /// Returns the fault counts so far, by kind.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.0.counts.borrow().clone()
     }
 
-    /// Polls of tasks so far.
+    /// Returns the number of task polls so far.
     #[must_use]
     pub fn polls(&self) -> u64 {
         self.0.polls.get()
@@ -270,22 +273,22 @@ impl World {
         self.0.tasks.borrow_mut().insert(id, slot);
     }
 
-    /// Waits.
+    /// Waits for `duration`.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(self.now() + duration)
     }
 
-    /// Waits until a moment.
+    /// Waits until the time `at`.
     pub fn sleep_until(&self, at: Duration) -> Sleep {
         Sleep { world: self.clone(), at, set: false }
     }
 
-    /// Calls `call` after `delay`, whatever becomes of the caller's process.
+    /// Calls `call` after `delay`, even if the caller's process is killed or paused.
     pub fn call_in(&self, delay: Duration, call: impl FnOnce() + 'static) {
         self.call_at(self.now() + delay, call);
     }
 
-    /// Calls `call` at a moment, whatever becomes of the caller's process.
+    /// Calls `call` at the time `at`, even if the caller's process is killed or paused.
     pub fn call_at(&self, at: Duration, call: impl FnOnce() + 'static) {
         self.set_timer(at, Due::Call(Box::new(call)));
     }
@@ -299,7 +302,7 @@ impl World {
     /// Drops all tasks of a process.
     pub fn kill(&self, process: ProcessId) {
         self.0.paused.borrow_mut().remove(&process);
-        // Dropped outside of the borrow: destructors may come back to the world.
+        // Drop the tasks outside the borrow, because their destructors may use the world.
         let dropped: Vec<Slot> = {
             let mut tasks = self.0.tasks.borrow_mut();
             let of_process = tasks.iter().filter(|(_, slot)| slot.process == process);
@@ -309,12 +312,12 @@ impl World {
         drop(dropped);
     }
 
-    /// The tasks of a process do not run until [`World::resume`].
+    /// Pauses the tasks of a process until [`World::resume`].
     pub fn pause(&self, process: ProcessId) {
         self.0.paused.borrow_mut().insert(process);
     }
 
-    /// The tasks of a process run again.
+    /// Resumes the tasks of a process.
     pub fn resume(&self, process: ProcessId) {
         if self.0.paused.borrow_mut().remove(&process) {
             let held = std::mem::take(&mut *self.0.held.borrow_mut());
@@ -322,7 +325,7 @@ impl World {
         }
     }
 
-    /// Whether a process is paused.
+    /// Returns true if a process is paused.
     #[must_use]
     pub fn is_paused(&self, process: ProcessId) -> bool {
         self.0.paused.borrow().contains(&process)
@@ -343,8 +346,8 @@ impl World {
         }
     }
 
-    /// Runs one ready task, or fires the next timer if it is due before `until`. `polls_now` counts the
-    /// polls of the present instant.
+    /// Runs one ready task, or fires the next timer if it is due by `until`. `polls_now` counts the
+    /// polls at the current instant.
     pub fn step(&self, until: Duration, polls_now: &mut u64) -> Step {
         if let Some(id) = self.next_ready() {
             *polls_now += 1;
@@ -376,7 +379,7 @@ impl World {
     fn run(&self, id: TaskId) {
         let (mut task, waker, process) = {
             let mut tasks = self.0.tasks.borrow_mut();
-            let Some(slot) = tasks.get_mut(&id) else { return }; // woken after its end
+            let Some(slot) = tasks.get_mut(&id) else { return }; // woken after it ended
             if self.0.paused.borrow().contains(&slot.process) {
                 return self.0.held.borrow_mut().push(id);
             }
@@ -415,14 +418,14 @@ impl World {
 }
 
 impl WeakWorld {
-    /// The world, unless it is gone.
+    /// Returns the world, unless it has been dropped.
     #[must_use]
     pub fn upgrade(&self) -> Option<World> {
         self.0.upgrade().map(World)
     }
 }
 
-/// Waits for a moment.
+/// A future that completes at a given simulated time.
 pub struct Sleep {
     world: World,
     at: Duration,
@@ -436,7 +439,8 @@ impl Future for Sleep {
         if self.world.now() >= self.at {
             return Poll::Ready(());
         }
-        // One timer is enough: a task has one waker, and spurious wake-ups come back here.
+        // One timer is enough, because a task has one waker and a spurious wake-up just polls
+        // again.
         if !std::mem::replace(&mut self.set, true) {
             self.world.set_timer(self.at, Due::Wake(cx.waker().clone()));
         }

@@ -1,4 +1,5 @@
-//! Callers that send several batches and single proposals at once, and report each outcome to the ledger.
+//! Callers that send several batches and single proposals at once, and report each outcome to the
+//! ledger.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -21,12 +22,13 @@ use crate::sim::run::ScopeClients;
 use crate::sim::settings::{Settings, log_uniform, one_of};
 use crate::sim::world::World;
 
-/// Commands after which all batches of a run are small. This bounds the time that a seed takes.
+/// Number of commands after which a run sends only small batches. This bounds the run time of a
+/// seed.
 const COMMANDS_BUDGET: u64 = 1500;
 
 type Outcome = Result<CommittedBatch, BatchError>;
 
-/// The way into a core: from another thread, or from its own.
+/// A way to reach a core: from another thread, or from the core's own thread.
 enum Way {
     Mailbox(RemoteCore),
     Handle(CoreHandle),
@@ -73,7 +75,8 @@ impl Callers {
         })
     }
 
-    /// Runs rounds until `end`. After the chaos, only those count in which something is committed.
+    /// Runs up to `rounds` rounds, stopping at `end` during the chaos phase. After that phase, a
+    /// round counts only if it commits something.
     async fn work(&self, mut rng: Rng, mut rounds: u32, end: Duration) {
         let is_chaos = end <= Duration::from_millis(self.settings.chaos_ms);
         let period_ms = self.settings.burst_ms.max(1);
@@ -89,7 +92,8 @@ impl Callers {
         }
     }
 
-    /// Sends a few proposals to one core without waiting in between. Returns true if one of them was committed.
+    /// Sends a few proposals to one core without waiting in between. Returns true if one of them
+    /// was committed.
     async fn round(&self, rng: &mut Rng) -> bool {
         let shard = ShardId(rng.u32(..self.settings.shards));
         let Some(way) = self.way_to(shard, rng) else { return false };

@@ -1,7 +1,9 @@
-//! The record of all batches that were proposed and all commands that were applied, and the checks between the two.
+//! The record of all batches that were proposed and all commands that were applied, and the checks
+//! between the two.
 //!
-//! The first command of each batch starts with the number of the batch. The others need no mark and may be empty: a
-//! leader appends a whole batch at once, so only an entry of a later term can interrupt it.
+//! The first command of each batch starts with the number of the batch. The others need no mark and
+//! may be empty: a leader appends a whole batch at once, so only an entry of a later term can
+//! interrupt it.
 
 use std::ops::RangeInclusive;
 
@@ -26,7 +28,8 @@ impl State {
         Self { count: self.count + 1, hash: hash_bytes(both.as_flattened()) }
     }
 
-    /// Returns the reply to the command that led to this state. An empty command has an empty reply.
+    /// Returns the reply to the command that led to this state. An empty command has an empty
+    /// reply.
     pub(super) fn reply(self, command: &[u8]) -> Vec<u8> {
         self.hash.to_le_bytes()[..command.len().min(8)].to_vec()
     }
@@ -61,7 +64,7 @@ struct Proposal {
     applied: usize,
     /// The number of its commands that may ever be applied.
     applied_max: usize,
-    /// A proposal that was sent after it has been applied.
+    /// Whether a proposal that was sent after this one has been applied.
     is_overtaken: bool,
 }
 

@@ -1,8 +1,9 @@
 //! Short runs with batches, in which faults split runs of entries in every possible place.
 //!
-//! `callers` propose batches and single commands and report their outcomes. The state machines (`machine`) report every
-//! entry that they apply. `ledger` compares both with the contract of [`Batch`](coracle_engine::Batch) and
-//! [`BatchError`](coracle_engine::BatchError). `plan` draws the cluster and its faults.
+//! `callers` propose batches and single commands and report their outcomes. The state machines
+//! (`machine`) report every entry that they apply. `ledger` compares both with the contract of
+//! [`Batch`](coracle_engine::Batch) and [`BatchError`](coracle_engine::BatchError). `plan` draws
+//! the cluster and its faults.
 
 mod callers;
 mod ledger;
@@ -31,10 +32,10 @@ use super::world::World;
 
 pub use plan::draw;
 
-/// The counter of these runs.
+/// Name of the counter for batch runs.
 pub(super) const RUNS: &str = "batch.runs";
 
-/// Runs a plan, usually one from [`draw`]. `story` keeps a readable account.
+/// Runs a plan, usually one from [`draw`]. If `story` is set, records a readable event log.
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
     let clients = |workload: &Batches, _: &_, cluster: &Rc<RefCell<Cluster>>| {
@@ -56,10 +57,12 @@ pub fn run(plan: &Plan, story: bool) -> Report {
 struct Batches {
     world: World,
     ledger: Rc<RefCell<Ledger>>,
-    /// Whether the machines are wrapped in [`Sessions`], which passes runs on without their headers.
+    /// Whether the machines are wrapped in [`Sessions`], which passes runs on without their
+    /// headers.
     has_sessions: bool,
     rng: RefCell<Rng>,
-    /// The shard that each client is reading, and how many commands it had applied when the read began.
+    /// The shard that each client is reading, and how many commands it had applied when the read
+    /// began.
     reads: BTreeMap<u32, (ShardId, u64)>,
 }
 

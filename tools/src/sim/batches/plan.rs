@@ -7,7 +7,7 @@ use crate::sim::program::Flaw;
 use crate::sim::settings::{Settings, TierSettings, log_uniform, one_of};
 use crate::sim::world::derive;
 
-/// Faults of any kind in a plan, besides those that aim at batches.
+/// Maximum number of general faults in a plan, in addition to the faults that target batches.
 const OTHER_FAULTS_MAX: usize = 3;
 
 /// Draws the plan of a seed.

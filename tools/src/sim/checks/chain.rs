@@ -1,4 +1,4 @@
-//! Logs as chains of hashes: two logs are equal up to an index if their links at that index are.
+//! Logs as hash chains. Two logs are equal up to an index if their links at that index are equal.
 
 use coracle_engine::raft::EntryKind;
 use coracle_engine::{LogIndex, Term};
@@ -10,7 +10,7 @@ fn step(hash: u64, word: u64) -> u64 {
     (mixed ^ (mixed >> 32)).wrapping_mul(FACTOR).rotate_left(29)
 }
 
-/// A hash of bytes; the same on every machine.
+/// Hashes `bytes`. The result is the same on every machine.
 #[must_use]
 pub fn hash_bytes(bytes: &[u8]) -> u64 {
     let mut hash = step(FACTOR, bytes.len() as u64);
@@ -26,7 +26,7 @@ pub fn hash_bytes(bytes: &[u8]) -> u64 {
     hash
 }
 
-/// A hash of an entry without its place.
+/// Hashes an entry's kind and payload, but not its term or index.
 #[must_use]
 pub fn hash_entry(kind: EntryKind, payload: &[u8]) -> u64 {
     let kind = match kind {
@@ -38,12 +38,12 @@ pub fn hash_entry(kind: EntryKind, payload: &[u8]) -> u64 {
     step(hash_bytes(payload), kind)
 }
 
-/// An entry as a chain keeps it.
+/// An entry of a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// [`hash_entry`].
+    /// The result of [`hash_entry`].
     pub hash: u64,
     /// Hash of this entry and all before it.
     pub chain: u64,
@@ -56,19 +56,19 @@ const NONE: Link = Link { term: Term(0), hash: 0, chain: 0 };
 pub struct Chain(Vec<Link>);
 
 impl Chain {
-    /// Index of the last entry.
+    /// Returns the index of the last entry.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         LogIndex(self.0.len() as u64)
     }
 
-    /// The last entry; that of term 0 at index 0 if there is none.
+    /// Returns the last entry, or a placeholder of term 0 if the log is empty.
     #[must_use]
     pub fn end(&self) -> Link {
         self.0.last().copied().unwrap_or(NONE)
     }
 
-    /// The entry at `index`; at 0, one of term 0.
+    /// Returns the entry at `index`. Index 0 holds a placeholder of term 0.
     #[must_use]
     pub fn at(&self, index: LogIndex) -> Option<Link> {
         match index.0.checked_sub(1) {
@@ -77,13 +77,13 @@ impl Chain {
         }
     }
 
-    /// Whether this log and `other` have the same entries up to `index`, and both have that.
+    /// Returns true if this log and `other` both reach `index` and are identical up to it.
     #[must_use]
     pub fn agrees(&self, other: &Self, index: LogIndex) -> bool {
         matches!((self.at(index), other.at(index)), (Some(a), Some(b)) if a.chain == b.chain)
     }
 
-    /// Adds an entry at the end.
+    /// Appends an entry.
     pub fn push(&mut self, term: Term, hash: u64) -> Link {
         let chain = step(step(self.end().chain ^ FACTOR, term.0), hash);
         let link = Link { term, hash, chain };
@@ -91,22 +91,22 @@ impl Chain {
         link
     }
 
-    /// Removes all entries behind `index`.
+    /// Removes all entries after `index`.
     pub fn cut_behind(&mut self, index: LogIndex) {
         self.0.truncate(usize::try_from(index.0).unwrap_or(usize::MAX));
     }
 
-    /// The first index at which this log and `other` differ, among those that both have.
+    /// Returns the first index that both logs contain and at which they differ.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Option<LogIndex> {
         let shared = self.0.len().min(other.0.len());
-        // Equality of links is monotonic.
+        // Once two links differ, all later links differ too.
         let equal = self.0[..shared].iter().zip(&other.0).take_while(|(a, b)| a.chain == b.chain);
         let place = equal.count();
         (place < shared).then_some(LogIndex(place as u64 + 1))
     }
 
-    /// What stands at `index`, for messages.
+    /// Describes the entry at `index` for error messages.
     #[must_use]
     pub fn describe(&self, index: LogIndex) -> String {
         match self.at(index) {

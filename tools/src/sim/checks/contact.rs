@@ -1,4 +1,4 @@
-//! Who begins a term, and that a leader steps down that nobody answers.
+//! Checks that only a candidate starts a term, and that a leader without a quorum steps down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,22 +10,23 @@ use coracle_engine::{NodeId, ShardId, Term};
 use super::members::decides;
 use super::violation::{Checked, Invariant, Violation, fail};
 
-/// Who was heard by whom, for how long leaders have been alone, and which terms there were.
+/// Tracks contact between nodes, how long leaders have lacked a quorum, and the latest terms.
 #[derive(Debug)]
 pub struct Contact {
     /// The latest term of each shard.
     terms: BTreeMap<ShardId, Term>,
     election_timeout: Duration,
-    /// When a message of the second node last reached the first one, by shard.
+    /// Time of the last message received, by receiver, sender and shard.
     heard: BTreeMap<(NodeId, NodeId, ShardId), Duration>,
-    /// When a pulse of the second node, which stands for its replicas that sleep, last reached the first one.
+    /// Time of the last node heartbeat received, by receiver and sender. It covers the sender's
+    /// quiescent replicas.
     pulsed: BTreeMap<(NodeId, NodeId), Duration>,
-    /// Since when a leader was seen without a majority.
+    /// Time at which each leader was first seen without a majority.
     alone: BTreeMap<(NodeId, ShardId), Duration>,
 }
 
 impl Contact {
-    /// Nobody was heard yet.
+    /// Creates a tracker with no recorded contact.
     #[must_use]
     pub fn new(election_timeout: Duration) -> Self {
         Self {
@@ -37,25 +38,26 @@ impl Contact {
         }
     }
 
-    /// A message of `from` reaches `to`.
+    /// Records that `to` received a message from `from`.
     pub fn heard(&mut self, from: NodeId, to: NodeId, shard: ShardId, now: Duration) {
         self.heard.insert((to, from, shard), now);
     }
 
-    /// A pulse of `from` reaches `to`.
+    /// Records that `to` received a node heartbeat from `from`.
     pub fn pulsed(&mut self, from: NodeId, to: NodeId, now: Duration) {
         self.pulsed.insert((to, from), now);
     }
 
-    /// A node starts, or goes on after a pause: it needs time to notice that it is alone.
+    /// Records that a node started or resumed after a pause. It needs time to notice that it has no
+    /// quorum.
     pub fn resumed(&mut self, node: NodeId) {
         self.alone.retain(|(of, _), _| *of != node);
     }
 
-    /// A replica's term and vote after a turn.
+    /// Checks a replica's term and vote after a turn.
     ///
     /// # Errors
-    /// It is in a term in which nobody was before, and has not voted for itself.
+    /// Fails if the replica is the first to reach its term but has not voted for itself.
     pub fn term(&mut self, node: NodeId, shard: ShardId, state: HardState) -> Checked {
         let latest = self.terms.entry(shard).or_default();
         if state.term <= *latest {
@@ -70,11 +72,12 @@ impl Contact {
         fail(violation.on(node, shard).term(state.term))
     }
 
-    /// A replica after a turn, and who belongs to its shard.
+    /// Checks after a turn that a leader is in contact with a quorum of `configuration`.
     ///
     /// # Errors
-    /// It leads, and has heard no majority for much longer than an election timeout. What arrives counts,
-    /// whether it is an answer or not, and clocks may be slow: so the bound is three times as wide.
+    /// Fails if the replica leads but has had no contact with a majority for three election
+    /// timeouts. The bound is wide because any received message counts, not only replies, and
+    /// because clocks may run slow.
     pub fn look(
         &mut self,
         (node, shard): (NodeId, ShardId),

@@ -1,13 +1,15 @@
-//! What each core has on disk: follows the durable image of its log, record by record, and of its snapshots.
+//! Tracks the durable state of each core: its log, record by record, and its snapshots.
 //!
-//! What is durable of a shard is what a restart would make of it after a power cut: its log, and the newest
-//! snapshot that has its name. Logs are kept from index 1 on here, also where a core's begins later: what lies
-//! below a base is what was committed. A snapshot that the log does not lead to stands for all of it, as in
-//! recovery ([`DurableShard::log`]).
+//! A shard's durable state is the state that a restart would recover after a power cut: its log and
+//! the newest snapshot that has its final file name. The checker keeps logs from index 1, even if
+//! the core's log starts later, and fills in the entries below a base from the committed history.
+//! As in recovery, a snapshot replaces a log that does not contain its last entry
+//! ([`DurableShard::log`]).
 //!
-//! What a log has given up (the segments that its batches call trimmed) must not be needed any more: no
-//! entry above its shard's base, no newest hard state or base. And no base is beyond the newest snapshot.
-//! Of a replica that is damaged, only its hard state counts; one that returns may have a base without snapshot.
+//! Segments that the log's batches mark as trimmed must not hold anything that is still needed: an
+//! entry above its shard's base, or the newest hard state or base. A base must not be beyond the
+//! newest snapshot. For a damaged replica only the hard state matters, and a recovering replica may
+//! have a base without a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -23,51 +25,51 @@ use coracle_wal::limits::BLOCK_BYTES;
 use super::chain::{Chain, hash_entry};
 use super::violation::{Checked, Invariant, Violation, fail};
 
-/// What was committed up to a position, if that was committed.
+/// Returns the committed history up to a position. Fails if that position was not committed.
 pub type History<'a> = &'a dyn Fn(ShardId, LogIndex, Term) -> Checked<Chain>;
 
-/// What changed of a disk's durable content.
+/// The kind of change to a disk's durable content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Bytes of some file.
+    /// The content of a file changed.
     Bytes,
-    /// Names; or anything at all.
+    /// File names changed, and possibly anything else.
     Names,
 }
 
 /// The durable content of one core's directory, as the simulated disk shows it.
 pub trait DurableView: DurableFiles {
-    /// Grows with every change; asked often, so it must be quick.
+    /// Returns a counter that increases with every change. Called often, so it must be cheap.
     fn version(&self) -> u64;
-    /// What changed since the last call; `None` if nothing did. Names first.
+    /// Returns the kind of change since the last call, if any. Name changes take precedence.
     fn take_changes(&self) -> Option<Change>;
 }
 
-/// A shard as it is on one disk.
+/// A shard's durable state on one disk.
 #[derive(Clone, Debug, Default)]
 pub struct DurableShard {
     /// The newest hard state.
     pub hard_state: HardState,
-    /// Its log, from index 1 on.
+    /// The log, starting at index 1.
     pub log: Chain,
-    /// Every vote that is, or was, in a hard state.
+    /// All votes ever recorded in a hard state.
     pub votes: BTreeMap<Term, NodeId>,
     /// The newest snapshot: index and term.
     pub snapshot: Option<(LogIndex, Term)>,
-    /// The snapshot's history, while the log does not lead to it.
+    /// The snapshot's history, as long as the log does not contain the snapshot's last entry.
     installed: Option<Chain>,
     base: LogIndex,
-    /// Where the newest record of each entry is.
+    /// Position of the newest record of each entry.
     places: Vec<Lsn>,
     hard_state_at: Option<Lsn>,
     base_at: Option<Lsn>,
 }
 
 impl DurableShard {
-    /// Takes the next record, in the order of the log; it is in the batch at `batch`.
+    /// Processes the next record in log order. `batch` is the position of the record's batch.
     ///
     /// # Errors
-    /// A violation if no correct replica can have written it.
+    /// Fails if a correct replica could not have written the record.
     pub fn take(
         &mut self,
         record: &LogRecord<'_>,
@@ -102,7 +104,7 @@ impl DurableShard {
                 let same = own.is_some_and(|link| {
                     (link.term, link.hash) == (*term, hash_entry(*kind, payload))
                 });
-                // It may have been given up since it was read.
+                // The entry may have been compacted since it was read.
                 if !same && *index > self.base {
                     let expected = format!("{}, written again", self.log.describe(*index));
                     let seen = format!("another one of term {term}");
@@ -171,16 +173,17 @@ impl DurableShard {
         Ok(())
     }
 
-    /// The newest snapshot is this one now.
+    /// Sets the newest snapshot.
     fn take_snapshot(&mut self, snapshot: Option<(LogIndex, Term)>) {
         self.snapshot = snapshot;
         self.installed = None;
     }
 
-    /// Holds the snapshot against the log, as recovery does.
+    /// Reconciles the snapshot with the log, as recovery does.
     fn settle(&mut self, history: &dyn Fn(LogIndex, Term) -> Checked<Chain>) -> Checked {
         let newest = self.snapshot.map_or(LogIndex(0), |(index, _)| index);
-        // A damaged replica may have no snapshot of what it has applied. It needs one before it is a member.
+        // A damaged replica may lack a snapshot of its applied state. It needs one before it
+        // becomes a member.
         if self.base > newest && !self.is_returning() {
             let expected = format!("a snapshot at {} or behind on disk", self.base);
             let seen = format!("a log that begins there, and one at {newest}");
@@ -195,10 +198,10 @@ impl DurableShard {
         Ok(())
     }
 
-    /// Nothing that lies before `trimmed` may be needed.
+    /// Checks that no record before `trimmed` is still needed.
     fn check_trimmed(&self, trimmed: Lsn) -> Checked {
         let gone = |at: Option<Lsn>| at.is_some_and(|at| at < trimmed);
-        // What was found damaged is given up, all but the hard state.
+        // A damaged replica discards everything except its hard state.
         let damaged = self.hard_state.standing == VotingStatus::DAMAGED;
         let base = if damaged { self.log.last() } else { self.base };
         let above = usize::try_from(base.0).unwrap_or(usize::MAX).min(self.places.len());
@@ -220,13 +223,13 @@ impl DurableShard {
         fail(Violation::new(Invariant::LogNeeded, expected, seen))
     }
 
-    /// What a restart would find after a power cut.
+    /// Returns the log that a restart would recover after a power cut.
     #[must_use]
     pub fn log(&self) -> &Chain {
         self.installed.as_ref().unwrap_or(&self.log)
     }
 
-    /// What the hard state would be after a restart.
+    /// Returns the hard state that a restart would recover.
     #[must_use]
     pub fn recovered(&self) -> HardState {
         let snapshot = self.snapshot.map_or(LogIndex(0), |(index, _)| index);
@@ -234,32 +237,33 @@ impl DurableShard {
         HardState { commit, ..self.hard_state }
     }
 
-    /// Whether it has a hard state that says that it votes and counts.
+    /// Returns true if a durable hard state marks the replica as a full member.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.hard_state_at.is_some() && self.hard_state.standing == VotingStatus::Member
     }
 
-    /// Whether it has any hard state.
+    /// Returns true if any hard state is durable.
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.hard_state_at.is_some()
     }
 
-    /// Whether it has a hard state that says that it has lost its data.
+    /// Returns true if the hard state marks the replica as recovering from data loss.
     #[must_use]
     pub fn is_returning(&self) -> bool {
         matches!(self.hard_state.standing, VotingStatus::Returning(_))
     }
 
-    /// Whether the log that ends with this link is on disk: in the log, or as what the snapshot stands for.
+    /// Returns true if the log prefix that ends with this link is durable, in the log or in the
+    /// snapshot.
     #[must_use]
     pub fn has(&self, index: LogIndex, chain: u64) -> bool {
         let same = |log: &Chain| log.at(index).is_some_and(|link| link.chain == chain);
         same(&self.log) || self.installed.as_ref().is_some_and(same)
     }
 
-    /// Whether an entry of this term is on disk at this place, likewise.
+    /// Returns true if an entry with this index and term is durable, in the log or in the snapshot.
     #[must_use]
     pub fn has_term(&self, index: LogIndex, term: Term) -> bool {
         let same = |log: &Chain| log.at(index).is_some_and(|link| link.term == term);
@@ -267,7 +271,7 @@ impl DurableShard {
     }
 }
 
-/// The log of one core as it is on disk.
+/// The durable log of one core.
 pub struct DurableLog {
     node: NodeId,
     log_id: [u8; 16],
@@ -275,7 +279,7 @@ pub struct DurableLog {
     view: Option<Box<dyn DurableView>>,
     version: u64,
     shards: BTreeMap<ShardId, DurableShard>,
-    /// Snapshots that were found whole, by the name of their manifest.
+    /// Snapshots verified to be complete, by manifest name.
     snapshots: BTreeMap<String, (ShardId, LogIndex, Term)>,
     trimmed: Lsn,
 }
@@ -287,7 +291,7 @@ impl std::fmt::Debug for DurableLog {
 }
 
 impl DurableLog {
-    /// The log in the directory that `view` shows. Without a view, only [`DurableLog::shard_mut`]
+    /// Tracks the log in the directory of `view`. Without a view, only [`DurableLog::shard_mut`]
     /// changes it.
     #[must_use]
     pub fn new(node: NodeId, log_id: [u8; 16], view: Option<Box<dyn DurableView>>) -> Self {
@@ -303,15 +307,15 @@ impl DurableLog {
         }
     }
 
-    /// Forgets everything: the disk was replaced.
+    /// Clears all state after the disk was replaced.
     pub fn reset(&mut self) {
         *self = Self::new(self.node, self.log_id, self.view.take());
     }
 
-    /// Takes in what has become durable since the last call.
+    /// Processes everything that has become durable since the last call.
     ///
     /// # Errors
-    /// A violation if the disk holds what no correct core can have written.
+    /// Fails if the disk holds data that a correct core could not have written.
     pub fn catch_up(&mut self, history: History<'_>) -> Checked {
         let Some(view) = &self.view else { return Ok(()) };
         let version = view.version();
@@ -357,7 +361,7 @@ impl DurableLog {
         self.settle(history)
     }
 
-    /// Holds every shard's log against its snapshot, and against what was given up.
+    /// Checks each shard's log against its snapshot and the trim position.
     fn settle(&mut self, history: History<'_>) -> Checked {
         let trimmed = self.follower.trimmed();
         let more = std::mem::replace(&mut self.trimmed, trimmed) != trimmed;
@@ -370,7 +374,7 @@ impl DurableLog {
         Ok(())
     }
 
-    /// Looks for snapshots that have their names.
+    /// Scans for snapshots that have their final file names.
     fn look_at_snapshots(&mut self) -> Checked {
         let Some(view) = &self.view else { return Ok(()) };
         let files: BTreeMap<String, u32> = view.files().into_iter().collect();
@@ -405,19 +409,19 @@ impl DurableLog {
         Ok(())
     }
 
-    /// A shard as it was at the last [`DurableLog::catch_up`].
+    /// Returns a shard's state as of the last [`DurableLog::catch_up`].
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&DurableShard> {
         self.shards.get(&shard)
     }
 
-    /// The same, to be changed by tests.
+    /// Returns a shard's state for tests to modify.
     pub fn shard_mut(&mut self, shard: ShardId) -> &mut DurableShard {
         self.shards.entry(shard).or_default()
     }
 }
 
-/// Reads the durable bytes of a snapshot, or says what is wrong with them.
+/// Verifies the durable bytes of a snapshot. Returns its manifest, or a description of the damage.
 fn whole_snapshot(
     view: &dyn DurableFiles,
     manifest: u32,

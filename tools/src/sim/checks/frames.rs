@@ -1,20 +1,20 @@
-//! What a frame promises, compared with the disk of its sender at the moment it is sent.
+//! Checks the promises of each frame against the sender's disk at the time of sending.
 //!
 //! | message | promises |
 //! |---|---|
-//! | Vote | term, own vote, and the log that it speaks of are durable; of a transfer, the term before and the log |
+//! | Vote | the term, own vote and advertised log are durable; in a transfer, the previous term and the log |
 //! | VoteReply, granted | term and vote are durable |
 //! | AppendReply, accepted | the term, and the log up to `matched`, equal to the leader's, are durable |
 //! | Append, Heartbeat | the sender leads the term; the commit index names committed entries |
-//! | HeartbeatReply | nothing durable; its sender has heard of the term, and stands for the round of reads |
-//! | Quiesce | as a heartbeat |
-//! | Quiesced, ReadIndex | nothing durable; its sender has heard of the term |
+//! | HeartbeatReply | nothing durable; the sender has seen the term, and confirms the read round |
+//! | Quiesce | same as a heartbeat |
+//! | Quiesced, ReadIndex | nothing durable; the sender has seen the term |
 //! | ReadIndexReply | the sender leads the term, and the entry that it names is committed |
 //! | PreVote, PreVoteReply | nothing |
 //!
-//! A frame may lie in a buffer while its sender goes on. If the sender's disk is in a later term by
-//! then, what was promised in the earlier one may be gone, or may never have been there: in a later term
-//! nobody can be misled by it any more, because the sender will not act in the earlier one again.
+//! A frame may wait in a buffer while its sender continues. If the sender's disk has reached a
+//! later term by then, the state promised in the earlier term may be gone, or may never have been
+//! written. This is safe because the sender will not act in the earlier term again.
 
 use coracle_engine::raft::{AppendOutcome, AppendReply, CommitMark, Message, Vote};
 use coracle_engine::wire::Frame;
@@ -24,10 +24,10 @@ use super::violation::{Checked, Invariant, Violation, fail};
 use super::{Checker, DurableShard};
 
 impl Checker {
-    /// `from` sends `frame` to `to` now.
+    /// Checks a frame that `from` is sending to `to`.
     ///
     /// # Errors
-    /// The first violation found.
+    /// Returns the first violation found.
     pub fn sent(&mut self, from: NodeId, to: NodeId, frame: &Frame) -> Checked {
         let Frame::Raft { shard, message } = frame else { return Ok(()) };
         self.looks += 1;
@@ -84,7 +84,8 @@ impl Checker {
     }
 
     fn check_candidate(&mut self, from: NodeId, shard: ShardId, vote: &Vote) -> Checked {
-        // Another leader of the term may have replaced its entries while the request waited to be sent.
+        // The leader of this term may have overwritten the candidate's entries while the request
+        // was queued.
         let leader = self.truth(shard).and_then(|truth| truth.leaders.get(&vote.term));
         let lost = leader.is_some_and(|leader| *leader != from);
         let Some(disk) = self.on_disk(from, shard)? else { return Ok(()) };
@@ -93,7 +94,7 @@ impl Checker {
         }
         let has = disk.has_term(vote.last_index, vote.last_term);
         if vote.transfer && disk.hard_state.term.0 + 1 == vote.term.0 && has {
-            return Ok(()); // its own vote is still to come
+            return Ok(()); // own vote not yet written
         }
         if disk.votes.get(&vote.term) != Some(&from) {
             let expected = "the candidate's vote for itself on disk";
@@ -117,7 +118,7 @@ impl Checker {
             let furthest = truth.acknowledged.entry((to, from)).or_default();
             *furthest = (m.term, matched).max(*furthest);
         }
-        // A leader that leads no more may have replaced what it had sent.
+        // A deposed leader may have overwritten the entries that it sent.
         let leader = self.leads(to, shard, m.term) && self.is_leading(to, shard, m.term);
         let leaders = leader.then(|| self.link(to, shard, matched));
         let Some(disk) = self.on_disk(from, shard)? else { return Ok(()) };
@@ -136,7 +137,8 @@ impl Checker {
             return violation("the acknowledged entry on disk".to_owned(), seen);
         }
         match leaders {
-            // It may have gone, or have started again with less than it had sent.
+            // The leader may be gone, or may have restarted without some of the entries that it
+            // sent.
             None | Some(None) => Ok(()),
             Some(Some(chain)) if disk.has(matched, chain) => Ok(()),
             Some(Some(_)) => {
@@ -153,8 +155,8 @@ impl Checker {
         term: Term,
         commit: LogIndex,
     ) -> Checked {
-        // Who was elected and has stepped down again within a turn was never seen to lead. It did, if it
-        // has voted for itself.
+        // A replica that is elected and steps down within one turn is never observed as leader.
+        // Treat it as the leader if it voted for itself.
         let voted =
             self.on_disk(from, shard)?.is_none_or(|disk| disk.votes.get(&term) == Some(&from));
         if voted && let Some(truth) = self.shards.get_mut(shard.0 as usize) {
@@ -178,11 +180,11 @@ impl Checker {
         Ok(())
     }
 
-    /// An entry that is told to be committed is the one that was.
+    /// Checks that an entry announced as committed matches the committed entry.
     fn check_mark(&self, shard: ShardId, mark: CommitMark) -> Checked {
         let Some(truth) = self.truth(shard) else { return Ok(()) };
         let known = truth.committed.at(mark.index).map(|link| link.term);
-        // The sender's log may begin behind it; then it does not know the term.
+        // The sender does not know the term if its log starts after the entry.
         if mark.term == Term(0) || known.is_none_or(|term| term == mark.term) {
             return Ok(());
         }
@@ -191,7 +193,7 @@ impl Checker {
         fail(Violation::new(Invariant::CommitAnnounced, expected, seen).index(mark.index))
     }
 
-    /// Nobody answers in a term that it has not heard of.
+    /// Checks that a reply's term is not above the sender's own term.
     fn check_term(&mut self, from: NodeId, shard: ShardId, term: Term) -> Checked {
         let mirror = self.truth(shard).and_then(|truth| truth.mirrors.get(&from));
         let Some(known) = mirror.map(|mirror| mirror.state.term) else { return Ok(()) };

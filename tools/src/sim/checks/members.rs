@@ -1,16 +1,18 @@
-//! Who belongs to a shard, as its logs say it: told by the entries alone, without the rules of the product.
+//! Derives shard membership from log entries alone, independently of the product's logic.
 //!
-//! A configuration is in force on a replica from the entry on that holds it, committed or not. So every one that
-//! any log ever had is kept by the place of its entry, and what is in force on a replica follows from its log.
+//! A configuration takes effect on a replica as soon as its entry is appended, committed or not.
+//! The checker therefore keeps every configuration that any log has held, keyed by entry position,
+//! and derives a replica's active configuration from its log.
 //!
-//! | checked | of |
+//! | check | scope |
 //! |---|---|
-//! | the replica's own configuration is the one that its log says | every replica, after every turn |
-//! | quorums of a configuration and of the one before it in the log share a voter | every configuration, once |
-//! | its leader had committed an entry of its own term before | every configuration, once |
-//! | at most one is beyond what was ever committed | every log |
+//! | the replica's configuration matches its log | every replica, after every turn |
+//! | quorums of consecutive configurations share a voter | every configuration, once |
+//! | the leader had already committed an entry of its own term | every configuration, once |
+//! | at most one configuration is uncommitted | every log |
 //!
-//! Quorums are counted here and not by the product, so that a wrong count of the product shows.
+//! Quorums are counted here rather than by the product, so that counting bugs in the product are
+//! detected.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +23,10 @@ use coracle_engine::{LogIndex, NodeId, Term};
 use super::chain::Chain;
 use super::violation::{Checked, Invariant, Violation, fail};
 
-/// Where an entry is.
+/// The position of an entry.
 pub(super) type Place = (LogIndex, Term);
 
-/// Before the first entry: what the cluster began with.
+/// The position before the first entry, which holds the initial configuration.
 const BEGINNING: Place = (LogIndex(0), Term(0));
 
 /// All configurations of a shard.
@@ -32,45 +34,47 @@ const BEGINNING: Place = (LogIndex(0), Term(0));
 pub(super) struct Members {
     initial: Configuration,
     seen: BTreeMap<Place, Configuration>,
-    /// The newest that is committed.
+    /// Position of the newest committed configuration.
     committed: Option<Place>,
 }
 
 impl Members {
-    /// Those of a shard that begins with this one.
+    /// Creates the history of a shard that starts with `initial`.
     pub(super) fn of(initial: Configuration) -> Self {
         Self { initial, seen: BTreeMap::new(), committed: None }
     }
 
-    /// Whether `node` voted from the beginning.
+    /// Returns true if `node` is a voter in the initial configuration.
     pub(super) fn is_initial_voter(&self, node: NodeId) -> bool {
         self.initial.incoming().contains(node)
     }
 
-    /// Where the configuration is that a log has in force at `index`.
+    /// Returns the position of the configuration that is active in `log` at `index`.
     pub(super) fn place(&self, log: &Chain, index: LogIndex) -> Place {
         let before = self.seen.range(..=(index, Term(u64::MAX))).rev();
         let own = |(at, term): Place| log.at(at).is_some_and(|link| link.term == term);
         before.map(|(place, _)| *place).find(|place| own(*place)).unwrap_or(BEGINNING)
     }
 
-    /// The configuration at a place.
+    /// Returns the configuration at `place`.
     pub(super) fn at(&self, place: Place) -> &Configuration {
         self.seen.get(&place).unwrap_or(&self.initial)
     }
 
-    /// The newest committed one.
+    /// Returns the newest committed configuration.
     pub(super) fn committed(&self) -> &Configuration {
         self.at(self.committed.unwrap_or(BEGINNING))
     }
 
-    /// The newest committed one, and those that may yet be: nothing is committed in their places.
+    /// Returns the newest committed configuration, and all configurations above `committed`, which
+    /// may still commit.
     pub(super) fn possible(&self, committed: LogIndex) -> Vec<Configuration> {
         let later = self.seen.range((committed.next(), Term(0))..).map(|(_, own)| own.clone());
         std::iter::once(self.committed().clone()).chain(later).collect()
     }
 
-    /// A log has this configuration at this place. Whether that was seen before.
+    /// Records that `log` holds `configuration` at `place`. Returns true if it was already
+    /// recorded.
     pub(super) fn note(
         &mut self,
         log: &Chain,
@@ -91,14 +95,14 @@ impl Members {
         Ok(false)
     }
 
-    /// An entry was committed.
+    /// Records that an entry was committed.
     pub(super) fn commit(&mut self, place: Place) {
         if self.seen.contains_key(&place) {
             self.committed = Some(place);
         }
     }
 
-    /// A log has at most one configuration that cannot be known to be committed.
+    /// Checks that `log` holds at most one configuration above `committed`.
     pub(super) fn check_one_at_a_time(&self, log: &Chain, committed: LogIndex) -> Checked {
         let beyond = self.seen.range((committed.next(), Term(0))..);
         let own = beyond
@@ -119,7 +123,8 @@ impl Members {
     }
 }
 
-/// Whether those of whom `is_in` says yes can decide: a majority of the voters, and while joint of the old ones, too.
+/// Returns true if the nodes selected by `is_in` form a quorum: a majority of the voters and, in a
+/// joint configuration, also of the outgoing voters.
 #[must_use]
 pub fn decides(configuration: &Configuration, is_in: impl Fn(NodeId) -> bool) -> bool {
     let has_majority = |half: &NodeSet| {
@@ -128,7 +133,8 @@ pub fn decides(configuration: &Configuration, is_in: impl Fn(NodeId) -> bool) ->
     has_majority(configuration.incoming()) && has_majority(configuration.outgoing())
 }
 
-/// Voters that can decide by `a` while all others can decide by `b`, if there are any. Tries all sets of voters.
+/// Returns a quorum of `a` whose complement is a quorum of `b`, if there is one. Tries all sets of
+/// voters.
 fn disjoint(a: &Configuration, b: &Configuration) -> Option<NodeSet> {
     let all: NodeSet = a.voters().iter().chain(b.voters().iter()).collect();
     let place = |node: NodeId| all.iter().position(|own| own == node).unwrap_or_default();

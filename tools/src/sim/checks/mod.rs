@@ -1,31 +1,33 @@
-//! What may never happen, checked after every event of a simulated cluster.
+//! Safety invariants, checked after every event in a simulated cluster.
 //!
-//! A [`Checker`] knows the whole cluster: it is shown every core after each of its turns, every frame
-//! when it is sent, what each disk holds durably, and what every state machine applies. It keeps, for
-//! each shard, everything that was ever committed and every leader there ever was, and compares only what
-//! is new with it. Logs are compared as chains of hashes: one comparison for all entries up to an index.
+//! A [`Checker`] observes the whole cluster: each core after each turn, each frame as it is sent,
+//! the durable content of each disk, and each entry that a state machine applies. For each shard it
+//! keeps all committed entries and all past leaders, and checks only new observations against them.
+//! Logs are compared as hash chains, so one comparison covers all entries up to an index.
 //!
-//! | fed by | with | checked |
+//! | source | input | checks |
 //! |---|---|---|
 //! | [`Checker::after_turn`] | a core after a turn | leaders, logs, cursors, commits, windows, queues |
-//! | [`Checker::sent`] | a frame when it is sent | that no vote or acknowledgement comes before its durability |
+//! | [`Checker::sent`] | a frame as it is sent | votes and acknowledgements are durable before they are sent |
 //! | [`DurableView`] | the durable bytes of a disk | hard states and logs as a power cut would leave them |
-//! | [`Checker::applied`] | an entry and its reply | that all replicas apply the same, in order |
-//! | [`Checker::hook_called`] | a call of a hook | that it is the leader's, and not too early |
-//! | [`Checker::digest`] | the state of a replica | that equal logs give equal states |
-//! | [`Checker::started`], [`Checker::stopped`], [`Checker::wiped`], [`Checker::damaged`] | life and death | that a restart brings back what was durable |
+//! | [`Checker::applied`] | an entry and its reply | all replicas apply the same entries, in order |
+//! | [`Checker::hook_called`] | a hook call | the hook runs on the leader, and not too early |
+//! | [`Checker::digest`] | the state of a replica | equal logs give equal states |
+//! | [`Checker::started`], [`Checker::stopped`], [`Checker::wiped`], [`Checker::damaged`] | node lifecycle | a restart recovers the durable state |
 //!
-//! Every function returns the first [`Violation`] it finds. Nothing here panics, and the state after a
-//! violation means nothing. [`Watch`] glues a checker to cores and state machines that can't return
-//! anything, and keeps the violation.
+//! Every function returns the first [`Violation`] it finds and never panics. The checker's state is
+//! meaningless after a violation. [`Watch`] connects a checker to cores and state machines, whose
+//! callbacks cannot return errors, and stores the violation.
 //!
-//! A disk that was wiped or damaged breaks promises by itself: its node is *excused* from then on. It
-//! counts as having what it has promised, and its own promises are not compared with its disk.
+//! Wiping or damaging a disk breaks durability promises through no fault of the product, so the
+//! node is then *excused*. The checker assumes that an excused node has all the data it promised,
+//! and does not compare its promises with its disk.
 //!
-//! A replica may find that it is damaged, at its start or later, if its node is excused or its disks gave errors.
-//! It begins anew then, as one whose disk was wiped; but its term and its vote stay, and what was applied.
+//! A replica may detect damage, at startup or later, only if its node is excused or has had disk
+//! errors. It then starts over as if its disk had been wiped, but keeps its term, its vote and its
+//! applied state.
 //!
-//! What clients see is another matter: [`coracle_testkit::history`].
+//! Client-visible behavior is checked separately, by [`coracle_testkit::history`].
 
 mod chain;
 mod contact;
@@ -59,30 +61,31 @@ pub use replica::{Replica, Windows};
 pub use violation::{Checked, Invariant, Violation};
 pub use watch::Watch;
 
-/// Checks a cluster. See the [module](self).
+/// The invariant checker of a cluster. See the [module](self) documentation.
 #[derive(Debug)]
 pub struct Checker {
     shards: Vec<ShardTruth>,
-    /// Cores of each node.
+    /// Number of cores of each node.
     nodes: BTreeMap<NodeId, u16>,
     disks: BTreeMap<(NodeId, CoreId), DurableLog>,
     excused: BTreeSet<NodeId>,
     ever_excused: bool,
-    /// Nodes whose disks have given errors: a replica may not come up then, until the node is started again.
+    /// Nodes that have had disk errors. Their replicas may stay down until the node restarts.
     unsteady: BTreeSet<NodeId>,
-    /// Nodes that had a program whose state machines panic or refuse snapshots.
+    /// Nodes that have run a program whose state machines panic or reject snapshots.
     flawed: BTreeSet<NodeId>,
     /// Nodes whose disks were replaced by empty ones.
     wiped: BTreeSet<NodeId>,
-    /// Cores that were not within the budget of their disk since they were started: to open a log may make a segment.
+    /// Cores that have not yet been within their disk budget since startup. Opening a log may
+    /// create a segment.
     started: BTreeSet<(NodeId, CoreId)>,
-    /// How often something was compared.
+    /// Number of replicas and frames checked.
     looks: u64,
 }
 
 impl Checker {
-    /// A checker of a cluster of `shards` shards on these nodes, each with its number of cores. All shards begin
-    /// with the members of `initial`; the other nodes are to join.
+    /// Creates a checker for `shards` shards on `nodes`, each given with its number of cores. All
+    /// shards start with the members of `initial`, and the other nodes join later.
     #[must_use]
     pub fn new(shards: u32, nodes: &[(NodeId, u16)], initial: &Configuration) -> Self {
         let joins = nodes.iter().map(|(node, _)| *node).filter(|node| !initial.is_member(*node));
@@ -101,24 +104,24 @@ impl Checker {
         }
     }
 
-    /// How many replicas and frames were looked at.
+    /// Returns the number of replicas and frames checked.
     #[must_use]
     pub fn looks(&self) -> u64 {
         self.looks
     }
 
-    /// Index of the last entry of a shard that was ever committed.
+    /// Returns the highest index ever committed in a shard.
     #[must_use]
     pub fn committed(&self, shard: ShardId) -> LogIndex {
         self.truth(shard).map_or(LogIndex(0), |truth| truth.committed.last())
     }
 
-    /// Who was ever seen to lead a shard.
+    /// Returns all observed leaders of a shard, with their terms.
     pub fn leaders(&self, shard: ShardId) -> impl Iterator<Item = (Term, NodeId)> {
         self.truth(shard).into_iter().flat_map(|truth| &truth.leaders).map(|(t, n)| (*t, *n))
     }
 
-    /// Sets the disk of a core; to be done before the core starts for the first time.
+    /// Sets the disk of a core. Call this before the core first starts.
     pub fn set_disk(
         &mut self,
         node: NodeId,
@@ -129,22 +132,23 @@ impl Checker {
         self.disks.insert((node, core), DurableLog::new(node, log_id, view));
     }
 
-    /// The process of a node starts, with so many cores.
+    /// Records that a node's process started with `cores` cores.
     pub fn started(&mut self, node: NodeId, cores: u16) {
         self.nodes.insert(node, cores);
         self.started.extend((0..cores).map(|core| (node, CoreId(core))));
         self.stopped(node);
     }
 
-    /// The process of a node has ended, one way or the other.
+    /// Records that a node's process ended, for any reason.
     pub fn stopped(&mut self, node: NodeId) {
         for truth in &mut self.shards {
             truth.mirrors.remove(&node);
         }
     }
 
-    /// The disks of a node were replaced by empty ones. Until its replicas are members again, they count as
-    /// having what they had promised; what they promise from now on is checked.
+    /// Records that a node's disks were replaced by empty ones. Until its replicas are members
+    /// again, they are assumed to have the data that they promised earlier. New promises are
+    /// checked.
     pub fn wiped(&mut self, node: NodeId) {
         self.wiped.insert(node);
         self.excused.remove(&node);
@@ -157,31 +161,33 @@ impl Checker {
         }
     }
 
-    /// The disks of a node give errors, for a while; what they hold is as it should be.
+    /// Records that a node's disks return errors for a while. The stored data is intact.
     pub fn disk_error(&mut self, node: NodeId) {
         self.unsteady.insert(node);
     }
 
-    /// The state machines of a node may panic or refuse snapshots. That halts replicas, and damages none.
+    /// Records that a node's state machines may panic or reject snapshots. This halts replicas but
+    /// does not damage them.
     pub fn flawed(&mut self, node: NodeId) {
         self.flawed.insert(node);
     }
 
-    /// Durable bytes of a node were damaged or lost by its disks.
+    /// Records that a node's disks corrupted or lost durable data.
     pub fn damaged(&mut self, node: NodeId) {
         self.ever_excused = true;
         self.excused.insert(node);
     }
 
-    /// A core after a turn. The first time after [`Checker::started`], a core that has just recovered.
+    /// Checks a core after a turn. The first call after [`Checker::started`] checks the recovered
+    /// state.
     ///
     /// # Errors
-    /// The first violation found.
+    /// Returns the first violation found.
     pub fn after_turn(&mut self, core: &CoreView<'_>) -> Checked {
         self.check_queues(core)?;
         check_memory(core).map_err(|violation| Box::new(violation.node(core.node)))?;
         self.check_disk(core).map_err(|violation| Box::new(violation.node(core.node)))?;
-        // A node whose disk has lost what it promised may well contradict itself.
+        // Contradictions are expected once a disk has lost promised data.
         if core.faults > 0 && !self.ever_excused {
             let seen = format!("{} contradictions", core.faults);
             let violation = Violation::new(Invariant::Contradiction, "none", seen);
@@ -199,7 +205,8 @@ impl Checker {
             let violation = Violation::new(Invariant::TakesPart, expected, reason);
             return fail(violation.on(core.node, shard));
         }
-        // A replica whose state machine panics has committed what it panics at, and may have said so.
+        // A replica whose state machine panicked has committed the offending entry, and may have
+        // announced the commit.
         let looks_at = self.flawed.contains(&core.node);
         for replica in core.touched().filter(|replica| looks_at || replica.halted().is_none()) {
             self.replica(core.node, &replica, core.failed)?;
@@ -207,10 +214,10 @@ impl Checker {
         Ok(())
     }
 
-    /// One replica after a turn; `failed` if its core's log has failed.
+    /// Checks one replica after a turn. `failed` is true if its core's log has failed.
     ///
     /// # Errors
-    /// The first violation found.
+    /// Returns the first violation found.
     pub fn replica(&mut self, node: NodeId, replica: &impl Replica, failed: bool) -> Checked {
         self.looks += 1;
         let id = replica.id();
@@ -221,7 +228,7 @@ impl Checker {
         let id = replica.id();
         let Some(truth) = self.shards.get_mut(id.0 as usize) else { return Ok(()) };
         let first = !truth.mirrors.contains_key(&node);
-        // Disks that gave errors may have kept a replica from reading what it has.
+        // Disk errors may have prevented the replica from reading its data.
         let explained = self.excused.contains(&node) || self.unsteady.contains(&node);
         if !explained && truth.is_newly_damaged(node, replica) {
             let expected = "a replica whose disk was not damaged to find what it has stored";
@@ -250,14 +257,14 @@ impl Checker {
                 truth.remember_round(node, replica);
             }
         }
-        // A core whose log has failed promises nothing any more.
+        // A core whose log has failed makes no further promises.
         if failed { Ok(()) } else { self.check_durable(node, replica) }
     }
 
-    /// A state machine has applied an entry; called before the turn is over.
+    /// Checks an entry that a state machine has applied. Called before the turn ends.
     ///
     /// # Errors
-    /// The first violation found.
+    /// Returns the first violation found.
     pub fn applied(&mut self, node: NodeId, entry: &Apply<'_>, reply: &[u8]) -> Checked {
         self.note_applied(node, entry, Some(hash_bytes(reply)))
     }
@@ -276,10 +283,10 @@ impl Checker {
             .map_err(|violation| Box::new(violation.on(node, entry.shard)))
     }
 
-    /// The hook of a state machine is called.
+    /// Checks a call of a state machine's hook.
     ///
     /// # Errors
-    /// A violation unless the replica leads, and has applied something of its own term.
+    /// Fails unless the replica leads and has applied an entry of its own term.
     pub fn hook_called(&mut self, node: NodeId, call: &HookCall) -> Checked {
         let Some(truth) = self.truth(call.shard) else { return Ok(()) };
         let mirror = truth.mirrors.get(&node);
@@ -295,10 +302,10 @@ impl Checker {
         fail(violation.on(node, call.shard).term(call.term))
     }
 
-    /// The state of a replica, as a hash of all of it, after it has applied everything up to `applied`.
+    /// Checks the hash of a replica's whole state after it has applied all entries up to `applied`.
     ///
     /// # Errors
-    /// A violation if another replica had another state then.
+    /// Fails if another replica had a different state at that index.
     pub fn digest(
         &mut self,
         node: NodeId,
@@ -312,10 +319,10 @@ impl Checker {
             .map_err(|violation| Box::new(violation.on(node, shard)))
     }
 
-    /// A node has told that it has a snapshot that goes up to `index` at least.
+    /// Checks a node's claim to have a snapshot at `index` or later.
     ///
     /// # Errors
-    /// A violation if it is not on its disk.
+    /// Fails if no such snapshot is on the node's disk.
     pub fn snapshot_told(&mut self, node: NodeId, shard: ShardId, index: LogIndex) -> Checked {
         let Some(disk) = self.on_disk(node, shard)? else { return Ok(()) };
         let newest = disk.snapshot.map_or(LogIndex(0), |(newest, _)| newest);
@@ -327,19 +334,19 @@ impl Checker {
         fail(Violation::new(Invariant::DurableSnapshot, expected, seen).on(node, shard))
     }
 
-    /// A state machine was given a snapshot and has this state now.
+    /// Checks the state of a state machine after it has restored a snapshot.
     ///
     /// # Errors
-    /// A violation if no replica ever had this state.
+    /// Fails if no replica ever had this state.
     pub fn restored(&mut self, node: NodeId, shard: ShardId, digest: u64) -> Checked {
         let Some(truth) = self.truth(shard) else { return Ok(()) };
         truth.check_restored(digest).map_err(|violation| Box::new(violation.on(node, shard)))
     }
 
-    /// The state of a replica that is about to apply `next` after it was given a snapshot.
+    /// Checks the state of a replica that has restored a snapshot and is about to apply `next`.
     ///
     /// # Errors
-    /// A violation if another replica had another state then.
+    /// Fails if another replica had a different state at that point.
     pub fn digest_before(
         &mut self,
         node: NodeId,
@@ -356,7 +363,7 @@ impl Checker {
         self.shards.get(shard.0 as usize)
     }
 
-    /// Where a node keeps a shard.
+    /// Returns the core that hosts a shard on a node.
     fn place(&self, node: NodeId, shard: ShardId) -> Option<(NodeId, CoreId)> {
         let cores = *self.nodes.get(&node)?;
         let shards = u32::try_from(self.shards.len()).unwrap_or(u32::MAX);
@@ -376,7 +383,8 @@ impl Checker {
         self.disks.get_mut(&(node, core)).map_or(Ok(()), |disk| disk.catch_up(&history))
     }
 
-    /// What a node has of a shard on disk now. `None` for a node that is excused, or has no disk here.
+    /// Returns a shard's current durable state on a node, or `None` if the node is excused or has
+    /// no registered disk.
     fn on_disk(&mut self, node: NodeId, shard: ShardId) -> Checked<Option<&DurableShard>> {
         let Some(place) = self.place(node, shard) else { return Ok(None) };
         self.catch_up(node, place.1)?;
@@ -387,8 +395,8 @@ impl Checker {
         Ok(Some(disk.shard_mut(shard)))
     }
 
-    /// The same for what others rest on: a replica that has lost its data, or has given it up because it was
-    /// damaged, counts as having what it had until it is a member again.
+    /// Like `on_disk`, for data that other replicas rely on. A replica that lost its data or
+    /// discarded it as damaged is assumed to still have it until the replica is a member again.
     fn on_disk_of_member(
         &mut self,
         node: NodeId,
@@ -400,22 +408,23 @@ impl Checker {
             .filter(|disk| !(wiped || disk.is_returning()) || disk.is_member()))
     }
 
-    /// Whether all replicas of a node were seen since its process began.
+    /// Returns true if all replicas of a node have been observed since its process started.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.shards.iter().all(|truth| truth.mirrors.contains_key(&node))
     }
 
-    /// Whether a node has it on disk that it votes and counts in a shard.
+    /// Returns true if a node is durably a full member of a shard.
     #[must_use]
     pub fn is_settled(&self, node: NodeId, shard: ShardId) -> bool {
         let mirror = self.truth(shard).and_then(|truth| truth.mirrors.get(&node));
-        // It may know that it is damaged, and its disk not yet.
+        // The replica may have detected damage that is not yet recorded on disk.
         let returns = mirror.is_some_and(|mirror| mirror.state.standing != VotingStatus::Member);
         !returns && self.stored(node, shard).is_some_and(DurableShard::is_member)
     }
 
-    /// Whether a node has something of every shard on its present disk, so that it would not found a cluster.
+    /// Returns true if a node's current disk holds state for every shard, so that the node would
+    /// not bootstrap a cluster.
     #[must_use]
     pub fn has_stored_all(&self, node: NodeId) -> bool {
         let shards = (0..self.shards.len() as u32).map(ShardId);
@@ -426,20 +435,20 @@ impl Checker {
         self.disks.get(&self.place(node, shard)?)?.shard(shard)
     }
 
-    /// The newest configuration of a shard that was ever committed.
+    /// Returns the newest committed configuration of a shard.
     #[must_use]
     pub fn configuration(&self, shard: ShardId) -> Configuration {
         self.truth(shard).map_or_else(Configuration::default, |t| t.members.committed().clone())
     }
 
-    /// That, and all those of which nobody can know whether they will be committed.
+    /// Returns the newest committed configuration, and all configurations that may still commit.
     #[must_use]
     pub fn possible_configurations(&self, shard: ShardId) -> Vec<Configuration> {
         self.truth(shard)
             .map_or_else(Vec::new, |truth| truth.members.possible(truth.committed.last()))
     }
 
-    /// A replica that has just started: its state is that of its disk.
+    /// Checks that a newly started replica's state matches its disk.
     fn check_recovery(&mut self, node: NodeId, replica: &impl Replica) -> Checked {
         let id = replica.id();
         let log = match self.truth(id).and_then(|truth| truth.mirrors.get(&node)) {
@@ -468,8 +477,8 @@ impl Checker {
         fail(violation.term(state.term).index(at))
     }
 
-    /// What a leader takes for acknowledged is on the follower's disk, unless that has moved on to
-    /// another term.
+    /// Checks that the entries a leader counts as acknowledged are on the follower's disk, unless
+    /// the follower has reached a later term.
     fn check_matched(&mut self, node: NodeId, replica: &impl Replica) -> Checked {
         let (id, term) = (replica.id(), replica.hard_state().term);
         for follower in replica.followers() {
@@ -503,7 +512,7 @@ impl Checker {
         Ok(())
     }
 
-    /// What a leader commits is on the disks of a majority.
+    /// Checks that the entries a leader commits are on the disks of a majority.
     fn check_quorum(&mut self, node: NodeId, replica: &impl Replica, commit: LogIndex) -> Checked {
         let id = replica.id();
         let Some(wanted) = self.link(node, id, commit) else { return Ok(()) };
@@ -517,7 +526,7 @@ impl Checker {
                 Some(disk) if disk.log().at(commit).is_none_or(|link| link.chain != wanted) => {
                     lacking.push(format!("node {voter} has {}", disk.log().describe(commit)));
                 }
-                // It has the entry, or nobody knows what it has promised.
+                // The voter has the entry, or its promises cannot be verified.
                 _ => drop(have.insert(voter)),
             }
         }
@@ -531,7 +540,7 @@ impl Checker {
         fail(violation.term(replica.hard_state().term).index(commit))
     }
 
-    /// What a replica takes for durable is on its disk.
+    /// Checks that the state a replica considers durable is on its disk.
     fn check_durable(&mut self, node: NodeId, replica: &impl Replica) -> Checked {
         let (id, durable, term) = (replica.id(), replica.durable(), replica.durable_term());
         let Some(wanted) = self.link(node, id, durable) else { return Ok(()) };
@@ -550,24 +559,24 @@ impl Checker {
         Ok(())
     }
 
-    /// The link of a replica's log at `index`.
+    /// Returns the chain hash of a replica's log at `index`.
     fn link(&self, node: NodeId, shard: ShardId, index: LogIndex) -> Option<u64> {
         let mirror = self.truth(shard)?.mirrors.get(&node)?;
         mirror.log.at(index).map(|link| link.chain)
     }
 
-    /// Whether a node leads a term of a shard, as far as was seen.
+    /// Returns true if `node` was observed as the leader of `term`.
     fn leads(&self, node: NodeId, shard: ShardId, term: Term) -> bool {
         self.truth(shard).is_some_and(|truth| truth.leaders.get(&term) == Some(&node))
     }
 
-    /// Whether a node leads a shard in this term now, as far as was seen.
+    /// Returns true if `node` was still leading in `term` when last observed.
     fn is_leading(&self, node: NodeId, shard: ShardId, term: Term) -> bool {
         let mirror = self.truth(shard).and_then(|truth| truth.mirrors.get(&node));
         mirror.is_some_and(|mirror| mirror.role == Role::Leader && mirror.state.term == term)
     }
 
-    /// Log and snapshots together keep to the budget of the disk.
+    /// Checks that the log and snapshots together fit the disk budget.
     fn check_disk(&mut self, core: &CoreView<'_>) -> Checked {
         let (bytes, budget) = core.disk;
         let place = (core.node, core.core);
@@ -595,14 +604,14 @@ impl Checker {
         Ok(())
     }
 
-    /// Whether some replica of a shard leads now.
+    /// Returns true if a shard currently has a leader.
     #[must_use]
     pub fn has_leader(&self, shard: ShardId) -> bool {
         self.truth(shard).is_some_and(|t| t.mirrors.values().any(|m| m.role == Role::Leader))
     }
 }
 
-/// A replica that was found damaged gives up all but its term and vote. It may be in a later term, that of
+/// Checks that a damaged replica kept its term and vote. It may also be in a later term, taken from
 /// its snapshot.
 fn check_promised(stored: HardState, state: HardState) -> Checked {
     let kept = (stored.term, stored.vote) == (state.term, state.vote);
@@ -614,8 +623,9 @@ fn check_promised(stored: HardState, state: HardState) -> Checked {
     fail(Violation::new(Invariant::Recovery, expected, seen).term(state.term))
 }
 
-/// Entries in memory are those that count for the budget, and those that are not durable or that a leader
-/// has not committed. What counts keeps to the budget, but for what is not durable: it goes by groups.
+/// Checks the memory budget. An entry in memory must be counted against the budget, be not yet
+/// durable, or be uncommitted on a leader. Counted entries may exceed the budget only by such
+/// pending entries plus one group, because eviction works in groups.
 fn check_memory(core: &CoreView<'_>) -> Checked {
     let (counted, budget) = core.memory;
     let held = core.shards().map(|shard| shard.raft().log().memory_bytes() as u64).sum::<u64>();
@@ -641,21 +651,22 @@ fn check_memory(core: &CoreView<'_>) -> Checked {
     if counted > most { over("counted", counted, most) } else { Ok(()) }
 }
 
-/// Compares what waits in a core of so many shards with its limits.
+/// Checks the queues of a core with `shards` shards against its limits.
 fn check_bounds(queues: &Queues, limits: &Limits, shards: usize) -> Checked {
     let bounds = [
         ("requests", queues.requests, limits.requests_per_core_max),
         ("bytes of requests", queues.request_bytes, limits.request_bytes_per_core_max),
         ("messages", queues.frames, limits.frames_queued_max),
         ("bytes of messages", queues.frame_bytes, limits.frame_bytes_queued_max + FRAME_BYTES_MAX),
-        // The message that fills a buffer still goes in, and then those without entries.
+        // A buffer still accepts the message that fills it, and after that messages without
+        // entries.
         (
             "bytes of a link",
             queues.link_bytes_max,
             limits.link_buffer_bytes_max + LINK_RESERVE_BYTES + FRAME_BYTES_MAX,
         ),
-        // What the shards of one turn give after the limit was reached has to wait, too; and what the end of a snapshot
-        // gives, one of each shard: that may be what makes room in the log.
+        // Each shard may queue two groups beyond the limit: one from the turn in which the limit
+        // was reached, and one from a finished snapshot, which may be needed to free log space.
         ("refused groups", queues.groups_refused, limits.groups_refused_max + 2 * shards),
     ];
     match bounds.into_iter().find(|(_, value, most)| value > most) {

@@ -1,4 +1,4 @@
-//! What the checks look at in a replica, and what they remember of it from turn to turn.
+//! The checker's view of a replica, and the state that it keeps between turns.
 
 use std::collections::BTreeMap;
 
@@ -14,85 +14,88 @@ use super::chain::{Chain, Link, hash_entry};
 use super::members::{Members, Place};
 use super::violation::{Checked, Invariant, Violation, fail};
 
-/// Questions that wait at a leader: two of each member, in both halves of a joint configuration.
+/// Maximum read index requests pending at a leader: two per member, in both halves of a joint
+/// configuration.
 const QUESTIONS_MAX: usize = 2 * (2 * VOTERS_MAX + LEARNERS_MAX);
 
-/// Bounds of one replica's windows.
+/// Flow control limits of one replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Windows {
-    /// Append messages to one follower.
+    /// Maximum append messages in flight to one follower.
     pub inflight_messages_max: usize,
-    /// Cost of the entries in them.
+    /// Maximum cost of the entries in those messages.
     pub inflight_bytes_max: usize,
-    /// Cost of the entries that a leader accepts beyond its commit index.
+    /// Maximum cost of the entries that a leader accepts beyond its commit index.
     pub uncommitted_bytes_max: usize,
-    /// Batches of reads that wait.
+    /// Maximum pending read batches.
     pub read_batches_max: usize,
-    /// Largest payload.
+    /// Maximum payload size.
     pub payload_bytes_max: usize,
 }
 
-/// A replica after a turn. Implemented for what an observer is shown; tests fabricate others.
+/// A replica's state after a turn. Implemented for the observer's view, and for fakes in tests.
 pub trait Replica {
-    /// Which shard.
+    /// Returns the shard's ID.
     fn id(&self) -> ShardId;
-    /// Term, vote and commit index.
+    /// Returns the term, vote and commit index.
     fn hard_state(&self) -> HardState;
-    /// What it is.
+    /// Returns the Raft role.
     fn role(&self) -> Role;
-    /// Whom it takes for the leader.
+    /// Returns the leader, if the replica knows it.
     fn leader(&self) -> Option<NodeId>;
-    /// Who belongs to the shard, as it believes.
+    /// Returns the replica's active configuration.
     fn configuration(&self) -> &Configuration;
-    /// End of the log.
+    /// Returns the last index of the log.
     fn last(&self) -> LogIndex;
-    /// Durable, as it believes.
+    /// Returns the last index that the replica considers durable.
     fn durable(&self) -> LogIndex;
-    /// Term that is durable, as it believes.
+    /// Returns the term that the replica considers durable.
     fn durable_term(&self) -> Term;
-    /// Applied.
+    /// Returns the applied index.
     fn applied(&self) -> LogIndex;
-    /// How often the log was cut.
+    /// Returns how many times the log was truncated.
     fn rewrites(&self) -> u64;
-    /// Returns an entry that is in memory and not part of a longer run. Only normal entries form runs.
+    /// Returns an entry that is in memory and not part of a longer run. Only normal entries form
+    /// runs.
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
     /// Returns all entries in memory from `first` on, including those in runs.
     fn entries_from(&self, first: LogIndex) -> impl Iterator<Item = Entry> {
         (first.0..=self.last().0).filter_map(|index| self.entry(LogIndex(index)).cloned())
     }
-    /// Where the log begins: position and term before its first entry.
+    /// Returns the index and term that precede the first entry of the log.
     fn base(&self) -> (LogIndex, Term) {
         (LogIndex(0), Term(0))
     }
-    /// The term at a position of the log; of the base, too.
+    /// Returns the term at `index`, which may be the base.
     fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.entry(index).map(|entry| entry.term)
     }
-    /// Why it takes no part any more.
+    /// Returns the reason why the replica halted, if it did.
     fn halted(&self) -> Option<&str> {
         None
     }
-    /// Whether it was found damaged and has heard no leader since.
+    /// Returns true if the replica detected damage and has had no contact with a leader since.
     fn is_damaged(&self) -> bool {
         false
     }
-    /// Whether it votes and counts.
+    /// Returns true if the replica votes and counts toward quorums.
     fn is_member(&self) -> bool {
         self.hard_state().standing == VotingStatus::Member
     }
-    /// What a leader knows of the others.
+    /// Returns a leader's view of its followers.
     fn followers(&self) -> impl Iterator<Item = FollowerStatus>;
-    /// Cost of what is not committed; a leader's.
+    /// Returns the cost of a leader's uncommitted entries.
     fn uncommitted_bytes(&self) -> usize;
-    /// Batches of reads that wait.
+    /// Returns the number of pending read batches.
     fn reads_pending(&self) -> usize;
-    /// Questions of other replicas that wait with them.
+    /// Returns the number of pending read index requests from other replicas.
     fn questions_pending(&self) -> usize {
         0
     }
-    /// The newest round of reads that a leader takes for confirmed; 0 if none of this term.
+    /// Returns the newest read round that a leader considers confirmed, or 0 if there is none in
+    /// this term.
     fn confirmed_round(&self) -> u64;
-    /// Its bounds.
+    /// Returns the replica's limits.
     fn windows(&self) -> Windows;
 }
 
@@ -199,7 +202,8 @@ impl Replica for ShardView<'_> {
     }
 }
 
-/// A replica as it was after the last turn that touched it. Empty for one that does not run.
+/// A copy of a replica's state after the last turn that touched it. Empty if the replica is not
+/// running.
 #[derive(Clone, Debug)]
 pub(super) struct Mirror {
     pub(super) state: HardState,
@@ -209,21 +213,22 @@ pub(super) struct Mirror {
     pub(super) uncommitted: usize,
     rewrites: u64,
     pub(super) log: Chain,
-    /// Applied since the last look: index, term and hash of the entry.
+    /// Index, term and hash of each entry applied since the last check.
     pub(super) applied_new: Vec<(LogIndex, Term, u64)>,
     pub(super) applied_last: LogIndex,
-    /// Where the configuration is that is in force now.
+    /// Position of the active configuration.
     configured: Option<Place>,
-    /// All that were in force at some moment of the last turn, the present one last.
+    /// All configurations that were active during the last turn, ending with the current one.
     pub(super) configurations: Vec<Configuration>,
-    /// New ones, which nobody had before.
+    /// Positions of configurations that no replica had before.
     pub(super) changes_new: Vec<Place>,
-    /// The newest round of reads that was confirmed, and its term.
+    /// Term and number of the newest confirmed read round.
     pub(super) confirmed: (Term, u64),
 }
 
 impl Mirror {
-    /// That of a replica that is seen for the first time in its process.
+    /// Creates the mirror of a replica that is observed for the first time since its process
+    /// started.
     pub(super) fn new() -> Self {
         Self {
             state: HardState::default(),
@@ -242,7 +247,8 @@ impl Mirror {
         }
     }
 
-    /// Notes which configurations were in force in this turn. Those that came and went in it are not known.
+    /// Records the configurations that were active in this turn. Misses any that were both appended
+    /// and truncated within the turn.
     pub(super) fn note_configurations(&mut self, members: &Members, before: LogIndex) {
         let now = members.place(&self.log, self.log.last());
         if self.configured == Some(now) && self.configurations.len() == 1 {
@@ -261,18 +267,19 @@ impl Mirror {
         self.configured = Some(now);
     }
 
-    /// Whether the replica was found damaged since the last look; at the first look, whether it is.
+    /// Returns true if the replica has detected damage since the last check, or is already damaged
+    /// at the first check.
     pub(super) fn is_newly_damaged(&self, replica: &impl Replica) -> bool {
         let standing = replica.hard_state().standing;
-        // Each time it is damaged, it returns under a new number. One that is blank has nothing to lose.
+        // Each recovery from damage has a new number. An empty replica has nothing to lose.
         let returns_anew = matches!(standing, VotingStatus::Returning(_))
             && standing != self.state.standing
             && self.log.last() > LogIndex(0);
         returns_anew || (replica.is_damaged() && standing != self.state.standing)
     }
 
-    /// The replica gives up its log, and what it knew to be committed. It keeps its term, its vote, and what
-    /// its state machine has.
+    /// Discards the log and commit index, as a damaged replica does. Keeps the term, vote and
+    /// applied state.
     pub(super) fn give_up(&mut self, replica: &impl Replica) {
         self.log = Chain::default();
         self.rewrites = replica.rewrites();
@@ -281,9 +288,9 @@ impl Mirror {
         self.uncommitted = 0;
     }
 
-    /// Follows the replica's log; only what is new in it is looked at. Returns the first index that is
-    /// new. What the replica does not have in memory is what `registry` knows of its index and term; what
-    /// is below its base is what was `committed`.
+    /// Updates the mirror with the new part of the replica's log, and returns the first new index.
+    /// Evicted entries are looked up in `registry` by index and term. Entries below the base are
+    /// taken from `committed`.
     pub(super) fn follow(
         &mut self,
         replica: &impl Replica,
@@ -293,7 +300,7 @@ impl Mirror {
         let last = replica.last();
         let (base, base_term) = replica.base();
         if replica.rewrites() != self.rewrites || last < self.log.last() {
-            // Nothing below the commit index can have been cut; if it was, it shows here.
+            // Committed entries must never be truncated. If any were, this detects it.
             let mut keep = last.min(self.log.last()).min(self.state.commit);
             while !self.agrees(replica, keep) {
                 keep = keep.prev();
@@ -348,14 +355,15 @@ impl Mirror {
         Ok(first)
     }
 
-    /// Whether the replica still has the entry that was seen at `index`; below its base nobody can tell.
+    /// Returns true if the replica still has the entry observed at `index`. Entries below its base
+    /// cannot be verified and count as matching.
     fn agrees(&self, replica: &impl Replica, index: LogIndex) -> bool {
         let seen = self.log.at(index).map(|link| link.term);
         index.0 == 0 || index < replica.base().0 || seen == replica.term_at(index)
     }
 
-    /// A log is cut only where an entry of another leader takes the place of the first one that goes. If
-    /// it was cut more than once, that entry may have come back by now.
+    /// Checks that the log was truncated only to replace an entry with one from another leader.
+    /// After several truncations, the original entry may be back.
     fn check_truncation(&self, replica: &impl Replica, keep: LogIndex) -> Checked {
         let (last, term) = (replica.last(), replica.hard_state().term);
         let once = replica.rewrites() == self.rewrites + 1;
@@ -368,7 +376,7 @@ impl Mirror {
         fail(Violation::new(Invariant::LogShrunk, expected, seen).term(term).index(last.next()))
     }
 
-    /// Compares the cursors with those of the last look and with each other.
+    /// Checks the cursors against their previous values and against each other.
     pub(super) fn check_cursors(&self, replica: &impl Replica) -> Checked {
         let (old, new) = (self.state, replica.hard_state());
         if new.term < old.term {
@@ -412,7 +420,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// What a leader keeps about its followers and its clients.
+    /// Checks a leader's per-follower state and pending client requests against their limits.
     pub(super) fn check_windows(&self, replica: &impl Replica) -> Checked {
         let (windows, last) = (replica.windows(), replica.last());
         let over = |what: String, most: usize| {
@@ -442,16 +450,17 @@ impl Mirror {
                 let what = format!("{inflight_messages} messages are on their way to {id}");
                 return over(what, windows.inflight_messages_max);
             }
-            // The last message may be larger than the room by an entry.
+            // The last message may exceed the window by one entry.
             if inflight_bytes > windows.inflight_bytes_max + one {
                 let what = format!("{inflight_bytes} bytes are on their way to {id}");
                 return over(what, windows.inflight_bytes_max + one);
             }
         }
-        // What a leader has taken over from others may be more; it must not grow then.
+        // Entries inherited from earlier leaders may exceed the limit, but then the total must not
+        // grow.
         let (before, now) = (self.uncommitted, replica.uncommitted_bytes());
         let grew = self.role == Role::Leader && now > before;
-        // What it writes to take followers back, and about who belongs to the shard, is no proposal.
+        // Readmission and configuration entries do not count as proposals.
         let readmissions = (ENTRY_COST_BYTES + Readmission::BYTES) * replica.followers().count();
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
         let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
@@ -471,19 +480,20 @@ impl Mirror {
         Ok(())
     }
 
-    /// Remembers the rest for the next look.
+    /// Stores the remaining state for the next check.
     pub(super) fn remember(&mut self, replica: &impl Replica) {
         self.state = replica.hard_state();
         self.role = replica.role();
         self.applied = replica.applied();
-        // A snapshot may have taken the place of what was not applied yet.
+        // A snapshot may have replaced entries that were not yet applied.
         self.applied_last = self.applied_last.max(self.applied);
         self.durable_term = replica.durable_term();
         self.uncommitted = replica.uncommitted_bytes();
     }
 }
 
-/// What a log that begins behind `base` stands for: everything that was committed up to there.
+/// Returns the history implied by a log that starts after `base`: all committed entries up to
+/// `base`.
 pub(super) fn history(committed: &Chain, base: LogIndex, term: Term) -> Checked<Chain> {
     if committed.at(base).is_some_and(|link| link.term == term) {
         let mut chain = committed.clone();
@@ -495,21 +505,23 @@ pub(super) fn history(committed: &Chain, base: LogIndex, term: Term) -> Checked<
     fail(Violation::new(Invariant::CommittedImmutable, expected, seen).term(term).index(base))
 }
 
-/// Every entry that any log ever had, by index and term: with its link, which stands for all before it.
+/// Every entry that any log has held, by index and term. Each link also covers all preceding
+/// entries.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
-    /// The first one seen at each index.
+    /// The first entry observed at each index.
     first: Vec<Link>,
     others: BTreeMap<(LogIndex, Term), Link>,
 }
 
 impl Registry {
-    /// Notes an entry; `false` if another one, or another past, was seen at its place and term.
+    /// Records an entry. Returns `false` if a different entry or log prefix was observed at the
+    /// same index and term.
     pub(super) fn note(&mut self, index: LogIndex, link: Link) -> bool {
         let place = (index.0 - 1) as usize;
         match self.first.get(place) {
             None => {
-                // Logs are followed without gaps.
+                // Entries are recorded without gaps.
                 self.first.push(link);
                 true
             }
@@ -518,7 +530,7 @@ impl Registry {
         }
     }
 
-    /// The entry of this index and term, if any log ever had it.
+    /// Returns the entry with this index and term, if any log has held it.
     pub(super) fn get(&self, index: LogIndex, term: Term) -> Option<Link> {
         let first = self.first.get(usize::try_from(index.0.checked_sub(1)?).ok()?)?;
         if first.term == term { Some(*first) } else { self.others.get(&(index, term)).copied() }

@@ -1,4 +1,4 @@
-//! What is true of a shard as a whole: its leaders, its committed log, and its replicas.
+//! The global view of a shard: its leaders, its committed log and its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,56 +11,58 @@ use super::members::{Members, Place, decides};
 use super::replica::{Mirror, Registry, Replica};
 use super::violation::{Checked, Invariant, Violation, fail};
 
-/// An entry as state machines have taken it.
+/// An entry as applied by state machines.
 #[derive(Clone, Copy, Debug)]
 struct Applied {
     term: Term,
     hash: u64,
     by: NodeId,
-    /// The hash of the first reply, and the node that gave it. Entries that are applied in runs have none.
+    /// The hash of the first reply, and the node that gave it. Entries that are applied in runs
+    /// have none.
     reply: Option<(u64, NodeId)>,
 }
 
-/// All that is known of one shard.
+/// The checker's record of one shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardTruth {
-    /// What each leader took for acknowledged when it was last looked at, by leader and follower.
+    /// The match index at the last check, by leader and follower.
     pub(super) matched: BTreeMap<(NodeId, NodeId), (Term, LogIndex)>,
-    /// The furthest acknowledgement that each follower has sent to each leader, by leader and follower.
+    /// The highest acknowledgement sent, by leader and follower.
     pub(super) acknowledged: BTreeMap<(NodeId, NodeId), (Term, LogIndex)>,
-    /// The newest round of reads that each follower has answered, by leader, follower and term.
+    /// The newest read round that a follower has answered, by leader, follower and term.
     pub(super) answered: BTreeMap<(NodeId, NodeId, Term), u64>,
-    /// Who has voted for whom, by term and candidate.
+    /// The voters that granted their votes, by term and candidate.
     pub(super) granted: BTreeMap<(Term, NodeId), BTreeSet<NodeId>>,
     pub(super) leaders: BTreeMap<Term, NodeId>,
     pub(super) members: Members,
-    /// Entries that readmit somebody, in any log.
+    /// Readmission entries in any log, with the readmitted node.
     readmissions: BTreeMap<Place, NodeId>,
-    /// The newest one that is committed, of each node.
+    /// The newest committed readmission of each node.
     readmitted: BTreeMap<NodeId, LogIndex>,
-    /// Nodes that have lost their data or join, and what was committed then.
+    /// Nodes that lost their data or are joining, with the commit index at that time.
     pub(super) lost: BTreeMap<NodeId, LogIndex>,
     registry: Registry,
-    /// What was ever committed, anywhere.
+    /// All entries ever committed on any replica.
     pub(super) committed: Chain,
-    /// Where the terms in which it was committed end: entries up to the index were committed in the term
-    /// or before.
+    /// The highest index committed in each term. Entries up to that index were committed in that
+    /// term or earlier.
     commit_ends: BTreeMap<Term, LogIndex>,
-    /// By node.
+    /// The mirror of each node's replica.
     pub(super) mirrors: BTreeMap<NodeId, Mirror>,
     applied: BTreeMap<LogIndex, Applied>,
     digests: BTreeMap<LogIndex, (NodeId, u64)>,
 }
 
 impl ShardTruth {
-    /// A shard that begins with these members; the nodes `joins` are to come.
+    /// Creates a shard that starts with the members of `initial`. The nodes in `joins` join later.
     pub(super) fn new(initial: Configuration, joins: impl Iterator<Item = NodeId>) -> Self {
         let members = Members::of(initial);
         let lost = joins.map(|node| (node, LogIndex(0))).collect();
         Self { members, lost, ..Self::default() }
     }
 
-    /// Notes that `node` leads `term`, or says so of somebody.
+    /// Records that `leader` leads `term` according to `witness`, and checks that the term has no
+    /// other leader.
     pub(super) fn note_leader(&mut self, term: Term, leader: NodeId, witness: NodeId) -> Checked {
         let known = *self.leaders.entry(term).or_insert(leader);
         if known == leader {
@@ -71,7 +73,7 @@ impl ShardTruth {
         fail(Violation::new(Invariant::ElectionSafety, expected, seen).term(term).node(witness))
     }
 
-    /// Compares the entries of a log from `first` on with all that were ever seen.
+    /// Checks a log's entries from `first` on against all entries observed so far.
     pub(super) fn check_matching(&mut self, node: NodeId, first: LogIndex) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         for index in (first.0..=mirror.log.last().0).map(LogIndex) {
@@ -97,7 +99,7 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// A new leader of `term`: it must have what was committed before its term.
+    /// Checks that a new leader of `term` has all entries committed in earlier terms.
     pub(super) fn check_complete(&self, node: NodeId, term: Term) -> Checked {
         let before = self.commit_ends.range(..term).max_by_key(|(_, index)| **index);
         let Some((committed_in, index)) = before else { return Ok(()) };
@@ -113,7 +115,7 @@ impl ShardTruth {
         fail(violation.node(node).term(term).index(at))
     }
 
-    /// Compares what a replica has committed with what was ever committed.
+    /// Checks a replica's committed entries against the committed history.
     pub(super) fn check_commit(&self, node: NodeId, commit: LogIndex) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let shared = commit.min(self.committed.last());
@@ -127,9 +129,8 @@ impl ShardTruth {
         fail(violation.term(mirror.state.term).index(at))
     }
 
-    /// Compares the rounds of reads that a leader counts with what its followers have answered: each
-    /// follower counts for a round that it has answered, or for an earlier one, and a majority for one
-    /// that is confirmed.
+    /// Checks a leader's read rounds against its followers' replies. A follower may count only for
+    /// rounds up to the newest one that it has answered, and a confirmed round needs a majority.
     pub(super) fn check_rounds(&self, node: NodeId, replica: &impl Replica) -> Checked {
         let term = replica.hard_state().term;
         let answered =
@@ -156,19 +157,20 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// Remembers the round that was confirmed, for the next look.
+    /// Stores the confirmed round for the next check.
     pub(super) fn remember_round(&mut self, node: NodeId, replica: &impl Replica) {
         if let Some(mirror) = self.mirrors.get_mut(&node) {
             mirror.confirmed = (replica.hard_state().term, replica.confirmed_round());
         }
     }
 
-    /// Notes that `voter` has voted.
+    /// Records the vote of `voter` for `candidate`.
     pub(super) fn note_vote(&mut self, term: Term, candidate: NodeId, voter: NodeId) {
         self.granted.entry((term, candidate)).or_default().insert(voter);
     }
 
-    /// A new leader of `term` was elected by a quorum of the configuration in force on it then.
+    /// Checks that a new leader of `term` was elected by a quorum of its configuration at that
+    /// time.
     fn check_elected(&self, node: NodeId, term: Term) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let mut last = mirror.log.last();
@@ -187,7 +189,7 @@ impl ShardTruth {
         fail(Violation::new(Invariant::VoteQuorum, expected, seen).node(node).term(term))
     }
 
-    /// Notes what a log says of members from `first` on.
+    /// Records the membership entries of a log from `first` on.
     fn note_members(
         &mut self,
         node: NodeId,
@@ -222,8 +224,8 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// What a replica takes for the configuration in force is what its log says. Before a log says anything, who
-    /// joins knows nothing, unless a snapshot says it.
+    /// Checks that a replica's active configuration matches its log. Until the log holds a
+    /// configuration, a joining node may have none, unless a snapshot provides it.
     fn check_configuration(&self, node: NodeId, replica: &impl Replica) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         let place = self.members.place(&mirror.log, mirror.log.last());
@@ -237,12 +239,13 @@ impl ShardTruth {
         fail(violation.term(replica.hard_state().term).index(mirror.log.last()))
     }
 
-    /// A replica that has lost its data, or joins, does not count by itself.
+    /// Checks that a replica that lost its data or is joining becomes a member only through
+    /// readmission.
     fn check_readmitted(&self, node: NodeId, replica: &impl Replica) -> Checked {
         let Some(lost_at) = self.lost.get(&node).filter(|_| replica.is_member()) else {
             return Ok(());
         };
-        // Where nothing was ever committed, it may be a member of a new cluster.
+        // If nothing had been committed, the node may be bootstrapping a new cluster.
         let founds = lost_at.0 == 0 && self.members.is_initial_voter(node);
         if founds || self.readmitted.get(&node).is_some_and(|at| at > lost_at) {
             return Ok(());
@@ -252,10 +255,12 @@ impl ShardTruth {
         fail(Violation::new(Invariant::Readmitted, expected, seen))
     }
 
-    /// After what is committed is known: changes of members came one at a time, and not too early in a term.
+    /// Checks that membership changes happen one at a time, and only after a commit in the leader's
+    /// term. Call this after updating the committed history.
     pub(super) fn check_changes(&mut self, node: NodeId) -> Checked {
         let Some(mirror) = self.mirrors.get_mut(&node) else { return Ok(()) };
-        // A leader that was cut off may know of a commit later than all others: no news any more, but its own.
+        // A partitioned leader may commit entries that the others have already committed. That
+        // commit does not extend the history, but still counts for the leader's term.
         let commit = mirror.log.at(mirror.state.commit).map(|link| link.term);
         for (index, term) in mirror.changes_new.drain(..) {
             let knows = commit.is_some_and(|committed| committed >= term);
@@ -269,7 +274,8 @@ impl ShardTruth {
         self.members.check_one_at_a_time(&mirror.log, self.committed.last())
     }
 
-    /// Adds what the leader of `term` has committed anew. Leaders of later terms must have it.
+    /// Adds the entries that the leader of `term` has newly committed, and checks that leaders of
+    /// later terms have them.
     pub(super) fn extend(&mut self, node: NodeId, term: Term, commit: LogIndex) -> Checked {
         let Some(mirror) = self.mirrors.get(&node) else { return Ok(()) };
         while self.committed.last() < commit {
@@ -292,7 +298,7 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// Notes what a state machine was given and what it replied.
+    /// Records an applied entry and its reply.
     pub(super) fn note_applied(
         &mut self,
         (node, index, term): (NodeId, LogIndex, Term),
@@ -325,7 +331,7 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// What was applied since the last look must have been committed.
+    /// Checks that the entries applied since the last check are committed.
     pub(super) fn check_applied(&mut self, node: NodeId, id: ShardId) -> Checked {
         let Some(mirror) = self.mirrors.get_mut(&node) else { return Ok(()) };
         for (index, term, hash) in mirror.applied_new.drain(..) {
@@ -340,7 +346,7 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// Compares the state of a replica that has applied everything up to `applied` with that of others.
+    /// Checks a replica's state at `applied` against the state of other replicas at that index.
     pub(super) fn note_digest(&mut self, node: NodeId, applied: LogIndex, digest: u64) -> Checked {
         let (other, known) = *self.digests.entry(applied).or_insert((node, digest));
         if known == digest {
@@ -351,7 +357,7 @@ impl ShardTruth {
         fail(Violation::new(Invariant::Convergence, expected, seen).index(applied))
     }
 
-    /// Compares a state that was taken from a snapshot with all that was ever seen: somebody had it.
+    /// Checks that a state restored from a snapshot was previously observed on some replica.
     pub(super) fn check_restored(&self, digest: u64) -> Checked {
         if self.digests.values().any(|(_, known)| *known == digest) {
             return Ok(());
@@ -364,12 +370,12 @@ impl ShardTruth {
         ))
     }
 
-    /// The last entry before `index` that a state machine was given, anywhere.
+    /// Returns the last index before `index` that any state machine has applied.
     pub(super) fn applied_before(&self, index: LogIndex) -> LogIndex {
         self.applied.range(..index).next_back().map_or(LogIndex(0), |(index, _)| *index)
     }
 
-    /// Whether a replica was found damaged since it was last looked at.
+    /// Returns true if a replica has detected damage since the last check.
     pub(super) fn is_newly_damaged(&self, node: NodeId, replica: &impl Replica) -> bool {
         match self.mirrors.get(&node) {
             Some(mirror) => mirror.is_newly_damaged(replica),
@@ -377,8 +383,8 @@ impl ShardTruth {
         }
     }
 
-    /// Follows a replica through one turn, except for what needs the disks. Returns whether it has
-    /// committed what nobody had before, and the term in which it did.
+    /// Runs the checks after a turn that do not need the disks. If the replica extended the
+    /// committed history, returns the term in which it did so.
     pub(super) fn look(&mut self, node: NodeId, replica: &impl Replica) -> Checked<Option<Term>> {
         let mirror = self.mirrors.entry(node).or_insert_with(Mirror::new);
         let (was, old_term) = (mirror.role, mirror.state.term);
@@ -408,7 +414,7 @@ impl ShardTruth {
             return Ok(None);
         }
         if leads {
-            // Counting copies says nothing about entries of earlier terms (Raft, 5.4.2).
+            // Entries of earlier terms cannot be committed by counting replicas (Raft, 5.4.2).
             let term = self.mirrors.get(&node).and_then(|mirror| mirror.log.at(state.commit));
             let Some(term) = term.map(|link| link.term).filter(|term| *term != state.term) else {
                 return Ok(Some(state.term));
@@ -420,7 +426,7 @@ impl ShardTruth {
             return fail(violation.term(state.term).index(state.commit));
         }
         if was == Role::Leader {
-            // It led until some moment of this turn.
+            // The replica stepped down during this turn.
             return Ok(Some(old_term));
         }
         let expected = format!("a commit index of at most {}", self.committed.last());

@@ -1,4 +1,5 @@
-//! Each invariant is violated once, by fabricated replicas, frames and disks: no check is vacuous.
+//! Violates each invariant once with fake replicas, frames and disks, to show that no check is
+//! vacuous.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -26,7 +27,7 @@ const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 const VOTERS: [NodeId; 3] = [A, B, C];
 
-/// What a leader may know of a voter.
+/// A leader's default view of a voter.
 const FOLLOWER: FollowerStatus = FollowerStatus {
     id: B,
     membership: Membership::Voter,
@@ -41,7 +42,7 @@ const FOLLOWER: FollowerStatus = FollowerStatus {
     round: 0,
 };
 
-/// A replica that claims whatever a test wants it to.
+/// A replica that reports whatever state a test sets.
 #[derive(Clone)]
 struct Fake {
     state: HardState,
@@ -136,7 +137,7 @@ fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
     Entry { term: Term(term), index: LogIndex(index), kind: EntryKind::Normal, payload }
 }
 
-/// A follower in `term` with entries of these terms.
+/// Returns a follower in `term` whose entries have the given terms.
 fn fake(term: u64, terms: &[u64]) -> Fake {
     Fake {
         state: HardState { term: Term(term), ..HardState::default() },
@@ -172,7 +173,7 @@ impl Fake {
     }
 }
 
-/// A cluster of three nodes, and a process on each that has just begun.
+/// A cluster of three freshly started nodes.
 struct Rig(Checker);
 
 impl Rig {
@@ -188,7 +189,7 @@ impl Rig {
         rig
     }
 
-    /// A leader has the votes of all.
+    /// Checks a replica, first granting it all votes if it is a leader.
     fn looks(&mut self, node: NodeId, replica: &Fake) -> Checked {
         for voter in VOTERS.into_iter().filter(|_| replica.role == Role::Leader) {
             self.0.shards[0].note_vote(replica.state.term, node, voter);
@@ -210,7 +211,7 @@ impl Rig {
         self.0.disks.get_mut(&(node, CoreId(0))).unwrap().shard_mut(SHARD)
     }
 
-    /// Puts hard state and log of a replica on a disk.
+    /// Writes a replica's hard state and log to a disk.
     #[track_caller]
     fn stores(&mut self, node: NodeId, replica: &Fake) {
         let disk = self.disk(node);
@@ -220,7 +221,8 @@ impl Rig {
         }
     }
 
-    /// The log of `replica` becomes durable everywhere, and it leads and commits all of it.
+    /// Makes the log of `replica` durable on all nodes, and commits all of it with `node` as
+    /// leader.
     fn commits(&mut self, node: NodeId, replica: &Fake) {
         for voter in VOTERS {
             let mut stored = replica.clone();
@@ -292,7 +294,8 @@ fn two_leaders_of_a_term() {
     let mut rig = Rig::new();
     rig.sees(A, &fake(1, &[]).leads(A));
     rig.finds(Invariant::ElectionSafety, B, &fake(1, &[]).leads(B));
-    // A follower that follows another one shows it, too; and so does a leader that was long ago.
+    // Also detected from a follower that names a different leader, even after the first leader has
+    // stepped down.
     let mut rig = Rig::new();
     rig.sees(A, &fake(1, &[]).leads(A));
     rig.sees(A, &fake(2, &[]));
@@ -304,7 +307,7 @@ fn a_leader_without_a_committed_entry() {
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1, 1]));
     rig.finds(Invariant::LeaderCompleteness, B, &fake(2, &[1]).leads(B));
-    // An old leader that does not know what was committed later is none of it.
+    // A stale leader may lack entries that were committed in later terms.
     let mut rig = Rig::new();
     rig.commits(A, &fake(3, &[3, 3]));
     rig.sees(B, &fake(2, &[2]).leads(B));
@@ -338,7 +341,7 @@ fn a_log_that_shrinks_without_a_conflict() {
     let mut rig = Rig::new();
     rig.sees(A, &fake(1, &[1, 1]).leads(A));
     rig.finds(Invariant::LogShrunk, A, &Fake { rewrites: 1, ..fake(2, &[1]) });
-    // What was replaced and came back within a turn is no proof.
+    // After two truncations the original entries may be back, so this is not a violation.
     let mut rig = Rig::new();
     rig.sees(A, &fake(2, &[1, 1]));
     rig.sees(A, &Fake { rewrites: 2, ..fake(2, &[1]) });
@@ -372,7 +375,7 @@ fn a_committed_entry_that_is_another_one_elsewhere() {
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1, 1]));
     rig.finds(Invariant::CommittedImmutable, B, &fake(2, &[1, 2]).commits(2));
-    // Or in the same process, some time later.
+    // Also detected when one process later replaces a committed entry.
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1, 1]));
     rig.sees(B, &fake(1, &[1, 1]).commits(2));
@@ -388,7 +391,7 @@ fn a_leader_that_believes_an_acknowledgement_of_other_entries() {
     let status = |matched| FollowerStatus { matched: LogIndex(matched), ..FOLLOWER };
     let with = |matched| Fake { followers: vec![status(matched)], ..fake(2, &[2]).leads(A) };
     rig.sees(A, &with(0));
-    // It has acknowledged nothing in this term.
+    // The follower has acknowledged nothing in this term.
     rig.finds(Invariant::Matched, A, &with(1));
     let mut rig = Rig::new();
     rig.stores(A, &fake(2, &[2]));
@@ -422,7 +425,7 @@ fn a_round_of_reads_that_too_few_have_answered() {
     }
     rig.sees(A, &with([0, 0], 0));
     rig.sends(B, A, answer(2, 3)).unwrap();
-    // Neither earlier terms nor answers to somebody else count; a leader counts for itself.
+    // Replies from earlier terms or to other nodes do not count. The leader counts itself.
     rig.sends(C, A, answer(1, 5)).unwrap();
     rig.sends(C, B, answer(2, 5)).unwrap();
     rig.sees(A, &with([3, 0], 3));
@@ -445,14 +448,14 @@ fn a_commit_without_a_durable_majority() {
     let mut rig = Rig::new();
     rig.stores(A, &fake(1, &[1]));
     rig.finds(Invariant::CommitQuorum, A, &fake(1, &[1]).leads(A).commits(1));
-    // Another entry at the place does not count.
+    // A different entry at the same index does not count.
     let mut rig = Rig::new();
     rig.stores(A, &fake(2, &[2]));
     rig.stores(B, &fake(2, &[1]));
     rig.finds(Invariant::CommitQuorum, A, &fake(2, &[2]).leads(A).commits(1));
-    // Nor does it help that a follower says so.
+    // A follower cannot commit on its own.
     Rig::new().finds(Invariant::CommitQuorum, B, &fake(1, &[1]).commits(1));
-    // A node whose disk was replaced may have had it.
+    // A node whose disk was replaced may have had the entry.
     let mut rig = Rig::new();
     rig.stores(A, &fake(1, &[1]));
     rig.0.wiped(B);
@@ -469,7 +472,7 @@ fn a_vote_that_changes_within_a_term() {
     let mut rig = Rig::new();
     rig.sees(A, &voted(B));
     rig.finds(Invariant::OneVotePerTerm, A, &voted(C));
-    // On disk, over a restart.
+    // Also detected on disk, across a restart.
     let mut rig = Rig::new();
     rig.stores(A, &voted(B));
     rig.0.started(A, 1);
@@ -528,7 +531,7 @@ fn a_durable_cursor_that_is_ahead_of_the_disk() {
     rig.stores(A, &fake(2, &[1]));
     rig.finds(Invariant::DurableCursor, A, &Fake { durable: 1, ..fake(2, &[2]) });
     Rig::new().finds(Invariant::DurableCursor, A, &Fake { durable_term: 1, ..fake(1, &[]) });
-    // A core whose log has failed does not promise anything any more.
+    // A core whose log has failed makes no further promises.
     let mut rig = Rig::new();
     rig.0.replica(A, &Fake { durable: 1, ..fake(1, &[1]) }, true).unwrap();
 }
@@ -542,7 +545,7 @@ fn a_vote_before_it_is_durable() {
     rig.stores(B, &voted);
     expect(Invariant::VotePromise, rig.sends(B, A, vote(1, true)));
     rig.sends(B, C, vote(1, true)).unwrap();
-    // A vote that was overtaken by a later term binds nobody.
+    // A vote superseded by a later term need not be durable.
     rig.stores(B, &fake(3, &[]));
     rig.sends(B, A, vote(2, true)).unwrap();
     expect(Invariant::VotePromise, rig.sends(B, A, vote(1, true)));
@@ -649,7 +652,7 @@ fn entries_applied_twice_or_backwards() {
     let mut rig = Rig::new();
     apply(&mut rig, A, &entry(1, 2, "x"), "").unwrap();
     expect(Invariant::ApplyOrder, apply(&mut rig, A, &entry(1, 1, "x"), ""));
-    // A new process begins anew.
+    // A restarted process may apply the entries again.
     let mut rig = Rig::new();
     apply(&mut rig, A, &entry(1, 1, "x"), "").unwrap();
     rig.0.started(A, 1);
@@ -700,7 +703,7 @@ fn windows_beyond_their_limits() {
     Rig::new().finds(Invariant::Limits, A, &leader(follower(5, 0)));
     Rig::new().finds(Invariant::Limits, A, &leader(follower(0, 1001 + 100 + ENTRY_COST_BYTES)));
     Rig::new().finds(Invariant::Limits, A, &Fake { reads: 11, ..fake(1, &[]) });
-    // What a leader has inherited may be more, but not grow.
+    // Inherited entries may exceed the limit, but the total must not grow.
     let mut rig = Rig::new();
     rig.sees(A, &Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
     rig.sees(A, &Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
@@ -724,7 +727,7 @@ fn queues_beyond_their_limits() {
     }
 }
 
-/// A directory as a power cut would leave it. Names do for numbers.
+/// A directory as a power cut would leave it. File numbers are hashes of the names.
 struct Disk(std::rc::Rc<std::cell::RefCell<(u64, MemDisk)>>);
 
 fn number(name: &str) -> u32 {
@@ -762,7 +765,7 @@ impl DurableView for Disk {
     }
 }
 
-/// A life of a log, in which one record is written. Returns the disk after a power cut.
+/// Opens a log, writes one record and closes the log. Returns the disk after a power cut.
 fn live(disk: &MemDisk, kind: u8, head: &[u8]) -> MemDisk {
     let mut options = coracle_wal::Options::default();
     options.segment_bytes = 64 << 10;

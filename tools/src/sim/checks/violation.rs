@@ -1,11 +1,11 @@
-//! What a check says when something has happened that never may.
+//! Invariants, and the error that reports a violation.
 
 use std::fmt;
 
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 use thiserror::Error;
 
-/// What must always hold.
+/// A property that must always hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// A term of a shard has at most one leader, ever.
@@ -14,59 +14,61 @@ pub enum Invariant {
     LeaderCompleteness,
     /// A leader never removes or replaces an entry of its own log.
     LeaderAppendOnly,
-    /// A log gives up entries only for others in their places.
+    /// A log is truncated only to replace entries with others.
     LogShrunk,
     /// Two logs with an entry of the same index and term are equal up to it.
     LogMatching,
     /// Terms never decrease along a log, nor exceed the replica's own.
     LogTerms,
-    /// What one replica has committed, every other one commits at the same place.
+    /// All replicas commit the same entry at each index.
     CommittedImmutable,
-    /// Only a leader commits anew, and only what a majority of the voters has on disk.
+    /// Only a leader commits new entries, and only entries that a majority of the voters has on
+    /// disk.
     CommitQuorum,
-    /// What a leader takes for acknowledged is on the follower's disk.
+    /// Entries that a leader counts as acknowledged are on the follower's disk.
     Matched,
-    /// A round of reads that a leader takes for confirmed was answered by a majority.
+    /// A read round that a leader considers confirmed was answered by a majority.
     ReadRound,
-    /// A leader commits by counting only what ends in an entry of its own term.
+    /// A leader commits by counting replicas only for entries of its own term.
     CommitOwnTerm,
-    /// A replica gives one vote in a term, across restarts.
+    /// A replica casts at most one vote per term, even across restarts.
     OneVotePerTerm,
-    /// Terms never go back, in a process nor on a disk.
+    /// Terms never decrease, in memory or on disk.
     TermMonotonic,
-    /// Only a candidate begins a term: whoever is the first in it has voted for itself.
+    /// Only a candidate starts a term: the first replica in a term has voted for itself.
     TermOrigin,
-    /// A leader that hears no majority steps down.
+    /// A leader that loses contact with a majority steps down.
     CheckQuorum,
-    /// What is committed, applied or durable in a process stays so.
+    /// The commit index, applied index and durable term never decrease within a process.
     CursorMonotonic,
     /// `applied <= commit <= last`, `durable <= last`, `matched <= last` and so on.
     CursorOrder,
-    /// What a replica takes for durable is on its disk.
+    /// The state that a replica considers durable is on its disk.
     DurableCursor,
     /// A vote that was sent is on the voter's disk.
     VotePromise,
-    /// A request for votes speaks of a term, a vote and a log that are on the candidate's disk.
+    /// The term, vote and log in a vote request are on the candidate's disk.
     CandidatePromise,
     /// Entries that were acknowledged are on the follower's disk.
     AckPromise,
-    /// Only the leader of a term sends entries and heartbeats of it; nobody speaks of terms to come.
+    /// Only the leader of a term sends entries and heartbeats in it, and no replica replies in a
+    /// term above its own.
     Impersonation,
-    /// A commit index that was sent names committed entries.
+    /// A commit index in a message refers to committed entries.
     CommitAnnounced,
-    /// A restarted replica has exactly what its disk had.
+    /// A restarted replica recovers exactly the state on its disk.
     Recovery,
-    /// A log never cuts off what was durable.
+    /// A log never discards durable batches at its end.
     LogRewound,
-    /// The records on a disk are those of consecutive entries and known kinds.
+    /// The records on a disk have known kinds and hold consecutive entries.
     DurableRecords,
-    /// A log gives up nothing that still counts: what its snapshot does not have, and is nowhere else.
+    /// A log never trims data that is still needed and is not in a snapshot or elsewhere.
     LogNeeded,
-    /// A snapshot that has its name on a disk is whole, and of what was committed.
+    /// A snapshot with its final file name is complete and holds committed state.
     DurableSnapshot,
-    /// A replica whose disk was not damaged takes part.
+    /// A replica whose disk was not damaged participates in its shard.
     TakesPart,
-    /// Entries are applied in order, each once in a process.
+    /// Entries are applied in order, and once per process.
     ApplyOrder,
     /// All replicas apply the same entry at an index, and only committed ones.
     StateMachineSafety,
@@ -74,20 +76,22 @@ pub enum Invariant {
     ApplyResult,
     /// Replicas that have applied the same entries have the same state.
     Convergence,
-    /// The hook of a state machine is called on a replica that leads and has applied everything of earlier terms.
+    /// A state machine's hook is called only on a leader that has applied all entries of earlier
+    /// terms.
     HookCalled,
-    /// The configuration in force on a replica is the one that its log says.
+    /// A replica's active configuration matches its log.
     Configuration,
-    /// Configurations follow each other one at a time, by leaders that have committed an entry of their term, and
-    /// quorums of neighbours share a voter.
+    /// Configurations change one at a time, only under a leader that has committed an entry of its
+    /// term, and quorums of consecutive configurations share a voter.
     ConfigurationStep,
-    /// A leader has the votes of a quorum of the configuration in force on it.
+    /// A leader has the votes of a quorum of its active configuration.
     VoteQuorum,
-    /// Who has lost its data, or joins, counts only when an entry that readmits it was committed since.
+    /// A replica that lost its data or is joining counts toward quorums only after a new
+    /// readmission entry is committed.
     Readmitted,
-    /// No message of a peer contradicts what was promised before.
+    /// No message from a peer contradicts an earlier promise.
     Contradiction,
-    /// Queues, buffers and windows keep to their limits.
+    /// Queues, buffers and windows stay within their limits.
     Limits,
 }
 
@@ -95,19 +99,19 @@ pub enum Invariant {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{}", self.text())]
 pub struct Violation {
-    /// Which.
+    /// The violated invariant.
     pub invariant: Invariant,
-    /// Where.
+    /// The affected node.
     pub node: Option<NodeId>,
-    /// In which shard.
+    /// The affected shard.
     pub shard: Option<ShardId>,
-    /// In which term.
+    /// The affected term.
     pub term: Option<Term>,
-    /// At which entry.
+    /// The index of the affected entry.
     pub index: Option<LogIndex>,
-    /// What should have been.
+    /// The expected state.
     pub expected: String,
-    /// What was.
+    /// The observed state.
     pub seen: String,
 }
 
@@ -125,7 +129,7 @@ impl Violation {
         Self { node: Some(node), shard: Some(shard), ..self }
     }
 
-    /// Adds the place unless another one is named.
+    /// Sets the node and shard unless they are already set.
     pub(super) fn on_if(self, node: NodeId, shard: ShardId) -> Self {
         let (node, shard) = (self.node.or(Some(node)), self.shard.or(Some(shard)));
         Self { node, shard, ..self }
@@ -169,10 +173,10 @@ impl fmt::Display for Invariant {
     }
 }
 
-/// What every check returns.
+/// The result of a check.
 pub type Checked<T = ()> = Result<T, Box<Violation>>;
 
-/// The end of a check that failed.
+/// Returns `violation` as an error.
 pub(super) fn fail<T>(violation: Violation) -> Checked<T> {
     Err(Box::new(violation))
 }

@@ -1,4 +1,4 @@
-//! Glue: a shared checker that watches cores and state machines, and keeps the first violation.
+//! Connects a shared checker to cores and state machines, and stores the first violation.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::collections::BTreeSet;
@@ -23,18 +23,19 @@ use crate::sim::program::apply_each;
 struct Inner {
     checker: RefCell<Checker>,
     violation: RefCell<Option<Violation>>,
-    /// What the chunks of snapshots have about.
+    /// Approximate size of snapshot chunks.
     chunk_bytes: usize,
-    /// Nodes whose state machines get whole runs. The others get single entries, so that their replies can be compared.
+    /// Nodes whose state machines get whole runs. The others get single entries, so that their
+    /// replies can be compared.
     takes_runs: RefCell<BTreeSet<NodeId>>,
 }
 
-/// A checker that many share. Cloning gives another handle to it.
+/// A shared, cloneable handle to a checker.
 #[derive(Clone, Debug)]
 pub struct Watch(Rc<Inner>);
 
 impl Watch {
-    /// Shares `checker`. State machines give snapshots in chunks of about `chunk_bytes`.
+    /// Wraps `checker`. Watched state machines produce snapshot chunks of about `chunk_bytes`.
     #[must_use]
     pub fn new(checker: Checker, chunk_bytes: usize) -> Self {
         let (checker, violation) = (RefCell::new(checker), RefCell::new(None));
@@ -46,38 +47,39 @@ impl Watch {
         self.0.takes_runs.borrow_mut().insert(node);
     }
 
-    /// The first violation, if there was one.
+    /// Returns the first violation, if any.
     #[must_use]
     pub fn violation(&self) -> Option<Violation> {
         self.0.violation.borrow().clone()
     }
 
-    /// Whether there was a violation; to be asked after every event.
+    /// Returns true if a violation was found. Call this after every event.
     #[must_use]
     pub fn is_violated(&self) -> bool {
         self.0.violation.borrow().is_some()
     }
 
-    /// The checker, to look at.
+    /// Borrows the checker.
     #[must_use]
     pub fn checker(&self) -> Ref<'_, Checker> {
         self.0.checker.borrow()
     }
 
-    /// The checker, to be told of starts, stops and faults.
+    /// Borrows the checker mutably, to report starts, stops and faults.
     #[must_use]
     pub fn checker_mut(&self) -> RefMut<'_, Checker> {
         self.0.checker.borrow_mut()
     }
 
-    /// Keeps the violation of `outcome`, if it is the first. For checks made outside of this watch, too.
+    /// Stores the violation in `outcome` if it is the first. Also accepts results of external
+    /// checks.
     pub fn keep(&self, outcome: Checked) {
         if let Err(violation) = outcome {
             self.0.violation.borrow_mut().get_or_insert(*violation);
         }
     }
 
-    /// Feeds the checker, unless it has found something: then its state means nothing any more.
+    /// Runs a check, unless an earlier violation has made the checker's state meaningless.
     fn feed(&self, check: impl FnOnce(&mut Checker) -> Checked) {
         if !self.is_violated() {
             let outcome = check(&mut self.0.checker.borrow_mut());
@@ -85,18 +87,18 @@ impl Watch {
         }
     }
 
-    /// For the net's tap: a frame is sent now.
+    /// Checks a frame as it is sent. Called from the network's tap.
     pub fn sent(&self, from: NodeId, to: NodeId, frame: &Frame) {
         self.feed(|checker| checker.sent(from, to, frame));
     }
 
-    /// For [`Core::observe`](coracle_engine::core::Core::observe).
+    /// Returns an observer for [`Core::observe`](coracle_engine::core::Core::observe).
     #[must_use]
     pub fn observer(&self) -> Box<dyn Observer> {
         Box::new(self.clone())
     }
 
-    /// Puts a state machine of `node` under watch.
+    /// Wraps a state machine of `node` so that its calls are checked.
     #[must_use]
     pub fn machine(
         &self,
@@ -123,29 +125,29 @@ impl Observer for Watch {
     }
 }
 
-/// The whole state of a replica is compared with that of the others after every so many entries, if the
-/// state machine gives snapshots. Often enough that most runs do it, rare enough that it costs little.
+/// Interval, in entries, at which whole states are compared across replicas, if the state machine
+/// supports snapshots. Short enough that most runs compare states, and long enough to be cheap.
 const IMAGE_EVERY: u64 = 16;
 
-/// A state machine under watch.
+/// A state machine whose calls are checked.
 struct Watched {
     watch: Watch,
     node: NodeId,
     shard: ShardId,
     inner: Box<dyn StateMachine>,
-    /// The last entry applied since the start, or since a snapshot took the place of the state.
+    /// The last entry applied since startup or since the last restore.
     applied: Option<LogIndex>,
-    /// The state is that of a snapshot, and nothing was applied to it yet.
+    /// Whether the state was restored from a snapshot and no entry has been applied since.
     restored: bool,
-    /// A stream that the core has, until it is dropped.
+    /// Tracks whether the core still holds a snapshot stream.
     stream: Weak<()>,
-    /// What chunks are written to that are only hashed.
+    /// Scratch buffer for chunks that are only hashed.
     buf: Option<AlignedBuf>,
 }
 
 impl Watched {
-    /// A digest of the state, if the state machine gives snapshots. A machine has one stream at a time: none
-    /// may be alive.
+    /// Returns a digest of the state. Returns `None` if the state machine does not support
+    /// snapshots or already has a stream open, since it allows only one at a time.
     fn digest(&mut self) -> Option<u64> {
         if self.stream.strong_count() > 0 {
             return None;
@@ -164,7 +166,7 @@ impl Watched {
         Some(hash_bytes(&image))
     }
 
-    /// Notes a digest of the state after `index`.
+    /// Records a digest of the state after `index`.
     fn note_digest(&mut self, index: LogIndex) {
         let (node, shard) = (self.node, self.shard);
         if let Some(digest) = self.digest() {
@@ -236,7 +238,8 @@ impl StateMachine for Watched {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if let Some(index) = self.applied {
-            // What the stream must show, however long it takes and whatever is applied meanwhile.
+            // The stream must yield this state, however long it takes and whatever is applied
+            // meanwhile.
             self.note_digest(index);
         }
         let inner = self.inner.snapshot()?;
@@ -279,11 +282,12 @@ impl LeaderHook for Watched {
     }
 }
 
-/// A snapshot under watch: what it showed in the end is compared with the state at its beginning.
+/// A snapshot stream whose complete output is checked against the state at its start.
 struct WatchedStream {
     watch: Watch,
     node: NodeId,
-    /// The last entry in it; unknown for what was restored and not applied to since.
+    /// The last entry in the snapshot. Unknown if the state was restored and no entry has been
+    /// applied since.
     at: Option<(ShardId, LogIndex)>,
     inner: Box<dyn SnapshotStream>,
     image: Vec<u8>,
@@ -304,7 +308,8 @@ impl SnapshotStream for WatchedStream {
         Ok(more)
     }
 
-    /// The states of a simulation are too small to hold up writes, so one snapshot in four does it for its first chunks.
+    /// Simulated states are too small to throttle writes, so one snapshot in four reports that it
+    /// lags during its first chunks.
     fn is_behind(&self) -> bool {
         let is_chosen = self.at.is_some_and(|(_, index)| index.0.is_multiple_of(4));
         self.inner.is_behind() || is_chosen && self.image.len() < 2 * self.watch.0.chunk_bytes

@@ -1,9 +1,10 @@
-//! Checks what clients see against the order of the log, as it happens and without a search.
+//! Checks client replies against the log order as they arrive, without a search.
 //!
-//! *Position* `n` of a shard is its state after `n` entries. A write has the position of the entry that carries its id.
-//! A read gets the earliest position that explains its reply and is not before anything that must precede it: what was
-//! answered before it was sent, and earlier commands of its connection. All of those have their positions by then, and
-//! the earliest choice leaves the most room for later reads. So a read without a position is a real violation.
+//! *Position* `n` of a shard is its state after `n` entries. A write has the position of the entry
+//! that carries its id. A read gets the earliest position that explains its reply and is not before
+//! any operation that must precede it: those answered before the read was sent, and earlier
+//! commands on its connection. These operations already have positions, and the earliest choice
+//! leaves the most room for later reads, so a read without a position is a real violation.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,7 +20,7 @@ pub struct Wrong {
     pub message: String,
 }
 
-/// A command's connection, and its number there.
+/// A command's connection, and its sequence number on that connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
     pub connection: u32,
@@ -30,9 +31,9 @@ pub struct Origin {
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
     shard: ShardId,
-    /// `None` if it is not ordered with other requests in flight.
+    /// `None` if the request is not ordered with other requests in flight.
     origin: Option<Origin>,
-    /// The latest position that any reply had shown when it was sent.
+    /// The latest position that any reply had shown when the request was sent.
     floor: usize,
 }
 
@@ -48,17 +49,17 @@ pub struct Watched {
 struct Write {
     shard: ShardId,
     steps: Vec<Step>,
-    /// Known as long as it was sent once.
+    /// Set only if the write was sent exactly once.
     origin: Option<Origin>,
     sent: u32,
     refused: u32,
-    /// Its position and its replies.
+    /// The position and replies of the write, once it is applied.
     applied: Option<(usize, Vec<Reply>)>,
 }
 
 struct Shard {
     index: LogIndex,
-    /// By position.
+    /// The state at each position.
     states: Vec<State>,
     /// The latest position that any reply has shown.
     seen: usize,
@@ -68,7 +69,7 @@ struct Shard {
 /// The commands of one connection to one shard.
 #[derive(Default)]
 struct Lane {
-    /// The position of the last one that was answered.
+    /// The position of the last answered command.
     floor: usize,
     /// The number and the position of each write that was applied.
     writes: Vec<(u32, usize)>,
@@ -92,7 +93,7 @@ impl History {
         Self { shards, writes: Vec::new(), lanes: BTreeMap::new(), flushes: 0, wrong: None }
     }
 
-    /// Keeps a violation, if it is the first.
+    /// Stores a violation if it is the first.
     pub fn fail(&mut self, invariant: &'static str, message: String) {
         self.wrong.get_or_insert(Wrong { invariant, message });
     }
@@ -117,7 +118,7 @@ impl History {
         &self.writes[id.0 - 1].steps
     }
 
-    /// A request is sent now; `write` if it is one, or a copy of one.
+    /// Records that a request is sent. `write` is set for a write, including a repeated one.
     pub fn send(&mut self, shard: ShardId, origin: Option<Origin>, write: Option<WriteId>) -> Call {
         if let Some(id) = write {
             let write = &mut self.writes[id.0 - 1];
@@ -127,7 +128,7 @@ impl History {
         Call { shard, origin, floor: self.shard(shard).seen }
     }
 
-    /// A `FLUSHALL` is sent now.
+    /// Records that a `FLUSHALL` is sent.
     pub fn send_flush(&mut self) {
         self.flushes += 1;
     }
@@ -136,22 +137,23 @@ impl History {
         &self.shards[shard.0 as usize]
     }
 
-    /// Whether no replica has applied this entry before.
+    /// Returns true if no replica has applied this entry before.
     pub fn is_new(&self, shard: ShardId, index: LogIndex) -> bool {
         index > self.shard(shard).index
     }
 
-    /// The position of the last entry.
+    /// Returns the position of the last entry.
     pub fn position(&self, shard: ShardId) -> usize {
         self.shard(shard).states.len() - 1
     }
 
-    /// The state after the last entry.
+    /// Returns the state after the last entry.
     pub fn state(&self, shard: ShardId) -> &State {
         self.shard(shard).states.last().expect("there is the empty state")
     }
 
-    /// A new entry, which names `id`, has led to `after`. Returns whether it was a flush.
+    /// Records a new entry that carries `id` and led to the state `after`. Returns true if it was a
+    /// flush.
     pub fn apply(
         &mut self,
         shard: ShardId,
@@ -187,7 +189,7 @@ impl History {
         let write = &mut self.writes[id.0 - 1];
         let mut expected = before.clone();
         let replies = expected.run(&write.steps);
-        // An aborted transaction, or a copy that its session has recognised.
+        // An aborted transaction, or a duplicate that its session detected.
         if after == before && (expected != *before || write.applied.is_some()) {
             return;
         }
@@ -212,14 +214,14 @@ impl History {
         self.check_refusals(id);
     }
 
-    /// A write was acknowledged without a reply.
+    /// Checks a write that was acknowledged without a reply.
     pub fn acknowledged(&mut self, id: WriteId) {
         if self.writes[id.0 - 1].applied.is_none() {
             self.fail("effect", format!("{id} was acknowledged, but not applied"));
         }
     }
 
-    /// One copy of a write was answered with "not done".
+    /// Records that one attempt of a write was refused without effect.
     pub fn refused(&mut self, id: WriteId) {
         self.writes[id.0 - 1].refused += 1;
         self.check_refusals(id);
@@ -235,7 +237,7 @@ impl History {
         }
     }
 
-    /// A write has succeeded with these replies, under these watches.
+    /// Checks a write that succeeded with `replies` while the keys in `watched` were watched.
     pub fn written(&mut self, call: Call, id: WriteId, replies: &[Reply], watched: &[Watched]) {
         let Some((position, expected)) = &self.writes[id.0 - 1].applied else {
             return self
@@ -252,7 +254,8 @@ impl History {
         self.answered(call, position);
     }
 
-    /// The positions that real time and the order of its connection allow for a read that is answered now.
+    /// Returns the positions that real time and connection order allow for a read that is answered
+    /// now.
     pub fn window(&self, call: Call) -> RangeInclusive<usize> {
         let (mut first, mut last) = (call.floor, self.position(call.shard));
         if let Some(origin) = call.origin
@@ -270,8 +273,8 @@ impl History {
         first..=last
     }
 
-    /// A read has succeeded with these replies; `watched` if it is a transaction. Returns the latest position that it can
-    /// have.
+    /// Checks a read that succeeded with `replies`. `watched` applies to transactions. Returns the
+    /// latest position that the read can have.
     pub fn read(
         &mut self,
         call: Call,
@@ -300,7 +303,8 @@ impl History {
         last
     }
 
-    /// A transaction ran on the state at `position`, at a log time: no watched key may have changed until then.
+    /// Checks that no watched key changed before a transaction that ran on the state at `position`,
+    /// at log time `time_ms`.
     fn check_watches(
         &mut self,
         shard: ShardId,

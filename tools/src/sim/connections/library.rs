@@ -1,4 +1,5 @@
-//! A program that uses the client library: proposals, proposals in sessions, batches, producers and queries, several at a time.
+//! A program that uses the client library: proposals, proposals in sessions, batches, producers and
+//! queries, several at a time.
 
 use std::time::Duration;
 
@@ -70,7 +71,7 @@ fn new_connection(users: &Users) -> u32 {
     users.connections.replace(users.connections.get() + 1)
 }
 
-/// Registers an append that is sent now. An append shows if it is applied twice.
+/// Registers an append that is about to be sent. Appends make duplicate application visible.
 fn append(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, Call, Bytes) {
     let mut history = users.history.borrow_mut();
     let id = history.new_write(shard, |id| vec![Step::Append(Key::Library, id.value(0))]);
@@ -133,7 +134,7 @@ async fn produce(
     }
 }
 
-/// Makes one call and checks its result. Returns whether it has succeeded.
+/// Makes one call and checks its result. Returns true if the call succeeded.
 async fn call(
     users: &Users,
     client: &LocalClient<SimEnv>,

@@ -1,8 +1,9 @@
 //! Runs of the connection layer: the real RESP server on every core, and the real client library.
 //!
-//! Simulated Redis clients (`resp`) send the pipelines that `script` draws over the simulated network, and `library`
-//! calls [`coracle::Client`]. They share a few keys per shard (`model`). The state machines report every committed entry
-//! (`witness`), and `history` checks each entry and each reply against the order of the log.
+//! Simulated Redis clients (`resp`) send the pipelines that `script` draws over the simulated
+//! network, and `library` calls [`coracle::Client`]. They share a few keys per shard (`model`). The
+//! state machines report every committed entry (`witness`), and `history` checks each entry and
+//! each reply against the order of the log.
 
 mod history;
 mod library;
@@ -30,13 +31,14 @@ use super::run::{Report, run_cluster};
 use super::settings::Settings;
 use super::world::World;
 
-/// The counter of these runs.
+/// Name of the counter for connection runs.
 pub(super) const RUNS: &str = "connections.runs";
 
-/// The host of the first client; those of nodes are below it.
+/// The host of the first client. Nodes have lower host numbers.
 const FIRST_HOST: u16 = 100;
 
-/// Runs a plan, usually one from [`Plan::draw_for_connections`]. `story` keeps a readable account.
+/// Runs a plan, usually one from [`Plan::draw_for_connections`]. If `story` is set, records a
+/// readable event log.
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
     let runner = |plan: &Plan, story| {
@@ -45,7 +47,8 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         };
         run_cluster(plan, &Witnessed::make, &users, story)
     };
-    // The server keeps state per thread, such as the length of its longest value. No run may inherit it from another.
+    // The server keeps state per thread, such as the length of its longest value. No run may
+    // inherit it from another.
     std::thread::scope(|scope| scope.spawn(|| run_caught(plan, &runner, story)).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -80,8 +83,8 @@ impl Users {
         })
     }
 
-    /// Starts the RESP clients and one user of the library, numbered from `first`. Each begins up to `rounds` rounds
-    /// before `end`, and then keeps trying until one more request succeeds.
+    /// Starts the RESP clients and one user of the library, numbered from `first`. Each begins up
+    /// to `rounds` rounds before `end`, and then keeps trying until one more request succeeds.
     pub(super) fn start(self: &Rc<Self>, first: u32, rounds: u32, end: Duration) {
         for nth in 0..=self.settings.clients {
             let (users, number) = (self.clone(), first + nth);
@@ -100,7 +103,7 @@ impl Users {
         }
     }
 
-    /// Whether all clients have finished.
+    /// Returns true if all clients have finished.
     pub(super) fn are_done(&self) -> bool {
         self.running.get() == 0
     }
@@ -110,12 +113,13 @@ impl Users {
         self.history.borrow_mut().take_wrong()
     }
 
-    /// How the commands on keys have ended so far.
+    /// Returns the outcome counts of commands on keys.
     pub(super) fn tally(&self) -> Tally {
         *self.tally.borrow()
     }
 
-    /// Waits for the next round, which all clients begin within a few disk flushes of each other. False after `end`.
+    /// Waits for the next round, which all clients start within a few disk flushes of each other.
+    /// Returns false after `end`.
     async fn next_round(&self, rng: &mut Rng, end: Duration) -> bool {
         let period_ms = self.mix.period_ms;
         let next_ms = (self.world.now().as_millis() as u64 / period_ms + 1) * period_ms;
@@ -123,7 +127,7 @@ impl Users {
         self.world.now() <= end
     }
 
-    /// How long a client waits for a reply.
+    /// Returns how long a client waits for a reply.
     fn timeout(&self) -> Duration {
         3 * self.settings.election_timeout()
     }

@@ -1,4 +1,5 @@
-//! The keys of a shard, and what commands do to them. It shares no code with the server's state machine.
+//! A model of a shard's keys and of the commands on them. It shares no code with the server's state
+//! machine.
 
 use std::fmt;
 
@@ -41,7 +42,7 @@ impl Names {
         format!("{}{key:?}", self.0[shard.0 as usize]).into()
     }
 
-    /// The command for a step.
+    /// Returns the command for a step.
     pub fn command(&self, shard: ShardId, step: &Step) -> Vec<Bytes> {
         let name = |key: &Key| self.of(shard, *key);
         match step {
@@ -61,7 +62,8 @@ impl Names {
     }
 }
 
-/// Identifies a write, from 1. It is part of what is written, so the write can be recognised in the log.
+/// The ID of a write, starting at 1. It is part of the written data, so the write can be recognised
+/// in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteId(pub usize);
 
@@ -74,14 +76,14 @@ impl fmt::Display for WriteId {
 }
 
 impl WriteId {
-    /// A value that names this write and has at least so many bytes.
+    /// Returns a value that contains this ID and is at least `bytes` long.
     pub fn value(self, bytes: usize) -> Bytes {
         let mut value = self.to_string().into_bytes();
         value.resize(bytes.max(value.len()), b'.');
         value.into()
     }
 
-    /// The write that a log entry names, whatever the format of the entry.
+    /// Finds the write ID in a log entry of any format.
     pub fn find(payload: &[u8]) -> Option<Self> {
         let start = payload.windows(MARK.len()).position(|bytes| bytes == MARK.as_bytes())?;
         let digits = payload[start + MARK.len()..].split(|byte| *byte == b'>').next()?;
@@ -94,10 +96,10 @@ impl WriteId {
 pub enum Step {
     Get(Key),
     MGet(Vec<Key>),
-    /// With the time to live in milliseconds, if it has one.
+    /// The last field is an optional time to live, in milliseconds.
     Set(Key, Bytes, Option<u64>),
     Append(Key, Bytes),
-    /// Also deletes a key that never exists and whose name has the id.
+    /// Also deletes a nonexistent key whose name contains the id.
     Del(Key, WriteId),
     /// Adds the id to the counter.
     Incr(WriteId),
@@ -110,10 +112,10 @@ pub struct Value {
     pub deadline_ms: Option<u64>,
 }
 
-/// A shard between two entries.
+/// The state of a shard between two entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The log time, by which keys expire.
+    /// The log time, which determines key expiry.
     pub time_ms: u64,
     /// In the order of [`Key::ALL`].
     pub values: [Option<Value>; 4],
@@ -129,7 +131,7 @@ impl State {
         text.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// The same state at a later log time.
+    /// Returns this state at a later log time, without expired keys.
     pub fn at(&self, time_ms: u64) -> Self {
         let lives = |value: &Value| value.deadline_ms.is_none_or(|deadline| deadline > time_ms);
         Self { time_ms, values: self.values.clone().map(|value| value.filter(lives)) }
@@ -180,12 +182,12 @@ impl fmt::Display for State {
     }
 }
 
-/// A value without its padding.
+/// Formats a value without its padding.
 pub fn brief(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace('.', "")
 }
 
-/// Replies without the padding of their values.
+/// Formats replies without the padding of their values.
 pub fn show(replies: &[Reply]) -> String {
     let one = |reply: &Reply| match reply {
         Reply::Array(items) => format!("[{}]", show(items)),
@@ -195,7 +197,7 @@ pub fn show(replies: &[Reply]) -> String {
     replies.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-/// The reply in these bytes; an error reply if they are no RESP.
+/// Decodes a reply. Returns an error reply if the bytes are not valid RESP.
 pub fn decode(bytes: &[u8]) -> Reply {
     match coracle_testkit::resp::parse(bytes) {
         Ok(Some((reply, length))) if length == bytes.len() => reply.into_owned(),

@@ -1,4 +1,5 @@
-//! A simulated Redis client: it sends pipelines, follows `MOVED`, reconnects, and has every reply checked.
+//! A simulated Redis client that sends pipelines, follows `MOVED`, reconnects, and checks every
+//! reply.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use crate::sim::net::{SimReader, SimWriter};
 /// Errors after which a write may or may not take effect.
 const UNKNOWN: [&str; 2] = ["UNKNOWN", "IOERR"];
 
-/// Errors which promise that nothing was done.
+/// Errors that guarantee that the command had no effect.
 const NOT_DONE: [&str; 11] = [
     "MOVED",
     "CLUSTERDOWN",
@@ -53,9 +54,9 @@ struct Client<'a> {
     users: &'a Users,
     env: SimEnv,
     rng: Rng,
-    /// By address.
+    /// Open connections, by address.
     connections: BTreeMap<String, Connection>,
-    /// By shard.
+    /// The leader's address for each shard.
     leaders: Vec<Option<String>>,
     sessions: Vec<Option<Session>>,
     /// The keys that the current pipeline watches.
@@ -91,7 +92,7 @@ pub async fn work(users: &Users, env: SimEnv, rng: Rng, rounds: u32, end: Durati
 }
 
 impl Client<'_> {
-    /// Sends one pipeline. Returns whether a command on keys has succeeded.
+    /// Sends one pipeline. Returns true if a command on keys succeeded.
     async fn round(&mut self, draw: fn(Script<'_>, ShardId) -> Vec<Command>) -> bool {
         let users = self.users;
         let shard = ShardId(self.rng.u32(..users.settings.shards));
@@ -107,7 +108,7 @@ impl Client<'_> {
             draw(Script { mix: &users.mix, rng, history, sessions, commands: Vec::new() }, shard)
         };
         (self.watched, self.watch_failed, self.succeeded) = (Vec::new(), false, false);
-        // Now and then it hangs up while commands are under way.
+        // Occasionally disconnect while commands are in flight.
         let hangs_up = self.rng.u8(..25) == 0;
         let timeout = if hangs_up { users.mix.pause(&mut self.rng) } else { users.timeout() };
         let is_complete = {
@@ -205,7 +206,7 @@ impl Client<'_> {
                 let is_duplicate = reply[1] == Reply::Integer(1);
                 world.count(if is_duplicate { "resp.once_duplicate" } else { "resp.once" });
                 self.done(call, &Operation::Write(*id), &reply[..1], &[]);
-                // Sometimes it acts as if the reply was lost.
+                // Sometimes act as if the reply was lost.
                 if let Some(session) = self.sessions[shard].as_mut().filter(|_| self.rng.bool()) {
                     session.repeat = None;
                 }
@@ -277,7 +278,7 @@ impl Client<'_> {
     }
 }
 
-/// Appends a command to `bytes`, which are sent now.
+/// Appends a command to `bytes` and records it as sent.
 fn send(users: &Users, origin: Origin, command: &Command, bytes: &mut Vec<u8>) -> Call {
     let Origin { connection, number } = origin;
     users.world.story(|| format!("connection {connection}: command {number}: {}", words(command)));

@@ -11,24 +11,25 @@ use super::history::History;
 use super::model::{Key, Names, Step, WriteId};
 use crate::sim::settings::{Settings, one_of};
 
-/// The command mix of a run. A run that does few things finds more races between them than one that does all.
+/// The command mix of a run. A run with few kinds of commands finds more races between them than a
+/// run with all kinds.
 pub struct Mix {
     pub names: Names,
     shards: u32,
-    /// Most commands of a plain pipeline.
+    /// Maximum number of commands in a plain pipeline.
     pipeline_max: u32,
-    /// Shares of the rounds.
+    /// Fractions of the rounds.
     watches: f64,
     flushes: f64,
-    /// Shares of the commands of a plain pipeline.
+    /// Fractions of the commands in a plain pipeline.
     transactions: f64,
     once: f64,
     reads: f64,
-    /// Shares of the values.
+    /// Fractions of the values.
     long: f64,
     expiring: f64,
     long_bytes: usize,
-    /// About the time that a few commits take.
+    /// Maximum pause, roughly the duration of a few commits.
     pause_us_max: u64,
     /// The time from one round to the next.
     pub period_ms: u64,
@@ -62,7 +63,8 @@ impl Mix {
         one_of(rng, &[Key::A, Key::A, Key::B])
     }
 
-    /// A read whose reply is long if a value is. Repeated keys make a long reply out of values that are cheap to store.
+    /// Returns a read whose reply is long if a value is long. Repeating keys produces a long reply
+    /// from values that are cheap to store.
     fn long_read(&self) -> Step {
         let times = REPLY_SHORT_BYTES_MAX / self.long_bytes.max(1000);
         Step::MGet([[Key::A, Key::B].repeat(times), Key::ALL.to_vec()].concat())
@@ -73,7 +75,7 @@ impl Mix {
             return self.long_read();
         }
         match rng.u8(..6) {
-            // This one tells nearly all states apart.
+            // This read distinguishes nearly all states.
             0..3 => Step::MGet(Key::ALL.to_vec()),
             3 => Step::Get(Key::Counter),
             _ => Step::Get(self.key(rng)),
@@ -82,14 +84,15 @@ impl Mix {
 
     fn set(&self, rng: &mut Rng, key: Key, id: WriteId) -> Step {
         let bytes = if rng.f64() < self.long { self.long_bytes } else { 0 };
-        // It expires during this round, or shortly before the next, when the server may not have noticed yet.
+        // The key expires during this round, or so shortly before the next that the server may not
+        // have noticed yet.
         let jitter_ms = rng.u64(1..=self.pause_us_max / 500);
         let ttl_ms = if rng.bool() { jitter_ms } else { self.period_ms.saturating_sub(jitter_ms) };
         let ttl_ms = (rng.f64() < self.expiring).then_some(ttl_ms.max(1));
         Step::Set(key, id.value(bytes), ttl_ms)
     }
 
-    /// A write that changes any state, and has its id in its value.
+    /// Returns a write that always changes the state and has its id in its value.
     fn store(&self, rng: &mut Rng, id: WriteId) -> Step {
         let key = self.key(rng);
         if rng.bool() { self.set(rng, key, id) } else { Step::Append(key, id.value(0)) }
@@ -129,7 +132,8 @@ pub struct Command {
     pub shard: ShardId,
     pub args: Vec<Bytes>,
     pub kind: Kind,
-    /// If not zero, the commands before this one are sent by themselves, so much earlier.
+    /// If nonzero, the preceding commands are sent separately, and this one follows after the
+    /// pause.
     pub pause: Duration,
 }
 
@@ -148,9 +152,9 @@ impl Command {
 #[derive(Clone, Debug)]
 pub struct Session {
     pub id: Bytes,
-    /// The number of its latest request.
+    /// The number of the latest request.
     pub request: u64,
-    /// That request, as long as it is to be sent again.
+    /// The latest request, while it still has to be resent.
     pub repeat: Option<WriteId>,
 }
 
@@ -159,13 +163,13 @@ pub struct Script<'a> {
     pub mix: &'a Mix,
     pub rng: &'a mut Rng,
     pub history: &'a mut History,
-    /// By shard.
+    /// The session for each shard.
     pub sessions: &'a mut [Option<Session>],
     pub commands: Vec<Command>,
 }
 
 impl Script<'_> {
-    /// One round of a client, mostly about `shard`.
+    /// Draws one round of commands, most of them for `shard`.
     pub fn round(mut self, shard: ShardId) -> Vec<Command> {
         let choice = self.rng.f64();
         if choice < self.mix.watches {
@@ -174,14 +178,14 @@ impl Script<'_> {
             self.push(shard, vec!["FLUSHALL".into()], Kind::Flush);
             self.read(shard);
         } else if self.rng.u8(..5) < 2 {
-            // Reads that follow no write have the choice of all paths.
+            // Reads that do not follow a write can take any read path.
             if self.rng.f64() < self.mix.long / 2.0 {
                 (0..3).for_each(|_| self.read_step(shard, self.mix.long_read()));
             }
             (0..self.rng.u32(2..=4)).for_each(|_| self.read(shard));
         } else {
             if self.rng.bool() {
-                // From a write behind a read, the server learns to send the next reads through the log.
+                // A write after a read makes the server send the next reads through the log.
                 self.read(shard);
                 self.write(shard, Mix::write);
             }
@@ -194,7 +198,7 @@ impl Script<'_> {
         self.commands
     }
 
-    /// A single read.
+    /// Draws a single read.
     pub fn probe(mut self, shard: ShardId) -> Vec<Command> {
         self.read(shard);
         self.commands
@@ -244,7 +248,7 @@ impl Script<'_> {
             let id = self.history.new_write(shard, |id| {
                 let step = |_| if rng.bool() { mix.read(rng) } else { mix.write(rng, id) };
                 let mut steps: Vec<Step> = (0..count).map(step).collect();
-                // So the state always tells whether the transaction was applied.
+                // This write ensures that the state shows whether the transaction was applied.
                 steps.push(mix.store(rng, id));
                 steps
             });
@@ -257,7 +261,7 @@ impl Script<'_> {
         self.push(shard, vec!["EXEC".into()], Kind::Exec(operation));
     }
 
-    /// Check and set. The transaction is sent whatever `WATCH` answers.
+    /// Adds a check-and-set. The transaction is sent regardless of the reply to `WATCH`.
     fn watch(&mut self, shard: ShardId) {
         let key = self.mix.key(self.rng);
         if self.rng.u8(..3) > 0 {

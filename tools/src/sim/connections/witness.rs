@@ -1,4 +1,5 @@
-//! The server's state machine, wrapped to show the history what each committed entry did.
+//! A wrapper around the server's state machine that reports the effect of each committed entry to
+//! the history.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,7 +19,8 @@ use crate::sim::settings::Settings;
 use crate::sim::workload::{Ask, Outcome, Request, Then, Workload};
 use crate::sim::world::World;
 
-/// An encoder whose payloads have no clock: they go by the log time, and do not move it.
+/// Returns an encoder whose payloads have no timestamp. They use the log time and do not advance
+/// it.
 pub fn encoder() -> Encoder {
     let mut encoder = Encoder::default();
     encoder.set_head(Head { protocol: Default::default(), stale: false, now_ms: 0 });
@@ -48,7 +50,7 @@ impl Witnessed {
         self.history.clone()
     }
 
-    /// The read of the `number`th key of the cluster.
+    /// Returns a read of the `number`th key of the cluster.
     fn read(&mut self, client: u32, number: usize) -> (String, Request) {
         let (shard, key) = (number / Key::ALL.len(), Key::ALL[number % Key::ALL.len()]);
         let shard = ShardId(shard as u32);
@@ -94,7 +96,7 @@ struct Witness {
 }
 
 impl Witness {
-    /// The state, as queries show it.
+    /// Reads the state through queries.
     fn state(&self, shard: ShardId) -> State {
         let ask = |read: &Read<'_>| {
             let mut reply = BytesMut::new();
@@ -119,7 +121,7 @@ impl StateMachine for Witness {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.inner.apply(entry, reply);
         let Apply { shard, index, payload, .. } = entry;
-        // The checks of the engine make sure that the other replicas do the same.
+        // The engine's checks verify that the other replicas behave the same.
         let mut history = self.history.borrow_mut();
         if !history.is_new(shard, index) {
             return;

@@ -1,4 +1,4 @@
-//! What a crash leaves: the draw for each change that was not durable.
+//! Decides at random which non-durable changes survive a crash.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use fastrand::Rng;
 
 use super::image::{Page, SECTOR_BYTES, Sectors};
 
-/// What becomes of a change that was not durable.
+/// The outcome for a change that was not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Keep,
     Lose,
-    /// Each page by itself is kept or lost.
+    /// Each page is kept or lost independently.
     TornPages,
-    /// Each sector by itself is kept or lost.
+    /// Each sector is kept or lost independently.
     TornSectors,
 }
 
-/// The temper of one crash.
+/// The overall behavior of one crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mood {
     KeepAll,
@@ -26,14 +26,14 @@ enum Mood {
     Mixed,
 }
 
-/// The draws of one crash.
+/// The random choices of one crash.
 pub(super) struct Fates<'r> {
     rng: &'r mut Rng,
     mood: Mood,
-    /// Of each operation, by its number.
+    /// The outcome of each operation, by number.
     drawn: BTreeMap<u64, Fate>,
     garbage: bool,
-    /// Changes that were decided, for the story.
+    /// Counts of the outcomes, for the event log.
     pub(super) kept: u64,
     pub(super) lost: u64,
     pub(super) torn: u64,
@@ -41,7 +41,7 @@ pub(super) struct Fates<'r> {
 
 impl<'r> Fates<'r> {
     pub(super) fn new(rng: &'r mut Rng) -> Self {
-        // One in ten keeps everything, one in ten nothing.
+        // One crash in ten keeps everything, and one in ten keeps nothing.
         let mood = match rng.u8(..10) {
             0 => Mood::KeepAll,
             1 => Mood::LoseAll,
@@ -54,7 +54,7 @@ impl<'r> Fates<'r> {
         Self { garbage, ..self }
     }
 
-    /// The fate of the change that operation `number` made.
+    /// Returns the outcome for the change made by operation `number`.
     pub(super) fn of(&mut self, number: u64) -> Fate {
         if let Some(fate) = self.drawn.get(&number) {
             return *fate;
@@ -78,7 +78,7 @@ impl<'r> Fates<'r> {
         fate
     }
 
-    /// Whether a change of a name or a size is kept.
+    /// Decides whether a change of a name or size is kept.
     pub(super) fn of_metadata(&mut self) -> bool {
         let kept = match self.mood {
             Mood::KeepAll => true,
@@ -93,7 +93,7 @@ impl<'r> Fates<'r> {
         kept
     }
 
-    /// What of a page's change reaches the platter.
+    /// Returns the content and the sectors of a page write that reach stable storage.
     pub(super) fn tear(&mut self, page: &Page, sectors: Sectors, number: u64) -> (Page, Sectors) {
         match self.of(number) {
             Fate::Keep => (page.clone(), sectors),
@@ -104,7 +104,7 @@ impl<'r> Fates<'r> {
                 if !self.garbage || self.rng.bool() {
                     return (page.clone(), kept);
                 }
-                // One sector was just being written.
+                // Corrupt one sector, as if the crash interrupted its write.
                 let spoilt = self.rng.usize(..BLOCK_BYTES / SECTOR_BYTES);
                 if sectors & (1 << spoilt) == 0 {
                     return (page.clone(), kept);

@@ -1,4 +1,4 @@
-//! Damage of what was durable, done only when a plan asks for it.
+//! Damage to durable data, injected only when a plan requests it.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,22 @@ use super::image::{Page, pages};
 use super::ops::SimDisk;
 use crate::sim::world::World;
 
-/// How something was damaged.
+/// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DamageKind {
     /// A bit flipped.
     Rot,
-    /// Reads fail until it is written again.
+    /// Reads of the block fail until it is rewritten.
     Unreadable,
-    /// Older content came back.
+    /// The block reverted to older content.
     Stale,
-    /// A write that should have gone elsewhere landed here.
+    /// A misdirected write landed here.
     Overwritten,
-    /// A write that should have gone here did not.
+    /// A write to this location was lost or misdirected.
     NotWritten,
     /// The whole file is gone.
     Missing,
-    /// The file has the name of another one, which has its name.
+    /// The file swapped names with another file.
     Swapped,
 }
 
@@ -42,20 +42,20 @@ impl DamageKind {
     }
 }
 
-/// Something that was damaged.
+/// A record of injected damage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// How.
+    /// The kind of damage.
     pub kind: DamageKind,
-    /// The core whose directory it is in.
+    /// The core whose directory holds the file.
     pub core: u32,
     /// Number of the file.
     pub file: u32,
-    /// What the file is called then.
+    /// The file's name at the time of the damage.
     pub name: String,
-    /// Where, in bytes.
+    /// Offset in bytes.
     pub position: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
 }
 
@@ -71,7 +71,7 @@ impl Device {
         self.damages.push(Damage { kind, core, file, name, position, len });
     }
 
-    /// Whether a write that is about to be done is lost or lands somewhere else.
+    /// Loses or misdirects a write if such a fault is armed. Returns true if it did.
     pub(super) fn goes_astray(
         &mut self,
         world: &World,
@@ -106,8 +106,9 @@ impl Device {
         true
     }
 
-    /// A place for a misdirected write, inside a file and apart from the right place: anywhere, or exactly
-    /// over an earlier write of the same length. The latter leaves no trace but what the content says.
+    /// Picks a target for a misdirected write, inside a file and not overlapping the intended
+    /// range. The target is either random or exactly an earlier write of the same length, in which
+    /// case only the content reveals the fault.
     fn landing(&mut self, core: u32, file: u32, (position, len): (u64, u64)) -> Option<(u32, u64)> {
         const BLOCK: u64 = BLOCK_BYTES as u64;
         const ATTEMPTS: u32 = 8;
@@ -136,7 +137,7 @@ impl Device {
 }
 
 impl SimDisk {
-    /// Numbers of the blocks of a file with durable content that is not zeros.
+    /// Returns the numbers of a file's blocks that have nonzero durable content.
     #[must_use]
     pub fn written_blocks(&self, file: u32) -> Vec<u32> {
         let device = self.device.0.device.borrow();
@@ -144,7 +145,7 @@ impl SimDisk {
         node.map(|node| node.durable.written().collect()).unwrap_or_default()
     }
 
-    /// Flips one bit of a durable block. Returns false if the file is not there or not so long.
+    /// Flips one bit of a durable block. Returns false if the file is missing or too short.
     pub fn rot(&self, file: u32, block: u32, bit: u32) -> bool {
         self.hit(file, block, DamageKind::Rot, |dir| {
             let node = dir.nodes.get_mut(&file)?;
@@ -156,8 +157,8 @@ impl SimDisk {
         })
     }
 
-    /// Reads of this block fail until it is written again. Returns false if the file is not there or not
-    /// so long.
+    /// Makes reads of a block fail until it is rewritten. Returns false if the file is missing or
+    /// too short.
     pub fn make_unreadable(&self, file: u32, block: u32) -> bool {
         self.hit(file, block, DamageKind::Unreadable, |dir| {
             dir.nodes.get_mut(&file)?.unreadable.insert(block);
@@ -165,8 +166,8 @@ impl SimDisk {
         })
     }
 
-    /// The block has the durable content again that it had before the last time it was written. Returns
-    /// false if there is none.
+    /// Reverts a block to its durable content before the last write. Returns false if there is no
+    /// such content.
     pub fn make_stale(&self, file: u32, block: u32) -> bool {
         self.hit(file, block, DamageKind::Stale, |dir| {
             let node = dir.nodes.get_mut(&file)?;
@@ -176,24 +177,26 @@ impl SimDisk {
         })
     }
 
-    /// The next durable write inside of a file's present size lands at another aligned place of this directory,
-    /// durably, and reports success. Often that place is where an earlier write of the same length is.
+    /// Misdirects the next durable write that lies within a file's current size. The write lands
+    /// durably at another aligned location in this directory, often on an earlier write of the same
+    /// length, and reports success.
     pub fn misdirect_next_write(&self) {
         self.device.0.device.borrow_mut().dir(self.core).misdirect += 1;
     }
 
-    /// The next durable write inside of a file's present size is not done and reports success.
+    /// Drops the next durable write that lies within a file's current size. The write reports
+    /// success.
     pub fn lose_next_write(&self) {
         self.device.0.device.borrow_mut().dir(self.core).lose += 1;
     }
 
-    /// Removes a file behind the back of a process that does not run. Returns false if it is not there.
+    /// Removes a file while the process is down. Returns false if the file does not exist.
     pub fn lose_file(&self, name: &str) -> bool {
         self.tamper(DamageKind::Missing, name, |names| names.remove(name).is_some())
     }
 
-    /// Has two files exchange their names behind the back of a process that does not run. Returns false if one is not
-    /// there.
+    /// Swaps the names of two files while the process is down. Returns false if either file does
+    /// not exist.
     pub fn swap_files(&self, a: &str, b: &str) -> bool {
         self.tamper(DamageKind::Swapped, a, |names| {
             let (Some(first), Some(second)) = (names.get(a).copied(), names.get(b).copied()) else {
@@ -225,8 +228,8 @@ impl SimDisk {
         true
     }
 
-    /// Takes back what [`SimDisk::misdirect_next_write`] and [`SimDisk::lose_next_write`] armed and no
-    /// write has met.
+    /// Cancels the faults from [`SimDisk::misdirect_next_write`] and [`SimDisk::lose_next_write`]
+    /// that have not yet hit a write.
     pub fn disarm(&self) {
         let mut device = self.device.0.device.borrow_mut();
         let dir = device.dir(self.core);

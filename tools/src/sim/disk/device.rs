@@ -1,4 +1,5 @@
-//! The device of a node: queue of operations, directories, and the faults that a plan switches on.
+//! A node's storage device: its operation queue, its directories and the faults that a plan
+//! enables.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use super::watch::Watch;
 use super::weather::{DiskWeather, happens};
 use crate::sim::world::World;
 
-/// Most time by which operations are spread when a stall of the whole device ends.
+/// Maximum jitter of the operations that complete when a device stall ends.
 const AFTER_STALL_MOST: Duration = Duration::from_millis(1);
 
 /// Kinds of operations.
@@ -38,9 +39,9 @@ pub enum OpKind {
     Rename,
     /// Making names durable.
     SyncDir,
-    /// Looking at a file's size.
+    /// Querying a file's size.
     Size,
-    /// Reserving room.
+    /// Allocating space.
     Allocate,
     /// Reading.
     Read,
@@ -53,7 +54,7 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// All that change something.
+    /// All operations that modify the disk.
     pub const CHANGES: &[Self] = &[
         Self::Create,
         Self::Remove,
@@ -65,7 +66,7 @@ impl OpKind {
         Self::Sync,
     ];
 
-    /// All that leave nothing behind when they fail.
+    /// All operations that have no effect when they fail.
     pub const HARMLESS: &[Self] = &[
         Self::Open,
         Self::Create,
@@ -77,14 +78,14 @@ impl OpKind {
         Self::Read,
     ];
 
-    /// What needs a file descriptor.
+    /// All operations that need a new file descriptor.
     pub const OPENING: &[Self] = &[Self::Open, Self::Create, Self::List];
 
-    /// Writes of content, and syncs.
+    /// Content writes and syncs.
     pub const WRITES: &[Self] = &[Self::Write, Self::WriteDurable, Self::Sync];
 }
 
-/// With what an operation fails.
+/// The error with which an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskError {
     /// EIO.
@@ -112,7 +113,7 @@ impl DiskError {
     }
 }
 
-/// Keeps a file alive; its number.
+/// A file's number, with a reference that keeps the file alive.
 #[derive(Clone)]
 pub(super) struct FileRef {
     pub(super) id: u32,
@@ -150,7 +151,7 @@ impl Request {
         }
     }
 
-    /// File, position and length of a transfer, folded, for the trace.
+    /// Folds the file, position and length of a transfer into one number for the trace.
     fn place(&self) -> u64 {
         match self {
             Self::Read { file, position, len, .. } | Self::Write { file, position, len, .. } => {
@@ -163,7 +164,7 @@ impl Request {
     }
 }
 
-/// What an operation gives back.
+/// The result of a successful operation.
 pub(super) enum Done {
     Number(u64),
     File(FileRef),
@@ -190,11 +191,11 @@ pub(super) struct Flight {
 pub(super) struct Failure {
     pub(super) kinds: &'static [OpKind],
     pub(super) error: DiskError,
-    /// `None`: for ever.
+    /// Remaining number of failures. `None` means unlimited.
     pub(super) left: Option<u32>,
-    /// When it is over, whatever is left.
+    /// The time at which the fault ends, regardless of `left`.
     pub(super) until: Duration,
-    /// It ends with the process.
+    /// Whether the fault ends with the process.
     pub(super) of_process: bool,
 }
 
@@ -204,9 +205,9 @@ pub(super) struct Directory {
     pub(super) nodes: BTreeMap<u32, Node>,
     files: u32,
     pub(super) watch: Watch,
-    /// Writes that will go astray.
+    /// Number of upcoming writes to misdirect.
     pub(super) misdirect: u32,
-    /// Writes that will be reported and not done.
+    /// Number of upcoming writes to drop while reporting success.
     pub(super) lose: u32,
 }
 
@@ -226,13 +227,13 @@ impl Directory {
         FileRef { id, _token: token.unwrap_or_default() }
     }
 
-    /// Forgets files that have neither names nor users.
+    /// Deletes files that have no name and are not open.
     pub(super) fn collect(&mut self) {
         let Self { names, nodes, .. } = self;
         nodes.retain(|id, node| node.is_open() || names.knows(*id));
     }
 
-    /// What a file is called now, for stories.
+    /// Returns a file's current name, for the event log.
     pub(super) fn name_of(&self, id: u32) -> String {
         let named = self.names.cached.iter().find(|(_, file)| **file == id);
         named.map_or_else(|| format!("file {id}"), |(name, _)| name.clone())
@@ -250,14 +251,14 @@ pub(super) struct Device {
     pub(super) rng: Rng,
     pub(super) weather: DiskWeather,
     pub(super) dirs: BTreeMap<u32, Directory>,
-    /// Handles of earlier processes do nothing.
+    /// Incremented at each crash, which disables the handles of earlier processes.
     pub(super) epoch: u64,
     ops: u64,
-    /// Operations that took effect in the cache.
+    /// Number of operations that have taken effect in the cache.
     pub(super) changes: u64,
     pub(super) flights: BTreeMap<u64, Flight>,
     pub(super) capacity: Option<u64>,
-    /// Whether it says how much is free.
+    /// Whether the device reports its free space.
     tells_free: bool,
     stalled_until: Duration,
     busy_until: Duration,
@@ -271,7 +272,7 @@ impl Device {
         self.dirs.entry(core).or_default()
     }
 
-    /// When an operation submitted now is complete.
+    /// Returns the completion time of an operation submitted at `now`.
     fn due(&mut self, now: Duration, request: &Request) -> Duration {
         let Self { rng, weather, .. } = self;
         let (mut takes, bytes) = match request {
@@ -301,12 +302,13 @@ pub(super) struct Inner {
     pub(super) device: RefCell<Device>,
 }
 
-/// The disk of a node. Clones are the same device.
+/// The disk of a node. Clones refer to the same device.
 #[derive(Clone)]
 pub struct SimDevice(pub(super) Rc<Inner>);
 
 impl SimDevice {
-    /// An empty device. `label` names it in stories and gives it its own stream of random numbers.
+    /// Creates an empty device. `label` names it in the event log and selects its stream of random
+    /// numbers.
     #[must_use]
     pub fn new(world: &World, label: &str, weather: DiskWeather) -> Self {
         let device = Device {
@@ -329,8 +331,8 @@ impl SimDevice {
         Self(Rc::new(Inner { world: world.clone(), label, device: RefCell::new(device) }))
     }
 
-    /// The directory of a core, for the process that runs now: after a crash, what was given out before
-    /// does nothing any more (but still tells what is durable).
+    /// Returns a core's directory for the current process. After a crash, operations on earlier
+    /// handles do nothing, but those handles can still inspect the durable state.
     #[must_use]
     pub fn disk(&self, core: u32) -> SimDisk {
         let mut device = self.0.device.borrow_mut();
@@ -338,7 +340,7 @@ impl SimDevice {
         SimDisk { device: self.clone(), core, epoch: device.epoch, names: SyncLatch::default() }
     }
 
-    /// Operations of these kinds fail, the next `times` of them or, with `None`, until
+    /// Fails the next `times` operations of these kinds. With `None`, fails all of them until
     /// [`SimDevice::heal`].
     pub fn fail(&self, kinds: &'static [OpKind], error: DiskError, times: Option<u32>) {
         if times == Some(0) {
@@ -349,14 +351,14 @@ impl SimDevice {
         self.add_failure(Failure { kinds, error, left: times, until, of_process: false });
     }
 
-    /// All operations of these kinds fail for so long.
+    /// Fails all operations of these kinds for `duration`.
     pub fn fail_for(&self, kinds: &'static [OpKind], error: DiskError, duration: Duration) {
         self.tell(|| format!("fails {kinds:?} with {error:?} for {duration:?}"));
         let until = self.0.world.now() + duration;
         self.add_failure(Failure { kinds, error, left: None, until, of_process: false });
     }
 
-    /// The process has used up its file descriptors, and has some again after so long.
+    /// Makes the process run out of file descriptors for `duration`.
     pub fn leak_files(&self, duration: Duration) {
         self.tell(|| format!("its process has no descriptor left for {duration:?}"));
         let (kinds, until) = (OpKind::OPENING, self.0.world.now() + duration);
@@ -368,12 +370,12 @@ impl SimDevice {
         self.0.device.borrow_mut().failures.push(failure);
     }
 
-    /// Another process begins. It has all descriptors that it may have.
+    /// Records that a new process starts, which ends any shortage of file descriptors.
     pub fn begin_process(&self) {
         self.0.device.borrow_mut().failures.retain(|failure| !failure.of_process);
     }
 
-    /// Whether an operation of this kind will fail.
+    /// Returns true if an operation of this kind will fail.
     #[must_use]
     pub fn will_fail(&self, kind: OpKind) -> bool {
         let now = self.0.world.now();
@@ -381,8 +383,8 @@ impl SimDevice {
         device.failures.iter().any(|failure| failure.kinds.contains(&kind) && now < failure.until)
     }
 
-    /// Ends what [`SimDevice::fail`], [`SimDevice::stall`], [`SimDevice::set_lying`] and
-    /// [`SimDevice::set_capacity`] began.
+    /// Ends the faults from [`SimDevice::fail`], [`SimDevice::stall`], [`SimDevice::set_lying`] and
+    /// [`SimDevice::set_capacity`].
     pub fn heal(&self) {
         let mut device = self.0.device.borrow_mut();
         device.failures.clear();
@@ -393,7 +395,7 @@ impl SimDevice {
         self.tell(|| "heals".to_owned());
     }
 
-    /// The weather is that of a quick disk without troubles from now on.
+    /// Switches to the behavior of a fast disk without random faults.
     pub fn calm(&self) {
         let mut device = self.0.device.borrow_mut();
         let old = &device.weather;
@@ -401,7 +403,7 @@ impl SimDevice {
         device.weather = DiskWeather { failed_sync, page_cache, garbage, ..DiskWeather::calm() };
     }
 
-    /// Nothing completes for so long.
+    /// Stalls all operations for `duration`.
     pub fn stall(&self, duration: Duration) {
         let until = self.0.world.now() + duration;
         let mut device = self.0.device.borrow_mut();
@@ -411,28 +413,29 @@ impl SimDevice {
         self.tell(|| format!("stalls for {duration:?}"));
     }
 
-    /// Limits the bytes of all files; `None` lifts the limit. Files that are there stay.
+    /// Limits the total size of all files, or removes the limit with `None`. Existing files are
+    /// kept.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.device.borrow_mut().capacity = bytes;
         self.0.world.count("disk/capacity");
         self.tell(|| format!("has a capacity of {bytes:?} bytes"));
     }
 
-    /// It says how much is free from now on.
+    /// Makes the device report its free space from now on.
     pub fn tell_free(&self) {
         self.0.device.borrow_mut().tells_free = true;
     }
 
-    /// What is free, if it says so.
+    /// Returns the free space, if the device reports it.
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        /// What a disk without a limit says.
+        /// The free space reported by a disk without a limit.
         const PLENTY: u64 = 1 << 40;
         let (used, device) = (self.used(), self.0.device.borrow());
         let free = device.capacity.map_or(PLENTY, |bytes| bytes.saturating_sub(used));
         device.tells_free.then_some(free)
     }
 
-    /// Whether a change is under way: a write, a sync, a new name.
+    /// Returns true if a modifying operation is in flight, such as a write, sync or rename.
     #[must_use]
     pub fn is_writing(&self) -> bool {
         let device = self.0.device.borrow();
@@ -440,13 +443,13 @@ impl SimDevice {
         device.flights.values().any(changes)
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files in bytes.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.0.device.borrow().dirs.values().map(Directory::used).sum()
     }
 
-    /// Flushes report success and do nothing, or are honest again.
+    /// Sets whether flushes report success without doing anything.
     pub fn set_lying(&self, lying: bool) {
         self.0.device.borrow_mut().lying = lying;
         self.tell(|| format!("lies about flushes: {lying}"));
@@ -455,8 +458,8 @@ impl SimDevice {
         }
     }
 
-    /// The process has died: its operations in flight end at once, somehow. Its tasks are the caller's to
-    /// kill, before or after.
+    /// Simulates a process crash. Operations in flight end immediately with a random outcome. The
+    /// caller must kill the process's tasks, before or after this call.
     pub fn crash_process(&self) {
         let mut device = self.0.device.borrow_mut();
         device.land_flights();
@@ -471,7 +474,7 @@ impl SimDevice {
         self.0.world.trace(0x100, device.changes);
     }
 
-    /// Power is cut. Everything that is left is durable afterwards.
+    /// Simulates a power cut. All data that survives is durable afterwards.
     pub fn power_cut(&self) {
         let mut guard = self.0.device.borrow_mut();
         let device = &mut *guard;
@@ -502,7 +505,7 @@ impl SimDevice {
         self.tell(|| format!("loses power: {kept} changes kept, {lost} lost, {torn} torn"));
     }
 
-    /// Takes the list of what was damaged since the last call.
+    /// Takes the list of damage injected since the last call.
     #[must_use]
     pub fn drain_damage(&self) -> Vec<Damage> {
         std::mem::take(&mut self.0.device.borrow_mut().damages)
@@ -512,8 +515,8 @@ impl SimDevice {
         self.0.world.story(|| format!("{} {}", self.0.label, line()));
     }
 
-    /// Starts an operation; its effect and its end come by themselves. One of an earlier process does
-    /// nothing and never ends.
+    /// Starts an operation, which takes effect and completes without being polled. An operation of
+    /// an earlier process does nothing and never completes.
     pub(super) fn submit(
         &self,
         core: u32,
@@ -592,7 +595,7 @@ impl SimDevice {
     }
 }
 
-/// The number that covers all changes complete by now.
+/// Returns the sequence number that covers all changes completed so far.
 pub(super) fn covered(device: &Device) -> u64 {
     device.changes
 }

@@ -1,4 +1,4 @@
-//! What operations do when they take effect, fail, or are caught by a crash.
+//! The effects of operations that succeed, fail, or are interrupted by a crash.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::weather::{FailedSync, happens};
 use crate::sim::world::World;
 
 impl Device {
-    /// The failure that the plan has for this operation, if any.
+    /// Returns the injected failure for this operation, if any.
     fn failure(&mut self, kind: OpKind, now: Duration) -> Option<DiskError> {
         if self.failures.is_empty() {
             return None;
@@ -48,7 +48,7 @@ impl Device {
         self.changes
     }
 
-    /// An operation takes effect.
+    /// Executes an operation.
     pub(super) fn execute(
         &mut self,
         world: &World,
@@ -139,7 +139,7 @@ impl Device {
         Err(again[usize::from(self.rng.bool())].into())
     }
 
-    /// The length that a transfer of `len` bytes comes to: a multiple of `unit`, and not nothing.
+    /// Returns `len`, or at random a shorter length that is a nonzero multiple of `unit`.
     fn shorten(&mut self, world: &World, len: usize, unit: usize) -> usize {
         if len <= unit || !happens(&mut self.rng, self.weather.short_chance) {
             return len;
@@ -193,7 +193,7 @@ impl Device {
         Ok(len)
     }
 
-    /// What an operation that fails leaves behind.
+    /// Applies the partial effects of a failed operation.
     fn fail(&mut self, core: u32, request: &Request) {
         let revert = self.weather.failed_sync == FailedSync::Reverts;
         match request {
@@ -232,7 +232,7 @@ impl Device {
         }
     }
 
-    /// Operations in flight take effect, or not, or in part.
+    /// Applies each operation in flight fully, partly or not at all.
     pub(super) fn land_flights(&mut self) {
         let mut flights: Vec<Flight> = std::mem::take(&mut self.flights).into_values().collect();
         self.rng.shuffle(&mut flights);

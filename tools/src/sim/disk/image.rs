@@ -1,4 +1,4 @@
-//! Sparse bytes in pages that images share: copying an image copies no page.
+//! Sparse file content. Pages are shared, so cloning the content copies no page.
 
 use std::rc::Rc;
 
@@ -12,18 +12,18 @@ const _: () = assert!(SECTORS_PER_PAGE == 8, "a mask of sectors is one byte");
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// A block of content; zeros take no room.
+/// A block of content. A block of zeros uses no memory.
 #[derive(Clone, Default)]
 pub(super) struct Page(Option<Rc<[u8]>>);
 
-/// Which sectors of a page are meant, one bit each.
+/// A set of sectors in a page, one bit each.
 pub(super) type Sectors = u8;
 
 /// All sectors of a page.
 pub(super) const WHOLE: Sectors = u8::MAX;
 
 impl Page {
-    /// A page that begins with `bytes`; the rest is zeros.
+    /// Creates a page that starts with `bytes` and is padded with zeros.
     pub(super) fn new(bytes: &[u8]) -> Self {
         if bytes == &ZEROS[..bytes.len()] {
             return Self(None);
@@ -44,7 +44,7 @@ impl Page {
         self.0.is_none()
     }
 
-    /// This page with some sectors of another one.
+    /// Returns this page with `sectors` replaced by those of `other`.
     pub(super) fn with(&self, other: &Self, sectors: Sectors) -> Self {
         match sectors {
             WHOLE => other.clone(),
@@ -62,8 +62,8 @@ impl Page {
     }
 }
 
-/// The pages of a write of `bytes` at `position`, a multiple of the block: number, content, and which
-/// sectors of it are written.
+/// Splits a write of `bytes` at the block-aligned `position` into pages. Yields each page's number,
+/// content and written sectors.
 pub(super) fn pages(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u32, Page, Sectors)> {
     let first = (position / BLOCK_BYTES as u64) as u32;
     (first..).zip(bytes.chunks(BLOCK_BYTES)).map(|(number, part)| {
@@ -96,7 +96,8 @@ impl Image {
         self.pages[place] = page;
     }
 
-    /// Fills the start of `buf` from `position` on; returns how much, less only at the end of the file.
+    /// Reads into `buf` from `position` and returns the number of bytes read. The read is short
+    /// only at the end of the file.
     pub(super) fn read(&self, position: u64, buf: &mut [u8]) -> usize {
         let len = (buf.len() as u64).min(self.size.saturating_sub(position)) as usize;
         let mut at = 0;
@@ -114,7 +115,7 @@ impl Image {
         len
     }
 
-    /// Forgets what lies behind the end: it must not come back when the file grows again.
+    /// Discards data beyond the end of the file, so that it does not reappear when the file grows.
     pub(super) fn cut_at_size(&mut self) {
         let whole = self.size.div_ceil(BLOCK_BYTES as u64) as usize;
         self.pages.truncate(whole);
@@ -126,7 +127,7 @@ impl Image {
         }
     }
 
-    /// Numbers of the pages that are not zeros.
+    /// Returns the numbers of the nonzero pages.
     pub(super) fn written(&self) -> impl Iterator<Item = u32> {
         (0..).zip(&self.pages).filter(|(_, page)| !page.is_zero()).map(|(number, _)| number)
     }

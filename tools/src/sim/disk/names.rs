@@ -1,4 +1,5 @@
-//! The names in a directory: what is durable, what processes see, and the changes between the two.
+//! The names in a directory: the durable names, the visible names, and the pending changes between
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,8 +85,9 @@ impl Names {
         self.pending.push(Change { number, what, doomed: false });
     }
 
-    /// Makes the changes up to number `covered` durable; returns whether there were any. Doomed ones alone
-    /// are held for clean, but they go with any later change: a directory is written by blocks.
+    /// Makes the changes up to number `covered` durable, and returns true if there were any. Doomed
+    /// changes count as clean, but are written with any later change because a directory is written
+    /// in blocks.
     pub(super) fn settle(&mut self, covered: u64) -> bool {
         let count = self.pending.partition_point(|change| change.number <= covered);
         let Some(last) = self.pending[..count].iter().rposition(|change| !change.doomed) else {
@@ -97,10 +99,10 @@ impl Names {
         true
     }
 
-    /// A sync of the changes up to `covered` failed: the first ones may be durable by chance, the others are
-    /// doomed.
+    /// Handles a failed sync of the changes up to `covered`. A random prefix becomes durable, and
+    /// the rest is doomed.
     pub(super) fn doom(&mut self, covered: u64, fates: &mut Fates<'_>) -> bool {
-        // A journal stops at some point: what lies behind it is not durable either.
+        // The journal stops at some point, and no later change is durable.
         let mut broken = false;
         for change in self.pending.iter_mut().filter(|change| change.number <= covered) {
             broken |= !fates.of_metadata();
@@ -109,8 +111,9 @@ impl Names {
         self.settle(covered)
     }
 
-    /// Power is cut: each change is kept or lost. A change needs the earlier ones of the names it
-    /// touches: no file system makes two files of one name, or a file with none out of one with.
+    /// Simulates a power cut, which keeps or loses each change. A change survives only if earlier
+    /// changes to the same names do, because no file system gives two files one name or leaves a
+    /// named file nameless.
     pub(super) fn power_cut(&mut self, fates: &mut Fates<'_>) {
         let mut lost: BTreeSet<String> = BTreeSet::new();
         for change in self.pending.drain(..) {
@@ -124,7 +127,7 @@ impl Names {
         self.cached = self.durable.clone();
     }
 
-    /// Whether a file has a name, or may have one after a power cut.
+    /// Returns true if a file has a name, or may have one after a power cut.
     pub(super) fn knows(&self, file: u32) -> bool {
         let named = |names: &Map| names.values().any(|known| *known == file);
         named(&self.cached)

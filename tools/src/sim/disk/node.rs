@@ -1,4 +1,4 @@
-//! A file without its name: what is durable, what readers see, and the changes between the two.
+//! A file's inode: its durable content, its visible content, and the pending changes between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -12,11 +12,13 @@ use super::watch::Watch;
 
 /// A change of one page that is only in the cache.
 struct Version {
-    /// Number of the operation that made it; operations are numbered in the order they took effect.
+    /// Number of the operation that made the change. Operations are numbered in the order in which
+    /// they took effect.
     number: u64,
     page: Page,
     sectors: Sectors,
-    /// The system holds it for clean although it is not durable: no sync helps any more.
+    /// Whether the kernel considers the page clean although it is not durable. No later sync writes
+    /// it.
     doomed: bool,
 }
 
@@ -29,20 +31,20 @@ struct Growth {
 #[derive(Default)]
 pub(super) struct Node {
     pub(super) id: u32,
-    /// What readers see: the durable image and all changes.
+    /// The visible content: the durable content plus all pending changes.
     pub(super) cached: Image,
-    /// What a power cut leaves for sure.
+    /// The content that is certain to survive a power cut.
     pub(super) durable: Image,
-    /// Durable content of each page before the present one, for stale reads.
+    /// The previous durable content of each page, for stale reads.
     before: BTreeMap<u32, Page>,
-    /// By page, oldest first.
+    /// Pending changes by page, oldest first.
     dirty: BTreeMap<u32, Vec<Version>>,
     growth: Vec<Growth>,
-    /// Where durable writes began that no later one has touched, and their lengths.
+    /// Offset and length of each durable write that no later one has overlapped.
     writes: BTreeMap<u64, u64>,
     /// Pages that can't be read until they are written again.
     pub(super) unreadable: BTreeSet<u32>,
-    /// Shared by every handle: a file in use keeps its blocks without a name.
+    /// Shared by all handles, so that an open file keeps its blocks after losing its name.
     pub(super) token: Rc<()>,
 }
 
@@ -55,14 +57,14 @@ impl Node {
         Rc::strong_count(&self.token) > 1
     }
 
-    /// A write that goes to the cache.
+    /// Writes to the cache.
     pub(super) fn write(&mut self, number: u64, position: u64, bytes: &[u8], doomed: bool) {
         self.grow(number, position + bytes.len() as u64, doomed);
         for (at, page, sectors) in pages(position, bytes) {
             self.unreadable.remove(&at);
             let old = self.cached.page(at);
             if page.is_zero() && old.is_zero() && !doomed && !self.dirty.contains_key(&at) {
-                continue; // zeros over zeros: a fresh file is filled so
+                continue; // zeros over zeros, as in a fresh file
             }
             self.cached.set(at, old.with(&page, sectors));
             let version = Version { number, page, sectors, doomed };
@@ -70,7 +72,7 @@ impl Node {
         }
     }
 
-    /// A write that is durable at once.
+    /// Writes and makes the data durable immediately.
     pub(super) fn write_durable(&mut self, position: u64, bytes: &[u8], watch: &mut Watch) {
         let end = position + bytes.len() as u64;
         self.writes.retain(|start, len| *start >= end || *start + *len <= position);
@@ -90,12 +92,12 @@ impl Node {
         }
     }
 
-    /// Where durable writes of this length began, and are still there.
+    /// Returns the offsets of the intact durable writes of length `len`.
     pub(super) fn writes_of(&self, len: u64) -> impl Iterator<Item = u64> {
         self.writes.iter().filter(move |(_, its)| **its == len).map(|(start, _)| *start)
     }
 
-    /// Makes the file at least so long, in the cache.
+    /// Grows the file to at least `size`, in the cache.
     pub(super) fn grow(&mut self, number: u64, size: u64, doomed: bool) {
         if size > self.cached.size {
             self.cached.size = size;
@@ -120,7 +122,7 @@ impl Node {
         watch.written(self.id, at);
     }
 
-    /// Makes all changes up to number `covered` durable, but for doomed ones.
+    /// Makes all changes up to number `covered` durable, except doomed ones.
     pub(super) fn settle(&mut self, covered: u64, watch: &mut Watch) {
         let grown = self.growth.iter().filter(|growth| growth.number <= covered && !growth.doomed);
         if let Some(size) = grown.map(|growth| growth.size).max() {
@@ -135,7 +137,7 @@ impl Node {
                     continue;
                 }
                 self.settle_page(*at, &version.page, version.sectors, watch);
-                // What an older change would have put there can't come any more.
+                // Older changes to these sectors can no longer reach the disk.
                 cover(&mut waiting, version.sectors);
             }
             *versions = waiting;
@@ -144,8 +146,8 @@ impl Node {
         self.dirty = dirty;
     }
 
-    /// A sync of the changes up to `covered` failed: part of them is durable by chance, no later sync will
-    /// do anything for the others. With `revert`, readers see the old content again.
+    /// Handles a failed sync of the changes up to `covered`. A random subset becomes durable, and
+    /// no later sync persists the rest. With `revert`, readers see the old content again.
     pub(super) fn doom(&mut self, covered: u64, revert: bool, rng: &mut Rng, watch: &mut Watch) {
         let mut lucky = Fates::new(rng);
         for versions in self.dirty.values_mut() {
@@ -162,7 +164,7 @@ impl Node {
         }
     }
 
-    /// The system drops doomed pages, and reads bring back what the device has.
+    /// Drops doomed pages from the cache, so that reads return the device's content.
     pub(super) fn forget_doomed(&mut self) {
         let Self { dirty, cached, durable, .. } = self;
         dirty.retain(|at, versions| {
@@ -178,7 +180,8 @@ impl Node {
         });
     }
 
-    /// Power is cut: what is not durable is kept, lost or torn. Everything left is durable afterwards.
+    /// Simulates a power cut, which keeps, loses or tears each non-durable change. All remaining
+    /// data is durable afterwards.
     pub(super) fn power_cut(&mut self, fates: &mut Fates<'_>) {
         for (at, versions) in std::mem::take(&mut self.dirty) {
             for version in versions {
@@ -191,7 +194,8 @@ impl Node {
             }
         }
         for growth in self.growth.drain(..) {
-            // Decided apart from the data: files with lost ends, and files with ends full of zeros.
+            // The size is decided independently of the data, so a file may lose its end or end in
+            // zeros.
             if fates.of_metadata() {
                 self.durable.size = self.durable.size.max(growth.size);
             }
@@ -207,7 +211,7 @@ impl Node {
         self.dirty.is_empty() && self.growth.is_empty()
     }
 
-    /// Replaces durable content behind everybody's back.
+    /// Silently replaces the durable content of a page.
     pub(super) fn damage(&mut self, at: u32, page: Page, watch: &mut Watch) {
         if !self.dirty.contains_key(&at) {
             self.cached.set(at, page.clone());
@@ -216,12 +220,12 @@ impl Node {
         watch.written(self.id, at);
     }
 
-    /// The durable content of a page before the present one.
+    /// Returns the previous durable content of a page.
     pub(super) fn before(&self, at: u32) -> Option<Page> {
         self.before.get(&at).cloned()
     }
 
-    /// Whether a page in this range can't be read; the first one.
+    /// Returns the first unreadable page in this range, if any.
     pub(super) fn first_unreadable(&self, position: u64, len: usize) -> Option<u32> {
         if self.unreadable.is_empty() || len == 0 {
             return None;
@@ -232,7 +236,7 @@ impl Node {
     }
 }
 
-/// Removes from older changes what a newer one has overwritten.
+/// Removes the sectors that a newer change has overwritten from older changes.
 fn cover(versions: &mut Vec<Version>, sectors: Sectors) {
     if sectors == WHOLE {
         versions.clear();

@@ -1,4 +1,4 @@
-//! [`SimDisk`] and [`SimFile`]: what a log sees of the device, and what the checks see.
+//! [`SimDisk`] and [`SimFile`]: the device's interface for logs and for the checks.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -14,13 +14,13 @@ use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, SyncLatch};
 use super::device::{Device, Done, FileRef, Outcome, Request, SimDevice, Slot, covered};
 use super::watch::DurableChange;
 
-/// As on a real disk.
+/// Duration of a pause, the same as on a real disk.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// How long a busy core has something to do.
+/// Time until a busy core becomes idle.
 const LULL: Duration = Duration::from_micros(300);
 
-/// The directory of one core. Clones are the same directory.
+/// The directory of one core. Clones refer to the same directory.
 #[derive(Clone)]
 pub struct SimDisk {
     pub(super) device: SimDevice,
@@ -57,13 +57,14 @@ impl SimDisk {
         wait(self.device.submit(self.core, self.epoch, request)).await
     }
 
-    /// The names that survive a power cut now, with the numbers and durable sizes of their files.
+    /// Returns the name, number and durable size of each file that is certain to survive a power
+    /// cut.
     #[must_use]
     pub fn durable_files(&self) -> Vec<(String, u32, u64)> {
         self.files(true)
     }
 
-    /// The names that a process sees, with the numbers and sizes of their files.
+    /// Returns the name, number and size of each file that a process sees.
     #[must_use]
     pub fn cached_files(&self) -> Vec<(String, u32, u64)> {
         self.files(false)
@@ -83,35 +84,36 @@ impl SimDisk {
             .collect()
     }
 
-    /// Reads what survives a power cut now of the file `file`; returns how much, less only at its durable end.
+    /// Reads the durable content of `file` and returns the number of bytes read. The read is short
+    /// only at the durable end.
     pub fn read_durable(&self, file: u32, position: u64, buf: &mut [u8]) -> usize {
         let device = self.device.0.device.borrow();
         let node = device.dirs.get(&self.core).and_then(|dir| dir.nodes.get(&file));
         node.map_or(0, |node| node.durable.read(position, buf))
     }
 
-    /// Reads what a process would read of the file `file`, without faults.
+    /// Reads the content of `file` as a process sees it, without injecting faults.
     pub fn read_cached(&self, file: u32, position: u64, buf: &mut [u8]) -> usize {
         let device = self.device.0.device.borrow();
         let node = device.dirs.get(&self.core).and_then(|dir| dir.nodes.get(&file));
         node.map_or(0, |node| node.cached.read(position, buf))
     }
 
-    /// Grows with every change of what is durable in this directory.
+    /// Returns a counter that increases with every change to this directory's durable state.
     #[must_use]
     pub fn durable_version(&self) -> u64 {
         let device = self.device.0.device.borrow();
         device.dirs.get(&self.core).map_or(0, |dir| dir.watch.version)
     }
 
-    /// Appends to `into` what changed of what is durable since the last call. The first call says
-    /// [`DurableChange::Reset`]; changes are kept only from then on, so go on asking. One asker for each
-    /// directory.
+    /// Appends the changes to the durable state since the last call to `into`. The first call
+    /// yields [`DurableChange::Reset`] and starts recording changes, so keep calling it. Each
+    /// directory supports one consumer.
     pub fn drain_durable(&self, into: &mut Vec<DurableChange>) {
         self.device.0.device.borrow_mut().dir(self.core).watch.drain(into);
     }
 
-    /// Whether everything that processes see is durable.
+    /// Returns true if all visible data is durable.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         let device = self.device.0.device.borrow();
@@ -120,7 +122,7 @@ impl SimDisk {
         })
     }
 
-    /// Takes a file away, as by hand, after a power cut. Returns whether it was there.
+    /// Deletes a file after a power cut, as an operator might. Returns true if it existed.
     pub fn take_away(&self, name: &str) -> bool {
         let mut device = self.device.0.device.borrow_mut();
         let dir = device.dir(self.core);
@@ -135,7 +137,7 @@ impl SimDisk {
         there
     }
 
-    /// The directory is that of a new disk: empty. For a node that does not run.
+    /// Empties the directory, as if the disk were new. The node must be down.
     pub fn wipe(&self) {
         {
             let mut device = self.device.0.device.borrow_mut();
@@ -194,7 +196,7 @@ impl Disk for SimDisk {
         self.device.0.world.sleep(PAUSE).await;
     }
 
-    /// A core is busy in every other of its lives.
+    /// Simulates a busy core in every second process incarnation.
     async fn lull(&self) {
         if (self.epoch + u64::from(self.core)) % 2 == 1 {
             self.device.0.world.sleep(LULL).await;
@@ -220,7 +222,7 @@ impl fmt::Debug for SimFile {
 }
 
 impl SimFile {
-    /// The number of the file, as [`SimDisk::durable_files`] tells it.
+    /// Returns the file's number, as listed by [`SimDisk::durable_files`].
     #[must_use]
     pub fn id(&self) -> u32 {
         self.file.id

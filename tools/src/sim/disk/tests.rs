@@ -1,4 +1,4 @@
-//! What the disk promises and what it does not, operation by operation.
+//! Tests the guarantees of each disk operation, and their limits.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -21,7 +21,7 @@ fn run(world: &World, until: Duration) {
     while world.step(until, &mut polls) == Step::Ran {}
 }
 
-/// Runs a future to its end.
+/// Runs a future to completion.
 fn block_on<T: 'static>(world: &World, future: impl Future<Output = T> + 'static) -> T {
     let result = Rc::new(RefCell::new(None));
     let told = result.clone();
@@ -63,7 +63,7 @@ fn device(seed: u64, weather: DiskWeather) -> (World, SimDevice) {
     (world, device)
 }
 
-/// The durable content of a file.
+/// Returns the durable content of a file.
 fn durable(disk: &SimDisk, name: &str) -> Option<Vec<u8>> {
     let (_, file, size) = disk.durable_files().into_iter().find(|found| found.0 == name)?;
     let mut bytes = vec![0; size as usize];
@@ -71,7 +71,7 @@ fn durable(disk: &SimDisk, name: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// A durable file of 8 blocks of ones, then one unsynced write of twos over blocks 2 to 5.
+/// Creates a durable file of 8 blocks of ones, then writes twos over blocks 2 to 5 without a sync.
 async fn half_synced(disk: SimDisk) {
     let file = create(&disk, "a").await;
     file.allocate(8 * BLOCK as u64).await.unwrap();
@@ -144,7 +144,7 @@ fn sizes_names_and_content_are_lost_apart() {
         device.power_cut();
         let state = durable(&disk, "a").map(|bytes| (bytes.len() / BLOCK, bytes.contains(&1)));
         *seen.entry(state).or_insert(0) += 1;
-        // What lay behind a lost end does not come back.
+        // Data beyond a lost end of file does not reappear.
         let (seen_disk, cut) = (device.disk(0), state == Some((0, false)));
         block_on(&world, async move {
             if cut {
@@ -222,7 +222,7 @@ fn after_a_failed_sync_a_later_one_succeeds_and_makes_nothing_durable() {
             never += u32::from(kept == 1);
             let expected = if failed_sync == FailedSync::Keeps { 2 } else { kept };
             assert_eq!(read, expected);
-            // A new process sees what the device has.
+            // A new process sees the device's content.
             device.crash_process();
             let (file, mut byte) = (disk.cached_files()[0].1, [0]);
             disk.read_cached(file, 2 * BLOCK as u64, &mut byte);
@@ -270,7 +270,7 @@ fn a_full_disk_refuses_growth_and_takes_writes_inside_of_files() {
         write(&file, 0, 1, 2).await.unwrap();
         write(&file, 0, 2, 2).await.unwrap();
         drop(file);
-        // Room that one core gives back is there for the others.
+        // Space freed by one core is available to the others.
         other.remove("b").await.unwrap();
         assert_eq!(task_device.used(), 8 * BLOCK as u64);
         task_device.set_capacity(None);
@@ -429,7 +429,7 @@ fn damage_is_done_where_asked_and_told() {
     assert_eq!(world.counts()["disk/not written"], 2);
 }
 
-/// A write that goes astray often hits an earlier one of its own length, from end to end.
+/// A misdirected write often lands exactly on an earlier write of the same length.
 #[test]
 fn misdirected_writes_land_on_their_like() {
     let (mut hits, seeds) = (0, 40);
@@ -446,14 +446,14 @@ fn misdirected_writes_land_on_their_like() {
             disk.misdirect_next_write();
             write_durable(&file, 9 * BLOCK, 2, 2).await.unwrap();
         });
-        // The second one of two blocks was overwritten in part, so it is none any more.
+        // The second two-block write was partly overwritten, so it is no longer a candidate.
         let landed = device.drain_damage().into_iter().map(|damage| damage.position).next_back();
         hits += u32::from(landed == Some(BLOCK as u64));
     }
     assert!((10..40).contains(&hits), "{hits} of {seeds}");
 }
 
-/// Whoever follows the list of durable changes knows the durable image.
+/// The list of durable changes is enough to reconstruct the durable content.
 #[test]
 fn the_list_of_durable_changes_is_complete() {
     for seed in 0..60 {

@@ -1,4 +1,5 @@
-//! The real log on the simulated disk, in any weather, against a plain model of what a log promises.
+//! Tests the real log on the simulated disk, under random disk behavior, against a simple model of
+//! its guarantees.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::{Cell, RefCell};
@@ -38,7 +39,7 @@ async fn open(
     Ok(opened)
 }
 
-/// Tells which seed it was when a test fails.
+/// Prints the seed and the event log when a test fails.
 struct Seed<'s>(u64, &'s World);
 
 impl Drop for Seed<'_> {
@@ -64,7 +65,7 @@ fn run(world: &World, until: Duration) {
     }
 }
 
-/// What may go wrong with an opening now.
+/// The errors that are currently acceptable when opening the log.
 #[derive(Clone, Copy, Default)]
 struct Excuse {
     io: bool,
@@ -101,7 +102,7 @@ impl Rig<'_> {
         }
     }
 
-    /// A process: opens the log and works on it until it is killed.
+    /// Starts a process that opens the log and uses it until it is killed.
     fn start(&mut self) {
         let (world, model, options) =
             (self.world.clone(), self.model.clone(), self.options.clone());
@@ -133,7 +134,7 @@ impl Rig<'_> {
                             let mut model = model.borrow_mut();
                             let at = model.lsns.len() * rng.usize(..100) / 100;
                             let Some(lsn) = model.lsns.get(at).copied() else { continue };
-                            // The log does not give up what is not durable.
+                            // The log never trims beyond its durable end.
                             model.trimmed = model.trimmed.max(lsn.min(wal.durable()));
                             lsn
                         };
@@ -149,7 +150,8 @@ impl Rig<'_> {
                         model.borrow_mut().append(&wal, records, len);
                     }
                 }
-                // Bursts end some day: the checks read all there is at every start.
+                // Slow down once the log is large, because the checks read all of it at every
+                // start.
                 let calm = if model.borrow().records.len() > 1000 { 20 } else { 1 };
                 world.sleep(Duration::from_micros(rng.u64(..pause) * calm)).await;
             }
@@ -175,7 +177,8 @@ impl Rig<'_> {
         self.excuse.set(Excuse::default());
     }
 
-    /// Opens the log in good weather until it is open; returns its label.
+    /// Starts a process on the healed disk and waits until the log is open. Returns the recovery
+    /// label.
     fn reopen(&mut self) -> Label {
         let before = self.opened.borrow().len();
         self.start();
@@ -235,7 +238,7 @@ fn any_weather(seed: u64, faults: bool) -> (u64, BTreeMap<&'static str, u64>, Ve
     }
     rig.heal();
     rig.reopen();
-    // What a start gives to its visitor is durable.
+    // Records that recovery passes to its visitor must be durable.
     rig.crash(true);
     rig.reopen();
     world.kill(P);
@@ -285,8 +288,8 @@ fn the_same_seed_gives_the_same_trace() {
     assert_eq!(distinct.len(), hashes.len());
 }
 
-/// One damage to what was acknowledged, then a crash and a start. Every batch but the last has a later
-/// one that says it was durable: whatever else is hit is reported, never cut off in silence.
+/// Damages acknowledged data once, then crashes and restarts. Every batch except the last is
+/// confirmed as durable by a later one, so damage to it must be reported, never silently truncated.
 fn one_damage(seed: u64) -> &'static str {
     let world = World::new(seed);
     let _seed = Seed(seed, &world);
@@ -347,7 +350,7 @@ fn one_damage(seed: u64) -> &'static str {
     }
     let damages = rig.device.drain_damage();
     disk.disarm();
-    // Each group is a batch of its own here.
+    // Each group is a separate batch in this test.
     let last_group = {
         let model = rig.model.borrow();
         let ends = &model.group_ends;

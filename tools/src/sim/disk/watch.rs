@@ -1,33 +1,34 @@
-//! What became durable, for checks that follow the durable image without reading all of it.
+//! Records durable changes, so that checks can track the durable state without rereading all of it.
 
 use coracle_wal::limits::BLOCK_BYTES;
 
-/// Something in a directory became durable. Files are told by number: names change.
+/// A change to a directory's durable state. Files are identified by number, because names change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DurableChange {
-    /// Content; whole blocks.
+    /// Content was written, in whole blocks.
     Written {
         /// The file.
         file: u32,
-        /// Where, in bytes.
+        /// Offset in bytes.
         position: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// The size of a file grew; content beyond the old one may have been written before.
+    /// A file grew. Content beyond the old size may have been written earlier.
     Grown {
         /// The file.
         file: u32,
-        /// Its durable size.
+        /// The new durable size.
         size: u64,
     },
-    /// Names. A file that has its first durable name may have content already: read it whole.
+    /// Names changed. A file that gets its first durable name may already have content, so read all
+    /// of it.
     Names,
-    /// Anything: a power cut, or the directory was wiped.
+    /// Anything may have changed, after a power cut or a wipe of the directory.
     Reset,
 }
 
-/// Counts durable changes, and keeps them once somebody asked for them.
+/// Counts durable changes, and records them after the first call to `drain`.
 #[derive(Default)]
 pub(super) struct Watch {
     pub(super) version: u64,
@@ -72,7 +73,7 @@ impl Watch {
         self.note(DurableChange::Reset);
     }
 
-    /// Moves what was kept to `into`; the first call begins with a reset.
+    /// Moves the recorded changes to `into`. The first call yields a reset.
     pub(super) fn drain(&mut self, into: &mut Vec<DurableChange>) {
         match &mut self.kept {
             Some(kept) => into.append(kept),

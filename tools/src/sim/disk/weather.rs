@@ -1,20 +1,20 @@
-//! How a device behaves by itself: latencies and small troubles, drawn once for each simulation.
+//! The background behavior of a device: latencies and minor faults, drawn once per simulation.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
-/// Time that an operation takes.
+/// The latency of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
-    /// The least.
+    /// Minimum latency.
     pub base: Duration,
-    /// Up to so much more; one operation in 16 takes up to eight times of it.
+    /// Maximum additional latency. For one operation in 16, this maximum is eight times as large.
     pub jitter: Duration,
 }
 
 impl Latency {
-    /// Always the same time.
+    /// Returns a constant latency.
     #[must_use]
     pub const fn fixed(base: Duration) -> Self {
         Self { base, jitter: Duration::ZERO }
@@ -30,7 +30,7 @@ impl Latency {
     }
 }
 
-/// What readers see after a failed sync of the pages it should have made durable.
+/// The content that readers see in pages whose sync failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailedSync {
     /// The new content, marked clean (ext4, XFS).
@@ -39,38 +39,38 @@ pub enum FailedSync {
     Reverts,
 }
 
-/// How a device behaves by itself. Probabilities are chances per operation from 0 to 1.
+/// The background behavior of a device. Probabilities are per operation, from 0 to 1.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DiskWeather {
-    /// Reads.
+    /// Latency of reads.
     pub read: Latency,
-    /// Writes, without making them durable.
+    /// Latency of writes, excluding the flush.
     pub write: Latency,
-    /// What durability takes on top: of a durable write, or of a sync.
+    /// Latency of a sync, and additional latency of a durable write.
     pub flush: Latency,
-    /// Opening, listing, renaming, removing, and looking at sizes.
+    /// Latency of opening, listing, renaming, removing and querying sizes.
     pub names: Latency,
     /// Throughput that all operations share; `None` for no limit.
     pub bytes_per_second: Option<u64>,
-    /// Chance that an operation hangs.
+    /// Probability that an operation stalls.
     pub stall_chance: f64,
-    /// How long it hangs then, at most.
+    /// Maximum duration of such a stall.
     pub stall_most: Duration,
-    /// Chance that a transfer is answered with "try again".
+    /// Probability that a transfer fails with "try again".
     pub again_chance: f64,
-    /// Chance that a transfer is short.
+    /// Probability that a transfer is short.
     pub short_chance: f64,
-    /// What a failed sync leaves for readers.
+    /// The content that readers see after a failed sync.
     pub failed_sync: FailedSync,
-    /// Whether a process that starts anew still reads pages that a failed sync marked clean. So it is
-    /// behind a page cache; with O_DIRECT there is none, and reads tell what the device has.
+    /// Whether a restarted process still reads pages that a failed sync marked clean, as it would
+    /// with a page cache. With `O_DIRECT`, reads return the device's content.
     pub page_cache: bool,
-    /// Whether a sector that is written when power is cut may be left with garbage.
+    /// Whether a power cut may leave garbage in a sector that is being written.
     pub garbage: bool,
 }
 
 impl DiskWeather {
-    /// A quick disk without troubles.
+    /// Returns the behavior of a fast disk without faults.
     #[must_use]
     pub fn calm() -> Self {
         let quick = Latency::fixed(Duration::from_micros(20));
@@ -90,7 +90,8 @@ impl DiskWeather {
         }
     }
 
-    /// Some weather. Each trouble is absent in many seeds, so that the others show what they do alone.
+    /// Draws a random behavior. Each fault is absent in many seeds, so that the others are also
+    /// tested in isolation.
     ///
     /// | setting      | usual                 | odd                                      |
     /// |--------------|-----------------------|------------------------------------------|
@@ -101,7 +102,8 @@ impl DiskWeather {
     /// | short        | none                  | one in 3 to 1,000 transfers              |
     /// | garbage      | none                  | in one seed of four                      |
     ///
-    /// [`DiskWeather::page_cache`] is never drawn: what a failed flush leaves there, no log can survive.
+    /// [`DiskWeather::page_cache`] is never enabled, because no log can survive the state that a
+    /// failed flush leaves in a page cache.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
         let mut weather = Self::calm();
@@ -141,7 +143,7 @@ impl DiskWeather {
     }
 }
 
-/// Whether something of this chance happens. Draws nothing if it can't.
+/// Returns true with probability `chance`. Consumes no random number if `chance` is zero.
 pub(super) fn happens(rng: &mut Rng, chance: f64) -> bool {
     chance > 0.0 && rng.f64() < chance
 }

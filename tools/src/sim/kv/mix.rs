@@ -1,4 +1,4 @@
-//! What a seed's clients like to do.
+//! The operation mix of a seed's clients.
 
 use std::time::Duration;
 
@@ -6,20 +6,20 @@ use fastrand::Rng;
 
 use crate::sim::settings::{Settings, log_uniform, one_of};
 
-/// What a key is used for.
+/// How a key is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Unique values, set, read, perhaps deleted.
+    /// Unique values that are set, read and sometimes deleted.
     Register,
-    /// Increments: one that is done twice is seen for ever.
+    /// Increments. A duplicated increment stays visible.
     Counter,
-    /// Unique values are appended: the same, and their order.
+    /// Appends of unique values, which reveal both duplicates and reordering.
     Row,
     /// Unique values that expire.
     Mortal,
 }
 
-/// One thing to do with a key.
+/// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Get,
@@ -33,38 +33,38 @@ pub enum Action {
     Expire,
     Persist,
     ExpireTime,
-    /// Moves the time of the log, as the server does when keys are due.
+    /// Advances the log time, as the server does when keys are due to expire.
     Tick,
 }
 
 impl Action {
-    /// Whether it changes nothing.
+    /// Returns true if the action is read-only.
     pub fn reads(self) -> bool {
         matches!(self, Self::Get | Self::ExpireTime)
     }
 }
 
-/// The habits of a seed.
+/// The operation mix of a seed.
 #[derive(Clone, Debug)]
 pub struct Mix {
     kinds: Vec<Kind>,
-    /// Share of reads among operations.
+    /// Fraction of operations that are reads.
     reads: f64,
     /// Whether keys are also deleted and set conditionally.
     varied: bool,
-    /// Share of large values.
+    /// Fraction of values that are large.
     large: f64,
     value_bytes_max: usize,
-    /// Longest time to live, milliseconds.
+    /// Maximum time to live, in milliseconds.
     ttl_ms_max: u64,
-    /// Share of reads that any replica may answer.
+    /// Fraction of reads with bounded staleness, which any replica may answer.
     bounded: f64,
-    /// Largest bound of their staleness, milliseconds.
+    /// Maximum staleness bound, in milliseconds.
     staleness_ms_max: u64,
 }
 
 impl Mix {
-    /// Draws them.
+    /// Draws a mix.
     pub fn draw(rng: &mut Rng, settings: &Settings) -> Self {
         use Kind::{Counter, Mortal, Register, Row};
         let liked: &[Kind] = match rng.u32(..10) {
@@ -90,17 +90,17 @@ impl Mix {
         }
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn keys(&self) -> u32 {
         self.kinds.len() as u32
     }
 
-    /// What a key is used for.
+    /// Returns how a key is used.
     pub fn kind(&self, key: u32) -> Kind {
         self.kinds[key as usize]
     }
 
-    /// What to do next with a key.
+    /// Draws the next action for a key.
     pub fn action(&self, rng: &mut Rng, key: u32) -> Action {
         let kind = self.kind(key);
         if rng.f64() < self.reads {
@@ -133,8 +133,8 @@ impl Mix {
         }
     }
 
-    /// How old what a read finds may be, if any replica may answer it. Not of keys that expire: what the judge knows of
-    /// the time of the log is that of the leader.
+    /// Draws a staleness bound, or `None` for a linearizable read. Keys that expire never get a
+    /// bound, because the checker knows only the leader's log time.
     pub fn staleness(&self, rng: &mut Rng, key: u32) -> Option<Duration> {
         let bounded = self.kind(key) != Kind::Mortal && rng.f64() < self.bounded;
         bounded.then(|| match rng.u8(..3) {
@@ -143,15 +143,15 @@ impl Mix {
         })
     }
 
-    /// Whether a read is to see what was proposed before it, and nothing that is proposed later. Not of keys that expire:
-    /// the time at which it is answered is that of the log.
+    /// Decides whether a read runs in log order, seeing all earlier proposals and no later ones.
+    /// Never true for keys that expire, because such a read is answered at the log time.
     pub fn is_in_order(&self, rng: &mut Rng, key: u32) -> bool {
         self.kind(key) != Kind::Mortal && rng.u8(..4) == 0
     }
 
-    /// The length of a value.
+    /// Draws the length of a value.
     pub fn value_bytes(&self, rng: &mut Rng, key: u32) -> usize {
-        /// Rows are read whole, again and again.
+        /// Appended values are short, because the whole row is read repeatedly.
         const IN_ROW: u64 = 40;
         match self.kind(key) {
             Kind::Row => rng.u64(..IN_ROW) as usize,
@@ -160,7 +160,7 @@ impl Mix {
         }
     }
 
-    /// A time to live.
+    /// Draws a time to live.
     pub fn ttl_ms(&self, rng: &mut Rng) -> u64 {
         log_uniform(rng, 1, self.ttl_ms_max)
     }

@@ -1,8 +1,9 @@
-//! The built-in workload: clients of the server's own key-value state machine.
+//! The built-in workload: clients of the server's key-value state machine.
 //!
-//! Each key is used in one way (`Kind`). Whatever is written is unique and names itself, so that a read
-//! tells which write it saw; the histories of all keys are judged at the end ([`Recorder`]). What needs
-//! no history is noticed at once: a reply that cannot be, a value that nobody wrote, one that is there twice.
+//! Each key is used in one way (`Kind`). Every written value is unique and carries its own name, so
+//! a read shows which write it saw. The histories of all keys are checked at the end
+//! ([`Recorder`]). Errors that need no history are detected immediately: impossible replies, values
+//! that were never written, and duplicated values.
 
 mod mix;
 mod reply;
@@ -29,10 +30,11 @@ use super::settings::Settings;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
-/// A row that is longer begins anew.
+/// A row of appended values is reset once it exceeds this length.
 const ROW_BYTES_MAX: usize = 1000;
 
-/// How much longer than a clock says a time may truly take: the slowest one runs at 0.9 times the true speed.
+/// Upper bound on the ratio of true time to measured time. The slowest clock runs at 0.9 times the
+/// true speed.
 const CLOCK_SLOWNESS_MAX: f64 = 1.12;
 
 /// Clients of the key-value server.
@@ -43,17 +45,17 @@ pub struct KvWorkload {
     encoder: Encoder,
     values: Values,
     history: Recorder,
-    /// What is known of the time of each shard's log.
+    /// Bounds on the log time of each shard.
     log_times: Vec<LogTime>,
-    /// What each client is doing.
+    /// The pending operation of each client.
     pending: BTreeMap<u32, Pending>,
-    /// How long each row was when somebody saw it.
+    /// The last observed length of each row.
     rows: BTreeMap<u32, usize>,
-    /// The first moment of the history at each time.
+    /// Maps each simulated time to the first history timestamp at that time.
     moments: BTreeMap<Duration, u64>,
 }
 
-/// An operation under way.
+/// An operation in progress.
 struct Pending {
     key: u32,
     action: Action,
@@ -61,7 +63,7 @@ struct Pending {
     id: Option<OperationId>,
     clock: u64,
     request: Request,
-    /// A read told that the time must advance; how far that is.
+    /// Progress of the tick that a read needs when it is answered that time must advance.
     advance: Advance,
 }
 
@@ -73,7 +75,7 @@ enum Advance {
 }
 
 impl KvWorkload {
-    /// Makes one.
+    /// Creates the workload.
     pub fn make(settings: &Settings, world: &World) -> Self {
         Self {
             world: world.clone(),
@@ -97,7 +99,7 @@ impl KvWorkload {
         &mut self.log_times[shard.0 as usize]
     }
 
-    /// What happens next in the history happens now.
+    /// Associates the next history timestamp with `now`.
     fn note_moment(&mut self, now: Duration) {
         let next = self.history.now() + 1;
         self.moments.entry(now).or_insert(next);
@@ -149,15 +151,15 @@ impl KvWorkload {
         (words, request)
     }
 
-    /// The first moment of the history of which a read may know nothing that begins now with this bound, on whatever
-    /// clock.
+    /// Returns the first history timestamp whose events a read may miss if it starts at `now` with
+    /// this staleness bound, allowing for the slowest clock.
     fn moment_before(&self, now: Duration, staleness: Duration) -> u64 {
         let since = now.saturating_sub(staleness.mul_f64(CLOCK_SLOWNESS_MAX));
         self.moments.range(since..).next().map_or(self.history.now(), |(_, moment)| *moment)
     }
 
-    /// The words, the payload and the entry in the history for an action. `now` is the latest time that
-    /// anybody knows of.
+    /// Returns the description, payload and history entry for an action. `now` is the latest known
+    /// time.
     fn encode(
         &mut self,
         key: u32,
@@ -184,7 +186,7 @@ impl KvWorkload {
                 (format!("DEL {words}"), payload, Some(Call::Del))
             }
             Action::Incr => {
-                // Any sum tells how many of each kind there were.
+                // The sum reveals how many increments of each size were applied.
                 let by = if rng.u32(..8) == 0 { 10_000 } else { 1 };
                 let payload = self.encoder.write(&Write::IncrBy { key: name, delta: by });
                 (format!("INCRBY {words} {by}"), payload, Some(Call::Incr(by)))
@@ -227,7 +229,8 @@ impl KvWorkload {
                     Some(deadline) => format!("{label} {words} {id} {deadline:?}"),
                     None => format!("{label} {words} {id}"),
                 };
-                // A row is kept whole, because its parts are found in what is read later.
+                // Values in a row are recorded in full, because later reads are matched against
+                // their concatenation.
                 let kept = if self.mix.kind(key) == Kind::Row { value } else { id.into() };
                 let call = match when {
                     SetIf::Absent => Call::SetNx(kept),
@@ -238,7 +241,7 @@ impl KvWorkload {
         }
     }
 
-    /// A new value: its name and itself.
+    /// Returns the name and content of a new value.
     fn value(&mut self, key: u32, rng: &mut Rng) -> (String, Bytes) {
         let bytes = self.mix.value_bytes(rng, key);
         let (name, value) = self.values.issue(key, bytes);
@@ -250,12 +253,12 @@ impl KvWorkload {
         if rng.bool() {
             return (Deadline::After(ttl), Expiry::After(ttl as i64));
         }
-        // Sometimes it has passed already.
+        // Sometimes use a deadline in the past.
         let at = if rng.u32(..8) == 0 { now.saturating_sub(ttl) } else { now + ttl };
         (Deadline::At(at), Expiry::At(at as i64))
     }
 
-    /// A request has been answered. Returns what follows.
+    /// Handles a reply and returns the client's next step.
     fn replied(
         &mut self,
         client: u32,
@@ -292,7 +295,7 @@ impl KvWorkload {
             return Ok(Then::Ask(Request { shard, payload, write: true, staleness: None }));
         }
         if pending.request.write {
-            // A read may have gone with another entry.
+            // A read may have been piggybacked on another entry.
             let entry = if pending.action.reads() { Entry::Unknown } else { Entry::Applied };
             self.log_time(shard).end(pending.clock, entry);
         }
@@ -308,8 +311,8 @@ impl KvWorkload {
         Ok(Then::Done)
     }
 
-    /// The reply as the history keeps it: `None` if an action is never answered so, or what is wrong with
-    /// the value.
+    /// Converts a reply for the history. Returns `None` if the action can never have this reply,
+    /// and an error if the value is wrong.
     fn judge(&mut self, pending: &Pending, reply: Reply) -> Option<Result<Reply, String>> {
         let (key, kind) = (pending.key, self.mix.kind(pending.key));
         let fits = match (pending.action, &reply) {
@@ -319,7 +322,7 @@ impl KvWorkload {
             | (Action::Del | Action::Expire | Action::Persist, Reply::Int(0 | 1))
             | (Action::Incr, Reply::Int(_))
             | (Action::ExpireTime, Reply::Int(-2..)) => true,
-            // A row that was long began anew.
+            // An append to a long row is sent as a `SET`, which resets the row.
             (Action::Append, Reply::Int(length)) => {
                 self.rows.insert(key, usize::try_from(*length).ok()?);
                 *length > 0
@@ -342,7 +345,7 @@ impl KvWorkload {
     }
 }
 
-/// An operation in words, and its first request.
+/// An operation's description and its first request.
 type Begun = (String, Request);
 
 fn key_text(key: u32) -> String {
@@ -384,7 +387,7 @@ impl Workload for KvWorkload {
         if in_log {
             self.log_time(pending.request.shard).end(pending.clock, entry);
         }
-        // A read that nobody answered says nothing.
+        // An unanswered read does not constrain the history.
         if entry == Entry::Dropped || pending.action.reads() {
             pending.id.iter().for_each(|id| self.history.refused(id));
         }

@@ -1,14 +1,14 @@
-//! What the server replies, as far as these clients ask for it.
+//! Decodes the server replies that these clients expect.
 
 use coracle_testkit::history::Reply;
 use coracle_testkit::resp;
 
 use super::values::excerpt;
 
-/// Reads one RESP2 reply.
+/// Decodes one RESP2 reply.
 ///
 /// # Errors
-/// It is none, or none that the commands of these clients have.
+/// Fails if the bytes are not a reply, or not one that these clients' commands can produce.
 pub fn decode(reply: &[u8]) -> Result<Reply, String> {
     match resp::parse(reply) {
         Ok(Some((resp::Reply::Array(_), _))) => {}

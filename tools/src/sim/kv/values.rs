@@ -1,11 +1,11 @@
-//! Values that name themselves: a value is read, and everybody knows which write it comes from.
+//! Self-identifying values, which let a read determine the write that it saw.
 //!
-//! A value is `v<number>;` and then one letter, which the number gives, up to its length. What `APPEND` makes
-//! is a row of such values.
+//! A value is `v<number>;`, padded to its length with a letter derived from the number. `APPEND`
+//! builds a *row*, which is a concatenation of such values.
 
 use bytes::Bytes;
 
-/// What was written to where: number, key and length of each value.
+/// The number, key and length of each value written.
 #[derive(Debug, Default)]
 pub struct Values {
     issued: Vec<Issued>,
@@ -18,7 +18,8 @@ struct Issued {
 }
 
 impl Values {
-    /// Makes a value for a key, of this length if that is enough for its name. Returns its name and itself.
+    /// Creates a value for `key` that is `bytes` long, or longer if its name needs more. Returns
+    /// the name and the value.
     pub fn issue(&mut self, key: u32, bytes: usize) -> (Bytes, Bytes) {
         let name = name(self.issued.len());
         let bytes = bytes.max(name.len());
@@ -28,10 +29,10 @@ impl Values {
         (Bytes::from(name), Bytes::from(value))
     }
 
-    /// The name of the value that was read from a key.
+    /// Returns the name of a value that was read from `key`.
     ///
     /// # Errors
-    /// It was never written there, or not like this.
+    /// Fails if this exact value was never written to the key.
     pub fn name_of(&self, key: u32, value: &[u8]) -> Result<Bytes, String> {
         match self.split(key, value)? {
             (name, []) => Ok(name),
@@ -43,10 +44,10 @@ impl Values {
         }
     }
 
-    /// Whether a row of values was read that were all appended to this key.
+    /// Checks that a row consists of distinct values that were appended to `key`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a description of the mismatch.
     pub fn check_row(&self, key: u32, mut value: &[u8]) -> Result<(), String> {
         let mut names: Vec<Bytes> = Vec::new();
         while !value.is_empty() {
@@ -60,7 +61,7 @@ impl Values {
         Ok(())
     }
 
-    /// The name of the first value, and what follows it.
+    /// Returns the name of the first value, and the remaining bytes.
     fn split<'v>(&self, key: u32, value: &'v [u8]) -> Result<(Bytes, &'v [u8]), String> {
         let wrong = || format!("it holds {}, which nobody wrote there", excerpt(value));
         let digits = value.strip_prefix(b"v").ok_or_else(wrong)?;
@@ -89,7 +90,7 @@ fn letter(number: usize) -> u8 {
     b'a' + (number % 26) as u8
 }
 
-/// The beginning of some bytes.
+/// Formats the start of `bytes` for error messages.
 pub fn excerpt(bytes: &[u8]) -> String {
     const SHOWN: usize = 60;
     let shown = &bytes[..bytes.len().min(SHOWN)];

@@ -1,6 +1,6 @@
-//! One stream: two ends, and a pipe for each direction.
+//! A stream, with two ends and a pipe for each direction.
 //!
-//! Wakers are collected and called when no borrow is held any more.
+//! Wakers are collected and called only after all borrows are released.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,21 +16,21 @@ use super::pipe::{Item, Late, Packet, Pipe};
 use super::{HostId, Net};
 use crate::sim::world::ProcessId;
 
-/// Longest time that a sender needs to notice that a block is over.
+/// Maximum time until a sender retransmits after a path is unblocked.
 const RETRANSMIT_MAX: Duration = Duration::from_millis(400);
-/// And when the whole network is healed at once.
+/// Maximum time until a sender retransmits after the whole network is healed.
 const RETRANSMIT_HEALED: Duration = Duration::from_millis(20);
-/// First words of what is folded into the trace hash.
+/// Tag of network events in the trace hash.
 const TRACE: u64 = 0x6e65_7400;
 
-/// What an end is to its process.
+/// The state of one end of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// Not accepted yet.
     Coming,
     /// Held by its process.
     Open,
-    /// Given up by its process, or its process died: the host knows nothing of it any more.
+    /// Closed by its process, or by the death of that process. The host no longer knows the stream.
     Closed,
     /// Its host has lost power.
     Gone,
@@ -40,10 +40,10 @@ struct End {
     host: HostId,
     process: ProcessId,
     stage: Stage,
-    /// Reader and writer that the process still holds.
+    /// Number of halves (reader and writer) that the process still holds.
     halves: u8,
     error: Option<io::ErrorKind>,
-    /// The process wants to read no more than what is there.
+    /// Whether reading was shut down. Data that has already arrived can still be read.
     read_shut: bool,
     reset_on_the_way: bool,
     reader: Option<Waker>,
@@ -52,19 +52,19 @@ struct End {
 
 struct Both {
     ends: [End; 2],
-    /// Pipe `s` goes out from end `s`.
+    /// Pipe `s` carries the data sent by end `s`.
     pipes: [Pipe; 2],
 }
 
 /// A stream. End 0 has connected, end 1 has accepted.
 pub(super) struct Connection {
     pub(super) id: u64,
-    /// Where end 1 was found.
+    /// The address on which end 1 listened.
     pub(super) address: Rc<str>,
     both: RefCell<Both>,
 }
 
-/// Wakers of tasks that have something to do.
+/// Wakers to call once all borrows are released.
 #[derive(Default)]
 struct Wakes([Option<Waker>; 4]);
 
@@ -91,7 +91,7 @@ impl Wakes {
 }
 
 impl Connection {
-    /// A stream whose first packet has just left end 0.
+    /// Creates a stream and sends its first packet from end 0.
     pub(super) fn open(
         net: &Net,
         id: u64,
@@ -126,7 +126,7 @@ impl Connection {
         this
     }
 
-    /// Sets the timer for the head of a pipe's wire, unless it is set.
+    /// Arms the timer for the first packet on a pipe's wire, unless it is already armed.
     fn arm(self: &Rc<Self>, net: &Net, pipe: &mut Pipe, side: usize) {
         let Some(at) = pipe.wire.front().map(|packet| packet.at) else { return };
         if pipe.armed.is_some_and(|armed| armed <= at) {
@@ -137,7 +137,7 @@ impl Connection {
         net.world().call_at(at, move || this.arrive(&net_again, side, at));
     }
 
-    /// What has arrived of pipe `side` at end `1 - side`.
+    /// Delivers the due packets of pipe `side` to end `1 - side`.
     fn arrive(self: &Rc<Self>, net: &Net, side: usize, armed: Duration) {
         let mut wakes = Wakes::default();
         let (mut opened, mut unwanted) = (false, false);
@@ -146,7 +146,7 @@ impl Connection {
             let both = &mut *self.both.borrow_mut();
             let pipe = &mut both.pipes[side];
             if pipe.armed != Some(armed) {
-                return; // another timer took its place
+                return; // superseded by another timer
             }
             pipe.armed = None;
             if pipe.path.is_blocked() {
@@ -203,7 +203,7 @@ impl Connection {
         }
     }
 
-    /// Data came for an end that is no more: its host says so, unless it is without power.
+    /// Answers data for a closed end with a reset, unless that end's host has no power.
     fn refuse_data(self: &Rc<Self>, net: &Net, side: usize) {
         let (stage, host) = {
             let both = self.both.borrow();
@@ -214,7 +214,7 @@ impl Connection {
         }
     }
 
-    /// A reset for end `to` leaves the other one.
+    /// Sends a reset to end `to` from the other end.
     fn send_reset(self: &Rc<Self>, net: &Net, to: usize, after: Duration) {
         let path = {
             let both = &mut *self.both.borrow_mut();
@@ -234,7 +234,7 @@ impl Connection {
         });
     }
 
-    /// The process at one end learns that the stream was reset.
+    /// Delivers a reset to the process at one end.
     fn break_end(self: &Rc<Self>, net: &Net, side: usize) {
         let mut wakes = Wakes::default();
         {
@@ -262,13 +262,13 @@ impl Connection {
         wakes.wake();
     }
 
-    /// Both ends lose the stream at once.
+    /// Resets both ends at once.
     pub(super) fn reset(self: &Rc<Self>, net: &Net) {
         self.break_end(net, 0);
         self.break_end(net, 1);
     }
 
-    /// Whether the stream runs between two hosts, in either direction.
+    /// Returns true if the stream connects these two hosts, in either direction.
     pub(super) fn is_between(&self, a: HostId, b: HostId) -> bool {
         let both = self.both.borrow();
         let hosts = [both.ends[0].host, both.ends[1].host];
@@ -280,13 +280,13 @@ impl Connection {
         both.ends.iter().all(|end| matches!(end.stage, Stage::Closed | Stage::Gone))
     }
 
-    /// The host on which a process holds an end.
+    /// Returns the host of the end that `process` holds.
     pub(super) fn host_of(&self, process: ProcessId) -> Option<HostId> {
         let both = self.both.borrow();
         both.ends.iter().find(|end| end.process == process).map(|end| end.host)
     }
 
-    /// The listener's queue takes the stream.
+    /// Marks the stream as accepted by the listener's queue, and returns the peer's address.
     pub(super) fn accept(&self) -> String {
         let both = &mut *self.both.borrow_mut();
         let end = &mut both.ends[1];
@@ -294,7 +294,7 @@ impl Connection {
         format!("{}:{}", both.ends[0].host, 32_768 + self.id % 28_232)
     }
 
-    /// Nobody accepts it: end 0 gets a reset.
+    /// Rejects the stream and sends a reset to end 0.
     pub(super) fn turn_away(self: &Rc<Self>, net: &Net) {
         self.both.borrow_mut().ends[1].stage = Stage::Closed;
         self.send_reset(net, 0, Duration::ZERO);
@@ -303,7 +303,7 @@ impl Connection {
         }
     }
 
-    // What the process at one end does.
+    // Operations of the process at one end.
 
     pub(super) fn poll_read(
         self: &Rc<Self>,
@@ -343,7 +343,7 @@ impl Connection {
             }
         }
         pipe.received_bytes -= count;
-        // A sender that waits must hear of it; one that does not, need not.
+        // Only a waiting sender needs a window update. Otherwise, free the window immediately.
         if pipe.queue.is_empty() && pipe.credit == 0 && !back.is_blocked() {
             pipe.outstanding -= count;
         } else {
@@ -353,7 +353,7 @@ impl Connection {
         Poll::Ready(Ok(count))
     }
 
-    /// Lets the sender of pipe `side` know what was read.
+    /// Schedules a window update for the sender of pipe `side`.
     fn arm_credit(self: &Rc<Self>, net: &Net, pipe: &mut Pipe, back: &Rc<Path>, side: usize) {
         if pipe.credit_armed || pipe.credit == 0 {
             return;
@@ -376,7 +376,7 @@ impl Connection {
         });
     }
 
-    /// Takes what a process has written.
+    /// Queues the data that a process has written.
     pub(super) fn write(self: &Rc<Self>, net: &Net, side: usize, units: &mut Vec<Unit>) {
         let mut wakes = Wakes::default();
         {
@@ -413,13 +413,13 @@ impl Connection {
         Poll::Pending
     }
 
-    /// What the tap is told of a frame that end `side` sends.
+    /// Describes a frame sent by end `side` for the tap.
     pub(super) fn frame_of(&self, side: usize, bytes: Bytes) -> SentFrame {
         let both = self.both.borrow();
         self.sent_frame(&both.ends[side], &both.ends[1 - side], bytes)
     }
 
-    /// Bytes behind the frames are only ever damaged.
+    /// Queues bulk data that follows the frames. Corruption is the only fault that applies to it.
     fn send_bulk(net: &Net, pipe: &mut Pipe, bytes: Bytes) {
         let path = pipe.path.clone();
         if path.damages_bulk() {
@@ -430,7 +430,7 @@ impl Connection {
         }
     }
 
-    /// Lets a frame meet its fate.
+    /// Queues a frame, applying any frame fault.
     fn send_frame(self: &Rc<Self>, net: &Net, both: &mut Both, side: usize, frame: Bytes) {
         let pipe = &mut both.pipes[side];
         let path = pipe.path.clone();
@@ -499,7 +499,7 @@ impl Connection {
         });
     }
 
-    /// Sends what the window allows.
+    /// Sends as much as the window allows.
     fn pump(self: &Rc<Self>, net: &Net, both: &mut Both, side: usize, wakes: &mut Wakes) {
         let pipe = &mut both.pipes[side];
         let room = pipe.window.saturating_sub(pipe.outstanding).min(pipe.queue_bytes);
@@ -520,7 +520,7 @@ impl Connection {
         }
     }
 
-    /// What the weather does at a packet.
+    /// Injects a random incident, if one is drawn for this packet.
     fn suffer(self: &Rc<Self>, net: &Net, path: &Rc<Path>) {
         let Some(incident) = path.incident() else { return };
         let world = net.world();
@@ -549,7 +549,8 @@ impl Connection {
         }
     }
 
-    /// Ends the stream in both directions: what is on the way arrives, what waits for room does not.
+    /// Shuts down both directions. Data in flight still arrives, but data waiting for the window is
+    /// dropped.
     pub(super) fn shutdown(self: &Rc<Self>, net: &Net, side: usize) {
         let mut wakes = Wakes::default();
         {
@@ -573,7 +574,7 @@ impl Connection {
         self.arm(net, pipe, side);
     }
 
-    /// The process gives up its reader or its writer; with both the stream is closed.
+    /// Drops the reader or the writer. The stream closes once both are dropped.
     pub(super) fn drop_half(self: &Rc<Self>, net: &Net, side: usize) {
         let last = {
             let end = &mut self.both.borrow_mut().ends[side];
@@ -585,7 +586,7 @@ impl Connection {
         }
     }
 
-    /// The host closes the stream on behalf of its process.
+    /// Closes one end, as the host does on behalf of its process.
     fn close(self: &Rc<Self>, net: &Net, side: usize, with_reset: bool) {
         let resets = {
             let both = &mut *self.both.borrow_mut();
@@ -610,9 +611,10 @@ impl Connection {
         }
     }
 
-    // What happens to processes, hosts and paths.
+    // Events on processes, hosts and paths.
 
-    /// The process that holds an end dies. In a power cut nobody is told.
+    /// Handles the death of a process that holds an end. After a power cut, the peer is not
+    /// notified.
     pub(super) fn process_died(self: &Rc<Self>, net: &Net, process: ProcessId, power_cut: bool) {
         for side in 0..2 {
             let path = {
@@ -624,7 +626,7 @@ impl Connection {
                 match end.stage {
                     Stage::Open => both.pipes[side].path.clone(),
                     Stage::Coming => {
-                        // Its listener has promised to take it.
+                        // The listener has already completed the handshake.
                         end.stage = if power_cut { Stage::Gone } else { Stage::Closed };
                         continue;
                     }
@@ -652,7 +654,7 @@ impl Connection {
         }
     }
 
-    /// A host is back: whoever still sends to what it has forgotten gets a reset.
+    /// Handles a host that has power again. Peers that still send on its lost streams get a reset.
     pub(super) fn host_is_back(self: &Rc<Self>, net: &Net, host: HostId) {
         for side in 0..2 {
             let wait = {
@@ -667,7 +669,7 @@ impl Connection {
         }
     }
 
-    /// `path` is open again: what it held comes late, or the stream is reset.
+    /// Handles the unblocking of `path`. Held packets arrive late, or the stream is reset.
     pub(super) fn path_opened(self: &Rc<Self>, net: &Net, path: &Rc<Path>, healed: bool) {
         let mut breaks = false;
         {
@@ -695,7 +697,7 @@ impl Connection {
         }
     }
 
-    /// `path` is fast again: what was to arrive late arrives sooner.
+    /// Handles the end of a slowdown on `path` by delivering delayed packets sooner.
     pub(super) fn path_unclogged(self: &Rc<Self>, net: &Net, path: &Rc<Path>) {
         let both = &mut *self.both.borrow_mut();
         for side in 0..2 {
@@ -710,7 +712,7 @@ impl Connection {
         }
     }
 
-    /// Receivers of `path` may read again.
+    /// Wakes the receivers on `path` after a stall.
     pub(super) fn path_unstalled(&self, path: &Rc<Path>) {
         let mut wakes = Wakes::default();
         {
@@ -730,7 +732,8 @@ fn ends(ends: &mut [End; 2], side: usize) -> (&End, &mut End) {
     if side == 0 { (first, second) } else { (second, first) }
 }
 
-/// Length and last bytes: cheap, and a frame's checksum or its end stands there.
+/// Hashes only the length and the last bytes. This is cheap, and covers a frame's checksum or its
+/// end.
 fn fold(bytes: &Bytes) -> u64 {
     let tail = &bytes[bytes.len().saturating_sub(8)..];
     tail.iter().fold(bytes.len() as u64, |folded, byte| folded.rotate_left(8) ^ u64::from(*byte))

@@ -1,4 +1,4 @@
-//! Frames in a byte stream: finding them, telling of them, deciding what happens to them.
+//! Finds and describes frames in a byte stream, and defines their faults.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
@@ -10,27 +10,28 @@ use super::HostId;
 use crate::sim::world::ProcessId;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
-/// Where the type stands in a header, and the range that belongs to Raft; see `docs/wire-format.md`.
+/// Offset of the frame type in a header, followed by the range of Raft types. See
+/// `docs/wire-format.md`.
 const KIND_AT: usize = 3;
 const RAFT_KINDS: std::ops::RangeInclusive<u8> = 16..=27;
 const BUNDLE: u8 = 9;
 
-/// What happens to one frame.
+/// The fault applied to one frame, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It arrives.
+    /// The frame arrives normally.
     Pass,
-    /// It never arrives.
+    /// The frame is lost.
     Drop,
-    /// It arrives twice.
+    /// The frame arrives twice.
     Duplicate,
-    /// Frames sent later arrive before it.
+    /// The frame is overtaken by later frames.
     Delay,
-    /// A frame that this connection carried before arrives again, then this one.
+    /// An earlier frame of this connection arrives again before this one.
     Replay,
-    /// A frame of an earlier connection arrives, then this one.
+    /// A frame of an earlier connection arrives before this one.
     Ghost,
-    /// It arrives with flipped bits.
+    /// The frame arrives with flipped bits.
     Corrupt,
 }
 
@@ -45,44 +46,44 @@ pub struct SentFrame {
     pub to: HostId,
     /// The receiver.
     pub to_process: ProcessId,
-    /// Number of the connection; no two have the same.
+    /// Unique number of the connection.
     pub connection: u64,
     /// Header and body.
     pub bytes: Bytes,
 }
 
-/// The type of a pulse (`docs/wire-format.md`).
+/// The frame type of a node heartbeat (`docs/wire-format.md`).
 const PULSE: u8 = 3;
 
 impl SentFrame {
-    /// The type in its header.
+    /// Returns the frame type from the header.
     #[must_use]
     pub fn kind(&self) -> u8 {
         self.bytes.get(KIND_AT).copied().unwrap_or(0)
     }
 
-    /// Whether it is a sign of life between two cores.
+    /// Returns true if the frame is a node heartbeat between two cores.
     #[must_use]
     pub fn is_pulse(&self) -> bool {
         self.kind() == PULSE
     }
 
-    /// Returns true if it is a bundle or has one of Raft's types.
+    /// Returns true if the frame is a bundle or has a Raft type.
     #[must_use]
     pub fn is_raft(&self) -> bool {
         is_raft(&self.bytes)
     }
 
-    /// The shard in its header.
+    /// Returns the shard from the header.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         ShardId(u32_at(&self.bytes, 8))
     }
 
-    /// The frame, read by the engine's own decoder.
+    /// Decodes the frame with the engine's decoder.
     ///
     /// # Errors
-    /// [`WireError`] when it is not valid.
+    /// Returns [`WireError`] if the frame is invalid.
     pub fn decode(&self) -> Result<Option<Frame>, WireError> {
         decode(&self.bytes)
     }
@@ -90,7 +91,8 @@ impl SentFrame {
     /// Returns the Raft messages that the frame carries, including those in a bundle.
     ///
     /// # Errors
-    /// A description of the problem if the frame is invalid, or of a type that the simulator does not know.
+    /// A description of the problem if the frame is invalid, or of a type that the simulator does
+    /// not know.
     pub fn messages(&self) -> Result<Vec<(ShardId, Message)>, String> {
         match decode_any(&self.bytes).map_err(|error| error.to_string())? {
             Some(AnyFrame::Basic(Frame::Raft { shard, message })) => Ok(vec![(shard, message)]),
@@ -123,7 +125,7 @@ fn u32_at(bytes: &[u8], place: usize) -> u32 {
     }
 }
 
-/// One line about a frame, without payloads.
+/// Describes a frame in one line, without payloads.
 pub(super) fn describe(bytes: &Bytes) -> String {
     let decoded = match decode_any(bytes) {
         Ok(Some(AnyFrame::Basic(frame))) => Ok(Some(frame)),
@@ -193,30 +195,30 @@ fn describe_message(shard: ShardId, message: Message) -> String {
     format!("s{shard} t{term} {text}")
 }
 
-/// A part of a stream that is handled as one.
+/// A part of a stream that is handled as a unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     /// A whole frame.
     Frame(Bytes),
     /// Bytes of a stream that has no frames.
     Raw(Bytes),
-    /// Bytes of a stream that has no more frames: chunks of snapshots, which have checksums, too.
+    /// Bytes that follow a stream's last frame: snapshot chunks, which have their own checksums.
     Bulk(Bytes),
 }
 
-/// Cuts what a process writes into frames. A stream that does not begin like one of frames passes as it
-/// is, and so does the rest of one that ceases to be one.
+/// Splits the bytes that a process writes into frames. As soon as the bytes do not look like a
+/// frame, the rest of the stream passes through unchanged.
 #[derive(Debug, Default)]
 pub(super) struct Cutter {
     is_raw: bool,
-    /// A whole frame went by.
+    /// Whether the stream has carried a complete frame.
     had_frame: bool,
     /// The beginning of a frame whose rest has not been written yet.
     begun: BytesMut,
 }
 
 impl Cutter {
-    /// Adds what was written; whole units go to the end of `units`.
+    /// Adds written bytes, and appends complete units to `units`.
     pub(super) fn push(&mut self, mut piece: Bytes, units: &mut Vec<Unit>) {
         while !piece.is_empty() {
             if self.is_raw {
@@ -237,7 +239,7 @@ impl Cutter {
                     }
                 }
             }
-            // Up to the end of the header, then up to the end of the frame.
+            // Collect the header first, then the rest of the frame.
             let wanted = match length_of(&self.begun) {
                 Ok(length) => length.unwrap_or(HEADER_BYTES),
                 Err(NotAFrame) => {
@@ -260,7 +262,7 @@ impl Cutter {
         }
     }
 
-    /// The beginning of a frame that will never be complete.
+    /// Takes the incomplete frame at the end of the stream, if any.
     pub(super) fn finish(&mut self) -> Option<Unit> {
         (!self.begun.is_empty()).then(|| Unit::Raw(self.begun.split().freeze()))
     }
@@ -269,7 +271,7 @@ impl Cutter {
 #[derive(Debug, PartialEq, Eq)]
 struct NotAFrame;
 
-/// Length of the frame at the start of `bytes`; `None` if that can't be told yet.
+/// Returns the length of the frame at the start of `bytes`, or `None` if the header is incomplete.
 fn length_of(bytes: &[u8]) -> Result<Option<usize>, NotAFrame> {
     let known = bytes.len().min(MAGIC.len());
     if bytes[..known] != MAGIC[..known] {

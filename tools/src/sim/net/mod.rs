@@ -1,36 +1,36 @@
-//! The simulated network: byte streams between processes on hosts, and all that can go wrong with them.
+//! The simulated network: byte streams between processes on hosts, with fault injection.
 //!
 //! # Without faults
-//! It is TCP as a program sees it. Connecting takes a round trip; where nobody listens it is refused, and a
-//! listener has a bounded queue. Bytes arrive in order, in pieces of any size. A window bounds what is under
-//! way or unread in one direction, so that a writer waits for a slow reader. The end of a stream comes after
-//! its data. A process that dies closes its streams in order or by reset; data for a stream that is no more
-//! is answered by a reset. [`NetWeather`] says how long things take; every directed pair of hosts
-//! draws its own figures.
+//! The network behaves like TCP as a program sees it. Connecting takes a round trip and is refused
+//! if there is no listener, and a listener has a bounded queue. Bytes arrive in order, in pieces of
+//! any size. A window limits the bytes in flight or unread in each direction, so a writer waits for
+//! a slow reader. The end of a stream arrives after its data. When a process dies, its streams are
+//! closed cleanly or reset, and data sent to a closed stream is answered with a reset.
+//! [`NetWeather`] sets the timing, and each directed pair of hosts draws its own values.
 //!
 //! # Faults between hosts
-//! All hold for one direction; [`Net::reset`] for a pair.
+//! Each fault applies to one direction, except that [`Net::reset`] applies to both.
 //!
-//! | fault | what it means |
+//! | fault | effect |
 //! |---|---|
-//! | [block](Net::block) | Nothing arrives, nothing fails: packets wait, resets are lost, connecting takes until its timeout. When it ends, what waited comes late, or the stream is reset. Acknowledgements are held too: the other direction stops once its window is full |
-//! | [clog](Net::clog) | All takes many times as long |
-//! | [stall](Net::stall) | Receivers get nothing although it has arrived: slow readers |
-//! | [reset](Net::reset) | All streams between two hosts break at both ends; bytes on the way are lost |
-//! | [process death](Net::kill_process) | See above. With a power cut nobody is told: only timeouts help, or the reset that answers data once the host is back |
+//! | [block](Net::block) | Nothing arrives and nothing fails: packets are held, resets are lost, and connecting times out. Afterwards, held packets arrive late or the stream is reset. Acknowledgements are held too, so the other direction stops once its window is full |
+//! | [clog](Net::clog) | All transfers take many times as long |
+//! | [stall](Net::stall) | Receivers cannot read data that has arrived, like slow readers |
+//! | [reset](Net::reset) | All streams between two hosts break at both ends, and bytes in flight are lost |
+//! | [process death](Net::kill_process) | See above. After a power cut, peers are not notified: they time out, or their data gets a reset once the host is back |
 //!
-//! # Faults of frames
-//! Raft has to survive what TCP alone never does, because a program may reconnect, and because a later
-//! transport may be another. Therefore a stream that consists of frames of the peer protocol is cut into them,
-//! and each may be [dropped, doubled, overtaken, replayed, damaged](Fate). Greetings, pulses, and the
-//! snapshots that follow a greeting, are only ever damaged. A *ghost* is a frame of an earlier connection to the same
-//! address, also of an earlier life of the process at either end. A damaged frame must be noticed by the receiver's
-//! checksums.
+//! # Frame faults
+//! Raft must survive faults that a single TCP connection never has, because a program may reconnect
+//! and a future transport may differ. Streams of the peer protocol are therefore split into frames,
+//! and each frame may be [dropped, duplicated, reordered, replayed or corrupted](Fate). Handshakes,
+//! node heartbeats and the snapshots that follow a handshake are only ever corrupted. A *ghost* is
+//! a frame from an earlier connection to the same address, possibly from an earlier incarnation of
+//! either process. The receiver's checksums must detect a corrupted frame.
 //!
-//! What the process at the receiving end is told, the *tap* is told too, and before: [`Net::set_tap`] sees
-//! every frame at the moment at which its sender lets go of it, whatever happens to it afterwards.
+//! The *tap* ([`Net::set_tap`]) sees every frame before the receiver does, at the moment it is
+//! sent, regardless of later faults.
 //!
-//! # Counted
+//! # Counters
 //! `net.block`, `net.clog`, `net.stall`, `net.reset`, `net.blackout`, `net.drop`, `net.duplicate`,
 //! `net.delay`, `net.replay`, `net.ghost`, `net.corrupt`, `net.corrupt_bulk`, `net.reset_at_death`,
 //! `net.reset_after_block`, `net.power_cut`.
@@ -61,10 +61,10 @@ pub use self::stream::{SimListener, SimReader, SimWriter};
 pub use self::weather::{FrameRates, NetWeather};
 use super::world::{ProcessId, World};
 
-/// First pause before an unanswered attempt to connect is repeated; doubles each time.
+/// Initial delay before an unanswered connection attempt is retried. Doubles with each retry.
 const CONNECT_REPEAT: Duration = Duration::from_millis(300);
 
-/// A machine. It keeps its number, name and place in the network whatever processes run on it.
+/// A machine. Its number, name and network location stay the same across processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub u16);
 
@@ -74,7 +74,7 @@ impl fmt::Display for HostId {
     }
 }
 
-/// Whoever watches frames.
+/// A callback that observes frames.
 pub type Tap = Rc<dyn Fn(&SentFrame)>;
 
 struct Shared {
@@ -84,7 +84,7 @@ struct Shared {
     connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     connections_opened: Cell<u64>,
     listeners: RefCell<BTreeMap<Rc<str>, Rc<Backlog>>>,
-    /// Which host a name stands for.
+    /// Maps host names to hosts.
     names: RefCell<BTreeMap<String, HostId>>,
     /// Hosts without power.
     down: RefCell<BTreeSet<HostId>>,
@@ -93,11 +93,11 @@ struct Shared {
     tells_arrivals: Cell<bool>,
 }
 
-/// The network. Clones are the same network.
+/// The network. Clones refer to the same network.
 #[derive(Clone)]
 pub struct Net(Rc<Shared>);
 
-/// How one try to reach a listener ended.
+/// The outcome of one attempt to reach a listener.
 enum Answer {
     Accepted(ProcessId),
     Refused,
@@ -105,7 +105,7 @@ enum Answer {
 }
 
 impl Net {
-    /// A network without hosts.
+    /// Creates a network without hosts.
     #[must_use]
     pub fn new(world: World, weather: NetWeather) -> Self {
         Self(Rc::new(Shared {
@@ -127,31 +127,31 @@ impl Net {
         &self.0.world
     }
 
-    /// `tap` is told of every whole frame when its sender hands it over, before anything can happen to it.
+    /// Sets a callback for every complete frame at the time it is sent, before any fault applies.
     pub fn set_tap(&self, tap: Tap) {
         *self.0.tap.borrow_mut() = Some(tap);
     }
 
-    /// `tap` is told of every whole frame that arrives, as it arrives.
+    /// Sets a callback for every complete frame at the time it arrives.
     pub fn set_arrival_tap(&self, tap: Tap) {
         *self.0.arrivals.borrow_mut() = Some(tap);
         self.0.tells_arrivals.set(true);
     }
 
-    /// Frames that arrive are told in the story, if there is one.
+    /// Records arriving frames in the event log, if that is enabled.
     pub fn tell_arrivals(&self) {
         self.0.tells_arrivals.set(true);
     }
 
-    /// `name` (of `name:port`) stands for `host`. Listening says so too.
+    /// Maps `name` (as in `name:port`) to `host`. Listening also does this.
     pub fn name_host(&self, name: &str, host: HostId) {
         self.0.names.borrow_mut().insert(name.to_owned(), host);
     }
 
-    /// Accepts streams at `address` (`name:port`) of `host` for the process `owner`.
+    /// Listens at `address` (`name:port`) on `host` for the process `owner`.
     ///
     /// # Errors
-    /// `AddrInUse` when another listener has the address.
+    /// Returns `AddrInUse` if another listener has the address.
     pub fn listen(&self, owner: ProcessId, host: HostId, address: &str) -> io::Result<SimListener> {
         if self.0.listeners.borrow().contains_key(address) {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -172,7 +172,7 @@ impl Net {
     /// Opens a stream from the process `owner` on `from` to `address`.
     ///
     /// # Errors
-    /// `ConnectionRefused` when nobody listens there, `TimedOut` when no answer came.
+    /// Returns `ConnectionRefused` if there is no listener, and `TimedOut` if no answer arrives.
     pub async fn connect(
         &self,
         owner: ProcessId,
@@ -246,7 +246,7 @@ impl Net {
         stream::halves(self, &connection, 0)
     }
 
-    /// The first packet of a stream has arrived.
+    /// Handles the arrival of a stream's first packet.
     fn admit(&self, connection: &Rc<Connection>) {
         let backlog = self.0.listeners.borrow().get(&connection.address).cloned();
         match backlog {
@@ -328,15 +328,16 @@ impl Net {
         path.clone()
     }
 
-    /// Outside of any borrow: what is done to connections may end them.
+    /// Returns a copy of the list, so that no borrow is held while an operation removes a
+    /// connection.
     fn connections(&self) -> Vec<Rc<Connection>> {
         self.0.connections.borrow().values().cloned().collect()
     }
 
     // Faults.
 
-    /// A process has died. Its listeners are gone; the peers of its streams see an end or a reset, or, in a
-    /// power cut, nothing. Call it before the process's tasks are dropped.
+    /// Handles the death of a process. Removes its listeners, and its peers see an end of stream or
+    /// a reset, or nothing after a power cut. Call this before dropping the process's tasks.
     pub fn kill_process(&self, process: ProcessId, power_cut: bool) {
         if power_cut {
             self.world().count("net.power_cut");
@@ -361,7 +362,8 @@ impl Net {
         theirs.iter().for_each(|backlog| self.turn_away_all(backlog));
     }
 
-    /// The host answers again, even if only to say that nobody listens. Listening and connecting say so too.
+    /// Makes a host respond again, if only to refuse connections. Listening and connecting also do
+    /// this.
     pub fn power_on(&self, host: HostId) {
         if self.0.down.borrow_mut().remove(&host) {
             for connection in self.connections() {
@@ -370,7 +372,7 @@ impl Net {
         }
     }
 
-    /// Nothing arrives at `to` from `from` any more, until [`Net::unblock`].
+    /// Blocks all traffic from `from` to `to` until [`Net::unblock`].
     pub fn block(&self, from: HostId, to: HostId) {
         self.world().count("net.block");
         self.world().story(|| format!("net: {from} -> {to} blocked"));
@@ -391,7 +393,8 @@ impl Net {
         }
     }
 
-    /// From `from` to `to` everything takes `factor` times as long; 1 is as usual.
+    /// Makes traffic from `from` to `to` take `factor` times as long. A factor of 1 restores normal
+    /// speed.
     pub fn clog(&self, from: HostId, to: HostId, factor: f64) {
         self.world().story(|| format!("net: {from} -> {to} takes {factor} times as long"));
         let path = self.path(from, to);
@@ -403,7 +406,8 @@ impl Net {
         }
     }
 
-    /// Processes on `to` get nothing of what arrives from `from`, until [`Net::unstall`].
+    /// Prevents processes on `to` from reading data that arrives from `from`, until
+    /// [`Net::unstall`].
     pub fn stall(&self, from: HostId, to: HostId) {
         self.world().count("net.stall");
         self.world().story(|| format!("net: {to} reads nothing from {from}"));
@@ -423,7 +427,7 @@ impl Net {
         }
     }
 
-    /// Breaks all streams between two hosts.
+    /// Resets all streams between two hosts.
     pub fn reset(&self, a: HostId, b: HostId) {
         self.world().count("net.reset");
         self.world().story(|| format!("net: all streams between {a} and {b} are reset"));
@@ -434,18 +438,19 @@ impl Net {
         }
     }
 
-    /// How often frames from `from` to `to` meet a fault from now on.
+    /// Sets the fault rates for frames from `from` to `to`.
     pub fn set_frame_rates(&self, from: HostId, to: HostId, rates: FrameRates) {
         self.path(from, to).set_rates(rates);
     }
 
-    /// The next Raft frame from `from` to `to` meets `fate`. Several wait for as many frames.
+    /// Applies `fate` to the next Raft frame from `from` to `to`. Repeated calls apply to
+    /// consecutive frames.
     pub fn next_frame(&self, from: HostId, to: HostId, fate: Fate) {
         self.path(from, to).force(fate);
     }
 
-    /// Ends all faults, for good: blocks, clogs and stalls are lifted, what was held flows, and nothing
-    /// more happens by chance. What is blocked later on is blocked all the same.
+    /// Lifts all blocks, slowdowns and stalls, delivers held data, and permanently disables random
+    /// faults. Later explicit blocks still take effect.
     pub fn heal(&self) {
         self.world().story(|| "net: healed".to_owned());
         {
@@ -458,7 +463,7 @@ impl Net {
         paths.iter().for_each(|path| self.heal_path(path));
     }
 
-    /// As [`Net::heal`], but only between these hosts; whatever cuts them off from others stays.
+    /// Like [`Net::heal`], but only between these hosts. Faults on paths to other hosts remain.
     pub fn heal_among(&self, hosts: &[HostId]) {
         self.world().story(|| format!("net: healed among {hosts:?}"));
         for from in hosts {
@@ -482,7 +487,7 @@ impl Net {
     }
 }
 
-/// The host's part of `name:port`.
+/// Returns the host part of `name:port`.
 fn name_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(name, _)| name)
 }

@@ -1,4 +1,4 @@
-//! One direction between two hosts: how long bytes take, and what stands in their way.
+//! The timing and faults of one direction between two hosts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,22 +12,22 @@ use super::HostId;
 use super::frames::Fate;
 use super::weather::{FrameRates, NetWeather};
 
-/// As many frames a piece of a snapshot stands for when it is damaged.
+/// Number of frames that a piece of a snapshot counts as for the corruption rate.
 const BULK_PIECE_FRAMES: f64 = 20.0;
 
-/// Frames of a direction that can be sent once more.
+/// Maximum number of frames kept for replay in each direction.
 const HISTORY_FRAMES_MAX: usize = 48;
-/// Longer frames are not kept: they would hold too much memory.
+/// Longer frames are not kept for replay, to limit memory use.
 const HISTORY_FRAME_BYTES_MAX: usize = 64 << 10;
 
-/// Who blocked or stalled a path; lifted one by one.
+/// The source of a block or stall. Each source is lifted separately.
 #[derive(Clone, Copy)]
 pub(super) enum By {
     Plan = 1,
     Weather = 2,
 }
 
-/// Something that the weather does to a path or to the stream of a packet.
+/// A random fault that affects a path, or the stream of one packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Incident {
     Reset,
@@ -56,7 +56,7 @@ pub(super) struct Path {
     blocked: Cell<u8>,
     stalled: Cell<u8>,
     rates: Cell<FrameRates>,
-    /// Sum of the rates, to be quick where nothing ever happens.
+    /// Sum of the rates, for a fast path when all are zero.
     rates_total: Cell<f64>,
     forced: RefCell<VecDeque<Fate>>,
     history: RefCell<VecDeque<Old>>,
@@ -104,7 +104,7 @@ impl Path {
         }
     }
 
-    /// When `bytes` that are sent now arrive.
+    /// Returns the arrival time of `bytes` bytes sent at `now`.
     pub(super) fn arrival(&self, now: Duration, bytes: usize) -> Duration {
         let clog = self.clog.get();
         let sending = Duration::from_nanos((bytes as f64 * self.ns_per_byte * clog) as u64);
@@ -113,7 +113,7 @@ impl Path {
         sent + self.latency()
     }
 
-    /// How long something small takes.
+    /// Draws the latency of a small packet.
     pub(super) fn latency(&self) -> Duration {
         let mut rng = self.rng.borrow_mut();
         let usual = self.latency_ns as f64 * (1.0 + self.jitter * rng.f64()) * self.clog.get();
@@ -133,7 +133,7 @@ impl Path {
         self.blocked.set(self.blocked.get() | by as u8);
     }
 
-    /// True if the path is open again now, and was not before.
+    /// Lifts a block. Returns true if this reopened the path.
     pub(super) fn unblock(&self, by: By) -> bool {
         let before = self.blocked.replace(self.blocked.get() & !(by as u8));
         before != 0 && self.blocked.get() == 0
@@ -151,7 +151,7 @@ impl Path {
         self.stalled.set(self.stalled.get() & !(by as u8));
     }
 
-    /// From now on everything takes `factor` times as long; 1 is as usual.
+    /// Makes traffic take `factor` times as long. A factor of 1 restores normal speed.
     pub(super) fn clog(&self, factor: f64, now: Duration) {
         self.clog.set(factor.max(0.01));
         self.busy_until.set(now);
@@ -163,13 +163,13 @@ impl Path {
         self.rates_total.set(rates.total());
     }
 
-    /// The next Raft frame meets this fate.
+    /// Applies `fate` to the next Raft frame.
     pub(super) fn force(&self, fate: Fate) {
         self.remembers.set(true);
         self.forced.borrow_mut().push_back(fate);
     }
 
-    /// No more faults of any kind.
+    /// Disables all faults.
     pub(super) fn calm(&self, now: Duration) {
         self.set_rates(FrameRates::NONE);
         self.forced.borrow_mut().clear();
@@ -184,7 +184,7 @@ impl Path {
         self.incidents.get()
     }
 
-    /// What the weather does at this packet.
+    /// Draws the incident for a packet, if any.
     pub(super) fn incident(&self) -> Option<Incident> {
         if !self.incidents.get() {
             return None;
@@ -202,7 +202,7 @@ impl Path {
         (roll < 0.0).then(|| Incident::Stall(self.stall.1.mul_f64(rng.f64())))
     }
 
-    /// What happens to a frame. Greetings and pulses are only ever damaged.
+    /// Draws the fault for a frame. Handshakes and node heartbeats are only ever corrupted.
     pub(super) fn fate(&self, is_raft: bool) -> Fate {
         if is_raft && let Some(fate) = self.forced.borrow_mut().pop_front() {
             return fate;
@@ -233,28 +233,30 @@ impl Path {
         Fate::Pass
     }
 
-    /// Whether a piece of a snapshot is damaged. They are few and large: it happens to them as often as to many
-    /// frames.
+    /// Decides whether a piece of a snapshot is corrupted. Pieces are few and large, so each counts
+    /// as many frames.
     pub(super) fn damages_bulk(&self) -> bool {
         let rate = self.rates.get().corrupt * BULK_PIECE_FRAMES;
         rate > 0.0 && self.rng.borrow_mut().f64() < rate
     }
 
-    /// Remembers a frame that may come back.
+    /// Stores a frame for possible replay.
     pub(super) fn remember(&self, address: &Rc<str>, connection: u64, frame: &Bytes) {
         if frame.len() > HISTORY_FRAME_BYTES_MAX || !self.remembers.get() {
             return;
         }
         let mut history = self.history.borrow_mut();
         if history.len() == HISTORY_FRAMES_MAX {
-            // Not the oldest: those of earlier connections would soon be gone.
+            // Evict at random. Evicting the oldest would soon remove all frames of earlier
+            // connections.
             let forgotten = self.rng.borrow_mut().usize(..HISTORY_FRAMES_MAX);
             history.remove(forgotten);
         }
         history.push_back(Old { address: address.clone(), connection, frame: frame.clone() });
     }
 
-    /// A frame of this connection, or of an earlier one to the same address.
+    /// Picks a stored frame of this connection or, with `earlier`, of an earlier connection to the
+    /// same address.
     pub(super) fn recall(&self, address: &str, connection: u64, earlier: bool) -> Option<Bytes> {
         let history = self.history.borrow();
         let fits = |old: &&Old| {
@@ -271,7 +273,7 @@ impl Path {
         history.iter().filter(fits).nth(chosen).map(|old| old.frame.clone())
     }
 
-    /// A copy of `frame` with up to eight flipped bits.
+    /// Returns a copy of `frame` with up to eight flipped bits.
     pub(super) fn damage(&self, frame: &Bytes) -> Bytes {
         let mut rng = self.rng.borrow_mut();
         let mut damaged = frame.to_vec();
@@ -286,14 +288,14 @@ impl Path {
         damaged.into()
     }
 
-    /// How many frames overtake a late one, and how long it waits at most.
+    /// Draws how many frames overtake a delayed frame, and its maximum delay.
     pub(super) fn lateness(&self) -> (u32, Duration) {
         let mut rng = self.rng.borrow_mut();
         let frames = if rng.bool() { 1 } else { rng.u32(1..=30) };
         (frames, self.frame_delay_max.mul_f64(rng.f64()) + Duration::from_micros(1))
     }
 
-    /// At most how many of `there` bytes a read gives.
+    /// Draws the maximum size of a read when `there` bytes are available.
     pub(super) fn piece(&self, there: usize) -> usize {
         if self.chop == 0.0 {
             return there;
@@ -302,7 +304,7 @@ impl Path {
         if rng.f64() < self.chop { rng.usize(1..=self.chop_bytes_max).min(there) } else { there }
     }
 
-    /// Where to cut a packet in two, if at all.
+    /// Draws the offset at which to split a packet, if any.
     pub(super) fn cut(&self, bytes: usize) -> Option<usize> {
         if self.chop == 0.0 || bytes < 2 {
             return None;
@@ -320,7 +322,7 @@ impl Path {
         probability > 0.0 && self.rng.borrow_mut().f64() < probability
     }
 
-    /// A time from 0 to `max`.
+    /// Draws a duration from 0 to `max`.
     pub(super) fn within(&self, max: Duration) -> Duration {
         max.mul_f64(self.rng.borrow_mut().f64())
     }

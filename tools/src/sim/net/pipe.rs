@@ -1,8 +1,8 @@
-//! One direction of a stream, from what was written to what can be read.
+//! One direction of a stream, from the writer to the reader.
 //!
-//! A pipe is a chain of places: what was written and does not fit the window yet (`queue`), what is on the
-//! way (`wire`), what has arrived and is not read yet (`received`). The window bounds the latter two. One
-//! timer per pipe, for the head of the wire; what leaves together arrives together.
+//! Data passes through three stages: written but not yet within the window (`queue`), in flight
+//! (`wire`), and arrived but unread (`received`). The window limits the last two. Each pipe has one
+//! timer, for the first packet on the wire. Data that is sent together arrives together.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 
 use super::path::Path;
 
-/// Bytes under way: a frame, or a part of one.
+/// Bytes in transit: a frame, or a part of one.
 pub(super) struct Chunk {
     pub(super) bytes: Bytes,
-    /// The frame whose last part this is, if it is not `bytes` itself.
+    /// The complete frame, if `bytes` is only its last part.
     pub(super) whole: Option<Bytes>,
     pub(super) ends_frame: bool,
 }
@@ -24,7 +24,7 @@ pub(super) enum Item {
     /// The first packet of the side that connected.
     Open,
     Data(Chunk),
-    /// Nothing comes after it.
+    /// The end of the stream.
     Fin,
 }
 
@@ -46,14 +46,14 @@ pub(super) struct Pipe {
     pub(super) late: Vec<Late>,
     pub(super) lates: u64,
     pub(super) wire: VecDeque<Packet>,
-    /// Time of the timer that will look at the wire.
+    /// Deadline of the timer that delivers packets from the wire.
     pub(super) armed: Option<Duration>,
     pub(super) received: VecDeque<Bytes>,
     pub(super) received_bytes: usize,
     pub(super) window: usize,
-    /// Bytes on the wire or received, as the sender knows.
+    /// Bytes in flight or unread, as far as the sender knows.
     pub(super) outstanding: usize,
-    /// Bytes read of which the sender has not heard yet.
+    /// Bytes that were read but not yet reported to the sender.
     pub(super) credit: usize,
     pub(super) credit_armed: bool,
     pub(super) fin_sent: bool,
@@ -125,7 +125,7 @@ impl Pipe {
         }
     }
 
-    /// One more frame has passed those that are held back.
+    /// Records that another frame has overtaken the delayed frames, and releases any that are due.
     pub(super) fn pass_late(&mut self) {
         let mut at = 0;
         while at < self.late.len() {

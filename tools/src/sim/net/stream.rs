@@ -1,4 +1,4 @@
-//! What a process holds: the two halves of a stream, and a listener.
+//! The handles that a process holds: stream halves and listeners.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -64,8 +64,8 @@ impl Drop for SimReader {
 }
 
 impl StreamWriter for SimWriter {
-    /// Takes all of `bufs` at its first poll; if it is dropped before it is ready, nothing of that is lost
-    /// unless the stream ends.
+    /// Takes all of `bufs` on the first poll. Dropping the future early loses no data unless the
+    /// stream ends.
     async fn write_all(&mut self, bufs: &mut Vec<Bytes>) -> io::Result<()> {
         for piece in bufs.drain(..) {
             self.cutter.push(piece, &mut self.units);
@@ -86,7 +86,7 @@ impl StreamWriter for SimWriter {
 }
 
 impl SimWriter {
-    /// Sends the beginning of a frame that was kept back until the frame is whole.
+    /// Sends any incomplete frame that is still buffered.
     fn flush(&mut self) {
         if let Some(begun) = self.cutter.finish() {
             self.units.push(begun);
@@ -102,7 +102,7 @@ impl Drop for SimWriter {
     }
 }
 
-/// What a listener and the network share.
+/// State shared between a listener and the network.
 pub(super) struct Backlog {
     pub(super) owner: ProcessId,
     pub(super) address: Rc<str>,
@@ -110,7 +110,7 @@ pub(super) struct Backlog {
     pub(super) waker: RefCell<Option<Waker>>,
 }
 
-/// Accepts simulated streams. Dropping it turns away those that wait.
+/// A listener for simulated streams. Dropping it closes the streams in its queue.
 pub struct SimListener {
     pub(super) net: Net,
     pub(super) backlog: Rc<Backlog>,

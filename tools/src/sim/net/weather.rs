@@ -1,28 +1,28 @@
-//! How the network of one seed behaves when nobody interferes, and how often frames suffer.
+//! The background behavior of a seed's network, and its frame fault rates.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
-/// How often a frame on its way meets a fault; each a probability from 0 to 1.
+/// Per-frame fault probabilities, each from 0 to 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct FrameRates {
     /// The frame never arrives.
     pub drop: f64,
-    /// It arrives twice in a row.
+    /// The frame arrives twice in a row.
     pub duplicate: f64,
-    /// Frames that were sent later arrive before it.
+    /// The frame is overtaken by later frames.
     pub delay: f64,
-    /// An older frame of the same connection arrives again, before it.
+    /// An earlier frame of the same connection arrives again before this one.
     pub replay: f64,
-    /// A frame of an earlier connection to the same address arrives before it.
+    /// A frame of an earlier connection to the same address arrives before this one.
     pub ghost: f64,
-    /// Some of its bits flip.
+    /// Some bits of the frame flip.
     pub corrupt: f64,
 }
 
 impl FrameRates {
-    /// Nothing ever happens to a frame.
+    /// No frame faults.
     pub const NONE: Self =
         Self { drop: 0.0, duplicate: 0.0, delay: 0.0, replay: 0.0, ghost: 0.0, corrupt: 0.0 };
 
@@ -42,49 +42,50 @@ impl FrameRates {
     }
 }
 
-/// The network of one seed. Every directed pair of hosts draws its own figures from these.
+/// The network parameters of one seed. Each directed pair of hosts draws its own values from them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NetWeather {
-    /// Shortest and longest usual time on the way, in microseconds; drawn once per directed pair.
+    /// Range of the base latency, in microseconds. Drawn once per directed pair.
     pub latency_us: (u64, u64),
-    /// Added to it at random for each packet, as a share of it.
+    /// Maximum random extra latency per packet, as a fraction of the base latency.
     pub jitter: f64,
-    /// How often a packet takes much longer.
+    /// Probability of a latency spike per packet.
     pub spike: f64,
-    /// And how much longer at most.
+    /// Maximum extra latency of a spike.
     pub spike_max: Duration,
-    /// Capacity of a directed pair.
+    /// Bandwidth of a directed pair.
     pub bytes_per_second: u64,
-    /// Bytes that may be under way or unread in one direction of a stream; drawn once per direction.
+    /// Range of the window, which limits the bytes in flight or unread in one direction of a
+    /// stream. Drawn once per direction.
     pub window_bytes: (usize, usize),
-    /// How often a packet is cut in two, or a read gives less than there is.
+    /// Probability that a packet is split in two, or that a read is short.
     pub chop: f64,
-    /// Such a read gives at most so many bytes.
+    /// Maximum size of a short read.
     pub chop_bytes_max: usize,
-    /// Streams that wait to be accepted before more are turned away in silence.
+    /// Maximum streams waiting to be accepted. Further connection attempts get no answer.
     pub backlog: usize,
-    /// What happens to frames. A directed pair takes them times 0, 1 or 2.
+    /// Frame fault rates. Each directed pair multiplies them by 0, 1 or 2.
     pub frames: FrameRates,
-    /// A frame that lets others pass waits no longer than this.
+    /// Maximum delay of a reordered frame.
     pub frame_delay_max: Duration,
-    /// How often a packet is the one at which its stream is reset.
+    /// Probability per packet that its stream is reset.
     pub reset: f64,
-    /// How often a packet is the one before a pause during which nothing arrives on its directed pair.
+    /// Probability per packet of a blackout, during which nothing arrives on its directed pair.
     pub blackout: f64,
-    /// Longest such pause.
+    /// Maximum duration of a blackout.
     pub blackout_max: Duration,
-    /// How often a packet is the one after which its receivers read nothing for a while.
+    /// Probability per packet of a stall, during which the receivers read nothing.
     pub stall: f64,
-    /// Longest such time.
+    /// Maximum duration of a stall.
     pub stall_max: Duration,
-    /// Share of streams that are reset when a block ends under which their bytes were held.
+    /// Fraction of streams with held data that are reset when a block ends.
     pub reset_after_block: f64,
-    /// Share of streams that end with a reset, not in order, when their process dies.
+    /// Fraction of streams that are reset rather than closed cleanly when their process dies.
     pub reset_at_death: f64,
 }
 
 impl NetWeather {
-    /// A network without any fault: every packet takes 100 to 200 microseconds.
+    /// Returns a network without faults, in which every packet takes 100 to 200 microseconds.
     #[must_use]
     pub fn calm() -> Self {
         Self {
@@ -109,8 +110,8 @@ impl NetWeather {
         }
     }
 
-    /// The network of a seed: each kind of trouble is there in some seeds and absent in others, because
-    /// what always happens together hides what happens alone.
+    /// Draws the network of a seed. Each kind of fault is absent in some seeds, because faults that
+    /// always occur together can mask each other's effects.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
         let latency_min = log_uniform(rng, 30.0, 1_000.0);
@@ -150,7 +151,7 @@ impl NetWeather {
         }
     }
 
-    /// The figures that frames meet on one directed pair.
+    /// Draws the frame fault rates of one directed pair.
     pub(super) fn frames_of_a_path(&self, rng: &mut Rng) -> FrameRates {
         if self.frames.total() == 0.0 {
             return FrameRates::NONE;
@@ -159,12 +160,12 @@ impl NetWeather {
     }
 }
 
-/// Evenly spread over the orders of magnitude between two bounds.
+/// Draws a value between two bounds, uniformly on a logarithmic scale.
 fn log_uniform(rng: &mut Rng, min: f64, max: f64) -> f64 {
     (min.ln() + (max.ln() - min.ln()) * rng.f64()).exp()
 }
 
-/// 0 except with probability `chance`.
+/// Returns a log-uniform value with probability `chance`, and 0 otherwise.
 fn sometimes(rng: &mut Rng, chance: f64, min: f64, max: f64) -> f64 {
     if rng.f64() < chance { log_uniform(rng, min, max) } else { 0.0 }
 }

@@ -1,9 +1,10 @@
-//! Operators who change who belongs to a shard, while everything else happens.
+//! Operators that change shard membership concurrently with the other faults.
 //!
-//! They ask whoever leads, and again if that comes to nothing. A leader lets in only what is ready, but it cannot
-//! know which nodes are lost for good. So an operator asks for nothing that could leave a shard without a sound
-//! quorum, and nothing is damaged that could: both go by every configuration that the shard
-//! may come to ([`Operators::possible`]), with what is in any log, and what was asked for and is not answered.
+//! Operators send requests to the current leader and retry on failure. A leader admits only nodes
+//! that are ready, but cannot know which nodes are permanently lost. The simulator therefore
+//! requests no change and injects no damage that could leave a shard without an intact quorum. Both
+//! checks consider every configuration that the shard may reach ([`Operators::possible`]), given
+//! the entries in all logs and the unanswered requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,20 +22,21 @@ use crate::sim::settings::Settings;
 use crate::sim::watch::Checks;
 use crate::sim::world::World;
 
-/// More configurations than that are not followed: then nothing is asked for, and nothing damaged.
+/// Maximum number of possible configurations to track. Beyond it, no change is requested and no
+/// damage is injected.
 const POSSIBLE_MAX: usize = 64;
 
-/// What all operators share.
+/// State shared by all operators.
 pub(super) struct Operators {
     world: World,
     cluster: Rc<RefCell<Cluster>>,
     checks: Checks,
     nodes: u32,
     heartbeat: Duration,
-    /// What was asked for and is not answered.
+    /// Unanswered requests.
     pending: RefCell<BTreeMap<ShardId, Vec<(u64, Reconfiguration)>>>,
     asked: Cell<u64>,
-    /// Nothing more is asked for.
+    /// Whether the operators have stopped making requests.
     ended: Cell<bool>,
 }
 
@@ -57,12 +59,13 @@ impl Operators {
         })
     }
 
-    /// They ask for nothing more.
+    /// Stops the operators from making further requests.
     pub(super) fn end(&self) {
         self.ended.set(true);
     }
 
-    /// Every configuration that a shard may come to, if also `next` is asked for; `None` if there are too many.
+    /// Returns every configuration that a shard may reach if `next` is also requested, or `None` if
+    /// there are too many.
     pub(super) fn possible(
         &self,
         shard: ShardId,
@@ -87,8 +90,9 @@ impl Operators {
         (all.len() <= POSSIBLE_MAX).then_some(all)
     }
 
-    /// Whether a shard keeps a sound quorum whatever becomes of it, if also `next` is asked for and the node
-    /// `without` is lost. One that is starting may yet find out that it is damaged.
+    /// Returns true if every possible configuration keeps an intact quorum when `next` is also
+    /// requested and the node `without` is lost. A starting node does not count, because it may
+    /// still detect damage.
     fn is_safe(
         &self,
         shard: ShardId,
@@ -107,13 +111,13 @@ impl Operators {
         })
     }
 
-    /// Whether all shards keep a sound quorum when a node is lost.
+    /// Returns true if all shards keep an intact quorum when this node is lost.
     pub(super) fn can_spare(&self, at: usize, shards: u32) -> bool {
         let node = NodeId(at as u64 + 1);
         (0..shards).all(|shard| self.is_safe(ShardId(shard), None, Some(node)))
     }
 
-    /// Asks the leader of a shard for a change, once.
+    /// Requests a change from the leader of a shard, without retrying.
     pub(super) fn ask_once(self: &Rc<Self>, shard: ShardId, change: Reconfiguration) -> bool {
         let Some(asked) = self.ask(shard, &change) else { return false };
         let operators = self.clone();
@@ -123,7 +127,7 @@ impl Operators {
         true
     }
 
-    /// Makes these nodes the voters of a shard, first as learners, for as long as `ms`.
+    /// Tries for `ms` to make these nodes the voters of a shard, adding them as learners first.
     pub(super) fn work_towards(self: &Rc<Self>, shard: ShardId, voters: Bits, ms: u64) {
         let operators = self.clone();
         let until = self.world.now() + Duration::from_millis(ms);
@@ -143,7 +147,7 @@ impl Operators {
         });
     }
 
-    /// Leaves what is joint until somebody leaves it.
+    /// Leaves all joint configurations that wait for an explicit request.
     pub(super) fn tidy_up(self: &Rc<Self>, shards: u32) {
         for shard in (0..shards).map(ShardId) {
             let operators = self.clone();
@@ -158,7 +162,7 @@ impl Operators {
         }
     }
 
-    /// Asks whoever leads, unless that is too much to ask for.
+    /// Sends a request to the current leader, unless the change is unsafe.
     fn ask(
         &self,
         shard: ShardId,
@@ -199,7 +203,7 @@ impl Operators {
     }
 }
 
-/// What to ask for so that these become the voters; nothing if they are.
+/// Returns the next change needed to make `voters` the voters, or `None` if they already are.
 fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> {
     if now.is_joint() {
         return Some(Reconfiguration::Leave);
@@ -215,7 +219,7 @@ fn next_step(now: &Configuration, voters: &[NodeId]) -> Option<Reconfiguration> 
     (!changes.is_empty()).then_some(Reconfiguration::Change { changes, transition })
 }
 
-/// The change that a plan names.
+/// Builds the reconfiguration that a plan describes.
 pub(super) fn change(
     nodes: u32,
     voters: Bits,

@@ -1,4 +1,4 @@
-//! What faults do to a cluster, and which damage it can bear.
+//! Injects faults into a cluster, and limits damage to what it can tolerate.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::sim::plan::{Damage, DiskOp, Fault, Lack, Tampering, Who};
 use crate::sim::workload::Workload;
 
 impl<W: Workload> Driver<W> {
-    /// The node that a fault hits, unless it takes no part any more.
+    /// Returns the node that a fault targets, unless that node is permanently lost.
     fn victim(&self, who: Who) -> Option<usize> {
         let lost = |at: &usize| matches!(self.cluster.borrow().health(*at), Health::Lost(_));
         self.place_of(who).filter(|at| !lost(at))
@@ -72,7 +72,7 @@ impl<W: Workload> Driver<W> {
         self.world.trace(0xfa01, fault.name().len() as u64);
     }
 
-    /// Whether it could be done.
+    /// Injects a fault. Returns false if that was not possible.
     fn do_inflict(&mut self, fault: Fault, millis: fn(u64) -> Duration) -> bool {
         match fault {
             Fault::Crash { who, down_ms } => self.crash(who, false, millis(down_ms)),
@@ -246,8 +246,8 @@ impl<W: Workload> Driver<W> {
         true
     }
 
-    /// A start whose syncs fail may find no snapshot that it can use, and then a replica is damaged: such an
-    /// error goes away before, if this node can't be spared.
+    /// Restarts a node. If syncs fail during startup, a replica may find no usable snapshot and
+    /// become damaged, so such errors are cleared first unless the cluster can spare the node.
     pub(super) fn restart(&self, at: usize) {
         let fails = self.cluster.borrow().device(at).will_fail(OpKind::Sync);
         if fails && !self.may_damage(at) {
@@ -291,14 +291,14 @@ impl<W: Workload> Driver<W> {
         self.checks.disk_error(NodeId(at as u64 + 1));
         drop(cluster);
         if sticky {
-            // Until somebody has mended it.
+            // The error lasts until the disk is repaired.
             self.schedule(6 * self.settings.election_timeout(), Due::Mend(at));
         }
         true
     }
 
-    /// Whether a sound quorum of every shard is left if this node is damaged. A replica that has lost its data
-    /// is sound when it is a member again; so are those of a new cluster.
+    /// Returns true if every shard keeps an intact quorum when this node is damaged. A replica that
+    /// lost its data, or belongs to a new cluster, counts as intact once it is a member.
     fn may_damage(&self, at: usize) -> bool {
         let damaged = self.cluster.borrow().is_damaged(at);
         damaged || self.operators.can_spare(at, self.settings.shards)
@@ -338,14 +338,14 @@ impl<W: Workload> Driver<W> {
         done
     }
 
-    /// Takes a node down and does something to its files before it comes back.
+    /// Cuts a node's power and tampers with its files before it restarts.
     fn tamper(&mut self, who: Who, what: Tampering, down: Duration) -> bool {
         let Some(at) = self.victim(who).filter(|at| self.may_damage(*at)) else { return false };
         self.cluster.borrow_mut().crash(at, true);
         self.schedule(down, Due::Restart(at));
         let mut cluster = self.cluster.borrow_mut();
         let disk = &cluster.disks(at)[self.rng.usize(..cluster.disks(at).len())];
-        // Snapshots are few beside segments, and are to be hit as often.
+        // There are fewer snapshots than segments, but both should be hit equally often.
         let kind = if self.rng.bool() { "snap-" } else { "seg-" };
         let mut files = disk.durable_files();
         files.retain(|(name, ..)| name.starts_with(kind));
@@ -353,7 +353,7 @@ impl<W: Workload> Driver<W> {
         let done = match (what, &files[..]) {
             (Tampering::Missing, [(name, ..), ..]) => disk.lose_file(name),
             (Tampering::Swapped, [(a, _, bytes), rest @ ..]) if !rest.is_empty() => {
-                // One of the same kind and size, if there is one, is harder to tell from it.
+                // Prefer a file of the same kind and size, because that swap is harder to detect.
                 let kind = a.rsplit('.').next();
                 let alike = |(name, _, other): &&(String, u32, u64)| {
                     other == bytes && name.rsplit('.').next() == kind
@@ -370,11 +370,11 @@ impl<W: Workload> Driver<W> {
         true
     }
 
-    /// A block with durable content.
+    /// Picks a random block that has durable content.
     fn some_block(&self, disk: &SimDisk) -> Option<(u32, u32)> {
         let files = disk.durable_files();
         let mut rng = self.world.rng_for(&format!("block at {:?}", self.world.now()));
-        // Snapshots are small beside the log, and are to be hit as often.
+        // Snapshots are smaller than the log, but both should be hit equally often.
         let snapshots = rng.bool();
         let blocks: Vec<(u32, u32)> = files
             .iter()

@@ -1,4 +1,4 @@
-//! Disks that fill up and stay full: whatever is refused then, what gives space back is not.
+//! Checks that space-freeing commands are still accepted when disks fill up and stay full.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,44 +8,48 @@ use coracle_engine::limits::DISK_LOOK_INTERVAL;
 use super::{Driver, Failure};
 use crate::sim::workload::Workload;
 
-/// What a core may still take, in segments.
+/// Free space left for each core, in segments.
 const ROOM_SEGMENTS: Range<u64> = 6..12;
 
-/// Clients that fill the logs, and what each does at most.
+/// Number of clients that fill the logs, followed by the maximum operations of each.
 const CLIENTS: u32 = 8;
 const OPERATIONS: u32 = 600;
 
 impl<W: Workload> Driver<W> {
-    /// The disks of all nodes have little room, or of all but one. Clients write until they are refused, and all may lose power. Something
-    /// must be deleted in every shard then, before anybody makes room.
+    /// Leaves little free space on all nodes, or on all but one. Clients write until they are
+    /// refused, and all nodes may lose power. Deletes must then succeed in every shard before any
+    /// capacity is added.
     pub(super) fn fill_up(&mut self) -> Result<(), Failure> {
         if !self.settings.fills_up {
             return Ok(());
         }
         let sound = self.sound();
         self.world.story(|| "the disks fill up".to_owned());
-        // Followers that are full before their leader: it must not take what they have no room for.
+        // If followers fill up before their leader, the leader must not accept entries that they
+        // cannot store.
         let roomy = self.rng.usize(..2 * sound.len());
         for at in sound.iter().filter(|at| sound.len() == 1 || sound.get(roomy) != Some(*at)) {
             let mut room = self.rng.u64(ROOM_SEGMENTS);
             if self.settings.nodes == 1 {
-                room = room / 2 + 1; // or snapshots make room before anything is refused
+                room = room / 2 + 1; // otherwise snapshots free space before any write is refused
             }
             let segments = room * u64::from(self.settings.cores[*at]);
             let cluster = self.cluster.borrow();
             let device = cluster.device(*at);
             device.set_capacity(Some(device.used() + segments * self.settings.segment_bytes));
         }
-        // In life, no disk fills up before the node has looked at it.
+        // A real disk does not fill up before the node has polled its free space.
         let noticed = self.world.now() + 2 * DISK_LOOK_INTERVAL;
         self.advance(noticed, |_| false)?;
-        // Followers may use up their reserves for what their leaders had under way. Then deletes wait for a snapshot.
+        // Followers may use up their reserves on entries that were already in flight. Deletes then
+        // wait for a snapshot.
         self.clients.expect_reserves(self.settings.nodes == 1);
         let end = self.world.now() + 20 * self.settings.election_timeout();
         for client in 3000..3000 + CLIENTS {
             self.clients.start(client, OPERATIONS, Duration::from_millis(1), end);
         }
-        // Some is deleted while writes are refused, too: at once, because a snapshot will make room.
+        // Also delete while writes are being refused. Start immediately, because a snapshot will
+        // soon free space.
         let soon = self.world.now() + self.settings.election_timeout() * self.rng.u32(1..10);
         self.advance(soon, |driver| driver.clients.met_full_disk())?;
         self.clients.start_relief(3900);

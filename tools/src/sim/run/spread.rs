@@ -1,8 +1,9 @@
-//! Whether leaders spread over nodes and cores once all is well, and then stay.
+//! Checks that leaders become balanced across nodes and cores in a healthy cluster, and then stay
+//! in place.
 //!
-//! Of shards with the same members, every core of every node leads about as many: no core leads two more than another
-//! one that could have one of its shards. After that, nothing is handed over any more, but for what elections have
-//! upset: frames may go on being lost, so there may be some.
+//! Among shards with the same members, no core may lead two more shards than another core that
+//! could take over one of them. Once leaders are balanced, transfers happen only to correct the
+//! effects of elections. A few are tolerated, because frames may still be lost.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,14 @@ use coracle_engine::{CoreId, NodeId, ShardId};
 
 use super::{Driver, Failure, Workload};
 
-/// Election timeouts for which is watched whether they stay: some ten looks of each core.
+/// Election timeouts for which leaders must stay in place. This covers about ten balance checks of
+/// each core.
 const WATCHED_TIMEOUTS: u32 = 24;
 
 impl<W: Workload> Driver<W> {
-    /// Called when everybody is back and has applied the same.
+    /// Checks leader balancing. Called once all nodes are back and have converged.
     pub(super) fn leaders_must_spread(&mut self) -> Result<(), Failure> {
-        // By priority, they belong elsewhere.
+        // Priorities override balancing.
         if !self.settings.spread_leaders || self.settings.priorities.iter().any(|own| *own != 0) {
             return Ok(());
         }
@@ -47,7 +49,7 @@ impl<W: Workload> Driver<W> {
         Ok(())
     }
 
-    /// A core that leads too many shards, if there is one; or a shard without a leader.
+    /// Describes a core that leads too many shards, or a shard without a leader, if there is one.
     fn crowded_core(&self) -> Option<String> {
         let cluster = self.cluster.borrow();
         let sound = self.sound();
@@ -67,7 +69,7 @@ impl<W: Workload> Driver<W> {
             }
             let load =
                 |at, shard| loads.get(&(at, cluster.hosting(at, shard))).copied().unwrap_or(0);
-            // What is joint, and is not left by itself, is left alone by everybody.
+            // Shards that stay in a joint configuration are not balanced.
             for (shard, at, configuration) in group.iter().filter(|(.., c)| !c.is_joint()) {
                 let could = |node: NodeId| {
                     let other = cluster.place(node);

@@ -1,4 +1,4 @@
-//! Broken connections, damage, crashes and slow ends.
+//! Tests of transfers with broken connections, corruption, crashes and slow peers.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::sim::disk::DiskWeather;
 use crate::sim::net::NetWeather;
 
 const MIB: u64 = 1 << 20;
-/// Header of an answer.
+/// Size of an answer's header.
 const HEAD: u64 = 24;
 
 fn serve(rig: &mut Rig) {
     rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
 }
 
-/// Where the answer for chunk `number` begins in the first connection, and its length.
+/// Returns the offset of the answer for chunk `number` in the first connection.
 fn answer_at(sizes: &[usize], number: usize) -> u64 {
     let manifest = 80 + 8 * 2 + 8 * sizes.len() as u64;
     let before: u64 = sizes[..number].iter().map(|size| HEAD + *size as u64).sum();
@@ -194,7 +194,8 @@ fn a_receiver_that_dies_half_way_goes_on_where_it_was() {
             let pull = rig.start_pull(id(10), limits);
             rig.wait(&pull).unwrap();
             let again = pull.progress.bytes.get() / 100_000;
-            // What was synced is there: at most what came since, and what a sync takes, is sent again.
+            // Synced chunks survive. Only chunks received since the last sync, or during a sync,
+            // are sent again.
             assert!(again <= 40 - had + 10, "{again} of {}", 40 - had);
             assert!(had < 10 || pull.progress.resumes.get() == 1, "{had} were there");
             assert!(rig.received(id(10)) == chunks, "seed {seed}");
@@ -222,7 +223,7 @@ fn a_sender_that_restarts_is_waited_for() {
     }
 }
 
-/// A pull that has a quarter of its chunks.
+/// Starts a pull and runs it until it has a quarter of its chunks.
 fn pulling(seed: u64) -> (Rig, Pulling) {
     let mut rig = Rig::new(seed);
     rig.give(id(10), chunks_of(7, &[100_000; 40]));
@@ -240,7 +241,8 @@ fn a_sender_that_stays_away_is_given_up() {
     assert!(matches!(error, PullError::Unreachable { .. }), "{error}");
 }
 
-/// The same index, but other chunks: what was received of the first is of no use for the second.
+/// The new snapshot has the same index but different chunks, so the chunks already received cannot
+/// be reused.
 #[test]
 fn a_sender_that_has_another_snapshot_under_the_same_id_begins_anew() {
     let (mut rig, pull) = pulling(10);
@@ -268,8 +270,8 @@ fn a_full_disk_of_the_receiver_is_said_and_leaves_nothing_half_done() {
     assert!(rig.received(id(10)) == chunks);
 }
 
-/// A receiver whose disk is slow holds the sender back: what is under way is bounded by the stream's own
-/// buffers, the writes in flight and the read-ahead, and nothing is given up for it.
+/// A receiver with a slow disk applies backpressure to the sender. Data in flight is bounded by the
+/// stream's buffers, the pending writes and the read-ahead, and the connection is not dropped.
 #[test]
 fn a_slow_receiver_costs_bounded_memory_at_both_ends() {
     let slow = DiskWeather { bytes_per_second: Some(MIB / 2), ..DiskWeather::calm() };
@@ -287,7 +289,7 @@ fn a_slow_receiver_costs_bounded_memory_at_both_ends() {
         most = most.max(sent.saturating_sub(taken));
         pull.progress.chunks.get() == 10
     });
-    // Sent and not taken in: the chunk that is received and the manifest.
+    // Only the chunk being received and the manifest may be sent but not yet stored.
     assert!(most <= 2 * MIB, "{most}");
     rig.wait(&pull).unwrap();
     assert_eq!(pull.progress.reconnects.get(), 0);

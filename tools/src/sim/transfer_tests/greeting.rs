@@ -1,4 +1,4 @@
-//! How a puller is greeted by the core that it connects to.
+//! Tests of the handshake between a puller and the core that it connects to.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -115,7 +115,8 @@ fn a_core_without_snapshots_says_so() {
     assert!(text.contains("no snapshots to give now"), "{text}");
 }
 
-/// Requests that come along with the greeting were read by the decoder of frames: they count.
+/// Requests that arrive together with the handshake are read into the frame decoder's buffer, and
+/// must still be answered.
 #[test]
 fn requests_that_come_with_the_greeting_are_answered() {
     let mut rig = Rig::new(4);

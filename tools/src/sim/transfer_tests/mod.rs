@@ -1,5 +1,5 @@
-//! Transfers of snapshots between two simulated cores: their real stores, disks and streams, and what can
-//! go wrong with each.
+//! Tests of snapshot transfers between two simulated cores, using the real stores with faults in
+//! disks and streams.
 
 #![allow(clippy::unwrap_used)]
 
@@ -64,7 +64,7 @@ fn no_more_is_under_way_than_the_credit_and_the_read_ahead() {
     let limits = PullLimits { requests_outstanding: 3, ..PullLimits::default() };
     let pull = rig.start_pull(id(10), limits);
     rig.wait(&pull).unwrap();
-    // The manifest, three chunks at once, then one for each that came.
+    // First the manifest, then three chunks at once, then one request for each chunk received.
     let asked: Vec<usize> = pull.faults.requests_sent.borrow().clone();
     assert_eq!(asked.iter().sum::<usize>(), 41);
     assert_eq!((asked[0], asked[1]), (1, 3));
@@ -81,7 +81,7 @@ fn what_nobody_has_is_given_up_and_so_is_what_went_away() {
         let error = rig.wait(&pull).unwrap_err();
         assert!(matches!(error, PullError::Unknown { id } if id == wrong), "{error}");
     }
-    // It is pinned for whoever was served it, and gone afterwards.
+    // A served snapshot stays pinned for its puller, and is removed afterwards.
     let pull = rig.start_pull(id(10), PullLimits::default());
     pull.faults.break_after(Some(9000));
     rig.run_until(|_| pull.progress.reconnects.get() > 0);
@@ -98,7 +98,7 @@ fn what_nobody_has_is_given_up_and_so_is_what_went_away() {
     assert!(rig.received(id(20)) == chunks_of(8, &[5000; 3]));
 }
 
-/// A leader that takes snapshots often must not keep each that somebody had.
+/// A leader that takes frequent snapshots must not keep every snapshot that it has served.
 #[test]
 fn of_the_snapshots_that_were_served_only_the_last_lingers() {
     let mut rig = Rig::new(11);

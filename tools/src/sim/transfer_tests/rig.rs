@@ -1,4 +1,4 @@
-//! Two machines, one of which has snapshots that the other one pulls.
+//! A test rig of two machines, one of which pulls snapshots from the other.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -30,10 +30,10 @@ pub(super) const SENDER: HostId = HostId(1);
 pub(super) const RECEIVER: HostId = HostId(2);
 pub(super) const ADDRESS: &str = "n1:7100";
 const LOG_ID: [u8; 16] = [7; 16];
-/// Nothing here takes longer, in simulated time.
+/// Limit on the simulated time of any wait.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// A snapshot of shard 0.
+/// Returns the ID of a snapshot of shard 0.
 pub(super) fn id(index: u64) -> SnapshotId {
     SnapshotId { shard: ShardId(0), index: LogIndex(index), term: Term(3) }
 }
@@ -48,7 +48,7 @@ impl OfShard for SnapshotId {
     }
 }
 
-/// Chunks of these sizes, all different.
+/// Returns random chunks of these sizes.
 pub(super) fn chunks_of(seed: u64, sizes: &[usize]) -> Vec<Vec<u8>> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let chunk = |size: &usize| {
@@ -59,34 +59,34 @@ pub(super) fn chunks_of(seed: u64, sizes: &[usize]) -> Vec<Vec<u8>> {
     sizes.iter().map(chunk).collect()
 }
 
-/// What happens to the streams of a pull, and what was seen of them.
+/// The faults injected into the streams of a pull, and the traffic observed on them.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
-    /// The bytes of one connection after which it breaks.
+    /// Number of bytes after which each connection breaks.
     break_after: Cell<Option<u64>>,
-    /// Bytes received from now on after which one is flipped; each is used once.
+    /// Offsets of the received bytes to corrupt. Each is used once.
     flips: RefCell<Vec<u64>>,
-    /// All bytes that came, over all connections.
+    /// Total bytes received over all connections.
     pub(super) bytes: Cell<u64>,
-    /// Requests in each write.
+    /// Number of requests in each write.
     pub(super) requests_sent: RefCell<Vec<usize>>,
-    /// Every read takes so long.
+    /// Delay of every read.
     pub(super) slow: Cell<Duration>,
 }
 
 impl Faults {
-    /// Connections break after so many bytes from now on.
+    /// Makes connections break after `bytes` bytes from now on.
     pub(super) fn break_after(&self, bytes: Option<u64>) {
         self.break_after.set(bytes);
     }
 
-    /// Flips a bit in the byte that comes after so many of all connections.
+    /// Flips a bit in the byte at this offset, counted over all connections.
     pub(super) fn flip_at(&self, byte: u64) {
         self.flips.borrow_mut().push(byte);
     }
 }
 
-/// A reader that faults happen to.
+/// A reader that injects faults.
 struct FaultyReader {
     env: SimEnv,
     inner: SimReader,
@@ -138,7 +138,7 @@ impl StreamWriter for CountingWriter {
 
 type Outcome = Rc<RefCell<Option<Result<Rc<Manifest>, PullError>>>>;
 
-/// A pull that runs.
+/// A running pull.
 pub(super) struct Pulling {
     pub(super) progress: Rc<PullProgress>,
     pub(super) cancel: Cancel,
@@ -146,7 +146,7 @@ pub(super) struct Pulling {
     outcome: Outcome,
 }
 
-/// One machine: its disk stays, its process comes and goes.
+/// A machine, whose disk survives process restarts.
 struct Machine {
     host: HostId,
     device: SimDevice,
@@ -173,7 +173,7 @@ impl Rig {
         Self::with_disks(seed, net, [disk.clone(), disk])
     }
 
-    /// Only the receiver's disk has weather.
+    /// Creates a rig in which `disk` applies only to the receiver.
     pub(super) fn with_receiver_weather(seed: u64, net: NetWeather, disk: DiskWeather) -> Self {
         Self::with_disks(seed, net, [DiskWeather::calm(), disk])
     }
@@ -228,7 +228,7 @@ impl Rig {
         while self.world.step(end, &mut polls) == Step::Ran {}
     }
 
-    /// Runs a future of the receiver's process to its end.
+    /// Runs a future in the receiver's process to completion.
     pub(super) fn at_receiver<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> T {
         self.finish(self.receiver.process, task)
     }
@@ -237,7 +237,7 @@ impl Rig {
         self.receiver.store.clone().unwrap()
     }
 
-    /// Runs a future of a process to its end.
+    /// Runs a future in `process` to completion.
     fn finish<T: 'static>(&self, process: ProcessId, task: impl Future<Output = T> + 'static) -> T {
         let slot: Rc<RefCell<Option<T>>> = Rc::default();
         let result = slot.clone();
@@ -249,7 +249,7 @@ impl Rig {
         slot.take().unwrap()
     }
 
-    /// The environment of the receiver's process.
+    /// Returns the environment of the receiver's process.
     pub(super) fn receiver_env(&self) -> SimEnv {
         self.env(&self.receiver)
     }
@@ -276,7 +276,7 @@ impl Rig {
         });
     }
 
-    /// Puts a snapshot into the sender's store and has older ones removed.
+    /// Puts a snapshot into the sender's store and removes older ones.
     pub(super) fn give_newer(&self, id: SnapshotId, chunks: Vec<Vec<u8>>) {
         self.give(id, chunks);
         let store = self.sender.store.clone().unwrap();
@@ -285,7 +285,7 @@ impl Rig {
         });
     }
 
-    /// Lets the sender accept peers as a core does, with or without snapshots to give.
+    /// Makes the sender accept peers as a core does. It serves snapshots only if `gives` is set.
     pub(super) fn start_core(&mut self, hello: Hello, members: Vec<MemberView>, gives: bool) {
         let store = self.sender.store.clone().unwrap();
         let budget = Rc::new(TransferBudget::unlimited());
@@ -299,7 +299,7 @@ impl Rig {
         self.run_for(Duration::from_millis(1));
     }
 
-    /// Lets the sender serve at its address, without greetings.
+    /// Makes the sender serve snapshots at its address, without a handshake.
     pub(super) fn start_sender(&mut self, limits: ServeLimits, budget: TransferBudget) {
         let store = self.sender.store.clone().unwrap();
         let service = SnapshotService::new(store, Rc::new(budget), limits);
@@ -330,7 +330,7 @@ impl Rig {
         &self.receiver.device
     }
 
-    /// Connects to the sender and does nothing.
+    /// Opens an idle connection to the sender.
     pub(super) fn dial(&self) -> (SimReader, SimWriter) {
         let env = self.env(&self.receiver);
         self.finish(self.receiver.process, async move {
@@ -338,7 +338,7 @@ impl Rig {
         })
     }
 
-    /// The process at the sender's side ends and another one takes its place, without serving yet.
+    /// Restarts the sender's process, which does not serve yet.
     pub(super) fn restart_sender(&mut self, power_cut: bool) {
         self.service = None;
         self.processes += 1;
@@ -347,7 +347,7 @@ impl Rig {
         self.open_stores();
     }
 
-    /// The process at the receiver's side ends and another one takes its place.
+    /// Restarts the receiver's process.
     pub(super) fn restart_receiver(&mut self, power_cut: bool) {
         self.processes += 1;
         let next = ProcessId(self.processes);
@@ -371,7 +371,7 @@ impl Rig {
         self.open_stores();
     }
 
-    /// Begins to pull a snapshot.
+    /// Starts pulling a snapshot.
     pub(super) fn start_pull(&self, id: SnapshotId, limits: PullLimits) -> Pulling {
         let pulling = Pulling {
             progress: Rc::default(),
@@ -407,18 +407,19 @@ impl Rig {
         pulling
     }
 
-    /// Runs a pull to its end.
+    /// Runs a pull to completion.
     pub(super) fn wait(&self, pulling: &Pulling) -> Result<Rc<Manifest>, PullError> {
         self.run_until(|_| pulling.outcome.borrow().is_some());
         pulling.outcome.take().unwrap()
     }
 
-    /// Whether the sender still has a snapshot.
+    /// Returns true if the sender still has a snapshot.
     pub(super) fn keeps(&self, id: SnapshotId) -> bool {
         self.sender.store.as_ref().unwrap().manifest(id).is_some()
     }
 
-    /// The chunks of a snapshot in the receiver's store, read back from its disk by a new process.
+    /// Restarts the receiver after a power cut, and reads the chunks of a snapshot back from its
+    /// disk.
     pub(super) fn received(&mut self, id: SnapshotId) -> Vec<Vec<u8>> {
         self.restart_receiver(true);
         let store = self.receiver.store.clone().unwrap();

@@ -1,8 +1,8 @@
-//! Replicas that find that they are damaged: what they may give up, and what must stay.
+//! Tests which state a damaged replica may discard, and which it must keep.
 
 use super::*;
 
-/// What is left of a replica that was found damaged: its term and vote.
+/// Returns a replica that has detected damage and kept only its term and vote.
 fn damaged(term: u64, vote: Option<NodeId>) -> Fake {
     let mut replica = fake(term, &[]);
     replica.state.vote = vote;
@@ -10,7 +10,7 @@ fn damaged(term: u64, vote: Option<NodeId>) -> Fake {
     replica
 }
 
-/// A committed log of three entries, which C has, too.
+/// Returns a cluster with three committed entries, which C also has.
 fn begun() -> Rig {
     let mut rig = Rig::new();
     let mut log = fake(1, &[1, 1, 1]);
@@ -32,9 +32,9 @@ fn so_it_does_when_its_disk_gave_errors() {
     let mut rig = begun();
     rig.0.disk_error(C);
     rig.sees(C, &damaged(1, Some(A)));
-    // The disk still says what it was; nobody may damage another one.
+    // The disk still shows the old voting status, but it is not yet safe to damage another replica.
     assert!(!rig.0.is_settled(C, SHARD));
-    // It takes what the leader sends, and that is compared with what is committed.
+    // Entries received from the leader are checked against the committed history.
     let mut again = fake(1, &[1, 1]);
     again.state.standing = VotingStatus::Returning(7);
     again.state.vote = Some(A);

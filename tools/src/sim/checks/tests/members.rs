@@ -1,4 +1,4 @@
-//! Changes of members: each rule is broken once.
+//! Violates each membership change rule once.
 
 use coracle_engine::raft::Readmission;
 
@@ -10,7 +10,8 @@ fn change(term: u64, index: u64, configuration: &Configuration) -> Entry {
     Entry { term: Term(term), index: LogIndex(index), kind, payload }
 }
 
-/// A replica whose log ends with an entry that puts `configuration` in force, and that says so.
+/// Returns a replica whose last entry holds `configuration`, and which reports that configuration
+/// as active.
 fn configured(term: u64, terms: &[u64], configuration: &Configuration) -> Fake {
     let mut fake = fake(term, terms);
     let index = terms.len() as u64 + 1;
@@ -28,7 +29,7 @@ fn a_change_in_its_time_is_none_of_it() {
     let leader = configured(1, &[1], &two);
     rig.sees(A, &leader.clone().leads(A).commits(1));
     assert_eq!(rig.0.possible_configurations(SHARD), [voters(&VOTERS), two.clone()]);
-    // Two of the two have it now, and C has not.
+    // Both new voters store the entry. C does not.
     for node in [A, B] {
         rig.stores(node, &leader);
     }
@@ -43,7 +44,7 @@ fn a_configuration_that_the_log_does_not_say() {
     rig.sees(A, &fake(1, &[1]));
     let stale = Fake { configuration: voters(&[A, B]), ..fake(1, &[1]) };
     rig.finds(Invariant::Configuration, A, &stale);
-    // One that was in the log and is cut off.
+    // A configuration whose entry has been truncated.
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1]));
     let two = voters(&[A, B]);
@@ -68,8 +69,8 @@ fn a_change_before_the_leader_has_committed_in_its_term() {
     rig.finds(Invariant::ConfigurationStep, B, &early.leads(B).commits(1));
 }
 
-/// A leader hears that its entry is stored when a later one has committed it already, and leads no more when it is
-/// looked at (seed 621113).
+/// A leader learns that its entry is stored after a later leader has already committed it, and
+/// steps down before it is checked (seed 621113).
 #[test]
 fn a_change_after_a_commit_that_is_no_news() {
     let mut rig = Rig::new();

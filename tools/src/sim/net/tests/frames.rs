@@ -1,10 +1,10 @@
-//! Faults of frames, the taps, and the weather.
+//! Tests of frame faults, taps and random network behavior.
 
 #![allow(clippy::unwrap_used)]
 
 use super::*;
 
-/// Ten frames from A to B, the third of which meets `fate`: the rounds that arrive.
+/// Sends ten frames from A to B and applies `fate` to the third. Returns the rounds that arrive.
 fn with_fate(seed: u64, fate: Fate) -> (Net, Result<Vec<u64>, String>) {
     let net = net(seed, NetWeather { frame_delay_max: ms(50), ..NetWeather::calm() });
     let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
@@ -64,7 +64,7 @@ fn a_ghost_of_an_earlier_connection_appears_on_a_later_one() {
     drop((reader, send_frames(&net, writer, 0..3), far));
     let ((_reader, writer), (far_reader, _far_writer)) = dial(&net, &listener);
     let there = collect(&net, SERVER, far_reader);
-    // Another core of the host, so to speak: its frames are not for this one.
+    // This stands for another core of the host, which must not get the first core's frames.
     let other = Rc::new(net.listen(SERVER, B, "n2:7101").unwrap());
     let dialling = net.clone();
     let dialled = async move { dialling.connect(DIALLER, A, "n2:7101", TIMEOUT).await };
@@ -170,7 +170,7 @@ fn healing_ends_all_faults_and_lets_flow_what_was_held() {
     }
 }
 
-/// Three connections, one after the other, in whatever weather the seed brings.
+/// Runs three consecutive connections under the network behavior drawn from `seed`.
 fn troubled(seed: u64) -> (u64, BTreeMap<&'static str, u64>) {
     let net = net(seed, NetWeather::draw(&mut Rng::with_seed(seed)));
     let listener = Rc::new(net.listen(SERVER, B, ADDRESS).unwrap());

@@ -1,4 +1,4 @@
-//! The network under test: streams without faults, each fault, and that a seed repeats itself.
+//! Tests of the network: fault-free streams, each fault, and determinism.
 
 #![allow(clippy::unwrap_used)]
 
@@ -47,7 +47,7 @@ fn run_for(net: &Net, duration: Duration) {
     run_until(net, net.world().now() + duration);
 }
 
-/// Runs a future of a process to its end, or until nothing happens for an hour.
+/// Runs a future of a process to completion, for at most one simulated hour.
 fn finish<T: 'static>(
     net: &Net,
     process: ProcessId,
@@ -66,7 +66,8 @@ fn finish<T: 'static>(
 
 type Halves = (SimReader, SimWriter);
 
-/// A stream from A to B: the halves of the side that connected, and those of the other.
+/// Opens a stream from A to B. Returns the halves of the connecting side, then those of the
+/// accepting side.
 fn pair(net: &Net) -> (Halves, Halves) {
     let listener = net.listen(SERVER, B, ADDRESS).unwrap();
     dial(net, &Rc::new(listener))
@@ -106,7 +107,7 @@ async fn read_all(mut reader: SimReader, mut rng: Rng) -> (Vec<u8>, io::Result<(
     }
 }
 
-/// A task that reads whatever comes, and where that and the end of it can be seen.
+/// Spawns a task that reads the whole stream. Returns a handle to the data and the stream's end.
 fn collect(net: &Net, process: ProcessId, mut reader: SimReader) -> Received {
     let received = Received::default();
     let (bytes, end) = (received.bytes.clone(), received.end.clone());
@@ -126,7 +127,7 @@ fn collect(net: &Net, process: ProcessId, mut reader: SimReader) -> Received {
 #[derive(Default)]
 struct Received {
     bytes: Shelf<BytesMut>,
-    /// The end, and its error, if there was one.
+    /// Set when the stream ends, with the error if there was one.
     end: Shelf<Option<Option<io::ErrorKind>>>,
 }
 
@@ -139,7 +140,7 @@ impl Received {
         *self.end.borrow()
     }
 
-    /// The rounds of the heartbeat replies that came, read by the engine's decoder.
+    /// Decodes the received heartbeat replies with the engine's decoder, and returns their rounds.
     fn rounds(&self) -> Result<Vec<u64>, String> {
         let mut bytes = self.bytes.borrow().clone();
         let (mut decoder, mut rounds) = (FrameDecoder::new(), Vec::new());
@@ -201,7 +202,8 @@ fn some_bytes(rng: &mut Rng) -> Vec<u8> {
     bytes
 }
 
-/// Both directions at once, with windows, pieces, spikes, blackouts and stalls of all sizes.
+/// Exchanges data in both directions at once, with random windows, piece sizes, latency spikes,
+/// blackouts and stalls.
 fn exchange(seed: u64) -> u64 {
     let mut rng = Rng::with_seed(seed);
     let net = net(seed, faultless(&mut rng));

@@ -1,4 +1,4 @@
-//! Streams, and the faults between hosts.
+//! Tests of streams and of faults between hosts.
 
 #![allow(clippy::unwrap_used)]
 
