@@ -1,12 +1,13 @@
-//! A state machine of one's own under the simulator: a bank, and two ways to get it wrong.
+//! Runs a custom state machine in the simulator: a bank with two optional bugs.
 //!
 //! ```text
 //! cargo run --profile sim -p coracle-tools --example own_state_machine
 //! cargo run --profile sim -p coracle-tools --example own_state_machine -- --bug applies-twice
 //! cargo run --profile sim -p coracle-tools --example own_state_machine -- --seed 7
 //! ```
-//! Each shard is a bank with a few accounts. A transfer has an id, and a client that does not know whether its
-//! transfer was done asks for it again: the bank must do it once. Money is neither made nor lost.
+//!
+//! Each shard is a bank with a few accounts. Each transfer has an id. A client retries a transfer
+//! whose outcome is unknown, and the bank must apply it only once. The total balance never changes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::process::ExitCode;
@@ -26,19 +27,20 @@ const TOTAL: u64 = ACCOUNTS as u64 * BALANCE_AT_FIRST;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Bug {
-    /// The bank forgets which transfers it has done.
+    /// The bank does not deduplicate transfers.
     AppliesTwice,
-    /// The bank takes a fee from whichever account a hash set names first: each replica from another one.
+    /// The bank charges a fee to the first account in hash set order, which differs between
+    /// replicas.
     HashOrder,
 }
 
 /// The state of one shard.
 struct Bank {
     balances: [u64; ACCOUNTS as usize],
-    /// Ids of the transfers that were done, in this order.
+    /// Ids of the applied transfers, in order.
     done: Vec<u64>,
     seen: BTreeSet<u64>,
-    /// What has come of a snapshot.
+    /// The part of a snapshot received so far.
     restoring: SnapshotBuffer,
     bug: Option<Bug>,
 }
@@ -75,7 +77,8 @@ impl StateMachine for Bank {
         self.balances.iter().chain(&self.done).for_each(|number| reply.put_u64(*number));
     }
 
-    /// The state is small: its image is made at once. It is what an audit answers, which is all there is.
+    /// Builds the snapshot in one step, because the state is small. The reply to an audit contains
+    /// the whole state.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let mut image = BytesMut::new();
         self.query(&Bytes::new(), &mut image);
@@ -96,14 +99,15 @@ impl StateMachine for Bank {
     }
 }
 
-/// What clients do, and what they know.
+/// The client workload and the state used to check replies.
 #[derive(Default)]
 struct Customers {
     bug: Option<Bug>,
     transfers: u64,
-    /// What each client waits for, and how many transfers of that bank had been answered before.
+    /// Each client's pending request, with the number of transfers that its bank had acknowledged
+    /// before the request.
     asked: BTreeMap<u32, (Request, usize)>,
-    /// Transfers that were answered, by shard.
+    /// Acknowledged transfers, by shard.
     answered: BTreeMap<ShardId, Vec<u64>>,
 }
 
@@ -140,7 +144,7 @@ impl Workload for Customers {
     fn ended(&mut self, client: u32, _: Duration, outcome: Outcome) -> Result<Then, String> {
         let Some((request, before)) = self.asked.get(&client) else { return Ok(Then::Done) };
         let mut reply = match outcome {
-            // Perhaps it was done: ask again, under the same id.
+            // The transfer may have been applied, so retry with the same id.
             Outcome::Unknown => return Ok(Then::Ask(request.clone())),
             Outcome::Refused => return Ok(Then::Done),
             Outcome::Replied(reply) => reply,
@@ -182,13 +186,13 @@ impl Workload for Customers {
 /// Simulates a bank under faults.
 #[derive(Parser)]
 struct Args {
-    /// Seeds to run.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 300)]
     seeds: u64,
-    /// Run this seed alone and tell its story.
+    /// Run only this seed and print its event log.
     #[arg(long)]
     seed: Option<u64>,
-    /// Build a bug into the bank.
+    /// Inject a bug into the bank.
     #[arg(long, value_enum)]
     bug: Option<Bug>,
 }

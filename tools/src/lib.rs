@@ -1,4 +1,4 @@
-//! The simulator, `coraclectl`, and known bugs that tests have to find.
+//! The simulator, `coraclectl`, and mutation testing with known bugs.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ pub mod ctl;
 pub mod mutants;
 pub mod sim;
 
-/// The root of the repository that this crate was built in.
+/// Returns the root of the repository that this crate was built in.
 #[must_use]
 pub fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

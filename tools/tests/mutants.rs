@@ -1,4 +1,5 @@
-//! The patches of known bugs still fit the sources, and the page about them names no others.
+//! Checks that the mutant patches still apply, and that `docs/mutants.md` lists only existing
+//! mutants.
 
 use std::fs;
 

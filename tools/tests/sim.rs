@@ -1,7 +1,8 @@
-//! Simulated clusters keep all invariants: on plans that once led to a failure, and on 150 seeds.
+//! Checks that simulated clusters maintain all invariants, on regression plans and on 150 seeds.
 //!
-//! `CORACLE_SEEDS=5000` runs more seeds (default 150), `CORACLE_SEED=7` begins with another one (default 0).
-//! For many seeds `cargo sim` is the better way: it is built with more optimisation and shows how far it is.
+//! `CORACLE_SEEDS=5000` runs more seeds (default 150), and `CORACLE_SEED=7` sets the first seed
+//! (default 0). For many seeds, prefer `cargo sim`, which is built with more optimisation and shows
+//! progress.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ fn number_from_env(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
 }
 
-/// Plans that are kept, with their files.
+/// Returns the stored regression plans with their paths.
 fn kept_plans() -> Vec<(PathBuf, Plan)> {
     let files = fs::read_dir(repository_root().join("tools/testdata/sim")).unwrap();
     let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
@@ -63,7 +64,7 @@ fn a_plan_that_is_kept_hits_somebody() {
     }
 }
 
-/// The plan has a disk stall under whoever leads shard 0, and clients that always want something.
+/// The plan stalls the disk of shard 0's leader while clients send requests continuously.
 #[test]
 fn what_a_stalled_leader_led_is_led_elsewhere_within_two_election_timeouts() {
     let path = repository_root().join("tools/testdata/sim/stalled-leader.toml");
@@ -110,7 +111,8 @@ fn the_first_seeds_violate_nothing() {
     assert!(total.connection_seeds() >= total.seeds / 4);
 }
 
-/// A workload whose commands are all refused would violate nothing either.
+/// Guards against a vacuous pass: a workload whose commands are all refused would also violate no
+/// invariant.
 #[test]
 fn runs_of_the_connection_layer_reach_what_they_are_meant_to_check() {
     let scope = Scope::Connections;

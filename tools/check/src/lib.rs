@@ -1,5 +1,5 @@
-//! Checks of the layout of the repository.
+//! Repository layout checks.
 //!
-//! A package of its own, so that the test command is there before the engine is compiled.
+//! This is a separate package so that the test command can run before the engine is compiled.
 
 pub mod layout;

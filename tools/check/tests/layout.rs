@@ -1,4 +1,5 @@
-//! The repository keeps the rules of its layout, and the checker catches a breach of each rule.
+//! Tests that the repository follows its layout rules and that the checker catches a violation of
+//! each rule.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -14,7 +15,7 @@ fn the_repository_keeps_all_rules() {
     assert!(story.is_empty(), "\n{}", story.join("\n"));
 }
 
-/// A small repository that keeps all rules, to break one rule at a time.
+/// A small repository that follows all rules. Each test breaks one of them.
 struct Fixture(TempDir);
 
 const HEAD: &str = "//! A file of the fixture.\n";
@@ -60,14 +61,14 @@ impl Fixture {
         findings.into_iter().map(|finding| (finding.rule, finding.path, finding.line)).collect()
     }
 
-    /// Exactly one finding: this one.
+    /// Asserts that this is the only finding.
     #[track_caller]
     fn caught(&self, rule: Rule, path: &str, line: usize) {
         assert_eq!(self.findings(), [(rule, path.to_owned(), line)]);
     }
 }
 
-/// What is found when a file at `path` holds `code` under its head.
+/// Asserts that a file at `path` with `code` after its header violates `rule` at `line`.
 #[track_caller]
 fn code_is_caught(path: &str, code: &str, rule: Rule, line: usize) {
     let fixture = Fixture::new();
@@ -194,7 +195,7 @@ fn modules_that_import_each_other() {
     fixture.write("src/a.rs", &format!("{HEAD}use crate::b::B;\n"));
     fixture.write("src/b/mod.rs", &format!("{HEAD}use super::c;\n"));
     assert_eq!(fixture.findings(), []);
-    // Neither comments, nor unit tests, nor what lies below the module itself.
+    // Comments, unit tests and paths into the module's own submodules do not count as imports.
     let harmless =
         "// crate::a\nuse super::deep::a;\n\n#[cfg(test)]\nmod tests {\n    use crate::a;\n}\n";
     fixture.write("src/b/c.rs", &format!("{HEAD}{harmless}"));

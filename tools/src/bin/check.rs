@@ -1,4 +1,4 @@
-//! The earlier name of the test command, which is a package of its own now: `cargo run -p coracle-check`.
+//! An alias for the test command, `cargo run -p coracle-check`.
 
 use std::env;
 use std::process::{Command, ExitCode};

@@ -1,4 +1,4 @@
-//! `coraclectl`: looks after a cluster through the admin ports of its nodes.
+//! `coraclectl`: manages a cluster through the admin ports of its nodes.
 
 use std::process::ExitCode;
 

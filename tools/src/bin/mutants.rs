@@ -1,8 +1,8 @@
-//! Puts known bugs into a copy of the product, runs it with one at a time, and says after how many seeds the
-//! simulator notices each.
+//! Injects known bugs (mutants) into a copy of the product, enables one at a time, and reports how
+//! many seeds the simulator needs to detect each.
 //!
-//! `cargo mutants` in the root of the repository. Exits 1 if a mutant survives, cannot be tried, or if
-//! the product without any fails.
+//! Run `cargo mutants` in the repository root. Exits with 1 if a mutant survives or cannot be
+//! tested, or if the unmodified product fails.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -17,34 +17,34 @@ use coracle_tools::mutants::report::{self, Tried};
 use coracle_tools::mutants::trial::{self, Outcome, Seeds};
 use coracle_tools::repository_root;
 
-/// Known bugs, switched on one at a time: does the simulator notice each of them?
+/// Enables known bugs one at a time and checks that the simulator detects each.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Only these mutants; may be repeated.
+    /// Test only these mutants; may be repeated.
     #[arg(long, value_name = "NAME", num_args = 1..)]
     only: Vec<String>,
-    /// Seeds to try at most, for each mutant.
+    /// Maximum number of seeds per mutant.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// Seeds on which the product without any mutant must not fail; 0 to skip that.
+    /// Number of seeds that the unmodified product must pass; 0 skips this check.
     #[arg(long, default_value_t = 50)]
     clean_seeds: u64,
-    /// Longest time to run one mutant, in seconds.
+    /// Time limit per mutant, in seconds.
     #[arg(long, default_value_t = 900)]
     seconds_max: u64,
-    /// What to try them with.
+    /// How to test the mutants.
     #[arg(long, value_enum, default_value_t = With::Sim)]
     with: With,
-    /// Shows the mutants and ends.
+    /// List the mutants and exit.
     #[arg(long)]
     list: bool,
-    /// Also writes the results to this file, as JSON.
+    /// Also write the results to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Also writes the results into the table of this Markdown file.
+    /// Also write the results into the table in this Markdown file.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
 }
@@ -53,9 +53,9 @@ struct Options {
 enum With {
     /// The simulator.
     Sim,
-    /// The tests of the crate that the mutant lives in.
+    /// The tests of the crate that contains the mutant.
     Tests,
-    /// The simulator's scenario of the log alone, as a test (`CORACLE_SEEDS` seeds).
+    /// The simulator's WAL-only scenario, run as a test (`CORACLE_SEEDS` seeds).
     WalOnly,
     /// Only the compiler.
     Check,
@@ -118,7 +118,7 @@ fn run(options: &Options, chosen: &[Mutant]) -> Result<bool, String> {
     Ok(tried.iter().all(Tried::is_good))
 }
 
-/// What came of the mutants so far, by their places in the list.
+/// The results so far, keyed by each mutant's position in the list.
 struct Trials<'a> {
     builder: Builder,
     options: &'a Options,
@@ -126,7 +126,8 @@ struct Trials<'a> {
 }
 
 impl Trials<'_> {
-    /// Tries all mutants that go into one build, and the product without any. Says which they were.
+    /// Tests the unmodified product and all mutants that can share one build. Returns which mutants
+    /// were included.
     fn together(&mut self, chosen: &[Mutant]) -> Result<Vec<bool>, String> {
         let are_there = self.builder.put_in_many(chosen).map_err(|error| error.to_string())?;
         let count = are_there.iter().filter(|is_there| **is_there).count();
@@ -142,7 +143,7 @@ impl Trials<'_> {
         if let Some(simulator) = &built.simulator {
             self.without_any(simulator)?;
         }
-        built.took = Duration::ZERO; // for each of them
+        built.took = Duration::ZERO; // the shared build is not counted per mutant
         for (nth, mutant) in chosen.iter().enumerate().filter(|(nth, _)| are_there[*nth]) {
             announce(&mutant.name);
             self.attempt(nth, mutant, nth + 1, Ok(&built));
@@ -150,14 +151,15 @@ impl Trials<'_> {
         Ok(are_there)
     }
 
-    /// Tries a mutant in a build of its own.
+    /// Tests a mutant in a separate build.
     fn alone(&mut self, nth: usize, mutant: &Mutant) {
         announce(&format!("{}, alone", mutant.name));
         let built = self.builder.put_in(mutant).and_then(|()| self.build(mutant.part));
         self.attempt(nth, mutant, 0, built.as_ref());
     }
 
-    /// The product itself must pass, or every mutant would seem to be found.
+    /// Checks that the unmodified product passes. Otherwise every mutant would appear to be
+    /// detected.
     fn without_any(&self, simulator: &Path) -> Result<(), String> {
         if self.options.clean_seeds == 0 {
             return Ok(());
@@ -225,7 +227,7 @@ impl Trials<'_> {
         Seeds { first: self.options.first_seed, count, time_max }
     }
 
-    /// The tests to run for a mutant of this part.
+    /// Returns the cargo arguments that select the tests for a mutant in `part`.
     fn selection(&self, part: Part) -> &'static [&'static str] {
         match self.options.with {
             With::WalOnly => &["-p", "coracle-tools", "--lib", "wal_only::tests::the_log"],
@@ -234,13 +236,13 @@ impl Trials<'_> {
     }
 }
 
-/// What was compiled, and how long that took.
+/// The output and duration of a build.
 struct Built {
     simulator: Option<PathBuf>,
     took: Duration,
 }
 
-/// The tests that know most of a part.
+/// Returns the cargo arguments for the tests that best cover `part`.
 fn test_selection(part: Part) -> &'static [&'static str] {
     match part {
         Part::Wal => &["-p", "coracle-wal", "--lib", "--tests"],

@@ -1,4 +1,4 @@
-//! Runs simulated clusters: one seed with its story, or many.
+//! Runs simulated clusters: a single seed with its event log, or many seeds.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -13,57 +13,58 @@ use coracle_tools::sim::shrink::shrink;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-/// Simulates whole clusters under faults, deterministically from a seed, and checks what may never happen.
+/// Simulates whole clusters under faults, deterministically from a seed, and checks invariants.
 ///
-/// With --seed or --plan it runs once and tells the story. Otherwise it runs many seeds on all cores; a
-/// failure is shrunk to a short plan, which --plan runs again.
+/// With --seed or --plan, runs once and prints the event log. Otherwise runs many seeds on all
+/// cores and shrinks a failure to a short plan, which --plan replays.
 #[derive(Parser)]
 #[command(version)]
 struct Args {
-    /// Run this seed alone and tell its story.
+    /// Run only this seed and print its event log.
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "plan"])]
     seed: Option<u64>,
-    /// Run the plan in this file (TOML) alone and tell its story.
+    /// Run only the plan in this TOML file and print its event log.
     #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
     plan: Option<PathBuf>,
-    /// Run so many seeds [default: 1000, or what --minutes allows].
+    /// Number of seeds to run [default: 1000, or what --minutes allows].
     #[arg(long)]
     seeds: Option<u64>,
-    /// Begin no seed after so many minutes.
+    /// Stop starting new seeds after this many minutes.
     #[arg(long)]
     minutes: Option<f64>,
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     first_seed: u64,
-    /// Run the connection layer (the RESP server and the client library) for every seed, or for the plan. Without
-    /// this, one seed in four does.
+    /// Run the connection layer (the RESP server and the client library) for every seed, or for the
+    /// plan. By default, one seed in four does.
     #[arg(long)]
     connections: bool,
-    /// Run short seeds with batches for every seed, or for the plan. Without this, one seed in eight does.
+    /// Use a short run with batches for every seed, or for the plan. By default, one seed in eight
+    /// does.
     #[arg(long, conflicts_with = "connections")]
     batches: bool,
-    /// Begin no seed after a failure.
+    /// Stop starting new seeds after a failure.
     #[arg(long)]
     until_failure: bool,
     /// Threads [default: all cores].
     #[arg(long)]
     jobs: Option<usize>,
-    /// Runs that shrinking a failure may take; 0 does not shrink.
+    /// Maximum number of runs for shrinking a failure; 0 disables shrinking.
     #[arg(long, default_value_t = 300)]
     shrink_runs: u32,
-    /// Where shrunk plans are written.
+    /// Directory for shrunk plans.
     #[arg(long, default_value = "target/sim")]
     out: PathBuf,
     /// Print a summary as JSON in the last line of the output.
     #[arg(long)]
     json: bool,
-    /// Tell only the end of the story, so many lines.
+    /// Print only this many lines from the end of the event log.
     #[arg(long)]
     tail: Option<usize>,
 }
 
 impl Args {
-    /// The kind of run that a seed gets.
+    /// Returns the kind of run for `seed`.
     fn scope(&self, seed: u64) -> Scope {
         match &self.plan {
             _ if self.connections => Scope::Connections,
@@ -226,7 +227,7 @@ fn summarise(total: &Total) {
     }
 }
 
-/// The commit that the program's sources are of, as far as git knows.
+/// Returns the commit of this program's sources, as reported by git.
 fn commit() -> String {
     let git = |args: &[&str]| {
         let output =
@@ -239,7 +240,7 @@ fn commit() -> String {
     format!("{head}{}", if changed { " with changes" } else { "" })
 }
 
-/// Shrinks a failure and says how to see it again.
+/// Shrinks a failure and prints how to reproduce it.
 fn explain(args: &Args, failed: &Failed) {
     let options: Vec<String> = std::env::args().skip(1).collect();
     println!("\ncommit: {}, options: {}", commit(), options.join(" "));

@@ -17,19 +17,19 @@ pub use super::trace::TraceArgs;
 
 /// Manages a Coracle cluster.
 ///
-/// It connects to the admin port of any node. A command with several steps can be interrupted; run it again to
-/// continue.
+/// It connects to the admin port of any node. A command with several steps can be interrupted; run
+/// it again to continue.
 #[derive(Debug, Parser)]
 #[command(name = "coraclectl", version)]
 pub struct Args {
-    /// Admin address of a node, or several, separated by commas, in case one is down.
+    /// Admin address of a node, or a comma-separated list in case one is down.
     #[arg(long, global = true, env = "CORACLE_ADMIN", default_value = "127.0.0.1:9001")]
     #[arg(value_name = "HOST:PORT", value_delimiter = ',')]
     pub admin: Vec<String>,
     /// Print one JSON document instead of tables.
     #[arg(long, global = true)]
     pub json: bool,
-    /// Timeout of the command; in a backup that of each shard, in a restore that of each batch of keys.
+    /// Timeout for the command; applies per shard in a backup, and per batch of keys in a restore.
     #[arg(long, global = true, default_value_t = 60, value_name = "S")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout_s: u64,
@@ -50,7 +50,7 @@ pub struct Args {
     pub command: Command,
 }
 
-/// What `coraclectl` can do.
+/// The subcommands of `coraclectl`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show the nodes: cores, leaders, replicas, settings, problems.
@@ -63,7 +63,7 @@ pub enum Command {
     Members,
     /// Show the shards: leader, members, replication lag.
     Shards {
-        /// Only these, such as 0-3,7.
+        /// Only these shards, such as 0-3,7.
         #[arg(value_name = "SHARDS")]
         shards: Option<Shards>,
     },
@@ -75,17 +75,17 @@ pub enum Command {
         /// Only for these shards, such as 0-3,7.
         #[arg(long, value_name = "SHARDS")]
         shards: Option<Shards>,
-        /// Make them voters as soon as they have caught up.
+        /// Promote them to voters once they have caught up.
         #[arg(long)]
         promote: bool,
     },
-    /// Make learners voters, as soon as they have caught up.
+    /// Promote learners to voters once they have caught up.
     Promote(OnNodes),
-    /// Make voters learners, which receive the log and do not vote.
+    /// Demote voters to learners, which receive the log but do not vote.
     Demote(OnNodes),
     /// Remove members from all shards and from the cluster; with --shards, only from these shards.
     Remove(OnNodes),
-    /// Replace a node by another in all shards, and remove it from the cluster.
+    /// Replace a node with another in all shards, and remove it from the cluster.
     Replace {
         /// The old node.
         #[arg(value_name = "OLD")]
@@ -118,7 +118,7 @@ pub enum Command {
         #[arg(long, value_name = "ID")]
         to: u64,
     },
-    /// Transfer all leadership away from a node, which then leads nothing until it restarts.
+    /// Transfer all leadership away from a node and keep it from leading until it restarts.
     Drain {
         /// The node.
         #[arg(value_name = "ID")]
@@ -129,7 +129,7 @@ pub enum Command {
         /// The shard [default: all].
         #[arg(value_name = "SHARD")]
         shard: Option<u32>,
-        /// The node [default: the one that --admin names].
+        /// The node [default: the one given by --admin].
         #[arg(long, value_name = "ID")]
         node: Option<u64>,
     },
@@ -141,19 +141,19 @@ pub enum Command {
         /// New value.
         #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: Option<String>,
-        /// On this node; on the one that is talked to if left out.
+        /// Target node; defaults to the node that coraclectl is connected to.
         #[arg(long, value_name = "ID", conflicts_with = "all")]
         node: Option<u64>,
         /// On all nodes.
         #[arg(long)]
         all: bool,
     },
-    /// Copy all keys and users of the running cluster, each shard as of one moment.
+    /// Back up all keys and users of the running cluster, with a point-in-time copy of each shard.
     Backup {
         /// A new directory for the backup.
         dir: PathBuf,
     },
-    /// Write a backup to an empty, running cluster of any size.
+    /// Restore a backup to an empty, running cluster of any size.
     Restore(RestoreArgs),
     /// Write all keys to an RDB file, which Redis can load.
     Export {
@@ -162,17 +162,18 @@ pub enum Command {
     },
     /// Copy string keys and their expiry from Redis.
     Import(ImportArgs),
-    /// Show the contents of a node's data directory, or the log entries of a shard. Read-only; the node may run.
+    /// Show the contents of a node's data directory, or the log entries of a shard. Read-only; the
+    /// node may be running.
     Inspect(InspectArgs),
-    /// Restore a cluster that has lost a majority of its nodes for good, from the data directory of a surviving node.
-    /// First lists what may be lost, and asks for confirmation.
+    /// Recover a cluster that has permanently lost a majority of its nodes, using the data
+    /// directory of a surviving node. First lists what may be lost, and asks for confirmation.
     Recover(RecoverArgs),
     /// Generate manual pages or shell completions.
     #[command(subcommand)]
     Generate(Generate),
 }
 
-/// Nodes, and perhaps the shards that are meant.
+/// Nodes to operate on, optionally limited to some shards.
 #[derive(Debug, clap::Args)]
 pub struct OnNodes {
     /// The nodes.
@@ -183,17 +184,17 @@ pub struct OnNodes {
     pub shards: Option<Shards>,
 }
 
-/// A node that comes: with its addresses, or known already.
+/// A node to add: either a new member with its addresses, or an existing member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Newcomer {
-    /// It is put into the address book.
+    /// A new member, to be added to the member table.
     Member(Member),
-    /// It is there already.
+    /// The id of an existing member.
     Known(u64),
 }
 
 impl Newcomer {
-    /// Its id.
+    /// Returns the node id.
     #[must_use]
     pub fn id(&self) -> u64 {
         match self {
@@ -216,7 +217,7 @@ impl FromStr for Newcomer {
     }
 }
 
-/// A list of shards: numbers and ranges of them, such as `0-3,7`.
+/// A list of shard numbers and ranges, such as `0-3,7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shards(pub BTreeSet<ShardId>);
 
@@ -230,7 +231,7 @@ impl FromStr for Shards {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let number = |text: &str| text.trim().parse::<u32>().map_err(|_| malformed());
             let (first, last) = (number(first)?, number(last)?);
-            // A cluster has no more.
+            // No cluster has more than `SHARDS_MAX` shards.
             if first > last || last >= coracle::limits::SHARDS_MAX {
                 return Err(malformed());
             }

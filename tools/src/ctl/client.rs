@@ -1,4 +1,4 @@
-//! One connection to an admin port.
+//! A client for one admin port.
 
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -12,38 +12,38 @@ use coracle::{NodeId, Secret};
 use coracle_engine::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use thiserror::Error;
 
-/// Longest time for a connection to come up: it does at once, or nobody is there.
+/// Connect timeout. It is short because a reachable node accepts immediately.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
-/// Time that an answer may take beyond what the request waits for.
+/// Extra time allowed for a reply, beyond the request's own wait time.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 
-/// Why a request has no good answer.
+/// An error from an admin request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CallError {
-    /// The node was not reached: nothing was done.
+    /// The node could not be reached, so the request had no effect.
     #[error("{address}: {reason}")]
     Unreached {
-        /// Where it was looked for.
+        /// The address that was tried.
         address: String,
-        /// What the system said.
+        /// The system error message.
         reason: String,
     },
-    /// The connection broke, or the answer makes no sense: it may have been done.
+    /// The connection broke or the reply was invalid. The request may have taken effect.
     #[error("{address}: {reason}")]
     Broken {
-        /// Where the node is.
+        /// The node's address.
         address: String,
-        /// What happened.
+        /// Description of the failure.
         reason: String,
     },
-    /// The node says no.
+    /// The node returned an error.
     #[error("{}", .0.message)]
     Failed(Failure),
 }
 
 impl CallError {
-    /// What to do about it.
+    /// Returns the kind of failure, which determines whether to retry.
     #[must_use]
     pub fn kind(&self) -> FailureKind {
         match self {
@@ -54,20 +54,21 @@ impl CallError {
     }
 }
 
-/// Whom requests on a connection are for.
+/// The intended recipient of the requests on a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Recipient {
-    /// The cluster; any other refuses.
+    /// Cluster name. Other clusters reject the requests.
     pub cluster: Option<String>,
-    /// The number of the cluster; any other refuses, also one of the same name. Only for a node that has told one.
+    /// Cluster UUID. Other clusters reject the requests, even if they have the same name. Set only
+    /// for a node that has reported a UUID.
     pub cluster_uuid: Option<String>,
-    /// The node; any other refuses.
+    /// Node id. Other nodes reject the requests.
     pub node: Option<NodeId>,
-    /// What opens its port.
+    /// Credentials for the node's admin port.
     pub credentials: Credentials,
 }
 
-/// What opens admin ports.
+/// Credentials for admin ports.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     /// Connect with TLS.
@@ -76,20 +77,20 @@ pub struct Credentials {
     pub token: Option<Secret>,
 }
 
-/// Connects to `HOST:PORT`, within two seconds for each address of the host.
+/// Connects to `HOST:PORT`, with a timeout of two seconds for each address of the host.
 pub(super) fn open_stream(address: &str, tls: Option<&Connector>) -> io::Result<Stream<TcpStream>> {
     let mut socket = Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
     for found in address.to_socket_addrs()? {
         socket = socket.or_else(|_| TcpStream::connect_timeout(&found, CONNECT_MAX));
     }
     let socket = socket?;
-    // Requests are single writes; without this the kernel may hold one back.
+    // Each request is a single write, which Nagle's algorithm could delay.
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(LOGIN_MAX))?;
     Stream::connect(socket, tls, address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 
-/// A refusal by TLS will not pass.
+/// Converts a TLS rejection into a permanent failure.
 fn denied(error: &io::Error) -> Option<CallError> {
     (error.kind() == io::ErrorKind::PermissionDenied)
         .then(|| CallError::Failed(Failure::new(FailureKind::Invalid, error.to_string())))
@@ -107,7 +108,7 @@ impl AdminClient {
     /// Connects to `address`.
     ///
     /// # Errors
-    /// [`CallError::Unreached`] after two seconds at most for each address of the host.
+    /// Returns [`CallError::Unreached`] after at most two seconds for each address of the host.
     pub fn connect(address: &str, recipient: Recipient) -> Result<Self, CallError> {
         let address = address.to_owned();
         match open_stream(&address, recipient.credentials.tls.as_ref()) {
@@ -117,10 +118,10 @@ impl AdminClient {
         }
     }
 
-    /// Has the node do something; it waits for the outcome for `wait`, ten minutes at most.
+    /// Sends a request. The node waits for the outcome for up to `wait`, capped at ten minutes.
     ///
     /// # Errors
-    /// [`CallError`]. After [`CallError::Broken`] the connection is of no use any more.
+    /// Returns a [`CallError`]. After [`CallError::Broken`] the connection is unusable.
     pub fn call(&mut self, request: Request, wait: Duration) -> Result<Answer, CallError> {
         let wait = wait.min(WAIT_MAX);
         let mut envelope = Envelope::new(request);
@@ -145,7 +146,7 @@ impl AdminClient {
         }
     }
 
-    /// The next of the chunks that an [`Answer::Copy`] has announced.
+    /// Reads the next of the chunks listed in an [`Answer::Copy`].
     pub(super) fn chunk(&mut self, bytes: u32, checksum: u32) -> Result<Bytes, CallError> {
         let mut chunk = vec![0; (bytes as usize).min(SNAPSHOT_CHUNK_BYTES_MAX)];
         self.stream.read_exact(&mut chunk).map_err(|error| self.broken(&error))?;
@@ -186,7 +187,7 @@ impl AdminClient {
     }
 }
 
-/// An answer to another question: the node is not what it should be.
+/// Returns the error for a reply that does not match the request.
 #[must_use]
 pub fn unexpected(address: &str) -> CallError {
     let reason = "the answer is to another question".to_owned();

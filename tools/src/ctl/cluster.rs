@@ -1,4 +1,4 @@
-//! The cluster at one moment, as all nodes that answer see it.
+//! A point-in-time view of the cluster, assembled from all nodes that respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,90 +6,91 @@ use std::time::Duration;
 use coracle::admin::protocol::{FollowerState, MemberInfo, NodeStatus, ReplicaInfo, Role};
 use coracle::{NodeId, ShardId};
 
-/// What a node said.
+/// The state reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// How it is.
+    /// The node's status.
     pub status: NodeStatus,
-    /// Its replicas.
+    /// The node's replicas.
     pub replicas: Vec<ReplicaInfo>,
-    /// Who is a member and who was, as it knows.
+    /// Current and former members, according to this node.
     pub members: Vec<MemberInfo>,
 }
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// How it is reached, as the node that was asked first says.
+    /// The node's addresses, according to the first node contacted.
     pub member: MemberInfo,
-    /// What it said, or why it said nothing.
+    /// The state that the node reported, or the reason it did not respond.
     pub heard: Result<Heard, String>,
 }
 
 impl Node {
-    /// What it goes by.
+    /// Returns the node's `priority` setting.
     fn priority(&self) -> Option<i64> {
         self.heard.as_ref().ok()?.status.settings.get("priority")?.parse().ok()
     }
 }
 
-/// A member of a shard, as its leader knows it.
+/// A member of a shard, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
-    /// It has acknowledged everything up to here.
+    /// Index up to which the follower has acknowledged the log.
     pub matched: u64,
-    /// How it is supplied.
+    /// Replication state.
     pub state: FollowerState,
 }
 
 /// A shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Its id.
+    /// Shard id.
     pub id: ShardId,
-    /// Who leads and says so itself.
+    /// The node that reports itself as leader.
     pub leader: Option<NodeId>,
-    /// Who leads as others say, while nobody says so itself.
+    /// The leader according to other replicas, if no node reports itself as leader.
     pub hearsay: Option<NodeId>,
-    /// The term of the replica that the rest is from: the leader's, or the newest there is.
+    /// Term of the replica that the other fields come from: the leader, or else the most recent
+    /// replica.
     pub term: u64,
     /// Last entry known to be committed.
     pub commit: u64,
     /// Last entry applied by that replica.
     pub applied: u64,
-    /// Who votes; while joint, those that will.
+    /// Voters; in a joint configuration, the incoming voters.
     pub voters: BTreeSet<NodeId>,
-    /// While joint: who voted before.
+    /// Outgoing voters of a joint configuration.
     pub outgoing: BTreeSet<NodeId>,
-    /// Who only receives.
+    /// Learners, which receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// Voters that will only receive when the joint configuration is left.
+    /// Voters that become learners when the shard leaves the joint configuration.
     pub learners_next: BTreeSet<NodeId>,
-    /// While joint: the leader leaves by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
-    /// Whether all that is committed.
+    /// Whether this configuration is committed.
     pub settled: bool,
-    /// The other members as the leader knows them.
+    /// The other members, as seen by the leader.
     pub followers: BTreeMap<NodeId, Follower>,
-    /// Replicas that take no part any more, and why.
+    /// Halted replicas, each with the reason.
     pub halted: BTreeMap<NodeId, String>,
 }
 
 impl Shard {
-    /// Whether decisions need two majorities.
+    /// Returns whether the shard is in a joint configuration, which requires two majorities.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether `node` has anything to do with it.
+    /// Returns whether `node` has any role in the shard.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
         let sets = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
         sets.into_iter().any(|set| set.contains(&node))
     }
 
-    /// Committed entries that `node` lacks, as its leader knows.
+    /// Returns the number of committed entries that `node` lacks, according to the leader.
     #[must_use]
     pub fn lag(&self, node: NodeId) -> Option<u64> {
         let follower = self.followers.get(&node)?;
@@ -100,22 +101,22 @@ impl Shard {
 /// The cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Its name.
+    /// Cluster name.
     pub name: String,
-    /// Shards that it has, whether somebody told of them or not.
+    /// Total number of shards, including any that no node reported.
     pub shard_count: u32,
-    /// Shortest time without a leader before an election.
+    /// Minimum time without a leader before an election starts.
     pub election_timeout: Duration,
-    /// The node that was asked first.
+    /// The first node contacted.
     pub contact: NodeId,
-    /// Its members.
+    /// Cluster members.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Its shards; those of which nobody told are missing.
+    /// The shards that at least one node reported.
     pub shards: BTreeMap<ShardId, Shard>,
 }
 
 impl Cluster {
-    /// Puts together what `contact` and the others said.
+    /// Combines the reports of `contact` and the other nodes.
     #[must_use]
     pub fn new(contact: &NodeStatus, nodes: BTreeMap<NodeId, Node>) -> Self {
         let mut shards: BTreeMap<ShardId, Shard> = BTreeMap::new();
@@ -128,7 +129,7 @@ impl Cluster {
                     halted.entry(shard).or_default().insert(*id, reason.clone());
                 }
                 let leads = replica.role == Role::Leader && replica.halted.is_none();
-                // Of two that say that they lead, the one of the lower term does not know yet.
+                // If two replicas claim leadership, the one with the lower term is stale.
                 let rank = (leads, replica.term, replica.commit);
                 if best.get(&shard).is_none_or(|known| *known < rank) {
                     best.insert(shard, rank);
@@ -151,19 +152,20 @@ impl Cluster {
         }
     }
 
-    /// Ids of all shards.
+    /// Returns the ids of all shards.
     pub fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shard_count).map(ShardId)
     }
 
-    /// The number of the cluster, if a node has found it: all that answer have the same.
+    /// Returns the cluster UUID, if any node reports one. All responding nodes have the same UUID.
     #[must_use]
     pub fn uuid(&self) -> Option<&str> {
         let heard = self.nodes.values().filter_map(|node| node.heard.as_ref().ok());
         heard.filter_map(|heard| heard.status.cluster_uuid.as_deref()).next()
     }
 
-    /// A node that leads shards and does not know yet that `node` is a member: it would not let it in.
+    /// Returns a shard leader whose member table does not list `node` yet, and which would
+    /// therefore reject it.
     #[must_use]
     pub fn unaware_leader(&self, node: NodeId) -> Option<NodeId> {
         let knows = |heard: &Heard| heard.members.iter().any(|m| m.id == node.0 && !m.removed);
@@ -175,13 +177,13 @@ impl Cluster {
         })
     }
 
-    /// Why a node says nothing, if it does not.
+    /// Returns the reason why `node` did not respond, or `None` if it did.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node)?.heard.as_ref().err().map(String::as_str)
     }
 
-    /// Why a node would not take over leadership, if it says that it would not.
+    /// Returns the reason why `node` would decline leadership, if its status shows one.
     #[must_use]
     pub fn unwillingness(&self, node: NodeId) -> Option<&'static str> {
         let status = &self.nodes.get(&node)?.heard.as_ref().ok()?.status;
@@ -192,8 +194,9 @@ impl Cluster {
         }
     }
 
-    /// Nodes that could lead `shard` and would: voters that keep pace, do not decline, and of those the ones with the
-    /// highest priority. The leader itself is among them if it is one.
+    /// Returns the nodes eligible to lead `shard`: the highest-priority voters among those that
+    /// keep up with the log and would not decline. This includes the current leader if it
+    /// qualifies.
     #[must_use]
     pub fn candidates(&self, shard: &Shard) -> BTreeSet<NodeId> {
         let keeps_pace = |id: &NodeId| {

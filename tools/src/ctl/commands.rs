@@ -1,4 +1,4 @@
-//! What each command of `coraclectl` does.
+//! Implementations of the `coraclectl` commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -19,10 +19,10 @@ use super::session::Session;
 use super::show::{self, count_of, shard_list};
 use super::{CtlError, Done, backup, inspect, recover, top, trace};
 
-/// Pause before something is tried again.
+/// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs a command and prints what comes of it.
+/// Runs a command and prints its result.
 #[must_use]
 pub fn run(args: Args) -> ExitCode {
     let mut stdout = std::io::stdout().lock();
@@ -69,7 +69,8 @@ fn fail(error: &CtlError) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Writes to stdout. That nobody wants to read on (`| head`) is no reason to fail: what was to be done is done.
+/// Writes to stdout. Errors such as a closed pipe (`| head`) are ignored, because the command has
+/// already completed.
 fn say(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
@@ -128,7 +129,7 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
     }
 }
 
-/// The shards that are meant: those that are named, or all.
+/// Returns the given shards, or all shards if none are given.
 fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
     match shards {
         Some(shards) => shards.0.iter().copied().collect(),
@@ -156,7 +157,7 @@ fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
     )))
 }
 
-/// The same is wanted in all shards that are meant.
+/// Assigns the same goal to each of `shards`.
 fn same_goal(shards: &[ShardId], goal: &Goal) -> BTreeMap<ShardId, Goal> {
     shards.iter().map(|shard| (*shard, goal.clone())).collect()
 }
@@ -176,7 +177,7 @@ fn facts(nodes: &[NodeId], shards: &[ShardId]) -> Value {
     json!({"nodes": nodes, "shards": shards})
 }
 
-/// Puts newcomers into the address book, unless they are there with these addresses.
+/// Adds `newcomers` to the member table, unless they are already listed with the same addresses.
 fn introduce(
     session: &mut Session,
     progress: &mut Progress,
@@ -204,7 +205,7 @@ fn introduce(
     let ids: Vec<NodeId> = newcomers.iter().map(|newcomer| NodeId(newcomer.id())).collect();
     loop {
         let cluster = session.look()?;
-        // A leader that has not heard of it would refuse it, or take it out again.
+        // A leader whose member table lacks the new node would reject it or remove it again.
         let unaware = |id: &NodeId| Some((*id, cluster.unaware_leader(*id)?));
         let Some((id, leader)) = ids.iter().find_map(unaware) else { return Ok(cluster) };
         let missing = format!("node {leader} has not heard yet that node {id} is a member");
@@ -216,8 +217,8 @@ fn introduce(
     }
 }
 
-/// Has some node that answers, but none of `except`, change the address book. Gives why it was not done, if it may be
-/// tried again.
+/// Asks a responding node that is not in `except` to change the member table. Returns `Some` with
+/// the error if the request failed and can be retried.
 fn change_book(
     session: &mut Session,
     except: &[NodeId],
@@ -243,7 +244,8 @@ fn change_book(
     }
 }
 
-/// A goal for nodes that are to stay members meanwhile: others may remove them at the same time.
+/// Returns a function that yields `goals` as long as `nodes` are members. Another command may
+/// remove them concurrently.
 fn while_members(
     nodes: &[NodeId],
     goals: &BTreeMap<ShardId, Goal>,
@@ -256,7 +258,8 @@ fn while_members(
     }
 }
 
-/// Waits before something is tried again, if that can help and there is time.
+/// Pauses before a retry, or returns an error if the failure is permanent or the session has timed
+/// out.
 fn retry(session: &Session, error: &CallError) -> Result<(), CtlError> {
     match error.kind() {
         FailureKind::Refused | FailureKind::Invalid => Err(CtlError::Refused(error.to_string())),
@@ -335,12 +338,12 @@ fn remove(session: &mut Session, progress: &mut Progress, on: &OnNodes) -> Resul
     Ok(Done::new(text, facts(&nodes, &shards)))
 }
 
-/// Whether a node is no member, and no shard has it.
+/// Returns whether `node` is absent from both the member table and all shards.
 fn is_gone(cluster: &Cluster, node: NodeId) -> bool {
     !cluster.nodes.contains_key(&node) && !cluster.shards.values().any(|shard| shard.has(node))
 }
 
-/// Nodes that are to be removed must have been there: another id is a slip of the hand.
+/// Checks that the nodes to remove are or were members. Any other id is probably a typo.
 fn check_known(session: &Session, cluster: &Cluster, nodes: &[NodeId]) -> Result<(), CtlError> {
     let is_unknown = |node: &&NodeId| !session.knows(**node) && is_gone(cluster, **node);
     let Some(node) = nodes.iter().find(is_unknown) else { return Ok(()) };
@@ -351,8 +354,9 @@ fn check_known(session: &Session, cluster: &Cluster, nodes: &[NodeId]) -> Result
     )))
 }
 
-/// Takes nodes that are out of all shards out of the address book. Others have to do it: those that go may not know
-/// yet that they are out. Where somebody has brought them into shards again, `goals` are reached once more.
+/// Removes nodes from the member table after they have left all shards. The request goes to a
+/// different node, because the departing nodes may not have seen their own removal yet. If they
+/// were added back to a shard in the meantime, `goals` are applied again.
 fn take_out(
     session: &mut Session,
     progress: &mut Progress,
@@ -393,8 +397,8 @@ fn replace(
     Ok(Done::new(text, facts(&[old, new], &shards)))
 }
 
-/// A shard in which both vote would have one voter less afterwards: not what is asked for. While the two change places
-/// only one of them is among those that will vote.
+/// Rejects a shard in which both nodes vote, because it would end up with one voter fewer. During a
+/// replacement, only one of the two is an incoming voter.
 fn check_places<'a>(
     cluster: &Cluster,
     shards: impl Iterator<Item = &'a ShardId>,
@@ -412,7 +416,8 @@ fn check_places<'a>(
     }
 }
 
-/// `new` is to be what `old` is, and `old` to be gone. Where `old` is not, or not any more, nothing is wanted of `new`.
+/// Returns the goal of removing `old` and giving its role to `new`. If `old` is not in the shard,
+/// the goal does not mention `new`.
 fn place_goal(cluster: &Cluster, id: ShardId, old: NodeId, new: NodeId) -> Goal {
     let mut goal = goal_of([old], Want::Gone);
     if let Some(shard) = cluster.shards.get(&id).filter(|shard| shard.has(old)) {
@@ -584,7 +589,7 @@ fn snapshot(
     Ok(Done::new(text, json!({"node": node.0, "last_index": taken})))
 }
 
-/// The nodes whose settings are meant.
+/// Returns the nodes whose settings the command applies to.
 fn nodes_to_set(
     session: &mut Session,
     node: Option<NodeId>,
@@ -644,7 +649,7 @@ mod tests {
     use super::*;
     use coracle::admin::protocol::{MemberInfo, NodeStatus};
 
-    /// A cluster with these members, of which nobody answers.
+    /// Returns a cluster with these members, none of which responds.
     fn cluster(members: &[u64]) -> Cluster {
         let member = |id: u64| {
             let (client, peer) = (format!("h:{id}"), format!("h:{id}"));
@@ -677,7 +682,7 @@ mod tests {
         Cluster::new(&status, members.iter().map(node).collect())
     }
 
-    /// `remove 9` said that node 9 was removed, whatever 9 was.
+    /// `remove 9` must not report success if node 9 was never a member.
     #[test]
     fn a_node_that_never_was_is_not_removed() {
         let session = Session::new(Vec::new(), Duration::ZERO);

@@ -1,4 +1,5 @@
-//! Brings shards to a goal: looks, does what the plan says, looks again, until all are there or time is up.
+//! Drives shards to a goal: polls the cluster and executes the planned steps until all shards reach
+//! it or the timeout expires.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -15,33 +16,34 @@ use super::plan::{self, Goal, Next, Step};
 use super::session::Session;
 use super::show::count_of;
 
-/// Pause before the next look when something was done: its effects show soon.
+/// Pause before the next poll after a step was taken. It is short because the effects appear
+/// quickly.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
 
-/// Pause before the next look when nothing could be done. Longer if looking takes longer.
+/// Pause before the next poll when no step was possible. Extended if polling itself takes longer.
 const WAIT_PAUSE: Duration = Duration::from_millis(250);
 
-/// Lines on stderr that say how far it is: one when that changes.
+/// A progress reporter that prints a line to stderr whenever the status changes.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     last: String,
 }
 
 impl Progress {
-    /// Says `line` unless it was said last.
+    /// Prints `line` unless it repeats the previous line.
     pub(super) fn say(&mut self, line: String) {
         if line != self.last {
-            // Nobody may be reading: no reason to end.
+            // A closed stderr must not abort the command.
             let _ = writeln!(std::io::stderr(), "{line}");
             self.last = line;
         }
     }
 }
 
-/// Steps for the shards that a node leads.
+/// Steps to take, grouped by the leader of each shard.
 type Steps = BTreeMap<NodeId, Vec<(ShardId, Step)>>;
 
-/// What a look at the goals comes to.
+/// The result of comparing the cluster with the goals.
 #[derive(Debug, Default)]
 struct Round {
     wanted: usize,
@@ -88,13 +90,13 @@ fn told(step: &Step) -> String {
     }
 }
 
-/// What is wanted of which shards, as far as that depends on how they are.
+/// A function that computes each shard's goal from the current cluster state.
 pub(super) type Goals<'a> = dyn Fn(&Cluster) -> Result<BTreeMap<ShardId, Goal>, CtlError> + 'a;
 
-/// Brings all shards to their goals. Gives the cluster as it was when they were there.
+/// Drives all shards to their goals and returns the cluster state at that point.
 ///
 /// # Errors
-/// [`CtlError`]; what was done by then stays done.
+/// Returns a [`CtlError`]. Completed steps are not rolled back.
 pub(super) fn reach(
     session: &mut Session,
     progress: &mut Progress,
@@ -125,7 +127,7 @@ pub(super) fn reach(
     }
 }
 
-/// The first reason, and how many more shards there are.
+/// Formats the first reason and the number of other waiting shards.
 fn missing(waiting: &[(ShardId, String)]) -> String {
     let Some((shard, reason)) = waiting.first() else { return String::new() };
     let others = waiting.iter().filter(|(other, _)| other != shard).count();
@@ -160,13 +162,13 @@ fn compare(cluster: &Cluster, goals: &BTreeMap<ShardId, Goal>) -> Result<Round, 
     Ok(round)
 }
 
-/// Has all leaders do their steps, side by side. Gives what hindered some, which may pass.
+/// Executes the steps on all leaders in parallel. Returns the transient failures.
 pub(super) fn carry_out(
     session: &Session,
     cluster: &Cluster,
     steps: Steps,
 ) -> Result<Vec<(ShardId, String)>, CtlError> {
-    // A change that can't be committed is given up after a few of them.
+    // A change that cannot be committed is abandoned after a few election timeouts.
     let wait =
         (4 * cluster.election_timeout).clamp(Duration::from_secs(1), Duration::from_secs(10));
     let results: Vec<(ShardId, CallError)> = thread::scope(|scope| {
@@ -212,7 +214,7 @@ fn carry_out_on(
         };
         if let Err(error) = client.call(request, wait) {
             if matches!(error, CallError::Broken { .. }) {
-                connection = Err(error.clone()); // the next look finds out how it is
+                connection = Err(error.clone()); // the next poll determines the outcome
             }
             hindered.push((shard, error));
         }

@@ -1,4 +1,4 @@
-//! `coraclectl`: looks after a cluster through the admin ports of its nodes.
+//! `coraclectl`: manages a cluster through the admin ports of its nodes.
 //!
 //! ```text
 //! args -> commands -> session -------- admin port of each node (one operation on one node)
@@ -8,18 +8,20 @@
 //!            v                     |
 //!          show <----- drive <-----+ carry out, look again, until done or out of time
 //! ```
-//! A command that takes several steps is a *goal*: for each shard, which nodes are to vote, to learn, to be gone. It
-//! looks at the cluster, does what brings it nearer, and looks again. Nothing is remembered between two looks, so that
-//! leaders may change and nodes die meanwhile, and a command that ended half way goes on when it is run again.
 //!
-//! `inspect` and `recover` talk to no node: they read data directories ([`inspect`], [`recover`]).
+//! A multi-step command is expressed as a *goal*: for each shard, which nodes should be voters,
+//! learners or absent. The command polls the cluster, takes a step toward the goal, and polls
+//! again. It keeps no state between polls, so it tolerates leader changes and node failures, and an
+//! interrupted command continues when it is run again.
 //!
-//! # When it ends
+//! [`inspect`] and [`recover`] read data directories and do not contact any node.
+//!
+//! # Exit codes
 //! | exit code | meaning |
 //! |---|---|
-//! | 0 | it is done, or was done already |
-//! | 1 | it is not done, or not all of it: the message says what is missing and what to do |
-//! | 2 | the command line makes no sense |
+//! | 0 | the command succeeded, or there was nothing to do |
+//! | 1 | the command failed or is incomplete: the message says what is missing and what to do |
+//! | 2 | the command line is invalid |
 
 pub mod args;
 mod backup;
@@ -47,46 +49,46 @@ use coracle::CredentialsError;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-/// What a command prints when it is done.
+/// The output of a successful command.
 struct Done {
     text: String,
     json: Value,
 }
 
 impl Done {
-    /// A line for people, and the same with `facts` for programs.
+    /// Creates the output from a line of text. The JSON form is `facts` plus that line.
     fn new(text: String, mut facts: Value) -> Self {
         facts["done"] = json!(text);
         Self { text: text + "\n", json: facts }
     }
 }
 
-/// Why a command was not done.
+/// An error from a command.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CtlError {
-    /// No node answers.
+    /// No node responds.
     #[error("no member answers: {0}; name the admin port of one that runs with --admin HOST:PORT")]
     NoContact(String),
-    /// A node has to do it and does not answer.
+    /// A required node does not respond.
     #[error("node {node} does not answer: {reason}")]
     NoAnswer {
         /// The node.
         node: coracle::NodeId,
-        /// Why, and what to do.
+        /// The reason, and a suggested action.
         reason: String,
     },
-    /// A node refused, and would refuse again.
+    /// A node rejected the request, and retrying would not help.
     #[error("{0}")]
     Refused(String),
-    /// The command does not fit the cluster.
+    /// The command is not valid for this cluster.
     #[error("{0}")]
     Unfit(String),
-    /// Time is up.
+    /// The timeout expired.
     #[error("not done after {seconds} s: {missing}; run the same command again to go on")]
     TimedOut {
-        /// How long it tried.
+        /// The timeout, in seconds.
         seconds: u64,
-        /// What is missing.
+        /// The work that remains.
         missing: String,
     },
 }
@@ -98,12 +100,12 @@ impl From<CredentialsError> for CtlError {
 }
 
 impl CtlError {
-    /// A file cannot be used.
+    /// Returns the error for an unusable file.
     fn file(path: &Path, reason: impl std::fmt::Display) -> Self {
         Self::Unfit(format!("{}: {reason}", path.display()))
     }
 
-    /// The error for programs, as it stands in place of a result.
+    /// Formats the error as the JSON document that is printed instead of a result.
     fn json(&self) -> String {
         format!("{:#}\n", json!({"error": self.to_string()}))
     }

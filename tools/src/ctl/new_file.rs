@@ -1,4 +1,4 @@
-//! An output file that appears whole and durable, or not at all. Only its owner may read it.
+//! An output file that is created atomically and durably. Only its owner may read it.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -35,7 +35,7 @@ impl NewFile {
         self.temporary.as_file()
     }
 
-    /// Appends the last bytes, and gives the file its name.
+    /// Appends `last`, syncs the file and moves it to its final name.
     pub(super) fn finish(self, last: &[u8]) -> Result<(), CtlError> {
         let Self { mut temporary, path } = self;
         let finish = || {

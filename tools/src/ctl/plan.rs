@@ -1,24 +1,25 @@
-//! What a shard needs next on its way to a goal; which leaders should go where. Pure: from what the cluster says to
-//! steps, so that all cases can be tested without a cluster.
+//! Plans the next step toward a shard's goal, and the transfers that balance leaders. These are
+//! pure functions of the reported cluster state, so all cases can be tested without a cluster.
 //!
-//! # The way to a goal
-//! For each shard, the first line that applies:
+//! # Reaching a goal
+//! For each shard, the first matching row applies:
 //!
 //! | the shard | next |
 //! |---|---|
-//! | is as wanted, and that is committed | nothing |
-//! | has no leader that answers | wait |
-//! | is joint, and the leader does not leave that by itself | leave it |
-//! | is joint, or has a change that is not committed | wait |
-//! | lacks a node that is to vote or to learn | make it a learner |
-//! | has a learner that is to vote and lacks entries | wait |
-//! | would have no voters afterwards | give up |
-//! | is led by a node that is to vote no more, and another voter stays | hand over leadership |
-//! | else | make all changes of voters at once, as one joint change if there are several |
+//! | matches the goal, and its configuration is committed | nothing |
+//! | has no responding leader | wait |
+//! | is in a joint configuration that the leader does not leave automatically | leave it |
+//! | is joint, or has an uncommitted change | wait |
+//! | lacks a node that should be a voter or learner | add it as a learner |
+//! | has a learner that should vote but is lagging | wait |
+//! | would be left without voters | fail |
+//! | is led by a node that should stop voting, and another voter remains | transfer leadership |
+//! | otherwise | apply all voter changes at once, as one joint change if there are several |
 //!
-//! So a node votes only when it has caught up, nobody goes before whoever comes in its place is there, and a leader
-//! that goes hands over before, so that clients see a redirection and no election. One that is the only voter to stay
-//! until the new ones vote leads until the change is committed, and hands over then by itself.
+//! As a result, a node votes only after it has caught up, and no node is removed before its
+//! replacement is ready. A departing leader transfers leadership first, so clients see a redirect
+//! rather than an election. If no other current voter remains, the leader keeps leading until the
+//! change is committed and then transfers leadership automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,48 +29,49 @@ use coracle::{NodeId, ShardId};
 use super::cluster::{Cluster, Shard};
 use super::show::thousands;
 
-/// Committed entries that a learner may lack when it is to vote: as many as its leader allows.
+/// Maximum number of committed entries that a learner may lack when it is promoted. The leader
+/// enforces the same limit.
 const BEHIND_MAX: u64 = coracle_engine::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 
-/// What a node is to be to a shard.
+/// The desired role of a node in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
-    /// It votes.
+    /// A voter.
     Voter,
-    /// It only receives; a voter becomes a learner.
+    /// A learner. An existing voter is demoted.
     Learner,
-    /// It belongs to the shard; a voter stays one.
+    /// A voter or a learner. An existing voter is not demoted.
     Member,
-    /// It does not belong to the shard.
+    /// Not a member of the shard.
     Gone,
 }
 
-/// What is wanted of one shard. Nodes that are not named stay what they are.
+/// The desired roles in one shard. Nodes that are not listed keep their roles.
 pub type Goal = BTreeMap<NodeId, Want>;
 
 /// One operation on the leader of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// These changes as one; without any, the joint configuration is left.
+    /// Applies these changes atomically. An empty list leaves the joint configuration.
     Reconfigure(Vec<MemberChange>),
-    /// Leadership goes to this node.
+    /// Transfers leadership to this node.
     Transfer(NodeId),
 }
 
-/// What a shard needs next.
+/// The next action for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing: it is as wanted.
+    /// The shard has reached its goal.
     Done,
-    /// A step by the node that leads it.
+    /// A step to execute on the given leader.
     Do(NodeId, Step),
-    /// Time; the reason says what for.
+    /// No step is possible yet, for the given reason.
     Wait(String),
-    /// It can't be had.
+    /// The goal is unreachable.
     Never(String),
 }
 
-/// What `shard` needs next to come to `goal`.
+/// Returns the next action that moves `shard` toward `goal`.
 #[must_use]
 pub fn next(shard: &Shard, goal: &Goal) -> Next {
     let is_met = |(node, want): (&NodeId, &Want)| match want {
@@ -99,7 +101,7 @@ pub fn next(shard: &Shard, goal: &Goal) -> Next {
     change_voters(shard, goal, leader)
 }
 
-/// All that are wanted belong to the shard: who votes, and who goes.
+/// Plans promotions, demotions and removals, once all desired nodes are members of the shard.
 fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
     let mut changes = Vec::new();
     let mut after = shard.voters.clone();
@@ -141,7 +143,7 @@ fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
     Next::Do(leader, Step::Reconfigure(changes))
 }
 
-/// Why nobody can be asked to change a shard.
+/// Describes why a shard has no leader to send changes to.
 fn leaderless(shard: &Shard) -> String {
     match shard.hearsay {
         Some(node) => format!("node {node} is said to lead it, and does not answer"),
@@ -149,7 +151,7 @@ fn leaderless(shard: &Shard) -> String {
     }
 }
 
-/// What a learner lacks before it can vote, if anything.
+/// Returns the reason why a learner cannot be promoted yet, if any.
 fn lack(shard: &Shard, node: NodeId) -> Option<String> {
     let Some(follower) = shard.followers.get(&node) else {
         return Some(format!("its leader has not heard of node {node} yet"));
@@ -170,8 +172,8 @@ fn lack(shard: &Shard, node: NodeId) -> Option<String> {
     }
 }
 
-/// Transfers after which every node leads about as many shards as the others that could: no more than one more, if
-/// the shards allow. Shards without a leader that answers, or in a change of members, stay as they are.
+/// Returns transfers that balance leadership among the eligible nodes, to within one shard if shard
+/// placement allows. Shards without a responding leader or in a joint configuration are not moved.
 #[must_use]
 pub fn spread(cluster: &Cluster) -> Vec<(ShardId, NodeId, NodeId)> {
     let movable: Vec<(&Shard, BTreeSet<NodeId>)> = cluster
@@ -185,7 +187,7 @@ pub fn spread(cluster: &Cluster) -> Vec<(ShardId, NodeId, NodeId)> {
     let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
     leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
     let count = |led: &BTreeMap<NodeId, usize>, node| led.get(&node).copied().unwrap_or(0);
-    // Each move makes the fuller of two nodes emptier without making the other the fuller one, so this ends.
+    // This terminates because each move narrows the gap between two nodes without reversing it.
     loop {
         let mut moved = false;
         for (shard, candidates) in &movable {

@@ -1,8 +1,9 @@
-//! The way to all nodes: one that is named, and those that it knows.
+//! Discovers and contacts all nodes, starting from the addresses that the user gave.
 //!
-//! Any node may be named, also one that was removed and does not know it yet, or waits to be added and knows nobody but
-//! itself. So what all nodes say of each other is put together, the newest for each, and who is no member by that is
-//! not asked about the cluster.
+//! The starting node may be any node, including one that has not yet seen its own removal, or one
+//! that is waiting to be added and lists only itself. The session therefore merges the member
+//! tables of all nodes, keeping the newest record for each member. Nodes that are not members
+//! according to the merged table are not asked about the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,26 +18,26 @@ use super::CtlError;
 use super::client::{AdminClient, CallError, Credentials, Recipient, unexpected};
 use super::cluster::{Cluster, Heard, Node};
 
-/// How long a node may take to say how it is.
+/// Time allowed for a node to answer a status request.
 const LOOK_WAIT: Duration = Duration::from_secs(3);
 
-/// How often a look begins anew because nodes know more of the members than those that were asked before.
+/// Maximum number of times that a poll restarts because the replies changed the member list.
 const LOOK_ROUNDS: usize = 3;
 
-/// Pause before nodes that did not answer are asked again.
+/// Pause before unresponsive nodes are polled again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Admin ports that a cluster is reached through, and until when.
+/// The admin addresses of a cluster, and the deadline of the current command.
 #[derive(Debug)]
 pub struct Session {
-    /// Where to look for a first node, in this order; grows with the members that are heard of.
+    /// Addresses to try for the first contact, in order. Discovered members are appended.
     addresses: Vec<String>,
-    /// Where each node was reached last.
+    /// The address at which each node was last reached.
     reached: BTreeMap<NodeId, String>,
-    /// The newest that was heard of each node, also of those that were removed.
+    /// The newest member record of each node, including removed nodes.
     book: BTreeMap<NodeId, MemberInfo>,
     cluster: Option<String>,
-    /// The number of its cluster, of each node that has told one.
+    /// The cluster UUID of each node that has reported one.
     uuids: BTreeMap<NodeId, String>,
     pub(super) credentials: Credentials,
     deadline: Instant,
@@ -44,7 +45,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that begins at one of `addresses` and lasts for `timeout`.
+    /// Creates a session that starts at one of `addresses` and expires after `timeout`.
     #[must_use]
     pub fn new(addresses: Vec<String>, timeout: Duration) -> Self {
         let (reached, book, uuids) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
@@ -65,27 +66,27 @@ impl Session {
         self.timeout
     }
 
-    /// Lets the timeout begin anew.
+    /// Restarts the timeout.
     pub(super) fn renew(&mut self) {
         self.deadline = Instant::now() + self.timeout;
     }
 
-    /// Time that is left.
+    /// Returns the time until the deadline.
     #[must_use]
     pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Time is up, and this is missing.
+    /// Returns a timeout error that describes the remaining work.
     #[must_use]
     pub fn timed_out(&self, missing: impl Into<String>) -> CtlError {
         CtlError::TimedOut { seconds: self.timeout.as_secs(), missing: missing.into() }
     }
 
-    /// Asks all nodes how they are, once.
+    /// Polls the state of all nodes once.
     ///
     /// # Errors
-    /// [`CtlError::NoContact`] when no node answers at all.
+    /// Returns [`CtlError::NoContact`] if no node responds.
     pub fn look_once(&mut self) -> Result<Cluster, CtlError> {
         let mut rounds = 1..=LOOK_ROUNDS;
         loop {
@@ -94,14 +95,14 @@ impl Session {
             self.reached.insert(NodeId(status.node), address);
             let before = self.members();
             let nodes = self.hear_all(before.clone(), &status);
-            // They may know better.
+            // Poll again if the replies changed the member list.
             if self.members() == before || rounds.next().is_none() {
                 return Ok(Cluster::new(&status, nodes));
             }
         }
     }
 
-    /// Who is a member by the newest that was heard.
+    /// Returns the current members according to the newest records.
     fn members(&self) -> Vec<MemberInfo> {
         self.book.values().filter(|member| !member.removed).cloned().collect()
     }
@@ -110,8 +111,8 @@ impl Session {
         self.book.get(&NodeId(id)).is_some_and(|member| !member.removed)
     }
 
-    /// Takes note of what a node says of others. Of what is equally old, the contact's word counts: whether they are up
-    /// changes all the time.
+    /// Merges a node's member records. At equal versions the contact's record wins, because the
+    /// `up` flag changes often.
     fn note(&mut self, members: Vec<MemberInfo>, is_contact: bool) {
         for member in members {
             let known = self.book.get(&NodeId(member.id)).map(|known| known.version);
@@ -121,13 +122,13 @@ impl Session {
         }
     }
 
-    /// Whether anybody knows of this node, as a member or as one that was removed.
+    /// Returns whether any node lists `node` as a current or removed member.
     #[must_use]
     pub fn knows(&self, node: NodeId) -> bool {
         self.book.contains_key(&node)
     }
 
-    /// Asks all of `members` at once how they are; `contact` is the one that was asked first.
+    /// Polls all `members` concurrently. `contact` is the first node contacted.
     fn hear_all(
         &mut self,
         members: Vec<MemberInfo>,
@@ -139,7 +140,8 @@ impl Session {
                 .into_iter()
                 .map(|member| {
                     let address = self.address_of(&member, own.as_ref());
-                    // Which cluster it belongs to is to be found out.
+                    // Omit the UUID, because this poll determines which cluster the node belongs
+                    // to.
                     let recipient =
                         Recipient { cluster_uuid: None, ..self.recipient(NodeId(member.id)) };
                     let ask = move || hear(&address?, recipient).map_err(|error| error.to_string());
@@ -178,7 +180,7 @@ impl Session {
         nodes
     }
 
-    /// Asks all nodes how they are; if none answers, again, until time is up.
+    /// Polls the state of all nodes, retrying until the deadline if none responds.
     ///
     /// # Errors
     /// [`CtlError::NoContact`].
@@ -191,12 +193,12 @@ impl Session {
         }
     }
 
-    /// Waits, but not beyond the end.
+    /// Sleeps for `pause`, but not past the deadline.
     pub fn pause(&self, pause: Duration) {
         thread::sleep(pause.min(self.left()));
     }
 
-    /// Has a node do something. It must have been heard in the last look.
+    /// Sends a request to a node, which must have responded to the last poll.
     ///
     /// # Errors
     /// [`CallError`].
@@ -231,7 +233,7 @@ impl Session {
         })
     }
 
-    /// A connection to a node that was heard in the last look.
+    /// Connects to a node that responded to the last poll.
     ///
     /// # Errors
     /// [`CallError::Unreached`].
@@ -253,7 +255,8 @@ impl Session {
         }
     }
 
-    /// The first member that answers, and how it is; what it knows of the others is in the book then.
+    /// Returns the address and status of the first member that responds, and merges its member
+    /// records.
     fn contact(&mut self) -> Result<(String, NodeStatus), CtlError> {
         let mut reasons = BTreeSet::new();
         for at in 0..self.addresses.len() {
@@ -262,10 +265,10 @@ impl Session {
                 Ok(Said { heard: Heard { status, .. }, members }) => {
                     self.note(members, true);
                     if self.is_member(status.node) {
-                        self.addresses.swap(0, at); // asked first the next time
+                        self.addresses.swap(0, at); // try this address first next time
                         return Ok((address, status));
                     }
-                    // What it knows of the others is old.
+                    // A non-member's view of the cluster is out of date.
                     let node = status.node;
                     let what = match &status.waits_for {
                         Some(waits) => format!("has found no cluster yet: {waits}"),
@@ -275,7 +278,7 @@ impl Session {
                     };
                     reasons.insert(format!("{address}: node {node} {what}"));
                 }
-                // It would say the same for ever.
+                // Retrying would give the same error.
                 Err(CallError::Failed(failure)) if failure.kind == FailureKind::Invalid => {
                     return Err(CtlError::Refused(format!("{address}: {}", failure.message)));
                 }
@@ -286,7 +289,8 @@ impl Session {
         Err(CtlError::NoContact(reasons.join("; ")))
     }
 
-    /// Where the admin port of `member` is, as seen from here; `contact` is the node that was asked first.
+    /// Returns the admin address of `member` as reachable from this host. `contact` is the first
+    /// node contacted.
     fn address_of(
         &self,
         member: &MemberInfo,
@@ -294,7 +298,7 @@ impl Session {
     ) -> Result<String, String> {
         let Some(contact) = contact else { return admin_of(member) };
         if member.id == contact.id {
-            // By which it was reached, perhaps through a tunnel.
+            // Reuse the address that worked, which may be a tunnel.
             return self.reached.get(&NodeId(member.id)).cloned().ok_or_else(String::new);
         }
         let address = admin_of(member)?;
@@ -310,7 +314,7 @@ impl Session {
     }
 }
 
-/// Why a node is no node of the cluster that `contact` belongs to, if both say so.
+/// Returns an error message if `other` and `contact` report different cluster UUIDs.
 fn foreign(contact: &NodeStatus, other: &NodeStatus) -> Option<String> {
     let both = contact.cluster_uuid.as_ref().zip(other.cluster_uuid.as_ref());
     let (ours, theirs) = both.filter(|(ours, theirs)| ours != theirs)?;
@@ -321,7 +325,7 @@ fn foreign(contact: &NodeStatus, other: &NodeStatus) -> Option<String> {
     ))
 }
 
-/// The admin address of a member: as it says, or else as it is by default.
+/// Returns a member's advertised admin address, or else the default one.
 fn admin_of(member: &MemberInfo) -> Result<String, String> {
     if let Some(admin) = &member.admin {
         return Ok(admin.clone());
@@ -343,14 +347,14 @@ fn is_loopback(host: &str) -> bool {
     bare == "localhost" || bare.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// What a node says.
+/// A node's replies to a poll.
 struct Said {
     heard: Heard,
-    /// Who is a member and who was, as it knows.
+    /// Current and former members, according to this node.
     members: Vec<MemberInfo>,
 }
 
-/// Asks a node of which nothing is known.
+/// Polls a node whose identity is not known yet.
 fn ask_contact(
     address: &str,
     cluster: Option<String>,
@@ -358,8 +362,8 @@ fn ask_contact(
 ) -> Result<Said, CallError> {
     let mut said = hear(address, Recipient { cluster, credentials, ..Recipient::default() })?;
     let Heard { status, replicas, .. } = &said.heard;
-    // It knows nobody but itself, nobody has told it that it belongs here, and it has nothing of any shard: it waits to
-    // be added, and is not a cluster of its own.
+    // A node that lists only itself, has never been added, and has no shard configuration is
+    // waiting to join. It is not a single-node cluster.
     let alone = said.members.iter().all(|m| m.id == status.node && m.version == 0);
     if alone && replicas.iter().all(|replica| replica.voters.is_empty()) {
         said.members.clear();
@@ -431,7 +435,7 @@ mod tests {
         for (ours, theirs, expected) in [
             (Some("a"), Some("b"), true),
             (Some("a"), Some("a"), false),
-            (None, Some("b"), false), // it joins, or is of the last release
+            (None, Some("b"), false), // still joining, or running the previous release
             (Some("a"), None, false),
         ] {
             assert_eq!(foreign(&status(ours), &status(theirs)).is_some(), expected);

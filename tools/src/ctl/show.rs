@@ -1,4 +1,4 @@
-//! What is printed: aligned tables for people, JSON documents for programs.
+//! Output formatting: aligned tables and JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Node, Shard};
 
-/// Shards of one kind that a line names; more are counted.
+/// Maximum number of shard ranges listed on one line; the rest are elided.
 const NAMED_MAX: usize = 8;
 
-/// Lines with aligned columns, two spaces between them. Columns of numbers are aligned to the right.
+/// Formats a table with two spaces between columns. The columns in `right` are right-aligned.
 #[must_use]
 pub fn table(heads: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     let widths: Vec<usize> = (0..heads.len())
@@ -37,13 +37,13 @@ pub fn table(heads: &[&str], right: &[usize], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// A number and a noun, in the plural unless it is one.
+/// Formats a count and a noun, pluralized unless the count is one.
 #[must_use]
 pub fn count_of(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// A number with a comma before each three digits.
+/// Formats a number with commas as thousands separators.
 #[must_use]
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
@@ -55,7 +55,7 @@ pub(super) fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
 }
 
-/// Ids in their order: `1 2 3`.
+/// Formats ids in ascending order: `1 2 3`.
 fn list(nodes: &BTreeSet<NodeId>) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
@@ -64,7 +64,7 @@ pub(super) fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
-/// Ids of shards as they are written on the command line: `0-3,7`.
+/// Formats shard ids in command-line syntax: `0-3,7`.
 #[must_use]
 pub fn shard_list(shards: impl IntoIterator<Item = ShardId>) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
@@ -84,7 +84,7 @@ pub fn shard_list(shards: impl IntoIterator<Item = ShardId>) -> String {
     all.join(",")
 }
 
-/// How the cluster is, for people.
+/// Formats the cluster status as text.
 #[must_use]
 pub fn status(cluster: &Cluster) -> String {
     let heads = [
@@ -133,12 +133,12 @@ pub fn status(cluster: &Cluster) -> String {
         text += "\n";
     }
     for problem in problems {
-        let _ = writeln!(text, "{problem}"); // into a string
+        let _ = writeln!(text, "{problem}"); // writing to a `String` cannot fail
     }
     text
 }
 
-/// What tells the cluster from all others of its name.
+/// Formats the cluster UUID, which distinguishes clusters with the same name.
 fn uuid_line(cluster: &Cluster) -> String {
     cluster.uuid().map(|uuid| format!("cluster uuid: {uuid}\n")).unwrap_or_default()
 }
@@ -153,7 +153,8 @@ fn state(node: &Node) -> &'static str {
     }
 }
 
-/// Nodes that can't be asked, that belong to another cluster, or have found none.
+/// Describes nodes that are unreachable, belong to another cluster, or have not found a cluster
+/// yet.
 fn absent(cluster: &Cluster) -> Vec<String> {
     let line = |(id, node): (&NodeId, &Node)| match &node.heard {
         Ok(heard) => {
@@ -165,7 +166,7 @@ fn absent(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().filter_map(line).collect()
 }
 
-/// Pairs of nodes that both answer, and of which at least one has no connection to the other.
+/// Describes pairs of responding nodes in which at least one has no connection to the other.
 fn failed_links(cluster: &Cluster) -> Vec<String> {
     let heard = |id: &NodeId| {
         let heard = cluster.nodes.get(id)?.heard.as_ref().ok()?;
@@ -186,7 +187,7 @@ fn failed_links(cluster: &Cluster) -> Vec<String> {
     pairs.into_iter().map(line).collect()
 }
 
-/// What somebody should look into, a line for each.
+/// Returns the problems that need an operator's attention, one per line.
 #[must_use]
 pub fn problems(cluster: &Cluster) -> Vec<String> {
     let mut lines = absent(cluster);
@@ -237,7 +238,7 @@ pub fn problems(cluster: &Cluster) -> Vec<String> {
     lines
 }
 
-/// How the cluster is, for programs.
+/// Returns the cluster status as JSON.
 #[must_use]
 pub fn status_json(cluster: &Cluster) -> Value {
     let nodes: Vec<Value> = cluster
@@ -257,7 +258,7 @@ pub fn status_json(cluster: &Cluster) -> Value {
     })
 }
 
-/// The members, for people.
+/// Formats the members as text.
 #[must_use]
 pub fn members(cluster: &Cluster) -> String {
     let rows: Vec<Vec<String>> = cluster
@@ -277,17 +278,17 @@ pub fn members(cluster: &Cluster) -> String {
     let mut text = table(&["node", "state", "clients", "peers", "admin"], &[0], &rows);
     let more = uuid_line(cluster) + &absent(cluster).join("\n");
     if !more.is_empty() {
-        let _ = writeln!(text, "\n{}", more.trim_end()); // into a string
+        let _ = writeln!(text, "\n{}", more.trim_end()); // writing to a `String` cannot fail
     }
     text
 }
 
-/// The members, for programs.
+/// Returns the members as JSON.
 #[must_use]
 pub fn members_json(cluster: &Cluster) -> Value {
     let all = cluster.nodes.values().map(|node| {
         let mut member = json!(node.member);
-        // Between nodes it tells which word is newer; a program would take it for the program's.
+        // This field orders member records and could be mistaken for the software version.
         member.as_object_mut().map(|fields| fields.remove("version"));
         member["state"] = json!(state(node));
         member
@@ -295,7 +296,7 @@ pub fn members_json(cluster: &Cluster) -> Value {
     json!({"cluster_uuid": cluster.uuid(), "members": all.collect::<Vec<_>>()})
 }
 
-/// Shards, for people.
+/// Formats the shards as text.
 #[must_use]
 pub fn shards(cluster: &Cluster, wanted: &dyn Fn(ShardId) -> bool) -> String {
     let heads = ["shard", "leader", "term", "voters", "learners", "commit", "applied", "lag"];
@@ -315,7 +316,7 @@ fn row(shard: &Shard) -> Vec<String> {
     };
     let mut voters = list(&shard.voters);
     if shard.is_joint() {
-        let _ = write!(voters, " from {}", list(&shard.outgoing)); // into a string
+        let _ = write!(voters, " from {}", list(&shard.outgoing)); // writing to a `String` cannot fail
     } else if !shard.settled {
         voters += " soon";
     }
@@ -338,7 +339,7 @@ fn row(shard: &Shard) -> Vec<String> {
     ]
 }
 
-/// Shards, for programs.
+/// Returns the shards as JSON.
 #[must_use]
 pub fn shards_json(cluster: &Cluster, wanted: &dyn Fn(ShardId) -> bool) -> Value {
     let raw = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| node.0).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! [`Stored`]: a node's data directory with what all its cores have, for `inspect` and `recover`.
+//! [`Stored`]: the contents of a node's data directory across all cores, for `inspect` and `recover`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,27 +11,29 @@ use coracle_wal::recovery::Label;
 
 use super::disk::FileDisk;
 
-/// How often the directory of a core is read if it changes meanwhile.
+/// Maximum attempts to read a core's directory that keeps changing.
 const LOOKS_MAX: usize = 10;
 
-/// Looks that read everything; later ones are quick, to be done before the next change.
+/// Number of attempts that read everything. Later attempts use a quick read, to finish before the
+/// next change.
 const WHOLE_LOOKS_MAX: usize = 3;
 
-/// What one core has.
+/// The stored data of one core.
 pub struct StoredLogs {
     /// The core.
     pub core: CoreId,
-    /// What was found.
+    /// The result of reading the core's directory.
     pub found: Result<StoredCore<FileDisk>, StoredError>,
-    /// A node took files away whenever they were read: what is said to be damaged may not be.
+    /// Whether a running node removed files during every attempt, so that reported damage may be
+    /// spurious.
     pub unsteady: bool,
 }
 
-/// A data directory that was read.
+/// The contents of a data directory.
 pub struct Stored {
-    /// Whose it is.
+    /// The node that owns the directory.
     pub node: StoredNode,
-    /// By core.
+    /// The stored data, indexed by core.
     pub logs: Vec<StoredLogs>,
 }
 
@@ -39,7 +41,7 @@ impl Stored {
     /// Reads the data directory `dir`.
     ///
     /// # Errors
-    /// It is not a data directory. Damaged content is no error.
+    /// `dir` is not a data directory. Damaged content is not an error.
     pub fn read(dir: &Path, depth: Depth) -> Result<Self, StoredNodeError> {
         let node = StoredNode::read(dir)?;
         let logs = (0..node.cores()).map(CoreId).map(|core| read_core(&node, core, depth));
@@ -47,7 +49,7 @@ impl Stored {
         Ok(Self { node, logs })
     }
 
-    /// All shards of which there is anything, each with its core.
+    /// Returns all shards that have stored data, each with its core.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, CoreId, &StoredShard)> {
         self.logs.iter().flat_map(|logs| {
             let shards = logs.found.iter().flat_map(|found| &found.shards);
@@ -55,7 +57,7 @@ impl Stored {
         })
     }
 
-    /// The core that has `shard`; `None` if the cluster has no such shard.
+    /// Returns the core that hosts `shard`, or `None` if the cluster has no such shard.
     #[must_use]
     pub fn core_of(&self, shard: ShardId) -> Option<&StoredLogs> {
         if shard.0 >= self.node.shards() {
@@ -79,7 +81,7 @@ fn read_core(node: &StoredNode, core: CoreId, depth: Depth) -> StoredLogs {
         let before = names();
         let disk = FileDisk::reading(&dir);
         let found = run_to_end(StoredCore::read(disk, node.log_id(core), node.shards(), depth));
-        // A node that runs takes files away and uses them again, but not without another name.
+        // A running node removes and reuses files, but always under a new name.
         let changed = !is_sound(&found) && names() != before;
         if !changed || look == LOOKS_MAX {
             return StoredLogs { core, found, unsteady: changed };
@@ -87,7 +89,7 @@ fn read_core(node: &StoredNode, core: CoreId, depth: Depth) -> StoredLogs {
     }
 }
 
-/// Whether nothing was found that a node could have caused by taking away what was just read.
+/// Returns whether the result is free of problems that a concurrent file removal could have caused.
 fn is_sound(found: &Result<StoredCore<FileDisk>, StoredError>) -> bool {
     let sound = |shard: &StoredShard| shard.replica.is_ok() && shard.problems.is_empty();
     found.as_ref().is_ok_and(|found| {

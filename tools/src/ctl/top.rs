@@ -1,4 +1,4 @@
-//! `top`: rates, latencies, leaders and problems of all nodes, renewed in place.
+//! `top`: a live view of the rates, latencies, leaders and problems of all nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -12,9 +12,9 @@ use super::CtlError;
 use super::session::Session;
 use super::show::{mib, shard_list, table, thousands};
 
-/// Points of the line that shows the rate over time.
+/// Number of points in the rate sparkline.
 const HISTORY: usize = 60;
-/// Characters of a list of shards.
+/// Maximum width of a shard list, in characters.
 const SHARDS_WIDTH: usize = 48;
 /// Moves the cursor home and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
@@ -22,15 +22,15 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 /// The arguments of `top`.
 #[derive(Debug, clap::Args)]
 pub struct TopArgs {
-    /// Time between two screens.
+    /// Refresh interval.
     #[arg(long, default_value_t = 2, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=60))]
     interval_s: u64,
-    /// End after so many screens [default: never on a terminal, else 1].
+    /// Exit after this many updates [default: never on a terminal, else 1].
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
 }
 
-/// The overview of each node, or the reason why there is none.
+/// The overview of each node, or the reason it is unavailable.
 type Overviews = BTreeMap<NodeId, Result<Value, String>>;
 
 pub(super) fn run(session: &mut Session, args: &TopArgs, as_json: bool) -> Result<(), CtlError> {
@@ -40,7 +40,7 @@ pub(super) fn run(session: &mut Session, args: &TopArgs, as_json: bool) -> Resul
     for screen in 0..args.count.unwrap_or(if is_live { u64::MAX } else { 1 }) {
         let began = Instant::now();
         if screen > 0 {
-            // While no node answers, the last ones are shown as down.
+            // If no node responds, show the last known nodes as down.
             cluster = session.look_once().unwrap_or(cluster);
         }
         let answers = session.call_all(
@@ -79,7 +79,7 @@ pub(super) fn run(session: &mut Session, args: &TopArgs, as_json: bool) -> Resul
             ),
         };
         if io::stdout().write_all(text.as_bytes()).is_err() {
-            break; // the reader has gone
+            break; // stdout was closed
         }
         std::thread::sleep(interval.saturating_sub(began.elapsed()));
     }

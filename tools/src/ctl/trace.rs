@@ -1,4 +1,4 @@
-//! `trace`: a timeline of all cores in the Trace Event format, which Perfetto shows.
+//! `trace`: records a timeline of all cores in the Trace Event format, for viewing in Perfetto.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
@@ -19,10 +19,10 @@ use super::{CtlError, Done};
 pub struct TraceArgs {
     /// The JSON file to write.
     file: PathBuf,
-    /// Time to record.
+    /// Recording duration.
     #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=300))]
     seconds: u64,
-    /// Leave out work that takes less than this.
+    /// Omit spans shorter than this.
     #[arg(long, default_value_t = 0, value_name = "US")]
     min_us: u64,
 }
@@ -59,7 +59,8 @@ pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlEr
     Ok(Done::new(text, json!({"spans": spans})))
 }
 
-/// Each core is a process. Its spans overlap, so they are asynchronous events, which viewers group by name.
+/// Writes the trace with one process per core. Spans overlap, so they are written as asynchronous
+/// events, which viewers group by name.
 fn write(nodes: &BTreeMap<NodeId, Vec<SpanInfo>>, mut out: impl Write) -> io::Result<()> {
     let spans =
         || nodes.iter().flat_map(|(node, spans)| spans.iter().map(move |span| (node, span)));

@@ -1,7 +1,7 @@
-//! A copy of the repository in `target/mutants`, compiled with mutants in it.
+//! Maintains a copy of the repository in `target/mutants` and compiles it with mutants applied.
 //!
-//! The copy stays from one build to the next, and only files that differ are written, so that cargo compiles what
-//! has changed and nothing else.
+//! The copy is kept between builds and only changed files are written, so that cargo can build
+//! incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,30 +16,30 @@ use thiserror::Error;
 use super::patch::{Changed, Mutant, MutantError};
 use super::switch::Switched;
 
-/// Cargo's profile for all of this.
+/// The cargo profile for all mutant builds.
 const PROFILE: &str = "sim";
 
 /// Directories that no build needs.
 const LEFT_OUT: [&str; 2] = ["target", ".git"];
 
-/// A mutant could not be built.
+/// An error building a mutant.
 #[derive(Debug, Error)]
 pub enum BuildError {
-    /// Its patch can't be used.
+    /// The mutant's patch cannot be used.
     #[error(transparent)]
     Mutant(#[from] MutantError),
-    /// The copy of the repository can't be brought up to date.
+    /// The copy of the repository cannot be updated.
     #[error("cannot copy {path}: {source}")]
     Copy {
-        /// What was copied.
+        /// The path being copied.
         path: String,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Cargo can't be started.
+    /// Cargo cannot be started.
     #[error("cannot start cargo: {0}")]
     Start(io::Error),
-    /// It does not compile.
+    /// Compilation failed.
     #[error("it does not compile:\n{0}")]
     Compile(String),
 }
@@ -53,15 +53,16 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Builds the repository at `root`.
+    /// Creates a builder for the repository at `root`.
     #[must_use]
     pub fn new(root: &Path) -> Self {
         let own = root.join("target/mutants");
         Self { root: root.to_owned(), copy: own.join("tree"), target: own.join("build") }
     }
 
-    /// Puts as many of the mutants into the copy as one build can hold. Says for each whether it is there;
-    /// [`VARIABLE`](super::switch::VARIABLE) with its place in `mutants`, from 1, switches it on.
+    /// Applies all mutants that can share one build to the copy, and returns for each whether it
+    /// was included. To enable a mutant, set [`VARIABLE`](super::switch::VARIABLE) to its 1-based
+    /// position in `mutants`.
     ///
     /// # Errors
     /// [`BuildError`].
@@ -75,7 +76,7 @@ impl Builder {
         Ok(are_there)
     }
 
-    /// Makes the copy equal to the repository, but for the bug of `mutant`.
+    /// Syncs the copy with the repository and applies `mutant`.
     ///
     /// # Errors
     /// [`BuildError`].
@@ -84,7 +85,7 @@ impl Builder {
         self.copy(changed.into_iter().map(|Changed { path, text, .. }| (path, text)).collect())
     }
 
-    /// Makes the copy equal to the repository, but for files whose text is given.
+    /// Syncs the copy with the repository, substituting the contents in `changed`.
     fn copy(&self, changed: Vec<(String, String)>) -> Result<(), BuildError> {
         let mut changed: BTreeMap<PathBuf, String> =
             changed.into_iter().map(|(path, text)| (path.into(), text)).collect();
@@ -110,7 +111,7 @@ impl Builder {
         Ok(())
     }
 
-    /// Compiles the simulator of the copy. Returns its path and how long that took.
+    /// Compiles the simulator in the copy. Returns its path and the build time.
     ///
     /// # Errors
     /// [`BuildError`].
@@ -119,7 +120,7 @@ impl Builder {
         Ok((self.target.join(PROFILE).join("sim"), took))
     }
 
-    /// Compiles the tests of the copy that `selection` names.
+    /// Compiles the tests selected by `selection` in the copy.
     ///
     /// # Errors
     /// [`BuildError`].
@@ -144,7 +145,7 @@ impl Builder {
         Err(BuildError::Compile(String::from_utf8_lossy(&stderr).into_owned()))
     }
 
-    /// Cargo in the copy.
+    /// Returns a cargo command that runs in the copy.
     #[must_use]
     pub fn cargo(&self, args: &[&str]) -> Command {
         let (subcommand, args) = args.split_first().expect("cargo has a subcommand");
@@ -165,7 +166,7 @@ fn copying(path: &Path) -> impl Fn(io::Error) -> BuildError {
     move |source| BuildError::Copy { path: path.display().to_string(), source }
 }
 
-/// The files below `root`, seen from there.
+/// Returns the files under `root`, as relative paths.
 fn files(root: &Path) -> Result<BTreeSet<PathBuf>, BuildError> {
     let mut files = BTreeSet::new();
     let mut dirs = vec![PathBuf::new()];

@@ -1,7 +1,9 @@
-//! Known bugs put into a copy of the product, to see whether the simulator finds each of them.
+//! Injects known bugs (mutants) into a copy of the product to check that the simulator finds each
+//! of them.
 //!
-//! A mutant is a patch in `tools/mutants`; [`patch`] reads and applies it. [`build`] keeps the copy and compiles it,
-//! with as many mutants in one build as [`switch`] can bring together. [`trial`] runs the simulator, or tests, against it, and [`report`] says what came of it.
+//! A mutant is a patch in `tools/mutants`, which [`patch`] reads and applies. [`build`] maintains
+//! and compiles the copy, using [`switch`] to combine as many mutants as possible in one build.
+//! [`trial`] runs the simulator or tests against the build, and [`report`] formats the results.
 
 pub mod build;
 pub mod patch;

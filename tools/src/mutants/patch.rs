@@ -1,7 +1,7 @@
-//! A mutant as it is stored: `tools/mutants/NAME.patch`.
+//! The file format of a mutant: `tools/mutants/NAME.patch`.
 //!
-//! Three lines say what is wrong (`What:`), who had that bug (`History:`) and when it shows (`Shows:`); an empty line
-//! and the output of `git diff` follow.
+//! Three header lines give the bug (`What:`), its origin (`History:`) and the conditions that
+//! expose it (`Shows:`). They are followed by an empty line and the output of `git diff`.
 
 use std::fs;
 use std::io;
@@ -10,40 +10,40 @@ use std::path::Path;
 use diffy::Patch;
 use thiserror::Error;
 
-/// Where the patches are, seen from the root of the repository.
+/// The patch directory, relative to the repository root.
 const DIR: &str = "tools/mutants";
 
-/// A known bug and the change of the sources that brings it back.
+/// A known bug and the source change that introduces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutant {
-    /// Its name.
+    /// Name of the mutant.
     pub name: String,
-    /// What goes wrong.
+    /// Description of the bug.
     pub what: String,
-    /// Who had it, or what it stands for.
+    /// Origin of the bug, or the class of bugs that it represents.
     pub history: String,
-    /// The state it shows in.
+    /// Conditions that expose the bug.
     pub shows: String,
-    /// Where the changed files are.
+    /// The part of the product that the patch changes.
     pub part: Part,
     changes: Vec<Change>,
 }
 
-/// What a mutant changes in one file.
+/// A mutant's change to one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Change {
     path: String,
     diff: String,
 }
 
-/// A file with a mutant in it.
+/// A file with a mutant applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// Where it is, seen from the root of the repository.
+    /// Path relative to the repository root.
     pub path: String,
-    /// What is in it without the mutant.
+    /// Contents without the mutant.
     pub source: String,
-    /// What is in it with the mutant.
+    /// Contents with the mutant.
     pub text: String,
 }
 
@@ -59,7 +59,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// Its directory.
+    /// Returns the source directory.
     #[must_use]
     pub const fn dir(self) -> &'static str {
         match self {
@@ -75,38 +75,38 @@ impl Part {
     }
 }
 
-/// A mutant can't be used.
+/// An error loading or applying a mutant.
 #[derive(Debug, Error)]
 pub enum MutantError {
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// Which one.
+        /// Path of the file.
         path: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The patch is not as it should be.
+    /// The patch is malformed.
     #[error("{DIR}/{name}.patch: {problem}")]
     Malformed {
-        /// Which mutant.
+        /// Name of the mutant.
         name: String,
-        /// What is wrong.
+        /// Description of the problem.
         problem: String,
     },
-    /// The sources have changed where the patch changes them.
+    /// The patch no longer applies to the sources.
     #[error("{DIR}/{name}.patch does not apply to {path}: {problem}; adapt it to the sources")]
     Outdated {
-        /// Which mutant.
+        /// Name of the mutant.
         name: String,
-        /// Which file it would change.
+        /// The file that the patch changes.
         path: String,
-        /// Why it can't.
+        /// The reason why the patch does not apply.
         problem: String,
     },
 }
 
-/// All mutants of the repository at `root`, by part and name.
+/// Returns all mutants of the repository at `root`, sorted by part and name.
 ///
 /// # Errors
 /// [`MutantError`].
@@ -157,10 +157,10 @@ impl Mutant {
         Ok(Self { name: name.to_owned(), what, history, shows, part, changes })
     }
 
-    /// The files that differ with this bug in them.
+    /// Applies the patch in memory and returns the changed files.
     ///
     /// # Errors
-    /// [`MutantError`], above all when the sources have moved on.
+    /// Returns a [`MutantError`], usually because the sources have changed.
     pub fn apply(&self, root: &Path) -> Result<Vec<Changed>, MutantError> {
         let mut files = Vec::new();
         for Change { path, diff } in &self.changes {

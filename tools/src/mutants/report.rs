@@ -1,4 +1,4 @@
-//! Results as a table on the terminal, as Markdown and as JSON.
+//! Formats results as a terminal table, Markdown or JSON.
 
 use std::fmt::Write;
 
@@ -7,34 +7,35 @@ use serde::Serialize;
 use super::patch::Part;
 use super::trial::Outcome;
 
-/// A mutant and what became of it.
+/// The result of testing a mutant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Tried {
-    /// Its name.
+    /// Name of the mutant.
     pub name: String,
-    /// Where it is.
+    /// The part of the product that contains the mutant.
     #[serde(skip)]
     pub part: Part,
-    /// What goes wrong.
+    /// Description of the bug.
     #[serde(skip)]
     pub what: String,
-    /// What became of it.
+    /// Outcome of the test.
     #[serde(flatten)]
     pub outcome: Outcome,
-    /// Seconds to build it.
+    /// Build time in seconds.
     pub build_seconds: f64,
-    /// Seconds until it was found.
+    /// Time until the mutant was detected, in seconds.
     pub run_seconds: f64,
 }
 
 impl Tried {
-    /// Whether this is what is wanted.
+    /// Returns `false` if the mutant survived or could not be tested.
     #[must_use]
     pub fn is_good(&self) -> bool {
         !matches!(self.outcome, Outcome::Survived { .. } | Outcome::Error { .. })
     }
 
-    /// Seeds to kill, and what noticed it.
+    /// Returns two table cells: the seeds needed to kill the mutant, and the invariant or test that
+    /// detected it.
     #[must_use]
     pub fn cells(&self) -> (String, String) {
         match &self.outcome {
@@ -55,7 +56,7 @@ impl Tried {
     }
 }
 
-/// The middle of the seeds it took, over all that seeds killed.
+/// Returns the median number of seeds needed, over all mutants that the simulator killed.
 #[must_use]
 pub fn median(tried: &[Tried]) -> Option<u64> {
     let mut seeds: Vec<u64> = tried
@@ -69,7 +70,7 @@ pub fn median(tried: &[Tried]) -> Option<u64> {
     seeds.get(seeds.len().checked_sub(1)? / 2).copied()
 }
 
-/// One line on what came of all.
+/// Returns a one-line summary of all results.
 #[must_use]
 pub fn summary(tried: &[Tried]) -> String {
     let good = tried.iter().filter(|tried| tried.is_good()).count();
@@ -78,7 +79,7 @@ pub fn summary(tried: &[Tried]) -> String {
     format!("{good} of {} found{median}", tried.len())
 }
 
-/// The table for the terminal.
+/// Formats the results as a table for the terminal.
 #[must_use]
 pub fn text(tried: &[Tried]) -> String {
     let width = tried.iter().map(|tried| tried.name.len()).max().unwrap_or_default().max(6);
@@ -90,11 +91,11 @@ pub fn text(tried: &[Tried]) -> String {
     out
 }
 
-/// Head of the table in `docs/mutants.md`.
+/// Header of the table in `docs/mutants.md`.
 const HEAD: &str =
     "| mutant | in | the bug | seeds to kill | noticed by |\n|---|---|---|---|---|\n";
 
-/// The page with the rows of what was tried put in, or in the place of their earlier ones.
+/// Returns `page` with a table row for each result, replacing any earlier row for the same mutant.
 #[must_use]
 pub fn markdown(page: &str, tried: &[Tried]) -> String {
     let (before, after) = page.split_once(HEAD).unwrap_or((page, ""));

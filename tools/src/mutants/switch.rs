@@ -1,7 +1,7 @@
-//! Many mutants in one build: a function that several of them change has all their bodies, and an environment
-//! variable chooses (mutant schemata, Untch et al. 1993).
+//! Combines many mutants in one build. A mutated function contains every variant of its body, and
+//! an environment variable selects one (mutant schemata, Untch et al. 1993).
 //!
-//! That works for a mutant that changes nothing but bodies of functions. The others are compiled alone.
+//! This works for mutants that change only function bodies. The others are compiled separately.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,13 +12,13 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree, token_stream};
 
 use super::patch::Changed;
 
-/// The environment variable with the number of the mutant that is on.
+/// The environment variable that holds the number of the enabled mutant.
 pub const VARIABLE: &str = "CORACLE_MUTANT";
 
-/// A source file in parts: its functions, and whatever is around them.
+/// A source file, split into function bodies and everything else.
 #[derive(Debug, PartialEq, Eq)]
 struct Parts {
-    /// All tokens but those of the bodies.
+    /// All tokens outside function bodies.
     around: String,
     bodies: Vec<Body>,
 }
@@ -28,7 +28,8 @@ struct Parts {
 struct Body {
     place: Range<usize>,
     tokens: String,
-    /// A constant function can't look at the environment, and one that returns an `impl Trait` has one type only.
+    /// Whether the body can be selected at run time. A `const fn` cannot read the environment, and
+    /// an `impl Trait` return type must be a single type.
     can_choose: bool,
 }
 
@@ -57,7 +58,7 @@ impl Parts {
                     self.around.push_str("end ");
                 }
                 other => {
-                    // `const unsafe fn` is constant, too; `const X: u8 = 1;` ends at its semicolon.
+                    // `const unsafe fn` is also const; `const X: u8 = 1;` ends at its semicolon.
                     is_const = match &other {
                         TokenTree::Ident(word) => word == "const" || (is_const && word == "unsafe"),
                         _ => false,
@@ -68,7 +69,7 @@ impl Parts {
         }
     }
 
-    /// What follows `fn`, up to the end of its body.
+    /// Reads the tokens after `fn`, up to the end of the function body.
     fn read_function(&mut self, tokens: &mut Peekable<token_stream::IntoIter>, is_const: bool) {
         let mut can_choose = !is_const;
         for token in tokens {
@@ -90,7 +91,7 @@ impl Parts {
     }
 }
 
-/// Source files that hold several mutants.
+/// Source files that contain several mutants.
 #[derive(Debug, Default)]
 pub struct Switched {
     files: BTreeMap<String, File>,
@@ -100,13 +101,13 @@ pub struct Switched {
 struct File {
     source: String,
     parts: Parts,
-    /// By the function's place in the file: what some mutants have there.
+    /// Mutant numbers and their replacement bodies, keyed by the function's position in the file.
     others: BTreeMap<usize, Vec<(usize, String)>>,
 }
 
 impl Switched {
-    /// Adds the mutant that this number switches on. Says whether it could; otherwise the mutant has to be
-    /// compiled alone.
+    /// Adds a mutant that is enabled by `number`. Returns `false` if the mutant must be compiled
+    /// separately.
     pub fn add(&mut self, number: usize, changes: &[Changed]) -> bool {
         let mut found = Vec::new();
         for Changed { path, source, text } in changes {
@@ -141,7 +142,7 @@ impl Switched {
         true
     }
 
-    /// The files, each with its path.
+    /// Returns the path and contents of each file.
     #[must_use]
     pub fn files(&self) -> Vec<(String, String)> {
         self.files.iter().map(|(path, file)| (path.clone(), file.text())).collect()

@@ -1,4 +1,4 @@
-//! Running the simulator, or tests, against what was built, and reading what they say.
+//! Runs the simulator or tests against a build and parses their output.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -10,48 +10,48 @@ use serde::{Deserialize, Serialize};
 use super::build::Builder;
 use super::switch::VARIABLE;
 
-/// What became of a mutant.
+/// The outcome of testing a mutant.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
-    /// The simulator found it.
+    /// The simulator detected the mutant.
     Killed {
-        /// Seeds that were tried until then, the failing one included.
+        /// Number of seeds tried, including the failing one.
         seeds: u64,
         /// The seed that failed.
         seed: u64,
-        /// What was violated.
+        /// The violated invariant.
         invariant: String,
-        /// How it was.
+        /// The failure message.
         message: String,
     },
-    /// Tests found it.
+    /// Tests detected the mutant.
     KilledByTests {
         /// The tests that failed.
         tests: Vec<String>,
     },
-    /// Nothing found it.
+    /// The mutant was not detected.
     Survived {
-        /// Seeds that were tried; 0 for tests.
+        /// Number of seeds tried; 0 for tests.
         seeds: u64,
     },
-    /// It compiles; nothing was run.
+    /// The mutant compiles; nothing was run.
     Compiles,
-    /// It could not be tried.
+    /// The mutant could not be tested.
     Error {
-        /// Why.
+        /// The error message.
         message: String,
     },
 }
 
-/// Which seeds to try, and for how long.
+/// The seeds to try and their time limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeds {
-    /// The first one.
+    /// First seed.
     pub first: u64,
-    /// How many at most.
+    /// Maximum number of seeds.
     pub count: u64,
-    /// Longest time for all of them.
+    /// Time limit for all seeds together.
     pub time_max: Duration,
 }
 
@@ -69,16 +69,17 @@ struct Failure {
     message: String,
 }
 
-/// How a program ended.
+/// The exit status and output of a program.
 struct Ended {
-    /// `None` when it took too long or was killed by a signal.
+    /// Exit code, or `None` if the program timed out or was killed by a signal.
     code: Option<i32>,
     stdout: String,
     stderr: String,
     in_time: bool,
 }
 
-/// Runs the simulator until a seed fails. `number` switches on one of the mutants that are in it; 0 none.
+/// Runs the simulator until a seed fails. `number` enables one of the compiled-in mutants; 0
+/// enables none.
 #[must_use]
 pub fn simulate(simulator: &Path, number: usize, seeds: Seeds) -> Outcome {
     let mut command = Command::new(simulator);
@@ -116,7 +117,8 @@ fn judge(ended: &Ended, first: u64) -> Outcome {
     }
 }
 
-/// Runs the tests of `selection` (arguments of `cargo test`), which are compiled already; `number` as in [`simulate`].
+/// Runs the already compiled tests of `selection` (arguments of `cargo test`). `number` is as in
+/// [`simulate`].
 #[must_use]
 pub fn test(builder: &Builder, selection: &[&str], number: usize, time_max: Duration) -> Outcome {
     let args: Vec<&str> =
@@ -129,10 +131,10 @@ pub fn test(builder: &Builder, selection: &[&str], number: usize, time_max: Dura
     }
 }
 
-/// The names in the lists of failures.
+/// Extracts the test names from the failure lists.
 fn failed_tests(stdout: &str) -> Vec<String> {
     let lines = stdout.lines().filter_map(|line| line.strip_prefix("    "));
-    // Paths of functions; what tests print is indented, too.
+    // Accept only function paths, because test output may be indented too.
     let is_name = |name: &&str| {
         let letter = |c: char| c.is_alphanumeric() || c == '_';
         name.starts_with(letter) && name.chars().all(|c| letter(c) || c == ':')
@@ -143,7 +145,7 @@ fn failed_tests(stdout: &str) -> Vec<String> {
     names
 }
 
-/// Runs a program to its end, or ends it when its time is over.
+/// Runs a program to completion, or kills it after `time_max`.
 fn run(command: &mut Command, time_max: Duration) -> io::Result<Ended> {
     let start = Instant::now();
     let mut child =
@@ -169,7 +171,7 @@ fn run(command: &mut Command, time_max: Duration) -> io::Result<Ended> {
     })
 }
 
-/// Reads a stream to its end beside us, so that the program never waits for its reader.
+/// Reads a stream to its end on another thread, so that the program never blocks on a full pipe.
 fn drain(stream: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();

@@ -7,10 +7,11 @@ use std::process::Command;
 
 use super::nodes::Nodes;
 
-/// Shards of the clusters that wrote the data.
+/// Number of shards in the clusters that wrote the data.
 pub const SHARDS: usize = 4;
 
-/// Unpacks the archive `name` of `release` beside the nodes' data directories, and returns that place.
+/// Unpacks the archive `name` of `release` next to the nodes' data directories, and returns the
+/// destination.
 pub fn unpack(release: &str, name: &str, nodes: &Nodes) -> PathBuf {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("testdata/released/{release}/{name}.tar.zst"));
@@ -29,7 +30,7 @@ pub fn unpack(release: &str, name: &str, nodes: &Nodes) -> PathBuf {
     directory
 }
 
-/// Unpacks the data directories of nodes 1 to `count` where the nodes look for them.
+/// Unpacks the data directories of nodes 1 to `count` to the paths that the nodes use.
 pub fn unpack_nodes(release: &str, name: &str, nodes: &Nodes, count: u64) {
     let directory = unpack(release, name, nodes);
     for id in 1..=count {

@@ -1,8 +1,10 @@
-//! Members that change all the time, while nodes are killed, paused, stopped, and come back without their data.
+//! Changes membership continuously while nodes are killed, paused, stopped, or restarted without
+//! their data.
 //!
-//! After a seeded plan: one change by `coraclectl` follows the other, and one node at a time is in trouble meanwhile.
-//! A node that has left may be wiped before it comes back. What clients saw must be linearizable, nothing acknowledged
-//! lost, and each change must come to its end. The long run is one command:
+//! A seeded plan runs one `coraclectl` change after another, while faults are injected into one
+//! node at a time. A node that has left may be wiped before it rejoins. Client histories must be
+//! linearizable, no acknowledged write may be lost, and every change must complete. To run the long
+//! version:
 //!
 //! ```sh
 //! CORACLE_FAULT_MINUTES=10 cargo test --release -p coracle-tools --test membership -- --nocapture churn
@@ -18,43 +20,43 @@ use super::support::random::Random;
 use super::support::traffic::{Finding, Traffic};
 use super::support::wait;
 
-/// Shards: some for each node to lead.
+/// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 6;
 
 /// Client threads.
 const CLIENTS: usize = 5;
 
-/// Changes of the short run: most kinds of them.
+/// Number of changes in the short run, enough to cover most kinds.
 const SHORT_CHANGES: usize = 8;
 
-/// Fewest and most voters.
+/// Minimum and maximum number of voters.
 const VOTERS: std::ops::RangeInclusive<usize> = 3..=5;
 
-/// How long a node is in trouble, in milliseconds: up to three election timeouts.
+/// Maximum duration of a fault, in milliseconds: three election timeouts.
 const TROUBLE_MS_MAX: u64 = 1500;
 
-/// Pause before the next trouble, in milliseconds.
+/// Maximum pause between faults, in milliseconds.
 const PAUSE_MS_MAX: u64 = 500;
 
-/// Pause between two looks at a command that runs.
+/// Polling interval for a running command.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// A change of members, or of who leads.
+/// A membership or leadership change.
 #[derive(Clone, Copy, Debug)]
 enum Change {
-    /// A further voter.
+    /// Adds a voter.
     Add(u64),
     Remove(u64),
-    /// The first one goes, the second one comes.
+    /// Replaces the first node with the second.
     Replace(u64, u64),
-    /// Votes no more for a while, but keeps its copy.
+    /// Temporarily demotes a voter, which keeps its replicas.
     Demote(u64),
     Spread,
-    /// Hands over what it leads, ends, and is started again.
+    /// Drains, stops and restarts a node.
     Restart(u64),
 }
 
-/// A node that is in trouble, and until when.
+/// A fault that currently affects a node.
 #[derive(Clone, Copy, Debug)]
 enum Trouble {
     Killed(u64),
@@ -98,7 +100,7 @@ impl Churn {
         }
     }
 
-    /// Starts a node that does not belong to the cluster; perhaps as a new one.
+    /// Starts a node that is not a member, possibly after wiping its data.
     fn bring(&mut self, id: u64) {
         let mut how = "as it was";
         if self.nodes.was_started(id) && self.random.below(2) == 0 {
@@ -110,7 +112,7 @@ impl Churn {
         self.note("bring", &format!("node {id} is started, {how}, with node {member} to join"));
     }
 
-    /// Makes one change, with troubles meanwhile, and waits until it is done.
+    /// Makes one change while injecting faults, and waits until it completes.
     fn change(&mut self) {
         let change = self.choose();
         let lines: Vec<String> = match change {
@@ -154,7 +156,8 @@ impl Churn {
         self.nodes.kill(id);
     }
 
-    /// Runs a command; unless `in_peace`, nodes are in trouble until it has ended, all of them one after the other.
+    /// Runs a command. Unless `in_peace` is set, injects faults into one node at a time until the
+    /// command ends.
     fn run(&mut self, line: &str, in_peace: bool) {
         self.note("commands", &format!("coraclectl {line}"));
         let mut command = self.nodes.begin(line);
@@ -206,7 +209,7 @@ impl Churn {
         self.calm_until = Instant::now() + Duration::from_millis(pause);
     }
 
-    /// Nodes that have ended by themselves, and lines of logs that should not be there.
+    /// Reports nodes that exited unexpectedly and panics in the logs.
     fn complaints(&mut self) -> Vec<Finding> {
         let mut found = Vec::new();
         for (id, process) in &mut self.nodes.running {

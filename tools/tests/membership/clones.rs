@@ -1,4 +1,4 @@
-//! Copies of data directories that are started at new addresses never touch the cluster they came from.
+//! Copies of data directories that are started at new addresses never affect the original cluster.
 
 use std::process::Command;
 
@@ -9,7 +9,8 @@ use super::support::wait::{self, SOON};
 
 const SHARDS: usize = 2;
 
-/// Returns a running cluster that grew to three nodes, and stopped copies of its nodes that have other ports.
+/// Returns a running cluster that grew to three nodes, and stopped copies of its nodes on different
+/// ports.
 fn cluster_and_copies() -> (Nodes, Nodes) {
     let (mut real, copies) = (Nodes::with_first(SHARDS), Nodes::prepare(SHARDS));
     real.start(2, 1);
@@ -44,7 +45,7 @@ fn assert_separate(real: &Nodes, copies: &Nodes) {
 fn copies_obey_the_addresses_they_are_given() {
     let _alone = wait::alone();
     let (mut real, mut copies) = cluster_and_copies();
-    // Its place is free, so nothing but the addresses keeps the copy out.
+    // With the original node stopped, only the addresses keep its copy out of the cluster.
     real.terminate(1);
     for id in 1..=3 {
         copies.start_with(id, &copies.naming(3));
@@ -65,7 +66,7 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
     real.terminate(1);
     copies.refuses_to_start(1, &copies.alone(1), "this data directory is a copy");
 
-    // With a majority, as the only node of a cluster is too.
+    // Cloning also works from a majority, which includes the case of a single-node cluster.
     let mut clone = Nodes::prepare(SHARDS);
     let [one, two, to] = [copies.data_dir(1), copies.data_dir(2), clone.data_dir(1)];
     real.ctl(&format!("recover {} {} --to {} --yes", one.display(), two.display(), to.display()));
@@ -86,7 +87,7 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
 fn copies_stop_although_they_were_restarted_and_reach_each_other() {
     let _alone = wait::alone();
     let (real, mut copies) = cluster_and_copies();
-    // The first start has stored the new address before it failed.
+    // The first start stores the new address and then fails.
     let taken = std::net::TcpListener::bind(copies.address(1)).unwrap();
     let members = [copies.member(1), copies.member(2), real.member(3)];
     let flags: Vec<_> = members.iter().flat_map(|it| ["--member".to_owned(), it.clone()]).collect();

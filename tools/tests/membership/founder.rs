@@ -1,4 +1,5 @@
-//! A founder loses its disk and is started with `--new-cluster` again while the other nodes are down.
+//! The node that bootstrapped a cluster loses its disk and is restarted with `--new-cluster` while
+//! the other nodes are down.
 
 use std::time::Duration;
 

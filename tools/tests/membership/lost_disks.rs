@@ -1,12 +1,15 @@
-//! Nodes that lose their disks and come back: a minority heals without an operator, a majority serves nothing.
+//! Nodes lose their disks and restart. The cluster recovers automatically from losing a minority,
+//! and serves nothing after losing a majority.
 //!
-//! A blank node cannot tell a new cluster from one whose data it has lost. If it founds a cluster of its own, it
-//! acknowledges writes that vanish later, and says that there is nothing where there is something. So each row of the
-//! table founds a cluster, has clients write and read, takes the disks of some nodes, and starts these again with the
-//! arguments of their first start. All along, clients ask every node; what they are told has to be one history.
+//! A node without data cannot distinguish a new cluster from one whose data it has lost. If it
+//! bootstrapped its own cluster, it would acknowledge writes that later vanish and report existing
+//! keys as missing. Each test case therefore bootstraps a cluster, runs reads and writes, wipes
+//! some nodes, and restarts them with their original arguments. Clients query every node
+//! throughout, and all replies must form a single history.
 //!
-//! The normal run has the rows of [`CASES`]. `CORACLE_LOST_DISKS=all` runs every combination, in some ten minutes;
-//! any other value runs the rows whose names contain it, such as `CORACLE_LOST_DISKS="lost [1] first"`.
+//! The normal run covers [`CASES`]. `CORACLE_LOST_DISKS=all` runs every combination, in about ten
+//! minutes. Any other value runs the cases whose names contain it, such as
+//! `CORACLE_LOST_DISKS="lost [1] first"`.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,72 +28,74 @@ use Directories::{Apart, Beside};
 use Form::{AllVoters, Alone, Join, OneVoter};
 use Order::{First, Last, Meanwhile};
 
-/// Shards: some for each node to lead.
+/// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 4;
 
-/// Nodes of each cluster.
+/// Nodes per cluster.
 const NODES: u64 = 3;
 
-/// Rows that run at the same time: they wait more than they compute.
+/// Number of cases that run concurrently. They spend most of their time waiting.
 const AT_ONCE: usize = 4;
 
-/// Client threads of each row.
+/// Client threads per case.
 const CLIENTS: usize = 2;
 
-/// Operations that are acknowledged before the disks are lost, and again when all has healed.
+/// Operations that must be acknowledged before the disks are lost, and again after recovery.
 const OPERATIONS: u64 = 50;
 
-/// How long a cluster that has lost a majority is asked, and must not answer: some election timeouts.
+/// How long a cluster that has lost its majority is checked for not serving requests: several
+/// election timeouts.
 const DARK: Duration = Duration::from_secs(4);
 
-/// How long nodes without data are alone and must not found a cluster: several times what they would wait if they were
-/// to found one.
+/// How long nodes without data run alone and must not bootstrap a cluster: several times the
+/// bootstrap delay.
 const ALONE: Duration = Duration::from_millis(1500);
 
-/// What the log of a node says that has no data and waits for others.
+/// Log messages of a node that has no data and is waiting for other nodes.
 const WAITING: [&str; 2] = ["has no data", "cannot reach node"];
 
-/// Clients that were answered nothing for so long will find no more answers of nodes that are dead.
+/// Time without replies after which no more replies from killed nodes are expected.
 const QUIET: Duration = Duration::from_millis(200);
 
-/// What a node is told about the others when it is started, the first time and when it comes back.
+/// The addresses of other nodes that a node is given on its first start and on restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// All nodes, which all vote from the beginning.
+    /// All nodes are listed, and all are initial voters.
     AllVoters,
-    /// All nodes; node 1 alone votes in the beginning.
+    /// All nodes are listed, and node 1 is the only initial voter.
     OneVoter,
-    /// Nothing. Nodes that come later are told of a member the first time, and nothing when they come back.
+    /// No addresses, except that joining nodes get one member's address on their first start.
     Alone,
-    /// The address of one member. Node 1 founds the cluster alone, and is told of node 2 when it comes back.
+    /// The address of one member. Node 1 bootstraps the cluster alone and gets node 2's address on
+    /// restart.
     Join,
 }
 
-/// When the nodes that have lost their disks are started again.
+/// When the wiped nodes are restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
-    /// All nodes are down, and these are the first to come back.
+    /// All nodes are down, and the wiped nodes restart first.
     First,
-    /// All nodes are down, and these are the last to come back.
+    /// All nodes are down, and the wiped nodes restart last.
     Last,
-    /// The others go on all the time.
+    /// The other nodes keep running throughout.
     Meanwhile,
 }
 
-/// Where the data directories lie.
+/// Placement of the data directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Directories {
-    /// Beside each other.
+    /// In the same parent directory.
     Beside,
-    /// Where none finds another one.
+    /// In separate parent directories, so that no node finds another's data.
     Apart,
 }
 
-/// A row of the table.
+/// A test case.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     form: Form,
-    /// Who votes when the disks are lost; the others hold copies.
+    /// The voters at the time the disks are lost. The other nodes are learners.
     voters: &'static [u64],
     lost: &'static [u64],
     order: Order,
@@ -109,7 +114,8 @@ const fn case(
     Case { form, voters, lost, order, directories }
 }
 
-/// The rows of the normal run: each form with each order, a minority and a majority, and both kinds of directories.
+/// The cases of the normal run: each form with each order, a minority and a majority, and both
+/// directory placements.
 const CASES: [Case; 17] = [
     case(AllVoters, ALL, &[1], First, Beside),
     case(AllVoters, ALL, &[3], Last, Apart),
@@ -130,8 +136,8 @@ const CASES: [Case; 17] = [
     case(Join, ALL, &[1, 3], Meanwhile, Apart),
 ];
 
-/// All combinations but those in which a node cannot know of the others: it is told nothing, none of them runs, and
-/// their directories are elsewhere.
+/// Returns all combinations except those in which a node cannot discover the others: it has no
+/// addresses, no other node is running, and their directories are elsewhere.
 fn all_cases() -> Vec<Case> {
     let mut all = Vec::new();
     for form in [AllVoters, OneVoter, Alone, Join] {
@@ -171,7 +177,7 @@ impl fmt::Display for Case {
 }
 
 impl Case {
-    /// Whether a majority of the voters still has its data.
+    /// Returns whether a majority of the voters still has its data.
     fn heals(&self) -> bool {
         let left = self.voters.iter().filter(|id| !self.lost.contains(id)).count();
         2 * left > self.voters.len()
@@ -181,7 +187,8 @@ impl Case {
         (1..=NODES).filter(|id| !self.lost.contains(id)).collect()
     }
 
-    /// The arguments of node `id`, which has been in the cluster if it comes `back`.
+    /// Returns the arguments of node `id`. `back` is set if the node has been in the cluster
+    /// before.
     fn arguments(&self, nodes: &Nodes, id: u64, back: bool) -> Vec<String> {
         match (self.form, id, back) {
             (AllVoters, ..) => nodes.naming(NODES),
@@ -195,7 +202,7 @@ impl Case {
     }
 }
 
-/// What is done in one row, and when.
+/// A timestamped event log of one case.
 struct Story {
     started: Instant,
     lines: Vec<String>,
@@ -221,7 +228,7 @@ impl Scene<'_> {
         self.story.tell(format_args!("nodes {ids:?} are started"));
     }
 
-    /// Founds the cluster and waits until it is whole.
+    /// Bootstraps the cluster and waits until it is healthy.
     fn found(&mut self) {
         if self.case.directories == Apart {
             self.nodes.keep_apart();
@@ -237,7 +244,8 @@ impl Scene<'_> {
         self.story.tell("the cluster is whole");
     }
 
-    /// Waits until every node is up, every replica takes part, and every shard has its leader and its voters.
+    /// Waits until every node is up, every replica is active, and every shard has a leader and the
+    /// expected voters.
     #[track_caller]
     fn wait_until_whole(&self) {
         wait::until("the cluster to be whole", SOON, || {
@@ -255,7 +263,8 @@ impl Scene<'_> {
         });
     }
 
-    /// Sees that nodes without data wait for the others as long as these are down, and say so.
+    /// Asserts that nodes without data keep waiting while the others are down, and log that they
+    /// are waiting.
     #[track_caller]
     fn see_them_wait(&self, ids: &[u64]) {
         for id in ids {
@@ -272,7 +281,7 @@ impl Scene<'_> {
         }
     }
 
-    /// Waits until all nodes belong to `cluster`, which has had its identity since it was founded.
+    /// Waits until all nodes report the original UUID `cluster`.
     #[track_caller]
     fn wait_for_identity(&self, cluster: &Value) {
         wait::until(&format!("all nodes to belong to {cluster}"), SOON, || {
@@ -282,8 +291,8 @@ impl Scene<'_> {
         });
     }
 
-    /// Takes the disks, and starts the nodes again in the order of the row. Gives how many operations were acknowledged
-    /// before that; it means something if the others do not go on.
+    /// Wipes the disks and restarts the nodes in the case's order. Returns the number of operations
+    /// acknowledged before the restart, which is meaningful only if the majority was lost.
     fn lose_disks(&mut self, traffic: &Traffic) -> u64 {
         let (lost, others) = (self.case.lost, self.case.others());
         let down = if self.case.order == Meanwhile { lost } else { ALL };
@@ -315,7 +324,7 @@ impl Scene<'_> {
         acknowledged
     }
 
-    /// Sees that the cluster is as before, with all that was acknowledged.
+    /// Checks that the cluster recovers with all acknowledged writes.
     fn see_it_heal(&mut self, mut traffic: Traffic) -> Vec<String> {
         self.wait_until_whole();
         self.story.tell("the cluster is whole again");
@@ -324,7 +333,7 @@ impl Scene<'_> {
         found.into_iter().map(|finding| finding.text).collect()
     }
 
-    /// Sees that nobody serves anything, and that the cluster says so.
+    /// Checks that no node serves requests and that the cluster reports the outage.
     fn see_it_dark(&mut self, mut traffic: Traffic, acknowledged: u64) -> Vec<String> {
         wait::until("coraclectl to say that no shard has a leader", SOON, || {
             let problems = self.nodes.status()?["problems"].to_string();
@@ -354,14 +363,14 @@ impl Scene<'_> {
     }
 }
 
-/// The clusters that the nodes say they belong to.
+/// Returns the cluster UUID that each node reports.
 fn identities(status: &Value) -> Vec<Value> {
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
     nodes.into_iter().map(|mut node| node["status"]["cluster_uuid"].take()).collect()
 }
 
-/// How many operations were acknowledged when no node answers any more. Clients may still find answers of nodes that
-/// are dead.
+/// Waits until replies stop and returns the number of acknowledged operations. Clients may still be
+/// reading replies from killed nodes.
 fn last_acknowledged(traffic: &Traffic) -> u64 {
     let mut last = (u64::MAX, Instant::now());
     wait::until("the last answer", SOON, || {
@@ -373,7 +382,7 @@ fn last_acknowledged(traffic: &Traffic) -> u64 {
     })
 }
 
-/// Plays one row; gives what is wrong.
+/// Runs one case and returns the problems found.
 fn play(case: Case, story: &mut Story) -> Vec<String> {
     let mut scene = Scene { case, nodes: Nodes::prepare(SHARDS), story };
     scene.found();
@@ -391,7 +400,7 @@ fn play(case: Case, story: &mut Story) -> Vec<String> {
     }
 }
 
-/// Plays one row; gives its story if something is wrong.
+/// Runs one case. On failure, returns its event log.
 fn outcome(case: Case) -> Result<Duration, String> {
     let started = Instant::now();
     let mut story = Story { started, lines: Vec::new() };

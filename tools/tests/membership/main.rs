@@ -1,9 +1,10 @@
-//! Members that come and go by `coraclectl` alone, under load, with nodes killed in between: from one node to three, to
-//! five, and back to three other ones. No acknowledged write is lost, and writes pause no longer than elections take.
+//! Changes membership using only `coraclectl`, under load and with nodes being killed: from one
+//! node to three, to five, and to three different nodes. No acknowledged write may be lost, and
+//! writes may pause no longer than elections take.
 //!
-//! Real processes. The server is the one built with the workspace (`cargo test`), beside this test's programs.
-//! `CORACLE_PAUSE_MS_MAX` is the longest pause of a client that passes (default 30,000, because the machine may be
-//! slow and busy), `CORACLE_CRASH_SEED` changes what the clients do.
+//! The tests run real processes, using the server binary that `cargo test` builds with the
+//! workspace. `CORACLE_PAUSE_MS_MAX` sets the longest client pause allowed (default 30,000, because
+//! the machine may be slow and busy). `CORACLE_CRASH_SEED` seeds the client workload.
 #![allow(clippy::unwrap_used)]
 
 mod archive;
@@ -25,7 +26,7 @@ use nodes::Nodes;
 use support::load::Load;
 use support::wait;
 
-/// Shards: enough that each node leads some.
+/// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 8;
 
 /// Client threads of the load.
@@ -43,7 +44,7 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     let load = Load::start_with(&|| nodes.client(1..=nodes::NODES), CLIENTS, seed);
     let some_load = || load.wait_for_more(OPERATIONS_BETWEEN);
 
-    // Three.
+    // Grow to three nodes.
     some_load();
     nodes.start(2, 1);
     nodes.start(3, 1);
@@ -52,7 +53,7 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     some_load();
     nodes.start(1, 2);
 
-    // Five: a node dies while it happens.
+    // Grow to five nodes, killing one during the change.
     nodes.start(4, 2);
     nodes.start(5, 2);
     nodes.ctl(&format!("add {} {}", nodes.member(4), nodes.member(5)));
@@ -65,7 +66,8 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     some_load();
     assert_eq!(nodes.voters(), vec![serde_json::json!([1, 2, 3, 4, 5]); SHARDS]);
 
-    // Three others: the first two go while another dies, then the third has its place taken.
+    // Shrink to three different nodes: remove the first two while another is killed, then replace
+    // the third.
     let removal = nodes.begin("remove 1 2");
     nodes.kill(3);
     some_load();

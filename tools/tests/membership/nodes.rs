@@ -1,4 +1,5 @@
-//! Nodes that are started one by one and know each other by one address, and `coraclectl`.
+//! A test harness that starts nodes individually, joins them through one member's address, and runs
+//! `coraclectl`.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,23 +17,23 @@ use crate::support::ports::Ports;
 use crate::support::process::Process;
 use crate::support::wait::{self, SOON};
 
-/// Nodes that there are in all.
+/// Total number of nodes.
 pub const NODES: u64 = 6;
 
-/// How long a command may take: far more than it does, because the machine may be slow and busy.
+/// Command timeout. It is generous because the machine may be slow and busy.
 const PATIENCE: &str = "--timeout-s 120";
 
 /// Size of a log segment: small, since no test here writes much.
 const SEGMENT_MIB: u64 = 16;
 
-/// Nodes that are started one by one, and `coraclectl`.
+/// A set of individually started nodes, with helpers to run `coraclectl` against them.
 pub struct Nodes {
-    // Before the directory, so that the processes are gone when it is removed.
+    // Declared before `directory`, so that the processes are killed before it is removed.
     pub running: BTreeMap<u64, Process>,
     shards: usize,
-    /// No data directory has another one beside it.
+    /// Whether each data directory has its own parent directory.
     apart: bool,
-    /// What is started from now on, if it is not the `coracle` that was built with the test.
+    /// The binary for subsequent starts, if not the `coracle` built with the test.
     program: Option<PathBuf>,
     ports: Ports,
     directory: TempDir,
@@ -46,7 +47,7 @@ impl Nodes {
         Self { running, shards, apart: false, program: None, ports, directory }
     }
 
-    /// Starts node 1, which founds a cluster alone, and waits until it takes a write.
+    /// Starts node 1, which bootstraps a cluster alone, and waits until it accepts a write.
     pub fn with_first(shards: usize) -> Self {
         let mut nodes = Self::prepare(shards);
         nodes.start_with(1, &nodes.alone(1));
@@ -54,17 +55,17 @@ impl Nodes {
         nodes
     }
 
-    /// Has no data directory lie beside another one.
+    /// Puts each data directory in its own parent directory.
     pub fn keep_apart(&mut self) {
         self.apart = true;
     }
 
-    /// Has this program started from now on; `None` is the `coracle` that was built with the test.
+    /// Sets the binary for subsequent starts. `None` selects the `coracle` built with the test.
     pub fn run_program(&mut self, program: Option<PathBuf>) {
         self.program = program;
     }
 
-    /// Waits until a write is acknowledged that node `id` was asked for first.
+    /// Waits until a write sent first to node `id` is acknowledged.
     #[track_caller]
     pub fn wait_for_a_write(&self, id: u64) {
         wait::until(&format!("a write to node {id}"), SOON, || {
@@ -99,7 +100,7 @@ impl Nodes {
         });
     }
 
-    /// Starts node `id`, and checks that it ends with an error that contains `why`.
+    /// Starts node `id` and checks that it exits with an error that contains `why`.
     #[track_caller]
     pub fn refuses_to_start(&mut self, id: u64, addresses: &[String], why: &str) {
         self.start_with(id, addresses);
@@ -108,7 +109,7 @@ impl Nodes {
         assert!(!ended.status.success() && last.contains(why), "{}", ended.output);
     }
 
-    /// Waits until node `id` has stored that new kinds of entries may be written.
+    /// Waits until node `id` has persisted the protocol version that allows the new entry kinds.
     #[track_caller]
     pub fn wait_for_floor(&self, id: u64) {
         wait::until(&format!("node {id} to complete the upgrade"), SOON, || {
@@ -130,13 +131,13 @@ impl Nodes {
         format!("127.0.0.1:{}", self.ports.peer(id))
     }
 
-    /// Starts node `id`. The address of `member` is all that it is told about the cluster; when it has been in it
-    /// before, its address book counts.
+    /// Starts node `id` with only the address of `member`. A node that has been in the cluster
+    /// before uses its stored member table.
     pub fn start(&mut self, id: u64, member: u64) {
         self.start_with(id, &self.joining(id, member));
     }
 
-    /// Arguments of a node that is told its own addresses.
+    /// Returns the arguments that give a node its own addresses.
     pub fn alone(&self, id: u64) -> Vec<String> {
         vec![
             "--client".to_owned(),
@@ -146,19 +147,19 @@ impl Nodes {
         ]
     }
 
-    /// Arguments of a node that is told where `member` is, too.
+    /// Returns the arguments that give a node its own addresses and that of `member`.
     pub fn joining(&self, id: u64, member: u64) -> Vec<String> {
         let mut arguments = self.alone(id);
         arguments.extend(["--join".to_owned(), self.peer(member)]);
         arguments
     }
 
-    /// Arguments of a node that is told where the nodes up to `last` are.
+    /// Returns the arguments that list the addresses of nodes 1 to `last`.
     pub fn naming(&self, last: u64) -> Vec<String> {
         (1..=last).flat_map(|id| ["--member".to_owned(), self.member(id)]).collect()
     }
 
-    /// Starts node `id`; `addresses` are its arguments that say who is reached where.
+    /// Starts node `id` with the address arguments `addresses`.
     pub fn start_with(&mut self, id: u64, addresses: &[String]) {
         let dir = self.data_dir(id);
         let mut arguments = vec!["serve".to_owned()];
@@ -183,23 +184,23 @@ impl Nodes {
         self.directory.path().join(own).join(format!("node-{id}"))
     }
 
-    /// What all processes of node `id` have printed.
+    /// Returns the path of the log file shared by all processes of node `id`.
     pub fn log(&self, id: u64) -> PathBuf {
         self.directory.path().join(format!("node-{id}.log"))
     }
 
-    /// Has everything left where it is, for whoever wants to look at it; gives the place.
+    /// Keeps the directory for later inspection and returns its path.
     pub fn keep_directory(&mut self) -> PathBuf {
         self.directory.disable_cleanup(true);
         self.directory.path().to_owned()
     }
 
-    /// Whether node `id` has data.
+    /// Returns whether node `id` has a data directory.
     pub fn was_started(&self, id: u64) -> bool {
         self.data_dir(id).exists()
     }
 
-    /// Takes all data from node `id`, which does not run.
+    /// Deletes all data of node `id`, which must be stopped.
     pub fn wipe(&self, id: u64) {
         assert!(!self.running.contains_key(&id), "node {id} runs");
         std::fs::remove_dir_all(self.data_dir(id)).unwrap();
@@ -220,7 +221,7 @@ impl Nodes {
         Client::new(nodes.map(|id| self.address(id)).collect(), REPLY_TIMEOUT)
     }
 
-    /// Starts `coraclectl`, which tries for long unless `line` has another `--timeout-s`.
+    /// Starts `coraclectl` with a long timeout, unless `line` has its own `--timeout-s`.
     pub fn begin(&self, line: &str) -> Running {
         let patience = if line.contains("--timeout-s") { "" } else { PATIENCE };
         let admin = |id: &u64| format!("127.0.0.1:{}", self.ports.admin(*id));
@@ -241,17 +242,17 @@ impl Nodes {
         self.begin(line).end()
     }
 
-    /// What all running nodes say of the cluster, as `coraclectl --json status` shows it.
+    /// Returns the output of `coraclectl --json status`.
     ///
     /// # Errors
-    /// What `coraclectl` says, if it can't tell.
+    /// Returns the error output of `coraclectl` if it prints no JSON.
     pub fn status(&self) -> Result<Value, String> {
         let output = self.begin("status --json").child.wait_with_output().unwrap();
         serde_json::from_slice(&output.stdout)
             .map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    /// Runs a command that cannot be done, for the reason `why`.
+    /// Runs a command and asserts that it fails with an error that contains `why`.
     #[track_caller]
     pub fn fails(&self, line: &str, why: &str) {
         let output = self.begin(line).child.wait_with_output().unwrap();
@@ -260,26 +261,26 @@ impl Nodes {
         assert!(err.contains(why), "coraclectl {line}: {err}");
     }
 
-    /// Who votes in each shard, by its leader.
+    /// Returns the voters of each shard, according to its leader.
     pub fn voters(&self) -> Vec<Value> {
         let status: Value = serde_json::from_str(&self.ctl("shards --json")).unwrap();
         status["shards"].as_array().unwrap().iter().map(|shard| shard["voters"].clone()).collect()
     }
 }
 
-/// A `coraclectl` that runs.
+/// A running `coraclectl` process.
 pub struct Running {
     line: String,
     child: Child,
 }
 
 impl Running {
-    /// Whether it has not ended yet.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Waits for its success; gives what it printed.
+    /// Waits for the process, asserts that it succeeded, and returns its output.
     #[track_caller]
     pub fn end(self) -> String {
         let output = self.child.wait_with_output().unwrap();
@@ -290,7 +291,7 @@ impl Running {
         out
     }
 
-    /// Waits until it has ended, whether it could do what it was to do or not.
+    /// Waits for the process, accepting either success or failure of the command.
     pub fn end_somehow(self) {
         let output = self.child.wait_with_output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr);

@@ -1,4 +1,4 @@
-//! Data directories and backups written by released versions open with all their contents.
+//! Data directories and backups written by released versions can be opened without losing data.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use super::support::{Connection, Reply};
 const F53D008: &str = "f53d008";
 const CB73E9D: &str = "cb73e9d";
 
-/// When the key `far` expires, in seconds since 1970.
+/// Expiry time of the key `far`, in seconds since the Unix epoch.
 const FAR: i64 = 4_102_444_800;
 
 fn value(i: usize) -> String {
@@ -69,7 +69,8 @@ fn check_session(client: &mut Client, release: &str) {
     assert_eq!(answer, Reply::Array(vec![Reply::Integer(1), Reply::Integer(1)]));
 }
 
-/// Checks that the stored users can log in and read their own keys only, at whichever of `cores` leads them.
+/// Checks that the stored users can log in and read only their own keys, on whichever of `cores`
+/// leads those keys.
 #[track_caller]
 fn check_users(cores: &[SocketAddr]) {
     for (user, key, value) in [("early", "key:3", value(3)), ("late", "counter:3", "3".to_owned())]
@@ -96,7 +97,8 @@ fn arguments(nodes: &Nodes, count: u64, cores: u16) -> Vec<String> {
     arguments
 }
 
-/// Starts `count` nodes on the data of `release` at other ports and checks all of it, before and after a restart.
+/// Starts `count` nodes on the data of `release`, on different ports, and verifies the data before
+/// and after a restart.
 fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
     let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);

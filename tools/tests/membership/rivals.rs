@@ -1,4 +1,5 @@
-//! Several operators change the same member at once: the cluster ends in one of the orders in which they may have done it.
+//! Several operators change the same member concurrently. The result must match some ordering of
+//! their changes.
 
 use serde_json::Value;
 
@@ -6,22 +7,23 @@ use super::nodes::Nodes;
 use super::support::traffic::Traffic;
 use super::support::wait::{self, SOON};
 
-/// Shards: enough that the commands meet in the middle of their work.
+/// Number of shards, enough for the commands to overlap.
 const SHARDS: usize = 6;
 
 /// Client threads.
 const CLIENTS: usize = 2;
 
-/// How often the rivals meet; `CORACLE_RIVAL_ROUNDS` is for more.
+/// Number of rounds. `CORACLE_RIVAL_ROUNDS` overrides it.
 const ROUNDS: u64 = 1;
 
-/// So often in a row the same is seen when nothing changes any more.
+/// Number of consecutive identical polls after which the state is considered stable.
 const LOOKS: u32 = 20;
 
-/// The node that they add and remove.
+/// The node that the operators add and remove.
 const CONTESTED: u64 = 4;
 
-/// In how many shards node `id` votes or receives, as their leaders say, and whether it is a member.
+/// Returns the number of shards in which node `id` is a voter or learner, according to their
+/// leaders, and whether it is a cluster member.
 fn place_of(nodes: &Nodes, id: u64) -> (usize, bool) {
     let ask = |line: &str| -> Value { serde_json::from_str(&nodes.ctl(line)).unwrap() };
     let (shards, members) = (ask("shards --json"), ask("members --json"));
@@ -35,7 +37,8 @@ fn place_of(nodes: &Nodes, id: u64) -> (usize, bool) {
     (held, members["members"].as_array().unwrap().iter().any(is_it))
 }
 
-/// Two commands add node 4 and one removes it, all at the same time. If it is no member at the end, no shard has it.
+/// Two commands add node 4 while a third removes it. If it ends up not being a member, no shard may
+/// contain it.
 #[test]
 fn operators_who_contradict_each_other_leave_no_half_member() {
     let _alone = wait::alone();
@@ -60,7 +63,8 @@ fn operators_who_contradict_each_other_leave_no_half_member() {
             last = now;
             match now {
                 end @ ((SHARDS, true) | (0, false)) => Ok(end),
-                // An `add` that had ended before the removal reached all shards does not put it back into the others.
+                // An `add` that finished before the removal reached all shards does not add the
+                // node back to the remaining ones.
                 end @ (_, true) if looks >= LOOKS => Ok(end),
                 (held, true) => Err(format!("node 4 is a member and holds {held} of {SHARDS}")),
                 (held, false) => Err(format!("node 4 is no member and holds {held} of {SHARDS}")),

@@ -1,4 +1,5 @@
-//! Two clusters of the same name that were founded apart, and are joined by mistake: both refuse, say why, and go on.
+//! Two separately bootstrapped clusters with the same name are joined by mistake. Both refuse, log
+//! the reason, and keep serving.
 
 use serde_json::Value;
 
@@ -7,23 +8,23 @@ use super::support::Reply;
 use super::support::client::Outcome;
 use super::support::wait::{self, SOON};
 
-/// Shards of both clusters: more would change nothing here.
+/// Number of shards in each cluster. More would not add coverage.
 const SHARDS: usize = 4;
 
-/// What both say in their logs.
+/// The message that both clusters log.
 const REASON: &str = "they were founded apart, and their data never mix";
 
-/// What a cluster is, and what it must stay.
+/// One of the two clusters, with its expected identity.
 struct Side<'a> {
     name: &'static str,
     nodes: &'a Nodes,
-    /// Nodes of it that run.
+    /// The cluster's running nodes.
     ids: &'a [u64],
     identity: &'a str,
 }
 
 impl Side<'_> {
-    /// Sees that it serves its own data, and nothing of `other`.
+    /// Asserts that this cluster serves its own data and none of `other`'s.
     #[track_caller]
     fn serves(&self, event: &str, other: &Side) {
         for id in self.ids {
@@ -38,7 +39,7 @@ impl Side<'_> {
     }
 }
 
-/// Which cluster node `id` says that it belongs to.
+/// Returns the cluster UUID that node `id` reports.
 fn identity(nodes: &Nodes, id: u64) -> String {
     let status = nodes.status().unwrap();
     let all = status["nodes"].as_array().unwrap();
@@ -58,7 +59,7 @@ fn refuses(nodes: &Nodes, id: u64) {
     });
 }
 
-/// Three nodes, and another cluster that node `id` founds alone.
+/// Returns a three-node cluster and a separate cluster that consists of node `id`.
 fn clusters(id: u64) -> (Nodes, Nodes) {
     let (mut ours, mut theirs) = (Nodes::prepare(SHARDS), Nodes::prepare(SHARDS));
     for id in 1..=3 {
@@ -75,7 +76,8 @@ fn clusters(id: u64) -> (Nodes, Nodes) {
     (ours, theirs)
 }
 
-/// Sees that each cluster serves its own data, and has the identity that it had. Theirs is node `id` alone.
+/// Asserts that each cluster serves its own data and keeps its UUID. `theirs` consists of node
+/// `id`.
 fn see_both_serve(
     event: &str,
     (ours, we): (&Nodes, &str),
@@ -117,7 +119,7 @@ fn a_node_of_another_cluster_is_not_added() {
     assert!(!members.contains(&ours.peer(1)), "theirs has members of ours: {members}");
 }
 
-/// The data directory of another cluster's node 3 is started where our node 3 was.
+/// Node 3 of another cluster is started at the address of our node 3.
 #[test]
 fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
     let _alone = wait::alone();
@@ -130,7 +132,7 @@ fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
         refuses(&ours, id);
     }
     refuses(&theirs, 3);
-    // Our address, their data: nothing of ours has come there.
+    // The node has our address and their data. None of our data has reached it.
     let mut client = ours.client(3..=3);
     assert_eq!(client.get("theirs", SOON).unwrap(), Reply::Bulk(b"mine".into()));
     assert_eq!(client.get("ours", SOON).unwrap(), Reply::Nil);

@@ -1,6 +1,7 @@
-//! A cluster of a released version is upgraded node by node, while clients write and read.
+//! Rolling upgrades from released versions, while clients write and read.
 //!
-//! `CORACLE_RELEASES_DIR` names a directory with the released programs, such as `coracle-cb73e9d`. To build them:
+//! `CORACLE_RELEASES_DIR` names a directory with the released binaries, such as `coracle-cb73e9d`.
+//! To build them:
 //!
 //! ```sh
 //! .ci/build-releases
@@ -16,10 +17,10 @@ use super::nodes::Nodes;
 use super::support::traffic::Traffic;
 use super::support::wait::{self, SOON};
 
-/// Shards: some for each node to lead.
+/// Number of shards, enough for each node to lead some.
 const SHARDS: usize = 6;
 
-/// Nodes of the cluster.
+/// Number of nodes in the cluster.
 const NODES: u64 = 3;
 
 /// Client threads.
@@ -28,11 +29,11 @@ const CLIENTS: usize = 3;
 /// Operations between two events.
 const OPERATIONS_BETWEEN: u64 = 60;
 
-/// Errors that clients may see while leaders change; every one of them says that the command may be sent again, or that
-/// its outcome is unknown.
+/// Errors that clients may see during leader changes. Each means that the command can be retried or
+/// that its outcome is unknown.
 const EXPECTED_ERRORS: [&str; 3] = ["CLUSTERDOWN ", "TRYAGAIN ", "UNKNOWN "];
 
-/// Returns the program of `release`, or reports that the test is skipped.
+/// Returns the binary of `release`, or reports that the test is skipped.
 fn old_program(test: &str, release: &str) -> Option<PathBuf> {
     let directory = std::env::var_os("CORACLE_RELEASES_DIR").map(PathBuf::from);
     let program =
@@ -43,7 +44,7 @@ fn old_program(test: &str, release: &str) -> Option<PathBuf> {
     program
 }
 
-/// A cluster in the middle of its upgrade.
+/// A cluster that is being upgraded.
 struct Upgrade {
     nodes: Nodes,
     old: PathBuf,
@@ -51,7 +52,7 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    /// Three nodes of the released version, and clients.
+    /// Starts three nodes of the released version, and the clients.
     fn begin(old: PathBuf) -> Self {
         let mut nodes = Nodes::prepare(SHARDS);
         nodes.run_program(Some(old.clone()));
@@ -65,27 +66,28 @@ impl Upgrade {
         Self { nodes, old, traffic }
     }
 
-    /// Starts node `id` with the arguments that it has always had.
+    /// Starts node `id` with its original arguments.
     fn start(&mut self, id: u64, is_old: bool) {
         self.nodes.run_program(is_old.then(|| self.old.clone()));
         self.nodes.start_with(id, &self.nodes.naming(NODES));
     }
 
-    /// Waits until all nodes are up and all replicas take part, and clients go on.
+    /// Waits until all nodes are up, all replicas are active, and clients make progress.
     #[track_caller]
     fn wait_until_whole(&self) {
         self.nodes.wait_until_whole(NODES);
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
 
-    /// Puts the new program in the place of the old one.
+    /// Restarts node `id` with the new binary.
     fn replace(&mut self, id: u64) {
         self.nodes.terminate(id);
         self.start(id, false);
         self.wait_until_whole();
     }
 
-    /// Goes back to the old program on node `id`, with snapshots and log entries that the new one wrote.
+    /// Rolls node `id` back to the old binary, with snapshots and log entries written by the new
+    /// one.
     fn roll_back(&mut self, id: u64) {
         self.nodes.ctl(&format!("snapshot --node {id}"));
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
@@ -96,14 +98,14 @@ impl Upgrade {
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
 
-    /// Has node `id` lose its disk, and come back with the new program.
+    /// Wipes node `id` and restarts it with the new binary.
     fn lose_disk(&mut self, id: u64) {
         self.nodes.kill(id);
         self.nodes.wipe(id);
         self.start(id, false);
     }
 
-    /// Has every node hand over a shard to every other one.
+    /// Transfers leadership of a shard from every node to every other node.
     fn transfer_between_all(&self) {
         for from in 1..=NODES {
             for to in (1..=NODES).filter(|to| *to != from) {
@@ -114,7 +116,8 @@ impl Upgrade {
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
     }
 
-    /// Sees that all nodes have come to the same identity, for good, and that nothing was lost.
+    /// Asserts that all nodes have permanently settled on the same cluster UUID and that no data
+    /// was lost.
     fn end(&mut self) {
         (1..=NODES).for_each(|id| self.nodes.wait_for_floor(id));
         wait::until("all nodes to have one settled identity", SOON, || {
@@ -139,13 +142,14 @@ impl Upgrade {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
-    /// Checks that the old program can use neither a data directory nor the place of a member.
+    /// Checks that the old binary can neither open a data directory nor rejoin as a member.
     fn assert_no_way_back(mut self) {
         (1..=NODES).for_each(|id| self.nodes.kill(id));
         self.nodes.run_program(Some(self.old.clone()));
         self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 2");
 
-        // The others know it from their disks, since node 2 has not greeted these processes.
+        // The other nodes must read the minimum version from disk, because node 2 has not connected
+        // to these processes.
         self.nodes.wipe(2);
         for id in 1..=NODES {
             self.start(id, id == 2);
@@ -159,7 +163,7 @@ impl Upgrade {
         self.nodes.wait_for_floor(2);
     }
 
-    /// Which cluster each node says that it belongs to.
+    /// Returns the cluster UUID that each node reports.
     fn identities(&self) -> Result<Vec<String>, String> {
         let status = self.nodes.status()?;
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -169,7 +173,7 @@ impl Upgrade {
     }
 }
 
-/// Upgrades two nodes, takes one of them back, and then upgrades all.
+/// Upgrades two nodes, rolls one of them back, and then upgrades all.
 fn upgrade_with_a_rollback(test: &str, release: &str) {
     let Some(old) = old_program(test, release) else { return };
     let _alone = wait::alone();
@@ -211,8 +215,8 @@ fn a_single_node_cannot_go_back() {
     nodes.refuses_to_start(1, &nodes.alone(1), "has format 2");
 }
 
-/// An upgraded node loses its disk while the others are old, alone and with all of them down; then an old one loses its
-/// disk as it is replaced.
+/// An upgraded node loses its disk while the others run the old version, first with them up and
+/// then with them down. Then an old node loses its disk as it is upgraded.
 #[test]
 fn disks_lost_in_the_middle_of_an_upgrade_heal() {
     let Some(old) = old_program("disks_lost_in_the_middle_of_an_upgrade_heal", "f53d008") else {

@@ -1,4 +1,4 @@
-//! Backups, and their way back into another cluster.
+//! Taking backups and restoring them into another cluster.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread;
@@ -9,11 +9,12 @@ use crate::support::client::{Client, Effect};
 use crate::support::snapshots::damage;
 use crate::support::wait::{self, SOON};
 
-/// Keys of one tag. The write number `n` goes to key `n % RING`, so at any moment they hold the last `RING` numbers.
+/// Number of keys per tag. Write `n` goes to key `n % RING`, so the keys always hold the last
+/// `RING` numbers.
 const RING: u64 = 300;
-/// Bytes of a value: a shard takes several chunks.
+/// Value size in bytes, large enough that a shard needs several chunks.
 const WIDTH: usize = 8000;
-/// They lie in different shards of three.
+/// Hash tags that map to different shards in a three-shard cluster.
 const TAGS: [&str; 3] = ["a", "b", "c"];
 
 /// Repeats a command until it is acknowledged.

@@ -1,6 +1,7 @@
-//! TLS, users, backups and the live tools, on real processes and as an operator uses them.
+//! End-to-end tests of TLS, users, backups and the monitoring tools, run on real processes as an
+//! operator would.
 //!
-//! Tests with `redis-server`, `redis-cli` or redis-py say `SKIPPED` where those are missing.
+//! Tests that need `redis-server`, `redis-cli` or redis-py print `SKIPPED` if those are missing.
 #![allow(clippy::unwrap_used)]
 
 mod authority;

@@ -1,4 +1,4 @@
-//! Beside a real Redis and with its clients.
+//! Compatibility tests against a real Redis server and Redis clients.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use crate::site::{Site, run, say, until_has};
 use crate::support::{Connection, wait};
 use crate::{assert_has, tls};
 
-/// Redis takes the port of this node.
+/// The node id whose port Redis uses.
 const REDIS: u64 = 4;
 
-/// Starts Redis 7 or newer in the directory of the site.
+/// Starts Redis 7 or newer in the site's directory.
 fn redis(site: &mut Site, test: &str) -> Option<Connection> {
     let version = run(&mut site.command("redis-server", "--version")).unwrap_or_default();
     if version.split(['=', '.']).nth(1).and_then(|major| major.parse().ok()) < Some(7) {
@@ -40,7 +40,7 @@ fn rules_allow_what_they_allow_in_redis() {
     let mut both = |line: &str| [&mut ours, &mut theirs].map(|connection| say(connection, line));
     let names = |text: String| BTreeSet::from_iter(text.split_whitespace().map(str::to_owned));
     let [here, there] = both("COMMAND LIST").map(names);
-    // Redis 7.2 has moved WAIT to other categories.
+    // Redis 7.2 moved WAIT to different categories.
     let shared = &(&here & &there) - &names("wait".to_owned());
     for category in both("ACL CAT")[0].split(' ') {
         let [here, there] = both(&format!("ACL CAT {category}")).map(|text| &names(text) & &shared);

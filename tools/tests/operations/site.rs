@@ -1,4 +1,5 @@
-//! A directory with nodes in it. All programs run there, so command lines name files as an operator would.
+//! A test directory with nodes. All programs run inside it, so command lines can use relative paths
+//! as an operator would.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
@@ -37,7 +38,7 @@ impl Site {
         }
     }
 
-    /// A cluster whose admin ports are open, when it is whole.
+    /// Starts a cluster with unauthenticated admin ports and waits until it is healthy.
     pub fn with(nodes: u64, flags: &str) -> Self {
         let mut site = Self::new(nodes);
         site.start_all(flags, "");
@@ -62,7 +63,7 @@ impl Site {
         command
     }
 
-    /// A program of this workspace.
+    /// Returns a command for a binary of this workspace.
     pub fn own(&self, program: &str, line: &str) -> Command {
         self.command(Path::new(CTL).with_file_name(program), line)
     }
@@ -76,7 +77,7 @@ impl Site {
         self.own("coracle", &format!("serve --id {id} --data-dir node-{id} --segment-mib 16 --admin {host}:{admin}{members} {flags}"))
     }
 
-    /// Starts a node, after killing the one that runs.
+    /// Starts node `id`, first killing any running instance.
     pub fn start(&mut self, id: u64, flags: &str) {
         self.kill(id);
         self.spawn(id, self.serve(id, flags));
@@ -103,7 +104,7 @@ impl Site {
         until_has(part, || self.running[&id].output());
     }
 
-    /// Until all nodes know the leaders and reach each other.
+    /// Waits until all nodes are connected to each other and see a leader for every shard.
     #[track_caller]
     pub fn wait_until_whole(&self, flags: &str) {
         until_has("no problems", || {
@@ -125,7 +126,7 @@ impl Site {
         Connection::open(self.address(id), SOON).unwrap()
     }
 
-    /// A connection on which `AUTH` has succeeded.
+    /// Returns a connection on which `AUTH` has succeeded.
     #[track_caller]
     pub fn log_in(&self, id: u64, credentials: &str) -> Connection {
         let mut connection = self.connect(id);
@@ -155,14 +156,14 @@ impl Site {
     }
 }
 
-/// What a program prints, as an error if it fails.
+/// Runs a program and returns its output, as an error if it fails.
 pub fn run(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-/// The reply to a command, or the failure of the connection, as words.
+/// Sends a command and returns the reply or the connection error as text.
 pub fn say(connection: &mut Connection, line: &str) -> String {
     connection.command(line).map_or_else(|error| error.to_string(), |reply| words(&reply))
 }

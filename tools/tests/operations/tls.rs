@@ -1,4 +1,4 @@
-//! TLS on the three kinds of ports.
+//! TLS on the client, peer and admin ports.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub fn flags(own: &str) -> String {
     format!("--tls-ca ca.crt --tls-cert {own}.crt --tls-key {own}.key")
 }
 
-/// Members have a name, and their certificate `node` has no address.
+/// Creates a site whose members use a host name. Their certificate `node` contains no IP address.
 fn site(nodes: u64) -> Site {
     let mut site = Site::new(nodes);
     site.host = "localhost";
@@ -61,7 +61,7 @@ fn each_port_refuses_with_the_reason() {
         );
         peer_refuses(Some(site.connector("ca", own)), reason);
     }
-    // The certificate of a client opens no other port.
+    // A client certificate is not accepted on the other ports.
     assert_has(site.ctl(&format!("status {}", flags("app"))).unwrap_err(), "not trusted");
     peer_refuses(Some(site.connector("ca", Some("app"))), "not trusted");
 
@@ -81,7 +81,7 @@ fn each_port_refuses_with_the_reason() {
     site.wait_for_log(1, "has shown no certificate");
 }
 
-/// Node 1 is the one that dials the others, so it is their check of incoming certificates that keeps it out.
+/// Node 1 dials the others, so it is rejected by their check of incoming certificates.
 #[test]
 fn a_node_with_a_bad_certificate_stays_outside() {
     let mut site = site(3);
@@ -113,7 +113,7 @@ fn long_values_snapshots_and_backups_pass_through() {
         site.ctl(&format!("transfer 0 --to {id} {tls}")).unwrap();
         say(&mut site.connect_tls(id, &site.connector("ca", None)), line)
     };
-    // Several segments, so that the start of the log goes.
+    // Fill several segments, so that the start of the log is deleted.
     for _ in 0..12 {
         until_has("OK", || at_leader(&site, 1, &format!("SET long {value}")));
     }
@@ -151,7 +151,8 @@ fn certificates_change_without_a_restart() {
     until_has("PONG", || ping("strangers"));
     site.wait_until_whole(&flags("stranger"));
     assert_has(site.ctl(&format!("status {}", flags("elsewhere"))).unwrap_err(), "not trusted");
-    // The node reaches the users over its own peer port, now with the new certificate at both ends.
+    // The node accesses the users through its own peer port, now with the new certificate at both
+    // ends.
     until_has("OK", || say(&mut open, "ACL SETUSER ann"));
 }
 

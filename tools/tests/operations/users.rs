@@ -1,4 +1,4 @@
-//! Logins and rights.
+//! Authentication and permissions.
 
 use std::thread;
 
@@ -17,7 +17,7 @@ fn protected(nodes: u64, flags: &str) -> Site {
     site
 }
 
-/// Each reply begins as expected.
+/// Sends each command and asserts that its reply starts with the expected text.
 #[track_caller]
 fn talk(connection: &mut Connection, steps: &[(&str, &str)]) {
     for (line, expected) in steps {
@@ -50,7 +50,7 @@ fn nothing_is_done_without_a_login() {
             ("PING", "NOAUTH"),
         ],
     );
-    // The limit on requests ends with the login, also within a pipeline.
+    // The request size limit is lifted at login, even within a pipeline.
     let long = encode(&[b"SET", b"k", &[b'v'; 100_000]]);
     connection.send_raw(&[&encode(&[b"AUTH", b"s3cret"])[..], &long].concat()).unwrap();
     assert_eq!([(); 2].map(|()| words(&connection.reply().unwrap())), ["OK", "OK"]);
@@ -130,7 +130,7 @@ fn users_are_the_same_on_all_nodes_and_outlive_them() {
     open.iter_mut().for_each(|connection| talk(connection, &[("ECHO a", "a"), ("TIME", "NOPERM")]));
     assert_eq!(say(&mut site.log_in(3, "s3cret"), "ACL USERS").split(' ').count(), 16);
 
-    // A namesake does not inherit the connections.
+    // A new user with the same name does not inherit the connections.
     let mut root = site.log_in(1, "s3cret");
     until_has("true", || say(&mut root, "ACL DELUSER u10").parse::<u8>().is_ok().to_string());
     until_has("OK", || say(&mut root, "ACL SETUSER u10 on >new +@all"));
@@ -138,7 +138,8 @@ fn users_are_the_same_on_all_nodes_and_outlive_them() {
         assert_eq!(connection.drain_lossy(), b"");
     }
 
-    // Without shard 0, a node goes by the users that it has read; after a restart only by its configuration.
+    // While shard 0 is unavailable, a node uses the users that it has cached. After a restart it
+    // has only its configuration.
     site.kill(1);
     talk(&mut site.connect(3), &[("AUTH u10 pw", "WRONGPASS"), ("AUTH u11 pw", "OK")]);
     site.start(3, &format!("{PROTECTED} {flags}"));

@@ -1,4 +1,4 @@
-//! `top`, `trace`, and what a node tells its operator and its service manager.
+//! `top`, `trace`, and a node's reporting to operators and to its service manager.
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixDatagram;

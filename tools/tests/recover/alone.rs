@@ -1,5 +1,5 @@
-//! A node without peers whose files are damaged: it serves all that it had, or it says what is lost and how to go on with
-//! the rest. It never serves anything wrong.
+//! A single node with damaged files either serves all its data, or reports what is lost and how to
+//! recover the rest. It never serves wrong data.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -16,7 +16,7 @@ use super::support::wait::{self, SOON};
 use super::tool::{self, text};
 use super::{CLIENTS, SHARDS, WRITES_BETWEEN, by_shard, missing, shard_of};
 
-/// Turns over one bit of what was written, far from the beginning of the file and from its end.
+/// Flips one bit in the middle of the written part of the file.
 fn flip(path: &Path, _: &Path) {
     let bytes = fs::read(path).unwrap();
     let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -37,7 +37,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Two files of a kind in a data directory; the first one is in use.
+/// Returns two files of the given kind in a data directory. The first one is in use.
 fn two_of(dir: &Path, kind: &str) -> [PathBuf; 2] {
     if kind != "segment" {
         return [dir.join("coracle.toml"), dir.join("members.toml")];

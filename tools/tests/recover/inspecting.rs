@@ -1,4 +1,4 @@
-//! `inspect` reads what released versions wrote, and what a running node writes.
+//! `inspect` reads data written by released versions and by a running node.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::support::wait;
 use super::tool::{self, digest, entries, text};
 use super::{CLIENTS, SHARDS, WRITES_BETWEEN, cluster};
 
-/// The beginning of what the archives' keys were set to, as `inspect` shows it.
+/// Returns prefixes of the writes in the archives, as `inspect` prints them.
 fn expected() -> Vec<String> {
     let value = |i: usize| format!("SET key:{i} value-{i}-");
     let others = ["SET far future PXAT 4102444800000", r#"SET uni "\xc3\xa4\x00\xff""#, "DEL gone"];
@@ -20,7 +20,7 @@ fn expected() -> Vec<String> {
     (0..400).map(value).chain(others.iter().chain(&more).map(ToString::to_string)).collect()
 }
 
-/// Every write is listed, and nothing is changed.
+/// Asserts that `inspect` lists every write and modifies nothing.
 #[track_caller]
 fn reads_archive(dir: &Path, node: u64, voters: &serde_json::Value) {
     let before = digest(dir);
@@ -60,7 +60,7 @@ fn reads_what_the_last_release_wrote() {
     }
 }
 
-/// The node writes while it is looked at: what comes meanwhile must not pass for damage.
+/// Writes that happen during the inspection must not be reported as damage.
 #[test]
 fn reads_beside_a_running_node() {
     let _alone = wait::alone();
@@ -81,7 +81,7 @@ fn reads_beside_a_running_node() {
     let acknowledged = journal.end();
     let listed: BTreeSet<String> =
         (0..SHARDS as u64).flat_map(|shard| entries(&dir, shard).into_values()).collect();
-    // Both vote, so this node has all that was acknowledged.
+    // Both nodes vote, so this node has every acknowledged write.
     for key in acknowledged {
         assert!(listed.contains(&format!("SET {key} {key}")), "{key} is not listed");
     }

@@ -1,4 +1,4 @@
-//! Clients that write each key once, and remember which writes were acknowledged.
+//! Clients that write each key once and record which writes were acknowledged.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::support::client::{Client, Outcome};
 use super::support::wait::{self, SOON};
 
-/// How long one write is tried.
+/// Timeout for one write.
 const WRITE_BOUND: Duration = Duration::from_secs(2);
 
 /// Running clients.
@@ -19,7 +19,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts `count` clients that `client` makes.
+    /// Starts `count` clients, each created by `client`.
     pub fn start(count: usize, client: &dyn Fn() -> Client) -> Self {
         let acknowledged = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));
@@ -51,7 +51,7 @@ impl Journal {
         });
     }
 
-    /// Ends the clients; gives the keys whose writes were acknowledged.
+    /// Stops the clients and returns the keys whose writes were acknowledged.
     pub fn end(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());

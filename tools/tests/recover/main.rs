@@ -1,6 +1,6 @@
-//! `coraclectl inspect` and `coraclectl recover` on the data directories of real nodes.
+//! Tests `coraclectl inspect` and `coraclectl recover` on the data directories of real nodes.
 //!
-//! The server is the one built with the workspace (`cargo test`), beside this test's programs.
+//! The tests use the server binary that `cargo test` builds with the workspace.
 #![allow(clippy::unwrap_used)]
 
 mod alone;
@@ -28,19 +28,19 @@ use support::Reply;
 use support::wait::{self, SOON};
 use tool::{beside, digest, entries, fails, text};
 
-/// Shards of all clusters here.
+/// Number of shards in each cluster.
 const SHARDS: usize = 4;
 
-/// Clients that write at the same time.
+/// Number of concurrent writers.
 const CLIENTS: usize = 3;
 
 /// Acknowledged writes between two events.
 const WRITES_BETWEEN: usize = 200;
 
-/// What a node says that meets one of another cluster.
+/// The message that a node logs when it meets a node of another cluster.
 const FOREIGN: &str = "they were founded apart, and their data never mix";
 
-/// A cluster of `count` nodes that vote everywhere.
+/// Starts a cluster of `count` nodes that vote in all shards.
 fn cluster(count: u64) -> Nodes {
     let mut nodes = Nodes::with_first(SHARDS);
     (2..=count).for_each(|id| nodes.start(id, 1));
@@ -53,14 +53,14 @@ fn shard_of(key: &str) -> u64 {
     shard_of_slot(slot_of(key.as_bytes()), SHARDS as u32).0.into()
 }
 
-/// The keys that were set by entries of the log in `dir`.
+/// Returns the keys set by the log entries in `dir`.
 fn keys_in(dir: &Path) -> BTreeSet<String> {
     let texts = (0..SHARDS as u64).flat_map(|shard| entries(dir, shard).into_values());
     let key = |text: String| text.strip_prefix("SET ")?.split(' ').next().map(str::to_owned);
     texts.filter_map(key).collect()
 }
 
-/// Which of `keys` the cluster does not have.
+/// Returns the subset of `keys` that the cluster does not have.
 #[track_caller]
 fn missing(nodes: &Nodes, id: u64, keys: &[String]) -> BTreeSet<String> {
     let mut client = nodes.client(id..=id);
@@ -86,7 +86,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     let mut nodes = cluster(3);
     let journal = Journal::start(CLIENTS, &|| nodes.client(1..=3));
     journal.wait_for_more(WRITES_BETWEEN);
-    // The two others go on without it, and die.
+    // The other two nodes continue without node 1 and are then killed.
     nodes.kill(1);
     journal.wait_for_more(WRITES_BETWEEN);
     nodes.kill(2);
@@ -94,7 +94,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     let acknowledged = journal.end();
     nodes.wipe(3);
     let (dir, lost) = (nodes.data_dir(1), nodes.data_dir(2));
-    // Beside the survivor there is nothing of the others.
+    // Leave no other node's data next to the survivor's directory.
     let away = nodes.log(2).with_extension("away");
     std::fs::rename(&lost, &away).unwrap();
 
@@ -122,7 +122,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
         assert_eq!(shards[&shard_of(key)]["more_may_be_lost"], true, "{key}");
     }
 
-    // A node that was given up comes back with its data.
+    // A node that was considered lost comes back with its data.
     std::fs::rename(&away, &lost).unwrap();
     nodes.start_with(2, &nodes.alone(2));
     wait::until("node 2 to be refused", SOON, || {
@@ -143,7 +143,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     assert_eq!(digest(&old), before, "the old data");
 }
 
-/// Two of four nodes are left. One was behind, the other has all that was acknowledged.
+/// Two of four nodes survive. One was lagging, and the other has every acknowledged write.
 #[test]
 fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     let _alone = wait::alone();
@@ -170,7 +170,8 @@ fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     assert_eq!(missing(&nodes, 1, &acknowledged), BTreeSet::new());
 }
 
-/// Whenever it is cut short, the place of the data directory has the old data or the new ones, and the old data are whole.
+/// Wherever a recovery is interrupted, the data directory holds either the old or the new data, and
+/// the old data is intact.
 #[test]
 fn a_recovery_that_is_killed_leaves_the_old_data() {
     let _alone = wait::alone();
@@ -178,7 +179,7 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
     (1..=3).for_each(|id| nodes.kill(id));
     let (dir, aside) = (nodes.data_dir(1), nodes.data_dir(1).with_extension("before-recovery"));
     let before = digest(&dir);
-    // It has made a directory; it has begun the log; it has a whole segment.
+    // Kill it after it has created the directory, started the log, and completed a segment.
     for step in ["", "core-000", "core-000/seg-0000000000000001"] {
         let mut running = std::process::Command::new(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["recover", text(&dir), "--yes"])
@@ -186,7 +187,7 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
             .spawn()
             .unwrap();
         let begun = || {
-            // The hidden ones only test whether directories can be exchanged.
+            // The hidden directories only test whether an exchange is supported.
             let is_new = |name: &String| name.contains(".recovering-") && !name.starts_with('.');
             let name = beside(&dir).into_iter().find(is_new)?;
             Some(dir.with_file_name(name)).filter(|begun| begun.join(step).exists())
@@ -198,14 +199,15 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
         running.kill().unwrap();
         running.wait().unwrap();
         if aside.exists() && digest(&dir) != before {
-            // It was faster than this test. That is the other state that there may be.
+            // The recovery finished before the kill, which is the other valid state.
             assert_eq!(digest(&aside), before);
             break;
         }
         assert_eq!(digest(&dir), before, "killed at {step:?}");
         let begun = begun.unwrap();
         if begun.exists() {
-            // That file comes last, its copy first. With one of them the new data are whole, and only their place is missing.
+            // The identity file is written last, preceded by its copy. If either exists, the new
+            // data is complete and only the rename is missing.
             let is_whole =
                 || ["coracle.copy", "coracle.toml"].iter().any(|name| begun.join(name).exists());
             if is_whole() {
@@ -213,7 +215,7 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
             } else {
                 let inspected = tool::ctl(&["inspect", text(&begun)]);
                 let said = String::from_utf8_lossy(&inspected.stderr);
-                // The files beside that one may be enough to look at the rest.
+                // The other files may be enough to inspect the directory without the identity file.
                 let is_known = inspected.status.success() || said.contains("coracle.toml");
                 let is_empty = step.is_empty() && said.contains("is empty");
                 assert!(is_known || is_empty || is_whole(), "{said}");

@@ -1,4 +1,5 @@
-//! What is no data directory, or none to recover from, gets a message that names the cause; and damage is named.
+//! Invalid or unsuitable data directories are rejected with a message that names the cause, and
+//! damage is reported.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -95,7 +96,7 @@ fn damage_is_named_with_file_and_place_and_snapshots_outlive_it() {
     let whole = tool::json(&["inspect", text(&dir)]);
     assert_eq!(whole["problems"], json!([]), "{whole:#}");
 
-    // Its second batch. Later ones say that it was durable.
+    // Damage the second batch. Later batches record that it was durable.
     harm(&named("seg-")[0], 8192 + 20);
     let found = tool::json(&["inspect", text(&dir)]);
     println!("{found:#}");

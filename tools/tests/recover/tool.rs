@@ -1,4 +1,4 @@
-//! `coraclectl` on data directories, and what is in them.
+//! Helpers to run `coraclectl` on data directories and examine their contents.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-/// Runs `coraclectl` with nobody to ask.
+/// Runs `coraclectl` non-interactively.
 pub fn ctl(arguments: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_coraclectl"))
         .args(arguments)
@@ -21,7 +21,7 @@ pub fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// What it prints with `--json`.
+/// Runs `coraclectl` with `--json` and returns the parsed output.
 #[track_caller]
 pub fn json(arguments: &[&str]) -> Value {
     let output = ctl(&[&["--json"], arguments].concat());
@@ -30,7 +30,7 @@ pub fn json(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Runs a command that can't be done, and gives what it says about it.
+/// Runs a command, asserts that it fails with an error that contains `why`, and returns its stdout.
 #[track_caller]
 pub fn fails(arguments: &[&str], why: &str) -> String {
     let output = ctl(arguments);
@@ -40,7 +40,7 @@ pub fn fails(arguments: &[&str], why: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The entries of a shard that the log in `dir` has, by index.
+/// Returns a shard's log entries in `dir`, by index.
 #[track_caller]
 pub fn entries(dir: &Path, shard: u64) -> BTreeMap<u64, String> {
     let listed = json(&["inspect", text(dir), "--shard", &shard.to_string()]);
@@ -50,7 +50,7 @@ pub fn entries(dir: &Path, shard: u64) -> BTreeMap<u64, String> {
     listed["entries"].as_array().unwrap().iter().map(entry).collect()
 }
 
-/// Names and content of all files below `dir`; a digest of each.
+/// Returns the length and checksum of every file under `dir`, by relative path.
 pub fn digest(dir: &Path) -> BTreeMap<PathBuf, (u64, u32)> {
     let mut found = BTreeMap::new();
     let mut open = vec![dir.to_owned()];
@@ -69,7 +69,7 @@ pub fn digest(dir: &Path) -> BTreeMap<PathBuf, (u64, u32)> {
     found
 }
 
-/// What lies beside `dir`, itself included.
+/// Returns the names in the parent directory of `dir`, including `dir` itself.
 pub fn beside(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir.parent().unwrap()).unwrap();
     let mut names: Vec<String> =

@@ -1,4 +1,5 @@
-//! Finds import circles among the top-level modules of a crate. In a circle no module can be understood by itself.
+//! Finds import cycles among the top-level modules of a crate. A module in a cycle cannot be
+//! understood on its own.
 //!
 //! Nested modules may import each other, and unit tests may import anything.
 
@@ -7,18 +8,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::tokens::{self, NamedPath};
 use super::{Finding, Rule};
 
-/// Where unit tests begin in a file that has some.
+/// The text that marks the start of a file's unit tests.
 const TESTS: &str = "\n#[cfg(test)]\nmod tests {";
 
 /// Path and line of an import.
 type Place = (String, usize);
 
-/// The imports among the top-level modules of a crate, each with its first place.
+/// The imports among the top-level modules of a crate, each with the location of its first
+/// occurrence.
 #[derive(Debug, Default)]
 pub(super) struct Modules(BTreeMap<String, BTreeMap<String, Place>>);
 
 impl Modules {
-    /// Takes in a file, `path` from the repository's root and `inner` from the crate's `src`.
+    /// Records the imports of a file. `path` is relative to the repository root, `inner` to the
+    /// crate's `src`.
     pub(super) fn add(&mut self, path: &str, inner: &str, text: &str) {
         let parts: Vec<&str> = inner.trim_end_matches(".rs").split('/').collect();
         let is_test = parts.iter().any(|part| *part == "tests" || part.ends_with("_tests"));
@@ -35,7 +38,7 @@ impl Modules {
         }
     }
 
-    /// One finding for each circle.
+    /// Adds one finding for each cycle.
     pub(super) fn check(&self, findings: &mut Vec<Finding>) {
         let mut reported: BTreeSet<&str> = BTreeSet::new();
         for module in self.0.keys() {
@@ -53,7 +56,7 @@ impl Modules {
         }
     }
 
-    /// The shortest way from a module back to itself, with both ends.
+    /// Returns the shortest import path from a module back to itself, including both ends.
     fn circle<'a>(&'a self, module: &'a str) -> Option<Vec<&'a str>> {
         let mut ways = VecDeque::from([vec![module]]);
         let mut seen = BTreeSet::new();
@@ -74,7 +77,8 @@ impl Modules {
     }
 }
 
-/// The top-level module that a path names, as written in a module at this `depth` (1 for top-level ones).
+/// Returns the top-level module that a path refers to, when written in a module at `depth` (1 for
+/// top-level modules).
 fn top_module(named: &NamedPath, depth: usize) -> Option<&str> {
     let segments = &named.segments;
     let ups = segments.iter().take_while(|segment| *segment == "super").count();

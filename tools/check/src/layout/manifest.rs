@@ -1,4 +1,4 @@
-//! The rules that show in manifests: who depends on whom, where from, and what is checked by default.
+//! Manifest rules: dependency direction, dependency sources, default members and lints.
 
 use toml::{Table, Value};
 
@@ -7,7 +7,7 @@ use super::{Finding, Rule};
 
 const DEPENDENCY_TABLES: [&str; 3] = ["dependencies", "dev-dependencies", "build-dependencies"];
 
-/// Checks the workspace tables of the manifest in the root.
+/// Checks the workspace tables of the root manifest.
 pub fn check_workspace(text: &str, findings: &mut Vec<Finding>) {
     let mut report = Report { path: "Cargo.toml", text, findings };
     // A manifest that cannot be parsed is reported once, by `check_crate`.
@@ -66,7 +66,7 @@ pub fn check_crate(krate: &Crate, path: &str, text: &str, findings: &mut Vec<Fin
     }
 }
 
-/// All dependency tables, those under `[target.…]` included.
+/// Returns all dependency tables, including the ones under `[target.…]`.
 fn dependency_tables(manifest: &Table) -> Vec<&Table> {
     let targets = manifest.get("target").and_then(Value::as_table);
     let targets = targets.into_iter().flat_map(|targets| targets.values());
@@ -77,7 +77,7 @@ fn dependency_tables(manifest: &Table) -> Vec<&Table> {
         .collect()
 }
 
-/// The package a dependency stands for: a rename does not hide it.
+/// Returns the package name of a dependency, resolving renames.
 fn package_name<'a>(name: &'a str, value: &'a Value) -> &'a str {
     value.get("package").and_then(Value::as_str).unwrap_or(name)
 }
@@ -94,7 +94,7 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Reports at the first line that contains `near`, else at line 1.
+    /// Adds a finding at the first line that contains `near`, or else at line 1.
     fn add(&mut self, rule: Rule, near: &str, message: String) {
         let line = self.text.lines().position(|line| line.contains(near)).map_or(1, |at| at + 1);
         self.findings.push(Finding { path: self.path.to_owned(), line, rule, message });

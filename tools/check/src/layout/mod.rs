@@ -1,14 +1,15 @@
 //! Enforces the architecture invariants of `docs/architecture.md` over the source tree.
 //!
-//! Here is what lints can't express; names that a crate must not use are in its `clippy.toml`. The checker reads manifests
-//! as TOML and Rust files as token trees. It needs no compiler and takes milliseconds, which is why it runs first.
+//! This covers rules that lints cannot express; names that a crate must not use are in its
+//! `clippy.toml`. The checker parses manifests as TOML and Rust files as token trees. It needs no
+//! compiler and takes milliseconds, so it runs first.
 //!
-//! * [`policy`] is the rules as data: which crate may use which.
-//! * [`manifest`] checks what can be seen in the manifests.
+//! * [`policy`] defines the rules as data: which crate may use which.
+//! * [`manifest`] checks the manifests.
 //! * [`source`] checks one Rust file.
-//! * `circles` looks for import circles among the modules of a crate.
+//! * `circles` finds import cycles among the modules of a crate.
 //!
-//! What it cannot see: a name that arrives through a macro of another crate or through a re-export.
+//! The checker cannot see names introduced by another crate's macro or by a re-export.
 
 mod circles;
 pub mod manifest;
@@ -23,26 +24,26 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// A rule of the layout; its name appears in messages.
+/// A layout rule. Its name appears in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rule {
-    /// Dependencies between the crates of this workspace run one way.
+    /// Dependencies between workspace crates go in one direction.
     DependencyDirection,
-    /// Only the root package names the runtime and the ring.
+    /// Only the root package depends on the runtime and on io_uring.
     RuntimeOwner,
     /// Every crate is a default member of the workspace.
     DefaultMembers,
-    /// Every crate takes the lints of the workspace.
+    /// Every crate inherits the workspace lints.
     WorkspaceLints,
     /// Dependencies come from the registry.
     GitDependency,
-    /// A file starts with `//!` and a sentence that says what lives there.
+    /// Every file starts with `//!` and a sentence that describes its contents.
     FileHead,
-    /// The modules that a crate begins with import each other one way.
+    /// The top-level modules of a crate have no import cycles.
     ImportCircle,
-    /// Nothing is left for later in the code.
+    /// The code has no markers of unfinished work.
     Unfinished,
-    /// The file can be read as Rust or TOML.
+    /// The file parses as Rust or TOML.
     Syntax,
 }
 
@@ -62,16 +63,16 @@ impl fmt::Display for Rule {
     }
 }
 
-/// One breach of one rule.
+/// A violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// File, relative to the root of the repository, with `/` between its parts.
+    /// File path, relative to the repository root and separated by `/`.
     pub path: String,
-    /// Line, counted from 1.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// The rule.
+    /// The violated rule.
     pub rule: Rule,
-    /// What was found, and what to do.
+    /// Description of the violation and how to fix it.
     pub message: String,
 }
 
@@ -81,15 +82,15 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The tree could not be read.
+/// An error reading the source tree.
 #[derive(Debug, Error)]
 pub enum LayoutError {
     /// A file or directory could not be read.
     #[error("cannot read {path}: {source}; run the check in the root of the repository")]
     Read {
-        /// Which.
+        /// Path of the file or directory.
         path: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -119,7 +120,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>, LayoutError> {
     Ok(findings)
 }
 
-/// The Rust files of the crate in `dir`, relative to `root`, in a fixed order.
+/// Returns the Rust files of the crate in `dir`, relative to `root` and sorted.
 fn rust_files(root: &Path, dir: &str) -> Result<Vec<String>, LayoutError> {
     let mut files = Vec::new();
     for part in ["src", "tests", "benches", "examples"] {
@@ -142,7 +143,8 @@ fn collect(root: &Path, dir: &str, files: &mut Vec<String>) -> Result<(), Layout
         let entry = entry.map_err(unreadable)?;
         let path = join(dir, &entry.file_name().to_string_lossy());
         if entry.path().join("Cargo.toml").is_file() {
-            // Another crate, checked as itself: `tests/fuzz` lies within the tests of the root package.
+            // A nested crate is checked separately. For example, `tests/fuzz` is inside the root
+            // package's tests.
             continue;
         }
         if entry.path().is_dir() {
@@ -163,7 +165,7 @@ fn join(dir: &str, name: &str) -> String {
     if dir == "." { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
-/// The root of the repository that this crate was built in.
+/// Returns the root of the repository that this crate was built in.
 #[must_use]
 pub fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

@@ -1,23 +1,23 @@
-//! The rules of the layout as data. A change here is a change of the architecture: say so in
+//! The layout rules as data. Changing them changes the architecture, so update
 //! `docs/architecture.md` as well.
 
 /// A crate of the workspace.
 #[derive(Debug)]
 pub struct Crate {
-    /// Its directory, relative to the root of the repository.
+    /// Directory, relative to the repository root.
     pub dir: &'static str,
-    /// Its package name.
+    /// Package name.
     pub package: &'static str,
-    /// The crates of this workspace it may depend on, for any purpose, tests included.
+    /// Workspace crates that this crate may depend on, including for tests.
     pub may_use: &'static [&'static str],
 }
 
-/// All crates, lowest first. `wal <- engine <- root`; tools, bench and fuzz targets
-/// stand on top.
+/// All crates, lowest layer first: `wal <- engine <- root`, with tools, bench and fuzz targets on
+/// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
     Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
-    // For tests, the load tester and the simulator: nothing in it knows Coracle.
+    // Used by tests, the load tester and the simulator. It is independent of Coracle.
     Crate { dir: "testkit", package: "coracle-testkit", may_use: &[] },
     Crate {
         dir: ".",
@@ -26,7 +26,7 @@ pub const CRATES: &[Crate] = &[
     },
     Crate { dir: "python", package: "coracle-python", may_use: &["coracle"] },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
-    // The simulator's clients speak to the server's own state machine.
+    // Simulated clients use the server's real state machine.
     Crate {
         dir: "tools",
         package: "coracle-tools",
@@ -37,8 +37,8 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-bench",
         may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-testkit"],
     },
-    // A crate of its own, so that the other implementation and what it needs are built for this
-    // comparison only.
+    // A separate crate, so that the reference implementation and its dependencies are built only
+    // for this comparison.
     Crate { dir: "tests/oracle", package: "coracle-oracle", may_use: &["coracle-engine"] },
     Crate {
         dir: "tests/fuzz",
@@ -47,8 +47,8 @@ pub const CRATES: &[Crate] = &[
     },
 ];
 
-/// Packages that only the root package may depend on: the runtime and the ring are details of one
-/// implementation of the seam.
+/// Packages that only the root package may depend on. The runtime and io_uring are details of one
+/// implementation of the I/O abstraction.
 pub const RUNTIME_PACKAGES: &[&str] = &["glommio", "glommio-ng", "io-uring"];
 
 /// The package that owns the runtime.

@@ -1,11 +1,11 @@
-//! The rules that show in the text of one Rust file.
+//! Rules that are checked on the text of a single Rust file.
 
 use super::{Finding, Rule};
 
-/// Words that mark unfinished work; put together here so that this file passes its own check.
+/// Markers of unfinished work, concatenated so that this file passes its own check.
 const LEFT_FOR_LATER: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
 
-/// Checks the Rust file `path` (relative to the repository, `/` between its parts).
+/// Checks the Rust file at `path` (relative to the repository root, separated by `/`).
 pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     let mut report = |line: usize, rule: Rule, message: String| {
         findings.push(Finding { path: path.to_owned(), line, rule, message });
@@ -22,7 +22,7 @@ pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether `word` stands in `line` on its own, not as a part of a longer word.
+/// Returns whether `line` contains `word` as a whole word.
 fn has_word(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
         let part_of_word = |c: char| c.is_alphanumeric() || c == '_';

@@ -1,4 +1,4 @@
-//! Reads a Rust file as the paths it names and the places of `unsafe`, comments and strings left out.
+//! Extracts the paths that a Rust file refers to, ignoring comments and strings.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
@@ -6,16 +6,16 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NamedPath {
     pub(super) segments: Vec<String>,
-    /// Line of its last segment, counted from 1.
+    /// Line number of the last segment, starting at 1.
     pub(super) line: usize,
-    /// Whether `!` follows: a macro call.
+    /// Whether the path is a macro call, that is, followed by `!`.
     pub(super) is_macro: bool,
 }
 
-/// Every path of `source`, in order.
+/// Returns every path in `source`, in order.
 ///
 /// # Errors
-/// Line and reason when the text is not Rust.
+/// Returns the line and the reason if the text is not valid Rust.
 pub(super) fn paths(source: &str) -> Result<Vec<NamedPath>, (usize, String)> {
     let stream: TokenStream = source.parse().map_err(|error: proc_macro2::LexError| {
         (error.span().start().line.max(1), error.to_string())
@@ -25,7 +25,7 @@ pub(super) fn paths(source: &str) -> Result<Vec<NamedPath>, (usize, String)> {
     Ok(found)
 }
 
-/// Collects the paths of one token stream; `prefix` stands before each first segment.
+/// Collects the paths of a token stream, prepending `prefix` to each.
 fn walk(stream: TokenStream, prefix: &[String], found: &mut Vec<NamedPath>) {
     let tokens: Vec<TokenTree> = stream.into_iter().collect();
     let mut at = 0;
@@ -41,7 +41,7 @@ fn walk(stream: TokenStream, prefix: &[String], found: &mut Vec<NamedPath>) {
     }
 }
 
-/// Reads the path that starts at the identifier `tokens[at]`; gives the position after it.
+/// Parses the path that starts at the identifier `tokens[at]` and returns the position after it.
 fn path(
     tokens: &[TokenTree],
     mut at: usize,

@@ -1,4 +1,4 @@
-//! Writes the keys of all shards to an RDB file, each shard as of one moment.
+//! Writes the keys of all shards to an RDB file, with a point-in-time copy of each shard.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,7 +19,7 @@ use crate::ctl::{CtlError, rdb};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The reason why a shard was not fetched.
+/// A transient or permanent failure to fetch a shard.
 enum Setback {
     Passing(String),
     Final(CtlError),
@@ -43,7 +43,7 @@ struct Export<'a> {
     connections: BTreeMap<NodeId, AdminClient>,
 }
 
-/// The timeout of the session applies to each shard.
+/// Exports all keys to `path`. The session's timeout applies to each shard.
 pub(super) fn write(session: &mut Session, path: &Path) -> Result<Manifest, CtlError> {
     let unwritable = |error| CtlError::file(path, error);
     let file = NewFile::create(path)?;
@@ -110,7 +110,7 @@ impl Export<'_> {
         else {
             return Err(unexpected(&format!("node {leader}")).into());
         };
-        // The chunks have passed their checksums by then.
+        // Chunks are checksummed before parsing, so a parse error does not indicate corruption.
         let foreign = |error| {
             Setback::Final(CtlError::Unfit(format!(
                 "shard {shard} does not hold the keys of a Coracle server: {error}"

@@ -19,13 +19,15 @@ use crate::ctl::{CtlError, Done};
 /// The arguments of `import`.
 #[derive(Debug, clap::Args)]
 pub struct ImportArgs {
-    /// RDB files, or running servers as `redis[s]://[USER@]HOST:PORT`; of a Redis Cluster, name each master.
+    /// RDB files, or running servers as `redis[s]://[USER@]HOST:PORT`; for a Redis Cluster, list
+    /// each master.
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<PathBuf>,
-    /// File with the password of these servers.
+    /// File with the password for these servers.
     #[arg(long, value_name = "FILE")]
     source_password_file: Option<PathBuf>,
-    /// Leave out keys that Coracle cannot store, such as hashes and lists, instead of refusing the source.
+    /// Skip keys that Coracle cannot store, such as hashes and lists, instead of rejecting the
+    /// source.
     #[arg(long)]
     skip_unsupported: bool,
     #[command(flatten)]
@@ -72,7 +74,7 @@ fn spool(mut stream: impl Read) -> io::Result<File> {
     io::copy(&mut stream, &mut file).map(|_| file)
 }
 
-/// An RDB file that was read to its end and found whole.
+/// An RDB file that has been read in full and validated.
 pub(super) struct Source {
     name: PathBuf,
     file: File,
@@ -109,7 +111,8 @@ impl Source {
         Ok(Self { name: name.to_owned(), file, checksum, keys, longest_value, unsupported })
     }
 
-    /// Returns when all keys are durable in the target, with the number of those that had expired.
+    /// Writes all keys to the target and waits until they are durable. Returns the number of keys
+    /// skipped as expired.
     pub(super) fn write_to(&self, target: &mut Target) -> Result<usize, CtlError> {
         target.check_value_size(self.longest_value)?;
         let (progress, now_ms, mut expired) = (ProgressBar::new(self.keys as u64), unix_ms(), 0);
@@ -131,7 +134,7 @@ impl Source {
     }
 }
 
-/// Visits each key, or the kind of one that is not supported, and returns the checksum.
+/// Calls `visit` with each key, or with the type of an unsupported key, and returns the checksum.
 fn read(
     name: &Path,
     mut file: &File,

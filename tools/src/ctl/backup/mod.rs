@@ -1,8 +1,9 @@
-//! `backup`, `export`, `restore` and `import`: all keys out of a running cluster, and into one.
+//! `backup`, `export`, `restore` and `import`: copy all keys out of or into a running cluster.
 //!
-//! `export` fetches a new snapshot of each shard from its leader's admin port and writes the keys to one RDB file.
-//! `import` checks a whole RDB file and then writes its keys as a client, so the target may have any number of nodes,
-//! cores and shards. A backup is an export and a [`Manifest`], which is written last.
+//! `export` fetches a new snapshot of each shard from its leader's admin port and writes the keys
+//! to one RDB file. `import` validates a whole RDB file and then writes its keys as a client, so
+//! the target may have any number of nodes, cores and shards. A backup is an export plus a
+//! [`Manifest`], which is written last.
 //!
 //! | failure | result |
 //! |---|---|
@@ -10,7 +11,7 @@
 //! | a backup is interrupted | it has no manifest, and `restore` refuses it |
 //! | a file is damaged, or has keys that the target cannot store | nothing is written |
 //! | a leader is lost while keys are written | the writes are repeated, which is harmless |
-//! | a restore is interrupted | the target has a part; `--merge` goes on |
+//! | a restore is interrupted | the target has some of the keys; `--merge` completes it |
 
 mod export;
 mod import;
@@ -46,11 +47,11 @@ struct Manifest {
     cluster: String,
     began_unix_ms: u64,
     keys: usize,
-    /// Of the RDB file, hexadecimal.
+    /// Checksum of the RDB file, in hexadecimal.
     checksum: String,
     /// The stored users, as lines of an ACL file.
     users: Vec<String>,
-    /// CRC-32 of these lines, joined by line feeds.
+    /// CRC-32 of the lines in `users`, joined by line feeds.
     users_checksum: u32,
     /// For each shard, the last log entry that the backup includes.
     indices: Vec<u64>,
@@ -111,7 +112,7 @@ pub(super) fn backup(session: &mut Session, dir: &Path) -> Result<Done, CtlError
 pub struct RestoreArgs {
     /// The directory of the backup.
     dir: PathBuf,
-    /// Only check that the backup is whole; no cluster is needed.
+    /// Only verify that the backup is intact; no cluster is needed.
     #[arg(long)]
     check: bool,
     /// Restore the keys only.

@@ -1,4 +1,4 @@
-//! Connections to a server that speaks the protocol of Redis, with TLS and a login if it needs them.
+//! Connections to a RESP server, with optional TLS and authentication.
 
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::ctl::CtlError;
 use crate::ctl::client::open_stream;
 use crate::ctl::session::Session;
 
-/// Longest line before the data of `SYNC`.
+/// Maximum length of a line that precedes the `SYNC` payload.
 const LINE_BYTES_MAX: u64 = 4096;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct Url {
 }
 
 impl Url {
-    /// The error does not quote the text, which may have a password.
+    /// Parses a URL. The error does not quote the text, which may contain a password.
     pub(super) fn parse(text: &str) -> Result<Self, CtlError> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("redis", text));
         let (user, address) =
@@ -48,7 +48,7 @@ impl Url {
     }
 }
 
-/// A server, and the credentials for it and the other nodes of its cluster.
+/// A server, with the credentials for it and for the other nodes of its cluster.
 pub(super) struct Server {
     pub(super) url: Url,
     pub(super) timeout: Duration,
@@ -74,7 +74,8 @@ impl Server {
         })
     }
 
-    /// A refusal that will not pass is [`io::ErrorKind::PermissionDenied`].
+    /// Connects and logs in. A permanent refusal is reported as
+    /// [`io::ErrorKind::PermissionDenied`].
     pub(super) fn connect(&self, address: &str, timeout: Duration) -> io::Result<Connection> {
         let mut stream = open_stream(address, self.tls.as_ref())?;
         let mut connection =
@@ -88,10 +89,11 @@ impl Server {
         Ok(connection)
     }
 
-    /// The data of a Redis as it sends it to a new replica: an RDB file.
+    /// Requests the RDB file that Redis sends to a new replica.
     pub(super) fn sync(&self) -> io::Result<impl Read + use<>> {
         let mut connection = self.connect(&self.url.address, self.timeout)?;
-        // Without it, Redis buffers all later writes for us. One that does not know it answers with an error.
+        // Without this, Redis buffers all later writes for this connection. A server that does not
+        // support it replies with an error.
         connection.command("REPLCONF rdb-only 1")?;
         connection.send(&[b"SYNC"])?;
         let (mut stream, mut line) = (BufReader::new(connection), "\n".to_owned());

@@ -1,4 +1,5 @@
-//! A client that writes many keys to a cluster: in pipelines to all leaders, repeated until each is acknowledged.
+//! A bulk-write client that pipelines commands to all leaders and retries each until it is
+//! acknowledged.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,39 +17,41 @@ use crate::ctl::CtlError;
 use crate::ctl::rdb::Key;
 use crate::ctl::session::Session;
 
-/// Commands and bytes that are sent before their replies are read. The replies fit the buffers of a connection.
+/// Maximum commands and bytes sent before replies are read. The replies fit in a connection's
+/// buffers.
 const BATCH_COMMANDS: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Time after which a silent node is given up, so that its successor is found.
+/// Time to wait for an unresponsive node before looking for a new leader.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The cluster to which keys are written.
 #[derive(Debug, clap::Args)]
 pub struct TargetArgs {
-    /// A client port of the cluster, `redis[s]://HOST:PORT` [default: that of the node at --admin].
+    /// Client address of the cluster, `redis[s]://HOST:PORT` [default: that of the node at
+    /// --admin].
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// The user that writes the keys.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// File with its password.
+    /// File with the user's password.
     #[arg(long, value_name = "FILE", env = "CORACLE_PASSWORD_FILE")]
     password_file: Option<PathBuf>,
-    /// Write to a cluster that has keys already; those of the same names are replaced.
+    /// Write to a cluster that already has keys; keys with the same name are replaced.
     #[arg(long)]
     merge: bool,
 }
 
 pub(super) struct Target {
     server: Server,
-    /// All addresses that were heard of.
+    /// All node addresses discovered so far.
     known: BTreeSet<String>,
-    /// The address of a leader, by the first slot of its range. Empty while it has to be asked for.
+    /// Leader addresses, by the first slot of each range. Empty when they need to be looked up.
     leaders: BTreeMap<u16, String>,
     connections: BTreeMap<String, Connection>,
-    /// Commands that are not acknowledged yet, each with its slot.
+    /// Unacknowledged commands, each with its slot.
     batch: Vec<(u16, Vec<u8>)>,
     batch_bytes: usize,
 }
@@ -79,7 +82,7 @@ impl Target {
             batch,
             batch_bytes: 0,
         };
-        // A mistake in the address is not waited out.
+        // Fail immediately on a wrong address instead of retrying.
         target
             .exchange(&first, |_| Ok(()))
             .map_err(|error| CtlError::Refused(error.to_string()))?;
@@ -130,7 +133,7 @@ impl Target {
         }
     }
 
-    /// Makes the user of a line of an ACL file.
+    /// Creates a user from a line of an ACL file.
     pub(super) fn set_user(&mut self, line: &str) -> Result<(), CtlError> {
         let mut words = line.split(' ').skip(1);
         let head = ["ACL", "SETUSER", words.next().unwrap_or_default(), "reset"];
@@ -144,7 +147,7 @@ impl Target {
         self.insist(Self::send_batch)
     }
 
-    /// Takes the commands that are acknowledged out of the batch, also if others fail.
+    /// Sends the batch and removes the acknowledged commands from it, even if others fail.
     fn send_batch(&mut self) -> io::Result<()> {
         let mut shares: BTreeMap<&String, (Vec<usize>, Vec<u8>)> = BTreeMap::new();
         let leaders = self.leaders.clone();
@@ -185,7 +188,8 @@ impl Target {
         })
     }
 
-    /// Repeats `attempt` with fresh leaders and connections, until it succeeds or is refused for good.
+    /// Retries `attempt` with refreshed leaders and connections until it succeeds, is permanently
+    /// refused, or times out.
     fn insist<T>(&mut self, attempt: impl Fn(&mut Self) -> io::Result<T>) -> Result<T, CtlError> {
         let began = Instant::now();
         loop {
@@ -245,7 +249,7 @@ impl Target {
             }
         };
         connection.and_then(talk).map_err(|error| {
-            // A late reply would be taken for that to the next command.
+            // A late reply would be mistaken for the reply to the next command.
             self.connections.remove(address);
             io::Error::new(error.kind(), format!("{address}: {error}"))
         })

@@ -1,4 +1,4 @@
-//! Reading a part of a file through a memory map.
+//! Reads part of a file through a memory map.
 
 #![allow(unsafe_code, reason = "files that are read through memory maps")]
 
@@ -7,21 +7,23 @@ use std::io;
 
 use memmap2::{Advice, MmapOptions};
 
-/// Fills `buf` with the bytes of `file` from `position` on; returns how many there were. `position` is on a page.
+/// Fills `buf` from `file`, starting at the page-aligned `position`, and returns the number of
+/// bytes read.
 ///
-/// Only what is read is mapped, and only while it is copied. So memory stays small however long the file is.
+/// Only the requested range is mapped, and only during the copy, so memory use does not depend on
+/// the file size.
 pub(super) fn read(file: &File, position: u64, buf: &mut [u8]) -> io::Result<usize> {
     let len = file.metadata()?.len().saturating_sub(position).min(buf.len() as u64) as usize;
     if len == 0 {
         return Ok(0);
     }
-    // SAFETY: the bytes are copied once and looked at in the copy only, so it is no matter if somebody writes to the file
-    // meanwhile. Nodes never make a file of theirs shorter, which would end this process.
+    // SAFETY: the bytes are copied once and only the copy is inspected, so concurrent writes to the
+    // file are harmless. Nodes never truncate their files, which would kill this process.
     let map = unsafe { MmapOptions::new().offset(position).len(len).map(file)? };
     match map.advise(Advice::PopulateRead) {
-        // Linux before 5.14: a page that the disk can't read ends this process then.
+        // Unsupported before Linux 5.14. There, an unreadable page kills this process.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-        // A page that can't be read is told here, and not by a signal when it is touched.
+        // An unreadable page is reported here instead of raising a signal on access.
         Err(_) => return Err(io::Error::other("the disk can't read it")),
         Ok(()) => {}
     }

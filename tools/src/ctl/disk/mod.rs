@@ -1,4 +1,4 @@
-//! [`FileDisk`]: the files of a core for tools, which may wait for the disk. They are read through memory maps.
+//! [`FileDisk`]: blocking access to a core's files, for tools. Reads use memory maps.
 
 mod map;
 
@@ -11,13 +11,14 @@ use std::rc::Rc;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, SyncLatch};
 use rustix::fs::OFlags;
 
-/// Permissions of new files: the owner's only, logs hold user data.
+/// Permissions of new files: owner only, because logs contain user data.
 const FILE_MODE: u32 = 0o600;
 
-/// Files of a directory that are looked at. A core has a few for each shard, and one for each segment.
+/// Maximum number of files in a directory. A core has a few per shard and one per segment.
 const FILES_MAX: usize = 1 << 20;
 
-/// A directory of files. Wrap it in [`ReadOnly`](coracle_wal::ReadOnly) to read without changing anything.
+/// A directory of files. Wrap it in [`ReadOnly`](coracle_wal::ReadOnly) to read without changing
+/// anything.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     dir: Rc<PathBuf>,
@@ -26,13 +27,13 @@ pub struct FileDisk {
 }
 
 impl FileDisk {
-    /// The files in `dir`, to be read.
+    /// Creates a read-only disk for the files in `dir`.
     #[must_use]
     pub fn reading(dir: &Path) -> Self {
         Self { dir: Rc::new(dir.to_owned()), writable: false, latch: SyncLatch::default() }
     }
 
-    /// The files in `dir`, to be read and written.
+    /// Creates a writable disk for the files in `dir`.
     #[must_use]
     pub fn writing(dir: &Path) -> Self {
         Self { writable: true, ..Self::reading(dir) }
@@ -52,7 +53,7 @@ impl Disk for FileDisk {
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<OpenFile> {
         let mut options = File::options();
         options.read(true).write(self.writable).mode(FILE_MODE);
-        // A pipe of that name must not keep us waiting.
+        // Do not block if the name refers to a FIFO.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         options.create_new(mode == OpenMode::CreateNew);
         let file = options.open(self.dir.join(name))?;
@@ -65,7 +66,7 @@ impl Disk for FileDisk {
     async fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&*self.dir)? {
-            // Files of a core have names of ASCII.
+            // A core's files have ASCII names, so names that are not UTF-8 can be skipped.
             names.extend(entry?.file_name().into_string());
             if names.len() > FILES_MAX {
                 let message = format!("it has more than {FILES_MAX} files");

@@ -1,4 +1,5 @@
-//! What an entry says, in a line: commands of the key-value server as they were sent, of others their beginning.
+//! One-line descriptions of log entries. Key-value commands are shown as sent; other payloads are
+//! shown by their first bytes.
 
 use bytes::Bytes;
 use coracle::ShardId;
@@ -11,13 +12,13 @@ use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{EntryKind, Readmission};
 use coracle_engine::stored::StoredEntry;
 
-/// Bytes that are shown of a key or a value.
+/// Maximum bytes shown of a key or value.
 const SHOWN_BYTES_MAX: usize = 64;
 
-/// Keys, pairs or steps that are shown of one command.
+/// Maximum keys, pairs or steps shown of one command.
 const SHOWN_PARTS_MAX: usize = 8;
 
-/// The name of an entry's kind.
+/// Returns the name of an entry's kind.
 #[must_use]
 pub fn kind(entry: &StoredEntry<'_>) -> &'static str {
     match entry.kind {
@@ -28,7 +29,7 @@ pub fn kind(entry: &StoredEntry<'_>) -> &'static str {
     }
 }
 
-/// What an entry of `shard` says.
+/// Returns a description of an entry of `shard`.
 #[must_use]
 pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
     match entry.kind {
@@ -45,7 +46,7 @@ pub fn text(shard: ShardId, entry: &StoredEntry<'_>) -> String {
     }
 }
 
-/// The clock of the server that proposed an entry, in milliseconds since 1970.
+/// Returns the proposing server's timestamp for an entry, in milliseconds since the Unix epoch.
 #[must_use]
 pub fn time_ms(entry: &StoredEntry<'_>) -> Option<u64> {
     let payload = match entry.kind {
@@ -72,7 +73,7 @@ fn in_order(payload: &[u8]) -> Option<OrderedEntry> {
 }
 
 fn in_session(payload: &[u8]) -> Option<SessionEntry> {
-    // Payloads of the key-value machine begin with another byte.
+    // Payloads of the key-value state machine start with a different byte.
     payload.first().filter(|first| **first >> 4 == 0xe)?;
     Some(SessionEntry::decode_owned(&Bytes::copy_from_slice(payload)).ok()?.0)
 }
@@ -115,7 +116,7 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
     }
 }
 
-/// The length of a payload that nobody here understands, and its beginning.
+/// Formats an unrecognized payload as its length and first bytes.
 fn opaque(payload: &[u8]) -> String {
     match payload {
         [] => "0 bytes".to_owned(),
@@ -123,7 +124,7 @@ fn opaque(payload: &[u8]) -> String {
     }
 }
 
-/// A byte string as in a command line: quoted if it has to be, and cut if it is long.
+/// Formats a byte string as a command-line argument, quoted if necessary and truncated if long.
 fn word(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"'\\".contains(byte);
     shown(bytes, bytes.is_empty() || !bytes.iter().take(SHOWN_BYTES_MAX).all(is_plain))
@@ -236,7 +237,7 @@ fn written(write: &Write<'_>) -> String {
     }
 }
 
-/// Reads are in a log where a connection wanted one behind its own writes.
+/// Formats a read. A read is logged when a connection needs it ordered after its own writes.
 fn read(read: &Read<'_>) -> String {
     match read {
         Read::Get { key } => format!("GET {}", word(key)),

@@ -1,4 +1,5 @@
-//! `coraclectl inspect`: what a data directory holds. It reads the files; no node is asked, and nothing is changed.
+//! `coraclectl inspect`: shows the contents of a data directory. It only reads files and does not
+//! contact any node.
 
 pub(super) mod entry;
 pub(super) mod report;
@@ -15,7 +16,7 @@ use super::CtlError;
 use super::show::count_of;
 use super::stored::Stored;
 
-/// What to look at.
+/// The arguments of `inspect`.
 #[derive(Debug, clap::Args)]
 pub struct InspectArgs {
     /// Data directory of a node.
@@ -30,15 +31,16 @@ pub struct InspectArgs {
     /// Last index to list.
     #[arg(long, value_name = "INDEX", requires = "shard")]
     pub to: Option<u64>,
-    /// Read only what a starting node reads, without checking old segments and snapshots for damage.
+    /// Read only what a node reads at startup, without checking old segments and snapshots for
+    /// damage.
     #[arg(long)]
     pub quick: bool,
 }
 
-/// Looks, and writes what there is to `out`.
+/// Inspects the directory and writes the report to `out`.
 ///
 /// # Errors
-/// The directory can't be read, or has no such shard.
+/// The directory cannot be read, or has no such shard.
 pub fn run(args: &InspectArgs, as_json: bool, out: &mut dyn Write) -> Result<(), CtlError> {
     let shown = show(args, as_json, out);
     if let (Err(error), true) = (&shown, as_json) {
@@ -65,12 +67,12 @@ fn show(args: &InspectArgs, as_json: bool, out: &mut dyn Write) -> Result<(), Ct
     list(&stored, shard, (first, last), as_json, out)
 }
 
-/// That nobody wants to read on (`| head`) is no reason to fail.
+/// Returns whether a write succeeded. A closed pipe (`| head`) does not fail the command.
 fn say(written: io::Result<()>) -> bool {
     written.is_ok()
 }
 
-/// Lists entries one by one: there may be more than fit into memory.
+/// Lists entries one at a time, because they may not all fit in memory.
 fn list(
     stored: &Stored,
     shard: ShardId,

@@ -1,4 +1,4 @@
-//! What `coraclectl inspect` shows of a whole data directory: tables for people, a JSON document for programs.
+//! The `coraclectl inspect` report on a whole data directory, as tables or as a JSON document.
 
 use std::fmt::Write as _;
 
@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use super::super::show::{count_of, or_dash, shard_list, table};
 use super::super::stored::{Stored, StoredLogs};
 
-/// Why a core's directory can't be read.
+/// Formats the reason why a core's directory cannot be read.
 #[must_use]
 pub fn core_error(core: CoreId, error: &StoredError) -> String {
     format!("core {core}: {error}")
 }
 
-/// All of it, for people.
+/// Formats the full report as text.
 #[must_use]
 pub fn text(stored: &Stored) -> String {
     let node = &stored.node;
@@ -59,7 +59,7 @@ pub fn text(stored: &Stored) -> String {
         text += "\n";
     }
     for problem in problems {
-        let _ = writeln!(text, "{problem}"); // into a string
+        let _ = writeln!(text, "{problem}"); // writing to a `String` cannot fail
     }
     text
 }
@@ -96,12 +96,13 @@ fn row(stored: &Stored, shard: ShardId, core: CoreId, found: &StoredShard) -> Ve
     ]
 }
 
-/// Known to be committed, by what is written here. Nodes write that down only when they write something else of the shard.
+/// Returns the last index that the stored data shows to be committed. Nodes persist the commit
+/// index only along with other writes for the shard.
 fn committed(found: &StoredShard) -> LogIndex {
     found.committed().max(found.hard_state().commit)
 }
 
-/// Bytes for people.
+/// Formats a byte count in human-readable units.
 fn size(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes} B"),
@@ -110,7 +111,7 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Who belongs to a shard: what it says itself, or the voters of the first start.
+/// Returns a shard's stored configuration, or the initial voters if it has none.
 #[must_use]
 pub fn configuration(stored: &Stored, found: &StoredShard) -> Configuration {
     found.configuration().cloned().unwrap_or_else(|| {
@@ -119,7 +120,7 @@ pub fn configuration(stored: &Stored, found: &StoredShard) -> Configuration {
     })
 }
 
-/// Incoming voters, outgoing ones, learners, next learners.
+/// Returns the incoming voters, outgoing voters, learners and next learners.
 fn sets(configuration: &Configuration) -> [Vec<u64>; 4] {
     let parts = configuration.clone().into_parts();
     [parts.incoming, parts.outgoing, parts.learners, parts.learners_next]
@@ -130,7 +131,7 @@ fn list(configuration: &Configuration, set: usize) -> String {
     sets(configuration)[set].iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// What somebody should look into, a line for each.
+/// Returns the problems that need an operator's attention, one per line.
 #[must_use]
 pub fn problems(stored: &Stored) -> Vec<String> {
     let mut lines = Vec::new();
@@ -262,7 +263,7 @@ fn replica(stored: &Stored, (shard, core, found): (ShardId, CoreId, &StoredShard
     })
 }
 
-/// All of it, for programs.
+/// Returns the full report as JSON.
 #[must_use]
 pub fn json(stored: &Stored) -> Value {
     let node = &stored.node;

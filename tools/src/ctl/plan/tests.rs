@@ -1,4 +1,4 @@
-//! Plans, case by case: the table at the head of the module.
+//! Tests for each case of the table in the parent module's documentation.
 #![allow(clippy::unwrap_used)]
 
 use coracle::admin::protocol::MemberChange::{AddLearner, AddVoter, Remove};
@@ -11,7 +11,7 @@ fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-/// A settled shard led by `leader`, whose members all keep pace.
+/// Returns a shard led by `leader`, with a committed configuration and all members caught up.
 fn shard(leader: u64, voters: &[u64], learners: &[u64]) -> Shard {
     let follower = Follower { matched: 100, state: FollowerState::Replicating };
     let others = voters.iter().chain(learners).filter(|node| **node != leader);
@@ -154,7 +154,7 @@ fn somebody_has_to_vote() {
     assert!(matches!(&next, Next::Never(reason) if reason.contains("vote")), "{next:?}");
 }
 
-/// From any state, the steps lead to the goal if each does what it says.
+/// The steps reach any goal, provided that each step succeeds.
 #[test]
 fn steps_come_to_an_end() {
     let wants = [Want::Voter, Want::Learner, Want::Member, Want::Gone];
@@ -179,7 +179,7 @@ fn steps_come_to_an_end() {
     }
 }
 
-/// The shard when the step is done, and everybody has caught up.
+/// Returns the shard after `step` has completed and all members have caught up.
 fn after(now: &Shard, leader: NodeId, step: &Step) -> Shard {
     let (mut voters, mut learners) = (now.voters.clone(), now.learners.clone());
     let mut leader = leader;
@@ -225,7 +225,7 @@ fn node(id: u64, priority: &str, drained: bool) -> Node {
     Node { member, heard: Ok(Heard { status, replicas: Vec::new(), members: Vec::new() }) }
 }
 
-/// Six shards of three voters, led as given.
+/// Returns a cluster of six shards with three voters each and the given leaders.
 fn led_by(leaders: [u64; 6], nodes: [Node; 3]) -> Cluster {
     let shards = leaders.into_iter().zip(0..);
     Cluster {
@@ -242,7 +242,7 @@ fn led_by(leaders: [u64; 6], nodes: [Node; 3]) -> Cluster {
     }
 }
 
-/// Shards that each node leads after the transfers.
+/// Returns the number of shards that each node leads after the transfers.
 fn led_after(cluster: &Cluster) -> [usize; 3] {
     let mut leaders: BTreeMap<ShardId, u64> =
         cluster.shards.values().map(|s| (s.id, s.leader.unwrap().0)).collect();

@@ -1,4 +1,5 @@
-//! The RDB file of Redis, as far as string keys and their expiry go. Backups and exports are written in it.
+//! The Redis RDB file format, limited to string keys and their expiry. Backups and exports use this
+//! format.
 //!
 //! ```text
 //! file = "REDIS" | version, 4 digits | record ... | 0xFF | CRC-64 of all before, LE; 0 if it was not computed

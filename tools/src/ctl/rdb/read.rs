@@ -1,4 +1,4 @@
-//! Reads versions 1 to 12 (that of Redis 7.4) a key at a time. Values that are no strings are passed over.
+//! Reads RDB versions 1 to 12 (Redis 7.4), one key at a time. Non-string values are skipped.
 
 use std::io::{self, BufRead};
 
@@ -49,13 +49,13 @@ pub(in crate::ctl) struct Key {
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::ctl) enum Record {
     Key(Key),
-    /// A key that Coracle cannot store, and its kind in the plural.
+    /// A key that Coracle cannot store, with the plural name of its kind.
     Unsupported(&'static str),
-    /// The file is whole, and has this checksum.
+    /// The end of an intact file, with its checksum.
     End(u64),
 }
 
-/// The head of a string.
+/// The header of a string.
 enum Length {
     Bytes(u64),
     Encoding(u8),
@@ -138,7 +138,8 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    /// Each kind has several types: its elements one by one, or packed into strings.
+    /// Skips a non-string key and returns its kind. Each kind has several encodings, with elements
+    /// stored individually or packed into strings.
     fn skip_key(&mut self, value_type: u8) -> Result<&'static str> {
         let kind = match value_type {
             1 | 10 | 14 | 18 => "lists",
@@ -151,13 +152,13 @@ impl<R: BufRead> Reader<R> {
         };
         self.skip_strings(1)?;
         if matches!(value_type, 24 | 25) {
-            self.skip(8)?; // the first expiry of a field
+            self.skip(8)?; // earliest field expiry
         }
         match value_type {
             1 | 2 | 14 => self.each(|this| this.skip_strings(1)),
             3 => self.each(|this| {
                 this.skip_strings(1)?;
-                // The score as text; three lengths stand for NaN and the infinities.
+                // The score is text; three special lengths encode NaN and the infinities.
                 let length = this.byte()?;
                 this.skip(if length < 253 { length.into() } else { 0 })
             }),
@@ -172,7 +173,7 @@ impl<R: BufRead> Reader<R> {
         Ok(kind)
     }
 
-    /// Entries, counters, and groups with their pending entries and their consumers.
+    /// Skips a stream: its entries, counters, and groups with their pending entries and consumers.
     fn skip_stream(&mut self, has_lag: bool, has_active_times: bool) -> Result<()> {
         const ID: u64 = 16;
         const TIME: u64 = 8;
@@ -190,7 +191,7 @@ impl<R: BufRead> Reader<R> {
         })
     }
 
-    /// The id of the module, then fields that each begin with their type.
+    /// Skips module data: the module id, followed by type-tagged fields.
     fn skip_module(&mut self) -> Result<()> {
         self.skip_numbers(1)?;
         loop {
@@ -217,7 +218,7 @@ impl<R: BufRead> Reader<R> {
         (0..count).try_for_each(|_| self.string(0).map(drop))
     }
 
-    /// A longer string is passed over.
+    /// Reads a string. A string longer than `bytes_max` is skipped and yields `None`.
     fn string(&mut self, bytes_max: usize) -> Result<Option<Vec<u8>>> {
         let text = |number: i32| Ok(Some(number.to_string().into_bytes()));
         let (stored, unpacked) = match self.length()? {

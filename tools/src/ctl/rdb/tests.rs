@@ -1,4 +1,5 @@
-//! Files of a real Redis are read and written in `tools/tests/operations`.
+//! Tests of the RDB reader and writer. Compatibility with a real Redis is tested in
+//! `tools/tests/operations`.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;

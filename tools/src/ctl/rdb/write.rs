@@ -1,4 +1,4 @@
-//! Writes version 9, which Redis reads since 5.0.
+//! Writes RDB version 9, which Redis 5.0 and later can read.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
@@ -10,7 +10,7 @@ pub(in crate::ctl) struct Writer<'a> {
     end: Mark,
 }
 
-/// A position to which a writer can go back.
+/// A position that a writer can rewind to.
 #[derive(Clone)]
 pub(in crate::ctl) struct Mark {
     bytes: u64,
@@ -54,7 +54,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns the checksum.
+    /// Ends the file and returns its checksum.
     pub(in crate::ctl) fn finish(mut self) -> io::Result<u64> {
         self.put(&[END])?;
         let checksum = self.end.digest.finalize();

@@ -1,20 +1,24 @@
-//! `coraclectl recover`: brings a cluster back whose majority is gone for good, from the disks of the nodes that are left.
+//! `coraclectl recover`: rebuilds a cluster that has permanently lost its majority, from the disks
+//! of the surviving nodes.
 //!
 //! ```text
 //! data directories of the survivors, locked -> plan: the newest replica of each shard -> shown, confirmed
 //!    -> a new data directory beside the old one: one node, alone in a new cluster -> both change places in one step
 //! ```
-//! **One node** goes on, whichever survivor's directory is named first. It takes the newest replica of each shard, also from
-//! copies of other survivors' directories. All others join it as new nodes (`coraclectl add`). So there is one history, and
-//! nothing has to be agreed upon between machines that can't agree.
 //!
-//! The new cluster has another identity: nodes of the old one that come back are refused.
+//! Only **one node** is recovered: the survivor whose directory is listed first. It takes the
+//! newest replica of each shard, including from copies of other survivors' directories. All other
+//! nodes join as new nodes (`coraclectl add`). This yields a single history and needs no agreement
+//! between machines that have lost quorum.
 //!
-//! # When it is cut short
-//! Nothing of the old directories is ever written. The new one gets its identity file last, and the place of the old one by
-//! an exchange of two names, which a file system does as a whole. So whenever the power fails, the place has either all of
-//! the old data or all of the new, and the old data are somewhere as they were. What was begun is in a directory
-//! `NAME.recovering-*`, which may be removed.
+//! The new cluster has a new identity, so it rejects nodes of the old cluster that come back.
+//!
+//! # Crash safety
+//! The old directories are never written to. The new directory's identity file is written last, and
+//! the two directories are then swapped with an atomic rename. After a power failure at any point,
+//! the path therefore holds either all of the old data or all of the new, and the old data still
+//! exists unmodified. Unfinished work is left in a directory `NAME.recovering-*`, which may be
+//! deleted.
 
 mod plan;
 mod report;
@@ -35,22 +39,23 @@ use super::inspect::entry;
 use super::stored::Stored;
 use plan::{Candidate, ShardPlan};
 
-/// Entries at the end of a log among which the newest time is looked for.
+/// Number of entries at the end of a log that are searched for the latest timestamp.
 const TIMED_ENTRIES: u64 = 64;
 
-/// What to bring back.
+/// The arguments of `recover`.
 #[derive(Debug, clap::Args)]
 pub struct RecoverArgs {
-    /// Data directory of the surviving node, which must not run.
+    /// Data directory of the surviving node, which must be stopped.
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
     /// Copies of the data directories of other survivors; read-only.
     #[arg(value_name = "COPY")]
     pub copies: Vec<PathBuf>,
-    /// Write the new data directory here and leave the old one in place: to clone a cluster, or if DIR is a mount point.
+    /// Write the new data directory here and leave the old one in place: to clone a cluster, or if
+    /// DIR is a mount point.
     #[arg(long, value_name = "NEW_DIR")]
     pub to: Option<PathBuf>,
-    /// Continue although some shards are lost entirely; they start empty.
+    /// Continue even if some shards are lost entirely; they start empty.
     #[arg(long)]
     pub empty_shards: bool,
     /// Do not ask for confirmation.
@@ -58,33 +63,34 @@ pub struct RecoverArgs {
     pub yes: bool,
 }
 
-/// A survivor whose directory nobody else can use meanwhile.
+/// A surviving node's data directory, locked against other users.
 struct Survivor {
     stored: Stored,
     _lock: StoredNodeLock,
 }
 
-/// All that is decided before anything is written.
+/// The recovery plan, which is complete before anything is written.
 struct Recovery {
     survivors: Vec<Survivor>,
     shards: Vec<ShardPlan>,
-    /// When the newest write of each shard was made, in milliseconds since 1970.
+    /// Time of each shard's latest write, in milliseconds since the Unix epoch.
     newest_ms: BTreeMap<ShardId, u64>,
     /// Members that are not among the survivors.
     lost: Vec<NodeId>,
-    /// Where the new directory will be.
+    /// Final path of the new directory.
     target: PathBuf,
-    /// Where the old one will be.
+    /// Final path of the old directory.
     aside: PathBuf,
 }
 
 impl Recovery {
-    /// Returns whether the survivors are a majority of every shard, so that they need no recovery.
+    /// Returns whether the survivors form a majority of every shard, in which case no recovery is
+    /// needed.
     fn has_quorum(&self) -> bool {
         self.shards.iter().all(|plan| plan.has_quorum)
     }
 
-    /// The survivor that goes on.
+    /// Returns the survivor that is being recovered.
     fn first(&self) -> &StoredNode {
         &self.survivors[0].stored.node
     }
@@ -94,10 +100,11 @@ fn unfit(error: impl std::fmt::Display) -> CtlError {
     CtlError::Unfit(error.to_string())
 }
 
-/// Says what will be lost, asks, and does it. What is decided, and what came of it, goes to `out`.
+/// Reports what will be lost, asks for confirmation, and runs the recovery. The plan and the result
+/// are written to `out`.
 ///
 /// # Errors
-/// It is not done; the old data are as they were.
+/// The recovery did not complete. The old data is unchanged.
 pub fn run(args: &RecoverArgs, as_json: bool, out: &mut dyn Write) -> Result<(), CtlError> {
     let recovery = match look(args) {
         Ok(recovery) => recovery,
@@ -135,13 +142,13 @@ pub fn run(args: &RecoverArgs, as_json: bool, out: &mut dyn Write) -> Result<(),
     done.map(|_: ClusterUuid| ())
 }
 
-/// Reads and locks all directories, and decides.
+/// Reads and locks all directories, and plans the recovery.
 fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
     let mut survivors: Vec<Survivor> = Vec::new();
     for dir in std::iter::once(&args.dir).chain(&args.copies) {
         let dir = match dir.canonicalize() {
             Ok(dir) => dir,
-            Err(_) => dir.clone(), // what is wrong with it is said next
+            Err(_) => dir.clone(), // the read below reports the error
         };
         let node = StoredNode::read(&dir).map_err(unfit)?;
         if let Some(first) = survivors.first() {
@@ -179,7 +186,7 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
     Ok(Recovery { survivors, shards, newest_ms, lost, target, aside })
 }
 
-/// Whether two nodes were in one cluster.
+/// Checks that two nodes belonged to the same cluster.
 fn fits(first: &StoredNode, other: &StoredNode) -> Result<(), CtlError> {
     let settled = |node: &StoredNode| node.cluster().filter(|own| own.settled).map(|own| own.uuid);
     let uuids = settled(first).zip(settled(other));
@@ -195,7 +202,7 @@ fn fits(first: &StoredNode, other: &StoredNode) -> Result<(), CtlError> {
     )))
 }
 
-/// When the last write that is left of a shard was made, by the clock of its server.
+/// Returns the time of a shard's last surviving write, according to the server that proposed it.
 fn newest_ms(survivors: &[Survivor], plan: &ShardPlan) -> Option<u64> {
     let survivor = survivors.iter().find(|it| Some(it.stored.node.node()) == plan.from)?;
     let found = survivor.stored.core_of(plan.shard)?.found.as_ref().ok()?;
@@ -209,7 +216,7 @@ fn newest_ms(survivors: &[Survivor], plan: &ShardPlan) -> Option<u64> {
     newest
 }
 
-/// Whether this is what `recover` is for.
+/// Checks that recovery is both necessary and possible.
 fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
     if recovery.has_quorum() && args.to.is_none() {
         return Err(unfit(
@@ -229,7 +236,7 @@ fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Has somebody agree.
+/// Asks the user for confirmation.
 fn confirm(args: &RecoverArgs, as_json: bool) -> Result<(), CtlError> {
     if args.yes {
         return Ok(());

@@ -1,11 +1,12 @@
-//! Which replica of a shard goes on, and what is lost with the others: decided from what the survivors have.
+//! Chooses which surviving replica of a shard to recover from, and determines what may be lost.
 //!
-//! The newest replica is the one that Raft would elect: of the highest last term, and of these the longest. It has all that
-//! was committed and that any survivor has. What it has behind the last entry that is known to be committed may have been
-//! acknowledged or not; it is kept.
+//! The newest replica is the one that Raft would elect: highest last term, then longest log. It
+//! contains every committed entry that any survivor has. Its entries after the known commit index
+//! may or may not have been acknowledged, and are kept.
 //!
-//! What only the others had can't be known here. A majority of a shard's voters is enough to acknowledge an entry. So if the
-//! voters that are missing are that many, they may have done so behind the newest entry that is left.
+//! Entries that only the lost nodes had cannot be detected. A majority of a shard's voters can
+//! acknowledge an entry, so if the missing voters form a majority, they may have acknowledged
+//! entries after the newest surviving one.
 
 use std::collections::BTreeSet;
 
@@ -15,56 +16,57 @@ use coracle_engine::limits::{REBUILT_TERM_STEP, TERM_MAX};
 use coracle_engine::raft::VotingStatus;
 use coracle_engine::stored::StoredShard;
 
-/// What a survivor has of a shard.
+/// A survivor's replica of a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate<'a> {
     /// The survivor.
     pub node: NodeId,
-    /// `None` if it has nothing that can be read.
+    /// The stored replica, or `None` if nothing is readable.
     pub stored: Option<&'a StoredShard>,
 }
 
-/// How a shard goes on.
+/// The recovery plan for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardPlan {
     /// The shard.
     pub shard: ShardId,
-    /// Who has its newest replica; `None` if nobody has any: then it begins empty.
+    /// The node with the newest replica. If `None`, no survivor has a replica and the shard starts
+    /// empty.
     pub from: Option<NodeId>,
-    /// Its log is damaged: it goes on as its newest snapshot has it.
+    /// Whether the log is damaged, so that the shard is recovered from its newest snapshot.
     pub by_snapshot: bool,
-    /// Everything up to here is known to be committed.
+    /// Highest index known to be committed.
     pub committed: LogIndex,
-    /// The last entry that is left.
+    /// Index of the last surviving entry.
     pub last: LogIndex,
-    /// Above all terms that the survivors know of.
+    /// A term higher than any that the survivors have seen.
     pub term: Term,
-    /// The voters by the newest replica.
+    /// The voters according to the newest replica.
     pub voters: BTreeSet<NodeId>,
-    /// The missing voters could acknowledge entries without the survivors.
+    /// Whether the missing voters could have acknowledged entries without the survivors.
     pub may_lack: bool,
-    /// The survivors can elect a leader.
+    /// Whether the survivors can elect a leader.
     pub has_quorum: bool,
 }
 
 impl ShardPlan {
-    /// Entries that are kept, and may never have been acknowledged.
+    /// Returns the range of entries that are kept but may never have been acknowledged.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<(LogIndex, LogIndex)> {
         (self.last > self.committed).then(|| (self.committed.next(), self.last))
     }
 
-    /// Entries that were committed, and that no survivor has any more.
+    /// Returns the range of committed entries that no survivor has.
     #[must_use]
     pub fn surely_lost(&self) -> Option<(LogIndex, LogIndex)> {
         (self.committed > self.last).then(|| (self.last.next(), self.committed))
     }
 }
 
-/// Decides about one shard. `first_voters` are those that vote if nothing else is said.
+/// Plans the recovery of one shard. `first_voters` are the voters if no configuration is stored.
 ///
 /// # Errors
-/// Its terms are at the end of their range, which no node comes to.
+/// The shard's term is implausibly close to the end of its range.
 pub fn choose(
     shard: ShardId,
     candidates: &[Candidate<'_>],
@@ -76,7 +78,7 @@ pub fn choose(
         (term, index, stored.replica.is_ok())
     };
     let some = found().filter(|(_, stored)| stored.last().0 > LogIndex(0));
-    // Of the same rank, the first one: usually that of the node that goes on.
+    // Ties go to the first candidate, which is usually the node being recovered.
     let newest = some.rev().max_by_key(|(_, stored)| rank(stored));
     let known = found().map(|(_, stored)| stored.hard_state().commit.max(stored.committed()));
     let terms = found().map(|(_, stored)| stored.hard_state().term.max(stored.last().1));
@@ -89,7 +91,7 @@ pub fn choose(
         .or_else(|| Configuration::of_voters(first_voters.iter().copied()).ok())
         .unwrap_or_default();
     let parts = configuration.into_parts();
-    // Who votes and has all that it ever acknowledged.
+    // Nodes that can vote and still have every entry that they acknowledged.
     let counts: BTreeSet<NodeId> = found()
         .filter(|(_, stored)| {
             stored.replica.is_ok() && stored.hard_state().standing == VotingStatus::Member
@@ -173,7 +175,7 @@ mod tests {
         assert_eq!(found.surely_lost(), Some((LogIndex(91), LogIndex(95))));
     }
 
-    /// Missing voters that are no majority have acknowledged nothing by themselves.
+    /// A missing minority of voters cannot have acknowledged anything on its own.
     #[test]
     fn what_may_be_lost_depends_on_how_many_voters_are_missing() {
         let one = stored(9, 1, 9);

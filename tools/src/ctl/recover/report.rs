@@ -1,4 +1,4 @@
-//! What is said before a recovery, and after it.
+//! The reports printed before and after a recovery.
 
 use std::fmt::Write as _;
 
@@ -18,10 +18,10 @@ fn range(range: Option<(LogIndex, LogIndex)>) -> String {
     range.map_or("-".to_owned(), |(first, last)| format!("{first}-{last}"))
 }
 
-/// A time for people, in UTC.
+/// Formats a timestamp as a UTC date and time.
 fn utc(unix_ms: u64) -> String {
     let (days, second) = (unix_ms / 86_400_000, unix_ms / 1000 % 86_400);
-    // Years that begin in March end with the leap day: the lengths of their months follow a rule.
+    // Starting the year in March puts the leap day last and makes month lengths follow a formula.
     let since = days + 719_468; // from 0000-03-01 to 1970-01-01
     let (era, day) = (since / 146_097, since % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
@@ -42,13 +42,13 @@ fn may_be_lost(plan: &ShardPlan) -> String {
     }
 }
 
-/// What will be done, and what is lost.
+/// Describes the planned recovery and the data that it loses.
 pub(super) fn text(recovery: &Recovery) -> String {
     let first = recovery.first();
     let mut text = format!("cluster {}\n", first.cluster_id());
     for survivor in &recovery.survivors {
         let node = &survivor.stored.node;
-        let _ = writeln!(text, "node {} is left: {}", node.node(), node.path().display()); // into a string
+        let _ = writeln!(text, "node {} is left: {}", node.node(), node.path().display()); // writing to a `String` cannot fail
     }
     if !recovery.lost.is_empty() {
         let _ = writeln!(text, "given up: {}", nodes(recovery.lost.iter().copied()));
@@ -120,7 +120,7 @@ pub(super) fn text(recovery: &Recovery) -> String {
     text
 }
 
-/// What was done, and what comes next.
+/// Describes the completed recovery and the next steps.
 pub(super) fn done(recovery: &Recovery, cluster: ClusterUuid) -> String {
     let (node, target) = (recovery.first().node(), recovery.target.display());
     format!(
@@ -130,7 +130,7 @@ pub(super) fn done(recovery: &Recovery, cluster: ClusterUuid) -> String {
     )
 }
 
-/// The same for programs; what came of it is added later.
+/// Returns the plan as JSON. The caller adds the result later.
 pub(super) fn json(recovery: &Recovery) -> Value {
     let survivors = recovery
         .survivors

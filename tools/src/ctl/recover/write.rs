@@ -1,4 +1,4 @@
-//! Writes the new data directory, and puts it in the place of the old one.
+//! Writes the new data directory and swaps it with the old one.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,13 +18,13 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::{CtlError, Recovery, unfit};
 use crate::ctl::disk::FileDisk;
 
-/// Sizes of segments in a new log. A node makes later ones as it is configured.
+/// Range of segment sizes for a new log. The node creates later segments with its configured size.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
 
-/// What is taken from one core of a survivor.
+/// The shards to copy from one core of a survivor.
 type Share<'r> = (&'r StoredCore<FileDisk>, BTreeMap<ShardId, Start>);
 
-/// Where the new data directory will be, and where the old one.
+/// Returns the final paths of the new and the old data directory.
 pub(super) fn places(dir: &Path, to: Option<&Path>) -> Result<(PathBuf, PathBuf), CtlError> {
     if let Some(to) = to {
         let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -58,7 +58,7 @@ pub(super) fn places(dir: &Path, to: Option<&Path>) -> Result<(PathBuf, PathBuf)
     Ok((dir.to_owned(), aside))
 }
 
-/// Does all of it. Gives the identity of the new cluster.
+/// Executes the recovery and returns the UUID of the new cluster.
 pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     let (target, is_exchange) = (&recovery.target, recovery.target == recovery.first().path());
     let parent = target.parent().unwrap_or(Path::new("/"));
@@ -75,7 +75,7 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     }
     let name = target.file_name().unwrap_or_default().to_string_lossy();
     let begun = tempfile::Builder::new().prefix(&format!("{name}.recovering-")).tempdir_in(parent);
-    // Removed again unless it is finished.
+    // The directory is deleted on drop unless it is completed.
     let begun = begun.map_err(|error| cannot("make a directory in", parent, &error))?;
     let cluster =
         random_cluster_uuid().map_err(|error| unfit(format!("no random numbers: {error}")))?;
@@ -87,7 +87,7 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
         })?;
     }
     successor.finish().map_err(unfit)?;
-    // Complete: from here on it must not be removed.
+    // The directory is complete and must no longer be deleted.
     let begun = begun.keep();
     let sync = || File::open(parent)?.sync_all();
     let put = |from: &Path, to: &Path, flags: RenameFlags| {
@@ -95,7 +95,8 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     };
     let placed = match is_exchange {
         false => put(&begun, target, RenameFlags::NOREPLACE),
-        // The new data wait under the name that the old ones get. So no name ever says the wrong thing of the old data.
+        // Stage the new data under the name that the old data will get, so that the old data never
+        // has a misleading name.
         true => put(&begun, &recovery.aside, RenameFlags::NOREPLACE)
             .and_then(|()| put(&recovery.aside, target, RenameFlags::EXCHANGE)),
     };
@@ -111,14 +112,14 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     Ok(cluster)
 }
 
-/// Whether two directories in `parent` can change places.
+/// Checks that two directories in `parent` can be swapped atomically.
 fn try_exchange(parent: &Path) -> io::Result<()> {
     let one = tempfile::Builder::new().prefix(".recovering-").tempdir_in(parent)?;
     let other = tempfile::Builder::new().prefix(".recovering-").tempdir_in(parent)?;
     Ok(renameat_with(CWD, one.path(), CWD, other.path(), RenameFlags::EXCHANGE)?)
 }
 
-/// What core `core` of the new node gets, and from where.
+/// Returns the shards for `core` of the new node, grouped by source.
 fn shares(recovery: &Recovery, core: CoreId) -> Vec<Share<'_>> {
     let first = recovery.first();
     let members = Configuration::of_voters([first.node()]).unwrap_or_default();
@@ -141,7 +142,7 @@ fn shares(recovery: &Recovery, core: CoreId) -> Vec<Share<'_>> {
             let own = CoreId::hosting(plan.shard, stored.node.shards(), stored.node.cores());
             plan.from == Some(stored.node.node()) && *from == own
         };
-        // One that nobody has begins empty, whoever is asked for it.
+        // A shard that no survivor has starts empty, so any source will do.
         let source = all().find(has).or_else(|| all().next());
         if let Some((place, from, found)) = source {
             let share = shares.entry((place, from)).or_insert_with(|| (found, BTreeMap::new()));
@@ -173,7 +174,7 @@ fn write_core(
         let (work, driver) = (std::pin::pin!(work), std::pin::pin!(driver.run()));
         match select(work, driver).await {
             Either::Left((done, _)) => done,
-            // It has closed the log, or failed: the work is told.
+            // The driver has closed the log or failed, and `work` receives the outcome.
             Either::Right((_, work)) => work.await,
         }
     })

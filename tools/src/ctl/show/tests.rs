@@ -1,4 +1,5 @@
-//! Tables and documents of one made-up cluster, against files in `testdata/ctl/`; `UPDATE_GOLDEN=1` writes them.
+//! Compares the output for a sample cluster with the golden files in `testdata/ctl/`. Set
+//! `UPDATE_GOLDEN=1` to regenerate them.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -127,7 +128,7 @@ fn documents_have_what_programs_need() {
     is_golden("shards.json", &format!("{:#}\n", shards_json(&cluster, &|id| id.0 < 2)));
 }
 
-/// A node without a cluster, and a node that left the cluster but not its shards.
+/// Reports a node without a cluster, and a node that has left the cluster but not its shards.
 #[test]
 fn what_belongs_together_and_does_not_is_said() {
     let mut cluster = cluster();
