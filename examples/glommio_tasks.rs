@@ -1,4 +1,5 @@
-//! Runs glommio tasks on the cores of a node: a UDP server that proposes each datagram, and a timer.
+//! Runs glommio tasks on the cores of a node: a UDP server that proposes each datagram, and a
+//! timer.
 //!
 //! ```text
 //! cargo run --release --example glommio_tasks
@@ -29,7 +30,8 @@ impl StateMachine for Echo {
     fn query(&self, _request: &Bytes, _reply: &mut BytesMut) {}
 }
 
-/// Starts the glommio tasks of one core. Returns the address of its server, and how long a sleep of 1 ms takes.
+/// Starts the glommio tasks of one core. Returns the address of its server, and how long a sleep of
+/// 1 ms takes.
 async fn start_tasks(context: &ServiceContext) -> Result<(SocketAddr, Duration), Failure> {
     // This fails where glommio cannot run, for example because io_uring is denied.
     context.env.enable_glommio()?;
@@ -84,7 +86,7 @@ fn run() -> Result<(Duration, Duration), Failure> {
         .service(move |context| service(context, report.clone()))
         .start()?;
     let (server, sleep) = reports.recv_timeout(TIMEOUT)??;
-    // A client waits until the shard has a leader.
+    // Use a client to wait until the shard has a leader.
     node.handle().client().timeout(TIMEOUT).connect().wait()?.propose(ShardId(0), "").wait()?;
 
     let socket = UdpSocket::bind("127.0.0.1:0")?;

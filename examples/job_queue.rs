@@ -9,8 +9,9 @@
 //! curl -X DELETE localhost:7003/mail/1                finishes it                 {"id":1}
 //! curl localhost:7001/mail                            counts                      {"jobs":0}
 //! ```
-//! Every process accepts every request: its [`Client`] forwards to the leader. A job whose worker does not finish it
-//! within the lease is handed out again.
+//!
+//! Every process accepts every request, and its [`Client`] forwards it to the leader. A job that is
+//! not finished before its lease expires can be claimed again.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -31,13 +32,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const LEASE_S: u64 = 30;
-/// Small enough that a session keeps the reply to a claim, however much JSON has to escape.
+/// Small enough for a session to cache the reply to a claim, even with worst-case JSON escaping.
 const JOB_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Deserialize, Serialize)]
 enum Command {
     Add(String),
-    /// The time travels in the entry, because all replicas must decide alike.
+    /// The entry carries the time, so that all replicas make the same decision.
     Claim {
         now_s: u64,
     },

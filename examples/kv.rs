@@ -1,9 +1,11 @@
-//! A replicated key-value store on Coracle's public API: three nodes in this process, four shards.
+//! A replicated key-value store built on Coracle's public API, with three nodes in this process and
+//! four shards.
 //!
 //! ```text
 //! cargo run --release --example kv
 //! ```
-//! Commands and their encoding, the state machine, a client, and a `main`.
+//!
+//! The file contains the commands and their encoding, the state machine, a client, and `main`.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +15,7 @@ use coracle::{
     SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
 };
 
-/// What clients ask for. Strings are encoded as length (u32) and bytes.
+/// A write command. Strings are encoded as a u32 length followed by the bytes.
 #[derive(Debug)]
 enum Command<'a> {
     /// Sets a key.
@@ -40,7 +42,7 @@ impl<'a> Command<'a> {
         out.freeze()
     }
 
-    /// Reads a command; `None` if it is malformed, which a state machine must survive.
+    /// Decodes a command. Returns `None` if it is malformed, which a state machine must tolerate.
     fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (tag, mut rest) = bytes.split_first()?;
         let mut field = || -> Option<&'a [u8]> {
@@ -59,7 +61,7 @@ impl<'a> Command<'a> {
     }
 }
 
-/// The replicated state of one shard. Replies begin with one byte: `+` done, `-` not done.
+/// The replicated state of one shard. Replies begin with `+` for success or `-` for failure.
 #[derive(Default)]
 struct Store {
     values: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -96,7 +98,8 @@ impl StateMachine for Store {
         }
     }
 
-    /// All values as `Put` commands, each behind its length. A large state would rather be streamed.
+    /// Encodes all values as length-prefixed `Put` commands. A large state should be streamed
+    /// instead.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let mut image = Vec::new();
         for (key, value) in &self.values {
@@ -123,7 +126,7 @@ impl StateMachine for Store {
     }
 }
 
-/// The commands of the store. The client inside finds the leaders, and retries where that is safe.
+/// A client of the store. The inner client finds the leaders, and retries when that is safe.
 struct StoreClient(Client);
 
 impl StoreClient {

@@ -1,6 +1,8 @@
-//! A durable log in a few lines: append, wait until it is durable, open again and read back.
+//! A minimal durable log: append records, wait until they are durable, reopen the log and read them
+//! back.
 //!
-//! `cargo run --release --example wal -- /some/directory` (without one, a temporary directory).
+//! Run `cargo run --release --example wal -- /some/directory`. Without an argument, a temporary
+//! directory is used.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -8,10 +10,10 @@ use std::process::ExitCode;
 
 use coracle::wal::{self, Options, Record, RecordView, UringOptions};
 
-/// Kinds are the program's own; the log only keeps them.
+/// Record kinds are defined by the application. The log only stores them.
 const DEPOSIT: u8 = 1;
 
-/// What can go wrong, from opening to closing.
+/// Any error from opening, using or closing the log.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
 fn main() -> ExitCode {
@@ -36,7 +38,7 @@ fn write_and_read() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Appends ten records and returns how many there were.
+/// Appends ten records and returns the number of records that the log held before.
 pub async fn write(dir: PathBuf) -> Result<usize, Failure> {
     let mut count = 0;
     let mut visit = |_: RecordView<'_>| count += 1;
@@ -44,7 +46,7 @@ pub async fn write(dir: PathBuf) -> Result<usize, Failure> {
         wal::open(&dir, UringOptions::default(), Options::default(), &mut visit).await?;
     println!("opened: {recovery:?}");
 
-    // Appends do not wait. The records of one call are there together after a crash, or not at all.
+    // Appends do not block. The records of one call survive a crash together or not at all.
     let mut last = None;
     for amount in 1..=5_u64 {
         let body = amount.to_le_bytes();
@@ -52,7 +54,7 @@ pub async fn write(dir: PathBuf) -> Result<usize, Failure> {
         let two = Record { head: b"bob", ..one };
         last = Some(log.append(&[one, two])?.end);
     }
-    // One durable write for all of them, most likely; waiting for the last waits for all.
+    // Waiting for the last record waits for all of them. They most likely share one durable write.
     if let Some(last) = last {
         wal::until_durable(&log, last).await?;
     }
@@ -62,7 +64,7 @@ pub async fn write(dir: PathBuf) -> Result<usize, Failure> {
     Ok(count)
 }
 
-/// Returns how many records there are.
+/// Returns the number of records in the log.
 pub async fn read(dir: PathBuf) -> Result<usize, Failure> {
     let mut count = 0;
     let mut visit = |_: RecordView<'_>| count += 1;

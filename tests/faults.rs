@@ -1,16 +1,17 @@
-//! Faults on real processes: nodes are killed, stopped and restarted, and what lies between them is
-//! cut, clogged, narrowed, and made to lose, delay, reorder, repeat and damage frames, while clients
-//! use all kinds of commands. `docs/testing.md` tells it in full.
+//! Fault injection on real processes. Nodes are killed, paused and restarted. The links between
+//! them are cut, clogged and throttled, and they drop, delay, reorder, duplicate and corrupt
+//! frames. Meanwhile, clients run all kinds of commands. See `docs/testing.md` for details.
 //!
-//! The long run is one command:
+//! To start a long run:
 //!
 //! ```sh
 //! CORACLE_FAULT_MINUTES=10 cargo test --release --test faults -- --nocapture
 //! ```
 //!
-//! `CORACLE_FAULT_SEED` chooses the faults (default 1), `CORACLE_FAULT_KINDS` makes only some kinds of
-//! them (such as `KillAll,Replay`), `CORACLE_FAULT_RECOVERY_MS_MAX` is how long the cluster may take to serve after all
-//! faults have ended (default 30,000, because the machine may be slow and busy).
+//! `CORACLE_FAULT_SEED` seeds the choice of faults (default 1). `CORACLE_FAULT_KINDS` restricts
+//! their kinds (such as `KillAll,Replay`). `CORACLE_FAULT_RECOVERY_MS_MAX` is how long the cluster
+//! may take to serve again after all faults have ended (default 30,000, because the machine may be
+//! slow and busy).
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -25,23 +26,24 @@ use support::network::namespace;
 use support::traffic::{Finding, Traffic};
 use support::wait;
 
-/// Client threads.
+/// Number of client threads.
 const CLIENTS: usize = 6;
 
-/// Time between two lines of progress.
+/// Interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(5);
 
-/// Of the short run: enough for most kinds of faults.
+/// Timing of the short run, which is enough for most kinds of faults.
 const SHORT: Pace = Pace { pause: (50, 250), length: (200, 1000), chaos: (5000, 5000), calm: 200 };
 
-/// Of the long run: times up to several election timeouts, and at times a storm.
+/// Timing of the long run, with durations of up to several election timeouts and occasional bursts
+/// of faults.
 const LONG: Pace =
     Pace { pause: (100, 2000), length: (300, 5000), chaos: (5000, 20_000), calm: 3000 };
 
-/// Lines of the timeline that a failure shows.
+/// Number of timeline lines shown on failure.
 const TIMELINE_SHOWN: usize = 60;
 
-/// Lines of its report that a failure shows on the terminal.
+/// Number of report lines printed to the terminal on failure.
 const WRONG_LINES_SHOWN: usize = 120;
 
 fn seed() -> u64 {
@@ -53,15 +55,15 @@ fn kinds() -> Vec<String> {
     names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// Errors in a node's log that faults bring about, and that it outlives.
+/// Logged errors that the faults cause and that a node survives.
 const EXPECTED_ERRORS: [&str; 2] = [
-    // A node that was killed comes back before its peers know that it was gone.
+    // A killed node restarted before its peers noticed that it was gone.
     "is in use by another running process",
-    // A flipped bit in the version of a HELLO, which is looked at before the checksum.
+    // A bit flipped in the version of a HELLO, which is checked before the checksum.
     "of the peer protocol, this node speaks",
 ];
 
-/// Lines in the logs of the nodes that should not be there.
+/// Returns the unexpected panics and errors in the nodes' logs.
 fn complaints(cluster: &Cluster) -> Vec<Finding> {
     let mut found = Vec::new();
     for id in 1..=support::cluster::NODES {
@@ -76,7 +78,7 @@ fn complaints(cluster: &Cluster) -> Vec<Finding> {
     found
 }
 
-/// Keeps all that is known about a run that failed, and gives what to print.
+/// Saves all information about a failed run. Returns its directory and the text to print.
 fn evidence(cluster: &mut Cluster, nemesis: &Nemesis, wrong: &[Finding]) -> (PathBuf, String) {
     let directory = cluster.keep_directory();
     let timeline = nemesis.timeline();
@@ -95,7 +97,7 @@ fn evidence(cluster: &mut Cluster, nemesis: &Nemesis, wrong: &[Finding]) -> (Pat
     (directory, format!("{}\n\nlast faults:\n{}", texts.join("\n"), shown.join("\n")))
 }
 
-/// Says something at once, also where the output goes to a file.
+/// Prints a line and flushes it, even if the output goes to a file.
 fn say(line: &str) {
     println!("{line}");
     let _ = std::io::stdout().flush();
@@ -141,8 +143,8 @@ fn summary(cluster: &mut Cluster, nemesis: &Nemesis, traffic: &Traffic, wrong: u
     say(&format!("violations: {wrong}"));
 }
 
-/// Runs clients against faults on `cluster` until `is_over`, given the number of cycles; panics with
-/// all that is wrong.
+/// Runs clients and faults on `cluster` until `is_over` returns true for the number of cycles.
+/// Panics with all findings, if there are any.
 fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
     let seed = seed();
     cluster.start_all();
@@ -185,7 +187,7 @@ fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
     }
 }
 
-/// The long run if the environment asks for one, else a short one.
+/// Does the long run if the environment asks for it, and a short run otherwise.
 fn run_as_asked(cluster: Cluster, short_cycles: u64) {
     match wait::from_env("CORACLE_FAULT_MINUTES", 0) {
         0 => run(cluster, SHORT, |cycles| cycles == short_cycles),

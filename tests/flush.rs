@@ -1,8 +1,7 @@
-//! No write is acknowledged before a flush of the device that came after it.
+//! Tests that no write is acknowledged until the device has been flushed after it.
 //!
-//! The node runs on a disk of its own, whose kernel counts the flushes. One client writes, one
-//! request after the other: each acknowledgement needs a flush that no other one had. Needs root,
-//! because it mounts that disk.
+//! The node runs on its own disk, for which the kernel counts flushes. One client writes
+//! sequentially, so each acknowledgement needs a separate flush. Requires root to mount the disk.
 #![allow(clippy::unwrap_used)]
 
 mod support;

@@ -1,7 +1,7 @@
-//! A cluster with nothing to do costs next to nothing.
+//! Tests that an idle cluster uses almost no CPU.
 //!
-//! The bound here is generous because tests are built without optimisation; the goal for a release
-//! build is 3 % of one core. `CORACLE_IDLE_SECONDS` (default 5) sets how long is measured.
+//! The bound is generous because tests are built without optimisation. The goal for a release build
+//! is 3 % of one core. `CORACLE_IDLE_SECONDS` (default 5) sets the length of the measurement.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use support::cluster::Dev;
 use support::wait;
 
-/// Most processor time of an idle three-node cluster in one process, as part of one core.
+/// Maximum CPU usage of an idle three-node cluster in one process, as a fraction of one core.
 const SHARE_MAX: f64 = 0.10;
 
 #[test]
 fn an_idle_cluster_uses_little_processor_time() {
     let dev = Dev::start(&["--shards", "16"]);
     let seconds = wait::from_env("CORACLE_IDLE_SECONDS", 5);
-    // Elections of the other shards and the preparation of segments are work, not idleness: a
-    // window counts once its share is low. If it never is, the bound shows the last share.
+    // The cluster may still be electing leaders and preparing segments, so retry until a window has
+    // low usage. On timeout, the error shows the last value.
     wait::until("an idle window", Duration::from_secs(12 * seconds), || {
         let (cpu, start) = (dev.process().cpu_seconds(), Instant::now());
         std::thread::sleep(Duration::from_secs(seconds));

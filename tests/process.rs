@@ -1,4 +1,5 @@
-//! The library inside an embedder's process: `fork`, process-wide settings, CPUs and sandboxes.
+//! Tests of the library inside an application's process: `fork`, process-wide settings, CPU
+//! affinity and sandboxes.
 
 #![allow(clippy::unwrap_used)]
 #![allow(unsafe_code, reason = "`fork`, and system calls that inspect the process")]
@@ -179,7 +180,8 @@ fn a_child_does_not_keep_a_killed_node_from_restarting() {
         let parent = fork(|| {
             let _running = start(&config, admin_port);
             fork(|| {
-                // SAFETY: plain system calls; the parent is the process that this test has just forked.
+                // SAFETY: plain system calls; the parent is the process that this test has just
+                // forked.
                 unsafe { libc::kill(libc::getppid(), libc::SIGKILL) };
                 release.read_exact(&mut [0]).unwrap();
             });
@@ -194,7 +196,8 @@ fn a_child_does_not_keep_a_killed_node_from_restarting() {
     });
 }
 
-/// Returns true if the allocator maps large blocks afresh, instead of learning to reuse its heap.
+/// Returns true if the allocator serves large blocks with new mappings, instead of adapting to
+/// reuse its heap.
 #[cfg(target_env = "gnu")]
 fn maps_large_blocks() -> bool {
     // SAFETY: only reads the allocator's counters.
@@ -241,8 +244,8 @@ fn disk_threads_are_not_confined_to_the_cpu_of_their_core() {
         assert!(cpus_of("coracle-1-0").contains(&core));
         let helpers = || [cpus_of("iou-wrk"), cpus_of("blocking")].concat();
         assert!(!helpers().is_empty());
-        // A new thread has the CPU of its core until it first runs. An idle worker of the kernel exits after 5 s, but
-        // the proposals keep one busy.
+        // A new thread inherits the affinity of its core until it first runs. An idle kernel worker
+        // exits after 5 s, but the proposals keep one busy.
         let start = Instant::now();
         while helpers().contains(&core) {
             assert!(start.elapsed() < Duration::from_secs(30), "{:?}", helpers());

@@ -1,5 +1,5 @@
-//! The disk of a leader freezes: its shards are led elsewhere while it is frozen, and writes go on. Needs root,
-//! because it mounts a file system for each node.
+//! Tests that when a leader's disk freezes, leadership moves to another node during the freeze and
+//! writes continue. Requires root to mount a file system for each node.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -43,7 +43,7 @@ fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
         Err(reason) => return wait::skip(NAME, &reason),
     };
     let begun = Instant::now();
-    // What shows that the disk is frozen is the first write that wants it.
+    // The freeze is only detected when a write needs the disk.
     let _ = client.set(&key, "during", Duration::from_secs(1));
     let next = wait::until("another leader", SOON, || match cluster.leader_of(&key, asked) {
         Some(next) if next != leader => Ok(next),

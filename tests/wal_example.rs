@@ -1,4 +1,4 @@
-//! The example of the log works as its text says.
+//! Tests that the log example works as documented.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../examples/wal.rs"]

@@ -1,5 +1,5 @@
-//! The log alone, over a disk in memory: what an append costs, and what a batch costs until it is
-//! durable.
+//! Benchmarks the write-ahead log alone on an in-memory disk: the cost of one append, and of making
+//! a batch durable.
 
 #![allow(missing_docs)] // criterion's macros make public items
 
@@ -14,13 +14,13 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Lsn, Options, Record, RecordView, Wal};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 
-/// Small segments: their first filling is part of the work of a disk in memory.
+/// Segments are small because prefilling them on an in-memory disk counts as work.
 const SEGMENT_BYTES: u64 = 8 << 20;
 const BATCH: u64 = 512;
-/// Bytes of each record's head: what the engine puts before a payload.
+/// Size of the record head, which the engine writes before each payload.
 const HEAD_BYTES: usize = 17;
 
-/// A log whose driver is polled by hand: the disk in memory never makes it wait.
+/// A log whose driver is polled manually. The in-memory disk never blocks it.
 struct Log {
     wal: Wal<MemDisk>,
     driver: Pin<Box<dyn Future<Output = ()>>>,
@@ -39,7 +39,7 @@ impl Log {
         log
     }
 
-    /// Lets the driver do all it can.
+    /// Runs the driver until it is idle.
     fn run(&mut self) {
         let ended = self.driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(ended.is_pending(), "the log is open");
@@ -55,7 +55,7 @@ impl Log {
         last
     }
 
-    /// Writes what was appended, and gives up its segments so that they are used again.
+    /// Makes the appended records durable, then trims the log so that its segments are reused.
     fn settle(&mut self, last: Lsn) {
         while self.wal.durable() < last {
             self.run();
@@ -65,7 +65,7 @@ impl Log {
     }
 }
 
-/// One record into the batch that collects: a copy with its checksum.
+/// Measures appending one record to the open batch, which is a copy and a checksum.
 fn append(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("wal/append");
     for bytes in [128, 1024] {
@@ -91,7 +91,7 @@ fn append(criterion: &mut Criterion) {
     benchmarks.finish();
 }
 
-/// A batch of records from the first append until all are durable.
+/// Measures a batch of records from the first append until all are durable.
 fn batch(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("wal/batch_of_512_to_durable");
     for bytes in [128, 1024] {

@@ -1,4 +1,4 @@
-//! The codecs: peer frames, both ways, and what clients send.
+//! Benchmarks encoding and decoding peer frames, and decoding client requests.
 
 #![allow(missing_docs)] // criterion's macros make public items
 
@@ -86,7 +86,7 @@ fn wire_decode(criterion: &mut Criterion) {
     benchmarks.finish();
 }
 
-/// Requests as they arrive: one alone, and sixteen in one buffer.
+/// Measures decoding a single request, and sixteen requests in one buffer.
 fn resp_decode(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("resp/decode_request");
     let value = "v".repeat(128);

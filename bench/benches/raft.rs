@@ -1,4 +1,5 @@
-//! The Raft core alone: three replicas in memory, no disk, no network, no copies of payloads.
+//! Benchmarks the Raft core alone: three in-memory replicas, with no disk, network or payload
+//! copies.
 
 #![allow(missing_docs)] // criterion's macros make public items
 
@@ -17,10 +18,11 @@ use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, 
 
 const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const PAYLOAD_BYTES: usize = 128;
-/// Entries after which a group is replaced: logs stay in memory as long as nothing compacts them.
+/// Number of entries after which a group is replaced. Nothing compacts the logs, so they stay in
+/// memory.
 const GROUP_ENTRIES_MAX: u64 = 200_000;
 
-/// Three replicas whose messages arrive at once and whose writes are durable at once.
+/// Three replicas with instant message delivery and instantly durable writes.
 struct Group {
     replicas: Vec<Raft>,
     ready: Ready,
@@ -29,7 +31,7 @@ struct Group {
 }
 
 impl Group {
-    /// A group with a leader whose first entry is committed.
+    /// Returns a group whose leader has committed its first entry.
     fn elected() -> Self {
         let replica = |id| {
             let config = Config::new(id, VOTERS.to_vec(), 42);
@@ -56,7 +58,7 @@ impl Group {
         self.replicas.iter().position(|raft| raft.role() == Role::Leader)
     }
 
-    /// One step of a replica, with its writes durable right after it.
+    /// Steps a replica, then immediately reports its writes as durable.
     fn step(&mut self, place: usize, event: Event) {
         let from = VOTERS[place];
         let mut ready = std::mem::take(&mut self.ready);
@@ -92,7 +94,7 @@ impl Group {
     }
 }
 
-/// propose -> append -> durable -> ack -> commit.
+/// Measures the full cycle: propose, append, persist, acknowledge, commit.
 fn step(criterion: &mut Criterion) {
     let mut benchmarks = criterion.benchmark_group("raft/propose_to_commit");
     let payload = Bytes::from(vec![7; PAYLOAD_BYTES]);
@@ -118,14 +120,15 @@ fn step(criterion: &mut Criterion) {
     benchmarks.finish();
 }
 
-/// The commit index from what each voter has, beside the same by sorting everything, as many do it.
+/// Measures computing the commit index from the voters' match indexes, compared with the common
+/// approach of sorting them.
 fn quorum(criterion: &mut Criterion) {
     type Find = fn(&mut [LogIndex]) -> LogIndex;
     let ways: [(&str, Find); 2] =
         [("majority_committed", majority_committed), ("by_sorting", by_sorting)];
     let mut benchmarks = criterion.benchmark_group("raft/commit_index");
     for voters in [3_usize, 5, 7] {
-        // Many of them, in no order: a processor learns the branches of a few by heart.
+        // Use many random inputs, because the branch predictor would memorize a few.
         let mut state = 1_u64;
         let mut index = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

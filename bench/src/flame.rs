@@ -1,4 +1,4 @@
-//! Flame graphs of this process while it measures.
+//! Flame graphs of this process during a measurement.
 
 mod symbols;
 
@@ -8,10 +8,10 @@ use std::path::Path;
 
 use thiserror::Error;
 
-/// Samples per second of processor time; not a divisor of the intervals at which things happen.
+/// Samples per second of CPU time, chosen not to synchronize with periodic work.
 const SAMPLES_PER_SECOND: i32 = 997;
 
-/// There is no flame graph.
+/// An error while producing a flame graph.
 #[derive(Debug, Error)]
 #[error("cannot write the flame graph to {path}: {reason}")]
 pub struct FlameError {
@@ -19,29 +19,29 @@ pub struct FlameError {
     reason: String,
 }
 
-/// A profile that is being taken.
+/// A running profile.
 pub struct Profile<'a> {
     path: &'a Path,
     guard: pprof::ProfilerGuard<'static>,
 }
 
 impl<'a> Profile<'a> {
-    /// Takes samples of all threads from now on.
+    /// Starts sampling all threads.
     ///
     /// # Errors
-    /// [`FlameError`] if the process is profiled already.
+    /// [`FlameError`] if the process is already being profiled.
     pub fn start(path: &'a Path) -> Result<Self, FlameError> {
         let guard = pprof::ProfilerGuardBuilder::default()
             .frequency(SAMPLES_PER_SECOND)
-            // A sample inside the unwinder itself could wait for itself. libc stays in: that is
-            // where system calls and copies are.
+            // A sample inside the unwinder could deadlock. libc is not blocked, because system
+            // calls and copies happen there.
             .blocklist(&["libgcc", "vdso"])
             .build();
         let guard = guard.map_err(|error| failed(path, &error))?;
         Ok(Self { path, guard })
     }
 
-    /// Ends it and draws it.
+    /// Stops sampling and writes the flame graph.
     ///
     /// # Errors
     /// [`FlameError`] if the file can't be written.
@@ -57,6 +57,6 @@ fn failed(path: &Path, error: &dyn Display) -> FlameError {
     FlameError { path: path.display().to_string(), reason: error.to_string() }
 }
 
-/// A process has one profile at a time.
+/// Serializes tests, because a process can run only one profile at a time.
 #[cfg(test)]
 pub static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());

@@ -1,8 +1,11 @@
-//! `coracle-bench handover`: leadership goes from node to node while an in-process cluster is under load. Measured is the
-//! *gap*, the longest time in which nothing was committed, from the order until shortly after its answer and, for
-//! comparison, in about as long a time without one; beside two round trips and one durable write of this machine.
+//! `coracle-bench handover`: transfers leadership between the nodes of an in-process cluster under
+//! load.
 //!
-//! Whoever proposes meets a redirection and nothing else: any other failure ends the run with an error.
+//! Measures the *gap*, the longest time without a commit, from the transfer request until shortly
+//! after its reply. For comparison, also measures the gap in a similar window without a transfer,
+//! and the time that this machine needs for two round trips and one durable write.
+//!
+//! Proposals may only be redirected. Any other failure ends the run with an error.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -28,29 +31,29 @@ use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
 use crate::scratch::{ScratchError, scratch};
 
-/// Time that is watched for a gap after a transfer was answered.
+/// How long to keep watching for a gap after a transfer completes.
 const WINDOW: Duration = Duration::from_millis(5);
 /// Time between two transfers.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a transfer may take before the run is given up.
+/// Timeout of a transfer, after which the run fails.
 const TRANSFER_WITHIN: Duration = Duration::from_secs(30);
 
 /// Options of `coracle-bench handover`.
 #[derive(Args, Clone, Debug)]
 pub struct HandoverArgs {
-    /// Nodes, all in this process
+    /// Number of nodes, all in this process
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=9))]
     nodes: u16,
-    /// Bytes of each proposal
+    /// Size of each proposal in bytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=65_536))]
     value_bytes: u32,
     /// Proposals in flight at the same time
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     in_flight: u32,
-    /// Transfers
+    /// Number of transfers
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     transfers: u32,
-    /// Where the nodes keep their data, in a new directory that goes at the end
+    /// Parent of the nodes' temporary data directory
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Also write the results to this file
@@ -58,13 +61,13 @@ pub struct HandoverArgs {
     json: Option<PathBuf>,
 }
 
-/// Why there is no result, or none that counts.
+/// The reason that a run has no valid result.
 #[derive(Debug, Error)]
 pub enum HandoverError {
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
-    /// The raw figures cannot be taken.
+    /// The baseline cannot be measured.
     #[error(transparent)]
     Baseline(#[from] BaselineError),
     /// The cluster does not start.
@@ -73,20 +76,20 @@ pub enum HandoverError {
     /// The load ended early.
     #[error(transparent)]
     Drive(#[from] DriveError),
-    /// Proposals met more than a redirection.
+    /// Proposals failed with an error other than a redirect.
     #[error("{count} proposals failed: {kind}")]
     Failed {
-        /// How many.
+        /// The number of failed proposals.
         count: u64,
-        /// With what.
+        /// The kind of error.
         kind: String,
     },
     /// Leadership did not move.
     #[error("transfer {number} failed: {reason}")]
     Transfer {
-        /// Which one.
+        /// The number of the transfer.
         number: u32,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
     /// The results cannot be written.
@@ -94,7 +97,7 @@ pub enum HandoverError {
     Json(#[from] JsonError),
 }
 
-/// When something was committed last, and the longest gap since it was asked for.
+/// Tracks the time of the last commit and the longest gap since the last reset.
 struct Watch {
     start: Instant,
     last_ns: AtomicU64,
@@ -120,7 +123,7 @@ impl Watch {
         self.longest_ns.store(0, Ordering::Relaxed);
     }
 
-    /// The longest gap since [`Watch::begin`], one that lasts on included.
+    /// Returns the longest gap since [`Watch::begin`], including one that is still open.
     fn longest_ns(&self) -> u64 {
         let open = self.now_ns().saturating_sub(self.last_ns.load(Ordering::Relaxed));
         self.longest_ns.load(Ordering::Relaxed).max(open)
@@ -168,13 +171,13 @@ impl<'a> Target for Watched<'a> {
     }
 }
 
-/// What the transfers came to.
+/// The measurements of the transfers.
 struct Moves {
     /// Longest gaps around transfers, nanoseconds.
     with: Histogram<u64>,
-    /// Longest gaps in windows without one.
+    /// Longest gaps in windows without a transfer.
     without: Histogram<u64>,
-    /// From the order to its answer.
+    /// Time from the transfer request to its reply.
     took: Histogram<u64>,
 }
 
@@ -190,7 +193,7 @@ struct Outcome {
     order: LatencySummary,
     /// Two round trips and one durable write, microseconds.
     bound_us: f64,
-    /// Median gap divided by that.
+    /// Median gap divided by `bound_us`.
     gap_to_bound: f64,
     raw: BaselineSummary,
 }
@@ -226,7 +229,7 @@ fn load(
     cluster: &Cluster,
     watch: &Watch,
 ) -> (Result<Driven, DriveError>, Result<Moves, HandoverError>) {
-    // Some time for elections at the start, and for transfers that take longer.
+    // Allow extra time for the first election and for slow transfers.
     let time = Duration::from_secs(2) + 2 * PAUSE * args.transfers;
     let demand = Demand {
         shards: 1,
@@ -277,13 +280,13 @@ fn move_leadership(
         let line = format!("to node {leader}, gap {}", micros(gap_ns as f64 / 1e3));
         progress.step(number.into(), &line);
         if over.load(Ordering::Relaxed) {
-            break; // no load any more
+            break; // the load has ended
         }
     }
     Ok(moves)
 }
 
-/// Has whoever leads hand over. Returns who leads then.
+/// Asks the current leader to transfer leadership. Returns the new leader.
 fn transfer(nodes: &[NodeHandle]) -> Result<NodeId, String> {
     let deadline = Instant::now() + TRANSFER_WITHIN;
     let mut at = 0;

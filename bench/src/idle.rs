@@ -1,12 +1,12 @@
-//! `coracle-bench idle`: what many shards cost that have nothing to do, and how quickly they have leaders
-//! again when a node dies.
+//! `coracle-bench idle`: measures the cost of many idle shards, and how quickly they elect new
+//! leaders when a node dies.
 //!
-//! Starts real `coracle serve` processes on loopback and looks at them from outside:
+//! Starts real `coracle serve` processes on loopback and measures them from outside:
 //! 1. the time from the start of the first process until every shard has a leader;
-//! 2. after a pause in which it all settles, the processor time of each process over a while, and its resident
-//!    memory; a second cluster with one shard per core tells what of that the process itself takes;
-//! 3. `kill -9` of one node: the time until no shard is without a leader among the others, and by how much
-//!    the highest term of any shard rose.
+//! 2. after a settling period, the CPU time and resident memory of each process; a second cluster
+//!    with one shard per core gives the fixed cost of the process;
+//! 3. after `kill -9` of one node, the time until every shard has a leader among the remaining
+//!    nodes, and the increase in the highest term of any shard.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,40 +23,40 @@ use crate::tiers::guard::StopSignal;
 use crate::tiers::monitor::{Monitor, rss_bytes};
 use coracle_testkit::slots::SLOTS;
 
-/// Pause between two looks at who leads: an answer costs the asked node, and this program, some ten milliseconds
-/// with thousands of shards.
+/// Interval between polls for the leaders. With thousands of shards, each poll costs the node and
+/// this program about ten milliseconds.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// Longest wait for leaders.
+/// Timeout for electing the leaders.
 const LEADERS_BOUND: Duration = Duration::from_secs(120);
 
 /// Options of `coracle-bench idle`.
 #[derive(Args, Clone, Debug)]
 pub struct IdleArgs {
-    /// Nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// Cores of each node
+    /// Cores per node
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     cores: u16,
-    /// Shards of the cluster
+    /// Number of shards in the cluster
     #[arg(long, default_value_t = 1000)]
     shards: u32,
-    /// How long the processor time is measured, in seconds
+    /// Seconds to measure CPU time
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Pause before that, in seconds
+    /// Seconds to wait before the measurement
     #[arg(long, default_value_t = 10)]
     settle: u64,
     /// Do not kill a node at the end
     #[arg(long)]
     no_kill: bool,
-    /// Where the data goes, in a directory that is removed at the end
+    /// Parent of the temporary data directory
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// The `coracle` program; default: the one beside this program
+    /// The `coracle` executable; default: the one next to this program
     #[arg(long)]
     server: Option<PathBuf>,
-    /// More arguments for `coracle serve`, after `--`
+    /// Extra arguments for `coracle serve`, after `--`
     #[arg(last = true)]
     settings: Vec<String>,
 }
@@ -93,7 +93,7 @@ pub fn run(args: &IdleArgs) -> Result<(), TiersError> {
     Ok(())
 }
 
-/// What one cluster was like; of several processes, the one that takes most.
+/// The measurements of one cluster. CPU and memory are the maximum over its processes.
 struct Found {
     up: Duration,
     cpu_percent: f64,
@@ -149,7 +149,8 @@ fn measure(
     Ok(Found { up, cpu_percent, rss_bytes, failover })
 }
 
-/// Waits until the node at `address` knows a leader of every slot that is not at `dead`, a node with so many cores.
+/// Waits until the node at `address` reports a leader for every slot. Leaders on `dead`, given as a
+/// node's address and core count, are ignored.
 fn wait_for_leaders(
     cluster: &mut Cluster,
     address: SocketAddr,
@@ -179,10 +180,11 @@ fn highest_term(cluster: &Cluster, address: SocketAddr) -> Result<u64, TiersErro
     term.ok_or(TiersError::NoField("cluster_current_epoch"))
 }
 
-/// Processor time that the threads of a process have used; 0 if it is gone.
+/// Returns the CPU time used by the threads of a process, or 0 if the process has exited.
 fn cpu_seconds(pid: u32) -> f64 {
     let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return 0.0 };
-    // The first field is the time on a processor in nanoseconds (Documentation/scheduler/sched-stats.rst).
+    // The first field is the time on a processor in nanoseconds
+    // (Documentation/scheduler/sched-stats.rst).
     let nanos = tasks.flatten().filter_map(|task| {
         let text = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
         text.split_whitespace().next()?.parse::<u64>().ok()

@@ -1,4 +1,4 @@
-//! The `coracle-bench` command: load tests, the device probe, and trials of the tiered log.
+//! The `coracle-bench` command: load tests, disk measurements, and tests of the tiered log.
 
 mod embedded;
 mod flame;
@@ -25,16 +25,16 @@ use coracle::manual::Generate;
 
 use crate::page::Page;
 
-/// Measures Coracle, and what it is to be compared with.
+/// Benchmarks Coracle and the baselines that it is compared with.
 #[derive(Parser)]
 #[command(version, about)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Also write the results, with charts, to this page
+    /// Also write the results, with charts, to this HTML file
     #[arg(long, global = true, value_name = "FILE", help_heading = "Report")]
     html: Option<PathBuf>,
-    /// Draw the run of an earlier page beside this one
+    /// Compare with the run in an earlier HTML report
     #[arg(long, global = true, value_name = "FILE", requires = "html", help_heading = "Report")]
     beside: Option<PathBuf>,
 }
@@ -47,24 +47,24 @@ enum Command {
     Embedded(embedded::EmbeddedArgs),
     #[command(name = embedded::remote::SUBCOMMAND, hide = true)]
     EmbeddedClient(embedded::remote::ChildArgs),
-    /// Read from an in-process cluster by rounds of ReadIndex and by leases, side by side
+    /// Compare ReadIndex reads and lease reads on an in-process cluster
     Reads(reads::ReadsArgs),
-    /// Hand leadership from node to node under load, and measure how long nothing is committed
+    /// Transfer leadership under load, and measure how long commits stall
     Handover(handover::HandoverArgs),
-    /// Measure a disk: the raw device and the log on it side by side, and which sync method is right
+    /// Compare the log with the raw disk, and find the best sync method
     Wal(wal::WalArgs),
-    /// Pull a snapshot from one core to another, beside the raw disk and the raw network
+    /// Transfer a snapshot between two cores, compared with the raw disk and network
     Transfer(transfer::TransferArgs),
-    /// Measure how fast a log is opened and read back, beside the raw device
+    /// Measure how fast a log is opened and replayed, compared with the raw disk
     Recovery(recovery::RecoveryArgs),
-    /// Measure what idle shards cost, and how quickly they have leaders again when a node dies
+    /// Measure the cost of idle shards, and their failover time when a node dies
     Idle(idle::IdleArgs),
-    /// Compare heartbeats between two cores over the connection they have with datagrams
+    /// Compare heartbeats between two cores over their existing connection and over datagrams
     #[command(alias = "pulse")]
     Heartbeat(pulse::PulseArgs),
-    /// Measure how long others wait while one command concerns very many keys
+    /// Measure how long other clients wait while one command affects many keys
     Pauses(pauses::PausesArgs),
-    /// Put the tiered log, snapshots and their transfer to the test on a cluster of real processes
+    /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
     Tiers(Box<tiers::TiersArgs>),
     /// Generate manual pages or shell completions
     #[command(subcommand)]

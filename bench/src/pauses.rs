@@ -1,9 +1,10 @@
-//! `coracle-bench pauses`: how long other clients of a server wait while one command concerns very many keys.
+//! `coracle-bench pauses`: measures how long other clients wait while one command affects many
+//! keys.
 //!
-//! Two clients send requests all the time, one `GET` and one `SET`. Meanwhile another client lists all keys, deletes many
-//! keys with one command, lets many keys expire at the same moment, and removes all keys. The result is the longest time
-//! that a `GET` and a `SET` took during each of these, and during two seconds without any of them. The command works on a
-//! plain Redis, too.
+//! Two clients send requests continuously, one `GET` and the other `SET`. Meanwhile a third client
+//! lists all keys, deletes many keys with one command, makes many keys expire at once, and removes
+//! all keys. The result is the maximum latency of `GET` and `SET` during each of these operations,
+//! and during two quiet seconds. The command also works against plain Redis.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -20,25 +21,25 @@ use thiserror::Error;
 
 use crate::report::{JsonError, Table, grouped, micros, write_json};
 
-/// Commands that are sent before their replies are read.
+/// Number of commands per pipeline.
 const BATCH: u32 = 1000;
-/// Time between a reply and the next request of a client that is watched.
+/// Think time of the measured clients, between a reply and the next request.
 const THINK: Duration = Duration::from_micros(300);
-/// How long the clients are watched without anything beside them.
+/// Length of the quiet measurement, with no other command running.
 const QUIET: Duration = Duration::from_secs(2);
-/// How long a reply may take.
+/// Timeout for a reply.
 const REPLY_WITHIN: Duration = Duration::from_secs(120);
 
 /// Options of `coracle-bench pauses`.
 #[derive(Args, Clone, Debug)]
 pub struct PausesArgs {
-    /// A server without keys: one node that serves all slots, or any plain Redis
+    /// An empty server: one node that serves all slots, or a plain Redis
     #[arg(long, default_value = "127.0.0.1:7001")]
     addr: String,
-    /// Keys that it is given
+    /// Number of keys to load
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=20_000_000))]
     keys: u32,
-    /// Keys that one `DEL` removes
+    /// Number of keys that one `DEL` removes
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     deleted: u32,
     /// Also write the results to this file
@@ -46,31 +47,31 @@ pub struct PausesArgs {
     json: Option<PathBuf>,
 }
 
-/// Why there is no result.
+/// The reason that a run has no result.
 #[derive(Debug, Error)]
 pub enum PausesError {
     /// The connection to the server failed.
     #[error("{address}: {source}")]
     Io {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// All keys of the server would be removed.
+    /// The server has keys, which the benchmark would delete.
     #[error("{address} has {keys} keys, and all would be removed: take a server without any")]
     NotEmpty {
-        /// Which server.
+        /// The server's address.
         address: String,
-        /// How many.
+        /// The number of keys.
         keys: i64,
     },
     /// The server refused a command.
     #[error("the server refused {command}: {reply}")]
     Refused {
-        /// Which one.
+        /// The command.
         command: &'static str,
-        /// What it said.
+        /// The server's reply.
         reply: String,
     },
     /// The results cannot be written.
@@ -78,7 +79,7 @@ pub enum PausesError {
     Json(#[from] JsonError),
 }
 
-/// What others waited at most beside something.
+/// The maximum latencies of the other clients during one operation.
 #[derive(Clone, Debug, Serialize)]
 struct Pause {
     beside: &'static str,
@@ -151,12 +152,12 @@ fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
     })?];
     match server.watch("KEYS *", || server.list(args.keys)) {
         Ok(pause) => pauses.push(pause),
-        // Its reply would be too long.
+        // The server refuses `KEYS` if the reply would be too long.
         Err(Failure::Other(error @ PausesError::Refused { .. })) => println!("{error}"),
         Err(error) => return Err(error),
     }
 
-    // One slot, for a cluster deletes no others together.
+    // Use one slot, because a cluster rejects a `DEL` across slots.
     server.fill(args.deleted, "{one}", None)?;
     let names: Vec<_> = (0..args.deleted).map(|at| name("{one}", at)).collect();
     let words: Vec<&[u8]> =
@@ -166,7 +167,7 @@ fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
         reply => Err(refused("DEL", &reply)),
     })?);
 
-    // Filled before they are due, however long that takes here.
+    // Time a trial fill, to choose an expiry time that comes after the real fill has finished.
     let begun = Instant::now();
     server.fill(args.keys / 4, "due", None)?;
     let due = SystemTime::now() + 2 * begun.elapsed() + Duration::from_secs(1);
@@ -183,7 +184,7 @@ fn measure(server: &Server, args: &PausesArgs) -> Result<Vec<Pause>, Failure> {
         Reply::Simple(_) => Ok(()),
         reply => Err(refused("FLUSHALL", &reply)),
     })?);
-    connection.call(&[b"FLUSHALL"])?; // the clients that were watched have written again
+    connection.call(&[b"FLUSHALL"])?; // the measured clients have written again
     Ok(pauses)
 }
 
@@ -206,7 +207,8 @@ impl Server {
         Connection::open(self.address, REPLY_WITHIN)
     }
 
-    /// Writes so many small keys, which are due at a time in milliseconds since 1970.
+    /// Writes `keys` small keys. `due_ms` is their expiry time in milliseconds since the Unix
+    /// epoch.
     fn fill(self, keys: u32, prefix: &str, due_ms: Option<i64>) -> Result<(), Failure> {
         let (mut connection, due) = (self.connect()?, due_ms.map(|due| due.to_string()));
         let mut commands = Vec::new();
@@ -235,7 +237,7 @@ impl Server {
         Ok(())
     }
 
-    /// `KEYS *`, of which the reply has two lines for each key. It is not kept.
+    /// Runs `KEYS *` and discards the reply, which has two lines per key.
     fn list(self, keys: u32) -> Result<(), Failure> {
         let mut stream = TcpStream::connect(self.address)?;
         stream.set_read_timeout(Some(REPLY_WITHIN))?;
@@ -255,7 +257,7 @@ impl Server {
         Ok(())
     }
 
-    /// Does something, and tells how long others wait meanwhile.
+    /// Runs `act` and measures how long the other clients wait meanwhile.
     fn watch(
         self,
         beside: &'static str,
@@ -268,7 +270,7 @@ impl Server {
                 scope.spawn(move || self.longest_wait(words, is_over))
             };
             let clients = [ask(&[b"GET", b"watched"]), ask(&[b"SET", b"watched", b"0"])];
-            thread::sleep(Duration::from_millis(50)); // they have begun
+            thread::sleep(Duration::from_millis(50)); // let the clients start
             let begun = Instant::now();
             let done = act();
             let seconds = begun.elapsed().as_secs_f64();

@@ -1,12 +1,12 @@
-//! `coracle-bench pulse`: whether a sign of life between two cores should be a frame on the connection that they
-//! have, or a datagram.
+//! `coracle-bench heartbeat`: compares sending node heartbeats between two cores over their
+//! existing connection and as datagrams.
 //!
-//! All on loopback, one after the other in one run, with frames of the peer protocol:
-//! 1. **send**: processor time of the sender for one frame that goes alone, and for one that goes with others that
-//!    are sent anyway, which is how a core's turn sends;
-//! 2. **way**: time from sending to having it, on a connection that is idle;
-//! 3. **behind bulk**: the same while the connection carries append frames of 1 MiB as fast as they are read. A
-//!    datagram does not wait behind them.
+//! The measurements run one after another on loopback, using frames of the peer protocol:
+//! 1. **send**: the sender's CPU time for a frame sent alone, and for one added to frames that are
+//!    sent anyway, as in a core's event loop;
+//! 2. **way**: the one-way latency on an idle connection;
+//! 3. **behind bulk**: the one-way latency while the connection is saturated with append frames of
+//!    1 MiB. A datagram does not queue behind them.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -26,21 +26,21 @@ use crate::report;
 
 /// Payload of each bulk frame.
 const BULK_BYTES: usize = 1 << 20;
-/// What the receiver takes at once, as a core's links do.
+/// Size of each read, the same as on a core's peer connections.
 const RECEIVE_BYTES: usize = 64 << 10;
-/// Signs of life that are thrown away at the beginning.
+/// Number of initial heartbeats that are discarded as warm-up.
 const WARM_UP: u32 = 200;
 
-/// Longest way that is told from longer ones, in nanoseconds.
+/// Largest recordable latency, in nanoseconds.
 const WAY_NS_MAX: u64 = 10_000_000_000;
 
-/// Options of `coracle-bench pulse`.
+/// Options of `coracle-bench heartbeat`.
 #[derive(Args, Clone, Debug)]
 pub struct PulseArgs {
-    /// Signs of life per measurement
+    /// Heartbeats per measurement
     #[arg(long, default_value_t = 20_000)]
     count: u32,
-    /// Pause between two of them where their way is measured, in microseconds
+    /// Interval between heartbeats in the latency measurements, in microseconds
     #[arg(long, default_value_t = 200)]
     pause_us: u64,
 }
@@ -48,7 +48,7 @@ pub struct PulseArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// What the operating system says.
+/// Returns any I/O error.
 pub fn run(args: &PulseArgs) -> io::Result<()> {
     report::print(&format!("send, alone over TCP         {:>8.2} us\n", send_alone_tcp(args)?));
     report::print(&format!("send, alone as a datagram    {:>8.2} us\n", send_alone_udp(args)?));
@@ -92,7 +92,7 @@ fn udp_pair() -> io::Result<(UdpSocket, UdpSocket)> {
     Ok((near, far))
 }
 
-/// Microseconds for each of `count` calls.
+/// Returns the mean time of `count` calls, in microseconds.
 fn each(count: u32, mut call: impl FnMut(u32) -> io::Result<()>) -> io::Result<f64> {
     let begun = Instant::now();
     for number in 0..count {
@@ -119,7 +119,8 @@ fn send_alone_udp(args: &PulseArgs) -> io::Result<f64> {
     Ok(cost)
 }
 
-/// What a frame adds to a buffer that is sent anyway: a system call is not among it.
+/// Measures the cost of adding a frame to a buffer that is sent anyway, which involves no system
+/// call.
 fn send_along(args: &PulseArgs) -> f64 {
     let mut out = OutBuf::new();
     let cost = each(args.count, |number| {
@@ -150,7 +151,7 @@ fn bulk() -> Bytes {
     joined(&mut out)
 }
 
-/// Reads frames until the other end closes; gives when each pulse came.
+/// Reads frames until the other end closes. Returns the arrival time of each heartbeat.
 fn receive(mut stream: TcpStream, count: u32) -> Vec<Option<Instant>> {
     let mut came = vec![None; count as usize];
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::new());
@@ -221,7 +222,7 @@ fn way_udp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     Ok(ways(&sent, &reading.join().unwrap_or_default()))
 }
 
-/// Nanoseconds from sending to having, of those that came.
+/// Returns the one-way latencies of the heartbeats that arrived, in nanoseconds.
 fn ways(sent: &[Instant], came: &[Option<Instant>]) -> Histogram<u64> {
     let mut ways = Histogram::new_with_bounds(1, WAY_NS_MAX, 3).expect("the bounds are in order");
     for (sent, came) in sent.iter().zip(came).skip(WARM_UP as usize) {

@@ -1,11 +1,11 @@
-//! `coracle-bench reads`: linearizable reads by rounds of ReadIndex and by leases, in one run, beside reads that may
-//! be old, and reads that followers answer.
+//! `coracle-bench reads`: compares linearizable reads by ReadIndex and by lease with stale reads
+//! and follower reads, in one run.
 //!
-//! Two clusters in this process, one without leases and one with, take turns: each is read from with one read in
-//! flight, which shows the latency, and with many, which shows the throughput. Reads are of a state machine that answers
-//! with eight bytes. Stale reads take the same way without asking whether the replica leads: they are the bound. Reads on
-//! followers go to one that does not lead; with no staleness allowed it has to ask the leader for each batch of them, with
-//! some it asks now and then.
+//! Two in-process clusters, one with leases and one without, are measured in turn: with one read in
+//! flight for latency, and with many for throughput. Reads go to a trivial state machine with a
+//! small reply. Stale reads take the same path without confirming leadership, so they are the best
+//! case. With no staleness allowed, a follower must contact the leader for each batch of reads;
+//! with some staleness it does so only occasionally.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,31 +23,31 @@ use crate::page;
 use crate::report::{JsonError, Progress, Table, grouped, write_json};
 use crate::scratch::{ScratchError, scratch};
 
-/// Most reads in flight: a shard refuses more.
+/// Maximum number of reads in flight. A shard refuses more.
 const IN_FLIGHT_MAX: i64 = 4096;
 
 /// Options of `coracle-bench reads`.
 #[derive(Args, Clone, Debug)]
 pub struct ReadsArgs {
-    /// Nodes of each cluster
+    /// Nodes per cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Shards; reads go to all of them in turn
+    /// Number of shards; reads are spread round-robin
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     shards: u32,
-    /// Reads in flight where throughput is measured
+    /// Reads in flight in the throughput measurements
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX))]
     in_flight: u32,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
-    /// How often every measurement is taken
+    /// Number of times to repeat each measurement
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Bound on the drift of clocks for the cluster with leases
+    /// Bound on clock drift for the cluster with leases
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     drift_ppm: u32,
-    /// Where the nodes keep their data, in a new directory that goes at the end
+    /// Parent of the nodes' temporary data directory
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Also write the results to this file
@@ -55,10 +55,10 @@ pub struct ReadsArgs {
     json: Option<PathBuf>,
 }
 
-/// Why there is no result.
+/// The reason that a run has no result.
 #[derive(Debug, Error)]
 pub enum ReadsError {
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// A cluster does not start.
@@ -67,14 +67,14 @@ pub enum ReadsError {
     /// A measurement ended early.
     #[error(transparent)]
     Drive(#[from] DriveError),
-    /// Reads failed that nothing was to keep from being answered.
+    /// Reads failed unexpectedly.
     #[error("{count} reads {way} failed: {kind}")]
     Failed {
-        /// How they were to be answered.
+        /// The read mode.
         way: &'static str,
-        /// How many.
+        /// The number of failed reads.
         count: u64,
-        /// With what.
+        /// The kind of error.
         kind: String,
     },
     /// The results cannot be written.
@@ -82,13 +82,13 @@ pub enum ReadsError {
     Json(#[from] JsonError),
 }
 
-/// How reads are answered.
+/// A read mode.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     name: &'static str,
     leases: bool,
     consistency: Consistency,
-    /// Not asked of the leader.
+    /// Whether the reads are sent to a follower.
     on_follower: bool,
 }
 
@@ -111,7 +111,7 @@ const WAYS: [Way; 5] = [
     Way::of_leader("stale", false, Consistency::Stale),
 ];
 
-/// What one way has come to with so many reads in flight.
+/// The result of one read mode at one number of reads in flight.
 #[derive(Debug, Serialize)]
 struct Figure {
     way: &'static str,
@@ -120,7 +120,7 @@ struct Figure {
     latency: LatencySummary,
 }
 
-/// Measurements of one way, added up.
+/// The accumulated measurements of one read mode.
 struct Sum {
     way: Way,
     in_flight: u32,
@@ -179,7 +179,7 @@ fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster
 }
 
 impl Sum {
-    /// Measures once more. Returns the reads per second of this time.
+    /// Adds one measurement and returns its reads per second.
     fn add(&mut self, cluster: &Cluster, args: &ReadsArgs) -> Result<u64, ReadsError> {
         let demand = Demand {
             shards: args.shards,

@@ -1,9 +1,11 @@
-//! `coracle-bench recovery`: how fast a log is read back, beside the raw device in the same run.
+//! `coracle-bench recovery`: measures how fast a log is read back, compared with the raw device in
+//! the same run.
 //!
-//! One core writes a log and dies without closing it. Then, in turns: **raw** reads the log's files through a
-//! bare ring, one MiB at a time and sixteen at once; **open** is [`Wal::open`] with every record given to a
-//! visitor; **summaries** is the same with an owner that takes the summaries of sealed segments; **reader** is
-//! a [`LogReader`](coracle_wal::LogReader) from the first record to the last.
+//! One core writes a log and exits without closing it. Four methods then take turns. **raw** reads
+//! the log's files directly through io_uring, with sixteen reads of one MiB in flight. **open** is
+//! [`Wal::open`] with every record passed to a visitor. **summaries** is the same with a visitor
+//! that accepts the summaries of sealed segments. **reader** is a
+//! [`LogReader`](coracle_wal::LogReader) from the first record to the last.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,16 +26,16 @@ use crate::wal::raw;
 /// Measures how fast a log is opened and read.
 #[derive(Args, Clone, Debug)]
 pub struct RecoveryArgs {
-    /// Directory on the disk to measure; files are made in it and removed
+    /// Directory on the disk to measure; temporary files are created in it
     #[arg(long)]
     dir: PathBuf,
     /// MiB of records in the log
     #[arg(long, default_value_t = 1024)]
     mib: u64,
-    /// Bytes of a record's payload
+    /// Size of a record's payload in bytes
     #[arg(long, default_value_t = 4096)]
     record_bytes: usize,
-    /// How often everything is measured
+    /// Number of times to repeat each measurement
     #[arg(long, default_value_t = 5)]
     rounds: u32,
     /// Pin the core to this CPU
@@ -50,7 +52,7 @@ pub enum RecoveryBenchError {
     /// The core did not start or panicked.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// The disk failed.
@@ -68,16 +70,16 @@ pub enum RecoveryBenchError {
     /// The log could not be read.
     #[error("{0}")]
     Read(#[from] coracle_wal::ReadError),
-    /// The results could not be kept.
+    /// The results could not be written.
     #[error(transparent)]
     Json(#[from] report::JsonError),
 }
 
-/// One way to read the log.
+/// The measurements of one method of reading the log.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Layer {
     name: &'static str,
-    /// Bytes of one round.
+    /// Bytes read per round.
     bytes: u64,
     seconds: Vec<f64>,
 }
@@ -99,7 +101,7 @@ impl Layer {
     }
 }
 
-/// Counts what it is given, and takes summaries or not.
+/// Counts the replayed payload bytes, and optionally accepts summaries.
 struct Visitor {
     summaries: bool,
     payload_bytes: u64,
@@ -141,7 +143,7 @@ async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), R
     let mut visitor = Visitor { summaries: false, payload_bytes: 0 };
     let (wal, driver, _) = Wal::open(disk, Options::default(), &mut visitor).await?;
     env.spawn(async move {
-        // A failure is latched in the log; the end of the core is what is wanted.
+        // The log records any failure itself, and the driver is meant to end with the core.
         let _ = driver.run().await;
     });
     let payload = vec![0x5a; args.record_bytes];
@@ -211,7 +213,7 @@ async fn open(
     Ok((wal, recovery))
 }
 
-/// The segments that hold records, in order: all but those at the end without a batch.
+/// Returns the paths of the segment files, in order.
 fn segment_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {

@@ -1,6 +1,6 @@
-//! How results are shown: progress while a run lasts, tables for people, JSON for programs.
+//! Output of results: progress during a run, human-readable tables, and JSON.
 //!
-//! Progress goes to standard error, the table to standard output, JSON to a file.
+//! Progress goes to standard error, tables to standard output, and JSON to a file.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -19,7 +19,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A display of `total` steps (seconds, cases), called `what`.
+    /// Creates a display of `total` steps (seconds or cases), labeled `what`.
     pub fn new(what: &str, total: u64) -> Self {
         if !io::stderr().is_terminal() {
             return Self { bar: None };
@@ -30,7 +30,7 @@ impl Progress {
         Self { bar: Some(bar) }
     }
 
-    /// Step `done` is over; `message` is its one-line result.
+    /// Reports that step `done` has finished. `message` is its one-line result.
     pub fn step(&self, done: u64, message: &str) {
         match &self.bar {
             Some(bar) => {
@@ -41,7 +41,7 @@ impl Progress {
         }
     }
 
-    /// A line that stays, above the bar.
+    /// Prints a permanent line above the bar.
     pub fn note(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(line),
@@ -66,7 +66,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table called `title` with these column heads; no heads make a table without a head.
+    /// Creates a table with a title and column headers. If `heads` is empty, there is no header
+    /// row.
     pub fn new(title: impl Into<String>, heads: &[&str]) -> Self {
         let mut table = Self { title: title.into(), rows: Vec::new() };
         if !heads.is_empty() {
@@ -80,7 +81,7 @@ impl Table {
         self.rows.push(cells.into_iter().map(Into::into).collect());
     }
 
-    /// The table as text, with a line feed at the end of each line.
+    /// Renders the table as text, with a line feed at the end of each line.
     pub fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let widths: Vec<usize> = (0..columns)
@@ -116,15 +117,15 @@ impl Table {
     }
 }
 
-/// Prints to standard output. The program goes on when the reader is gone (`| head`): it may still write
-/// results to a file, and has to stop what it started.
+/// Prints to standard output. Ignores a closed pipe (`| head`), because the program may still have
+/// to write results to a file and stop the processes that it started.
 pub fn print(text: &str) {
     crate::page::text(text);
     let mut stdout = io::stdout().lock();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
-/// A number with thousands separated: `1234567` gives `1,234,567`.
+/// Formats a number with thousands separators: `1234567` gives `1,234,567`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() * 4 / 3);
@@ -137,7 +138,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// Microseconds, with the unit that reads best: `87.4 us`, `4.12 ms`, `1.50 s`.
+/// Formats microseconds in the most readable unit: `87.4 us`, `4.12 ms`, `1.50 s`.
 pub fn micros(us: f64) -> String {
     match us {
         us if us < 100.0 => format!("{us:.1} us"),
@@ -147,7 +148,7 @@ pub fn micros(us: f64) -> String {
     }
 }
 
-/// A duration as [`micros`].
+/// Formats a duration like [`micros`].
 pub fn duration(duration: Duration) -> String {
     micros(duration.as_secs_f64() * 1e6)
 }
@@ -160,7 +161,7 @@ pub enum JsonError {
     Write {
         /// The file.
         path: String,
-        /// What the operating system says.
+        /// The operating system error.
         source: io::Error,
     },
 }

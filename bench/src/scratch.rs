@@ -1,4 +1,4 @@
-//! A new directory for what a benchmark writes, on the disk that is to be measured. It goes at the end.
+//! A temporary directory for a benchmark's files, on the disk to be measured.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use tempfile::TempDir;
 use thiserror::Error;
 
-/// The directory cannot be made.
+/// The directory cannot be created.
 #[derive(Debug, Error)]
 #[error("cannot make a directory in {dir}: {source}; choose another place with --dir")]
 pub struct ScratchError {
@@ -14,7 +14,7 @@ pub struct ScratchError {
     source: io::Error,
 }
 
-/// A new directory in `dir`.
+/// Creates a temporary directory in `dir`.
 ///
 /// # Errors
 /// [`ScratchError`].

@@ -1,5 +1,5 @@
-//! A small cluster client: finds the core that leads a key's shard, follows `MOVED`, and tells an
-//! operation that surely did not happen from one whose outcome nobody knows.
+//! A small cluster client. It finds the core that leads a key's shard, follows `MOVED`, and
+//! distinguishes operations that definitely failed from those with an unknown outcome.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -11,25 +11,25 @@ use coracle_testkit::slots::{SlotRange, parse_cluster_slots, parse_moved};
 
 use super::{Connection, Reply};
 
-/// Error replies that promise that the command had no effect.
+/// Error replies that guarantee that the command had no effect.
 const HAD_NO_EFFECT: [&str; 4] = ["MOVED ", "TRYAGAIN ", "CLUSTERDOWN ", "NOSPACE "];
 
-/// Pause before another try, so that a cluster without a leader is not flooded.
+/// Delay before a retry, so that a cluster without a leader is not flooded.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How a command ended.
+/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// With this reply, which is not an error.
+    /// The command succeeded with this reply.
     Done(Reply),
-    /// It had no effect; the last error.
+    /// The command had no effect. Contains the last error.
     Refused(String),
-    /// It may or may not have had its effect, or may have it later.
+    /// The command may or may not have taken effect, or may take effect later.
     Unknown(String),
 }
 
 impl Outcome {
-    /// The reply; panics on anything else.
+    /// Returns the reply. Panics on any other outcome.
     #[track_caller]
     pub fn unwrap(self) -> Reply {
         match self {
@@ -39,12 +39,12 @@ impl Outcome {
     }
 }
 
-/// Whether trying again can do harm.
+/// Whether a command is safe to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The command changes nothing: it is tried again after every failure.
+    /// The command is read-only, and is retried after any failure.
     Read,
-    /// The command changes something: it is tried again only if it had no effect.
+    /// The command is a write, and is retried only if it had no effect.
     Write,
 }
 
@@ -55,18 +55,18 @@ pub struct Client {
     slots: Vec<SlotRange>,
     connections: HashMap<SocketAddr, Connection>,
     errors: BTreeSet<String>,
-    /// Longest wait for one reply.
+    /// Timeout for one reply.
     reply_timeout: Duration,
 }
 
 impl Client {
-    /// A client that starts at any of `seeds`.
+    /// Creates a client that discovers the cluster through `seeds`.
     pub fn new(seeds: Vec<SocketAddr>, reply_timeout: Duration) -> Self {
         let (slots, connections, errors) = (Vec::new(), HashMap::new(), BTreeSet::new());
         Self { seeds, slots, connections, errors, reply_timeout }
     }
 
-    /// The different error replies so far, also those after which it tried again; without redirections.
+    /// Returns the distinct error replies so far, including retried ones but not redirects.
     pub fn errors(&self) -> &BTreeSet<String> {
         &self.errors
     }
@@ -81,7 +81,7 @@ impl Client {
         self.run(key, &[b"GET", key.as_bytes()], Effect::Read, bound)
     }
 
-    /// Runs a command about `key`, trying again where that is safe, until `bound` is over.
+    /// Runs a command on `key`, retrying when that is safe, until `bound` has elapsed.
     pub fn run(&mut self, key: &str, words: &[&[u8]], effect: Effect, bound: Duration) -> Outcome {
         let slot = slot_of(key.as_bytes());
         let deadline = Instant::now() + bound;
@@ -92,11 +92,11 @@ impl Client {
                 Some(address) => self.attempt(address, words),
                 None => Attempt::NotSent("no leader is known".to_owned()),
             };
-            // Whatever went wrong, what was believed about leaders may be why.
+            // Any failure may be caused by a stale slot map.
             let forget = !matches!(&attempt, Attempt::Replied(reply) if reply.error().is_none());
             if forget {
                 self.slots.clear();
-                // The next to be asked should not be the one that led here.
+                // Ask a different seed next time.
                 self.seeds.rotate_left(1);
             }
             let reason = match attempt {
@@ -154,7 +154,7 @@ impl Client {
         range.map(|range| range.owner)
     }
 
-    /// Asks the seeds in turn who leads what; the one that answered stays first.
+    /// Asks the seeds in turn for the slot map. The seed that answers stays first in the list.
     fn refresh(&mut self) -> io::Result<Vec<SlotRange>> {
         let mut last = io::Error::new(io::ErrorKind::NotConnected, "no seed");
         for _ in 0..self.seeds.len() {
@@ -176,8 +176,8 @@ impl Client {
 
 enum Attempt {
     Replied(Reply),
-    /// The command did not leave.
+    /// The command was not sent.
     NotSent(String),
-    /// The command left, at least in part, and there is no reply.
+    /// The command was at least partly sent, but no reply arrived.
     Broken(String),
 }

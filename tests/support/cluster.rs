@@ -18,20 +18,20 @@ use super::process::{Ended, Process, temporary_directory};
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
-/// Nodes of every test cluster.
+/// Number of nodes in every test cluster.
 pub const NODES: u64 = 3;
 
-/// Shards of every test cluster: enough that each node leads some.
+/// Number of shards in every test cluster, enough for each node to lead some.
 pub const SHARDS: u16 = 8;
 
-/// Longest wait of a test client for one reply. A node that is killed closes its connections at
-/// once; this one is for a node that hangs.
+/// A test client's timeout for one reply. It only matters if a node hangs, because a killed node
+/// closes its connections immediately.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cluster of `serve` processes on loopback, one core each.
 #[derive(Debug)]
 pub struct Cluster {
-    // Before the directory, so that the processes are gone when it is removed.
+    // Declared before the directory, so that the processes are killed before it is removed.
     nodes: BTreeMap<u64, Process>,
     network: Network,
     ports: Ports,
@@ -40,7 +40,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Reserves ports and a directory; starts nothing.
+    /// Reserves ports and a directory without starting any node.
     pub fn prepare() -> Self {
         Self::on(Network::Plain, Ports::reserve())
     }
@@ -54,7 +54,7 @@ impl Cluster {
     /// As [`Cluster::prepare`], with a network namespace for each node.
     ///
     /// # Errors
-    /// Why that is not possible here.
+    /// Returns the reason that namespaces are unavailable.
     pub fn prepare_in_namespaces() -> Result<Self, String> {
         Ok(Self::on(Network::Namespaces(Namespaces::make(NODES)?), Ports::reserve()))
     }
@@ -64,17 +64,17 @@ impl Cluster {
         Self { nodes: BTreeMap::new(), network, ports, settings: Vec::new(), directory }
     }
 
-    /// What lies between the nodes.
+    /// Returns the network between the nodes.
     pub fn network(&mut self) -> &mut Network {
         &mut self.network
     }
 
-    /// More arguments for nodes that are started from now on, with spaces between them.
+    /// Sets extra arguments, separated by spaces, for the nodes started from now on.
     pub fn configure(&mut self, settings: &str) {
         self.settings = settings.split_whitespace().map(str::to_owned).collect();
     }
 
-    /// Lets the directory outlive the cluster; gives its path.
+    /// Keeps the directory after the cluster is dropped, and returns its path.
     pub fn keep_directory(&mut self) -> PathBuf {
         self.directory.disable_cleanup(true);
         self.directory.path().to_owned()
@@ -87,7 +87,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the nodes that do not run and waits until every slot is served.
+    /// Starts the stopped nodes and waits until every slot is served.
     pub fn start_all(&mut self) {
         for id in 1..=NODES {
             if !self.nodes.contains_key(&id) {
@@ -97,25 +97,25 @@ impl Cluster {
         self.wait_ready();
     }
 
-    /// Starts node `id`; does not wait for it.
+    /// Starts node `id` without waiting for it to be ready.
     pub fn start_node(&mut self, id: u64) {
         let network = self.network.namespace(id);
         self.start_node_in(id, Confinement { network, ..Confinement::default() });
     }
 
-    /// Starts node `id` under a confinement; does not wait for it.
+    /// Starts node `id` under `confinement` without waiting for it to be ready.
     pub fn start_node_in(&mut self, id: u64, confinement: Confinement) {
         let process = self.spawn(&format!("node {id}"), &self.arguments(id), confinement);
         assert!(self.nodes.insert(id, process).is_none(), "node {id} runs already");
     }
 
-    /// Starts `coracle` with other arguments, its output beside that of the nodes.
+    /// Starts `coracle` with arbitrary arguments, logging next to the nodes.
     pub fn spawn(&self, name: &str, arguments: &[String], confinement: Confinement) -> Process {
         let log = self.directory.path().join(format!("{}.log", name.replace(' ', "-")));
         Process::start(name, arguments, &log, confinement)
     }
 
-    /// The arguments of `coracle serve` for node `id`.
+    /// Returns the arguments of `coracle serve` for node `id`.
     pub fn arguments(&self, id: u64) -> Vec<String> {
         let mut arguments = vec!["serve".to_owned()];
         let mut option = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
@@ -127,7 +127,7 @@ impl Cluster {
             option("--member", self.member_seen_by(id, member));
         }
         if matches!(self.network, Network::Namespaces(_)) {
-            // By their addresses they look like machines of their own.
+            // Their addresses make the nodes look like separate machines.
             option("--pin", "never".to_owned());
             arguments.push("--no-admin".to_owned());
         }
@@ -135,44 +135,44 @@ impl Cluster {
         arguments
     }
 
-    /// The value of `--member` for node `id`.
+    /// Returns the value of `--member` for node `id`.
     pub fn member(&self, id: u64) -> String {
         self.member_seen_by(id, id)
     }
 
-    /// The value of `--member` for node `id` that node `viewer` is given.
+    /// Returns the value of `--member` for node `id`, as passed to node `viewer`.
     fn member_seen_by(&self, viewer: u64, id: u64) -> String {
         let peer = self.network.peer(viewer, id, self.ports.peer(id));
         format!("{id}={},{peer}", self.address(id))
     }
 
-    /// The data directory of node `id`.
+    /// Returns the data directory of node `id`.
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.directory.path().join(format!("node-{id}"))
     }
 
-    /// A path in the cluster's temporary directory.
+    /// Returns a path in the cluster's temporary directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// The client address of node `id`.
+    /// Returns the client address of node `id`.
     pub fn address(&self, id: u64) -> SocketAddr {
         (self.network.host(id), self.ports.client(id)).into()
     }
 
-    /// The client addresses of all nodes.
+    /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         (1..=NODES).map(|id| self.address(id)).collect()
     }
 
-    /// The peer address of node `id`.
+    /// Returns the peer address of node `id`.
     pub fn peer_address(&self, id: u64) -> SocketAddr {
         (self.network.host(id), self.ports.peer(id)).into()
     }
 
-    /// Runs `coracle` with `arguments`, which it must refuse: with an exit code that is not 0, a
-    /// message that has all of `fragments` (in any case), and no panic.
+    /// Asserts that `coracle` rejects `arguments` with a nonzero exit code, without panicking, and
+    /// with a message that contains all of `fragments` (ignoring case).
     #[track_caller]
     pub fn refuses(&self, arguments: &[String], confinement: Confinement, fragments: &[&str]) {
         let ended = self.spawn("refused", arguments, confinement).wait_end(SOON);
@@ -190,34 +190,34 @@ impl Cluster {
         }
     }
 
-    /// The admin address of node `id`.
+    /// Returns the admin address of node `id`.
     pub fn admin_address(&self, id: u64) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.ports.admin(id)).into()
     }
 
-    /// The process of node `id`.
+    /// Returns the process of node `id`.
     #[track_caller]
     pub fn node(&self, id: u64) -> &Process {
         self.nodes.get(&id).unwrap_or_else(|| panic!("node {id} does not run"))
     }
 
-    /// The process of node `id`, to look at it; none if it does not run.
+    /// Returns the process of node `id`, or `None` if it is not running.
     pub fn process(&mut self, id: u64) -> Option<&mut Process> {
         self.nodes.get_mut(&id)
     }
 
-    /// Gives the process of node `id` away, to wait for its end.
+    /// Takes ownership of the process of node `id`, so that the caller can wait for it to exit.
     pub fn take_process(&mut self, id: u64) -> Option<Process> {
         self.nodes.remove(&id)
     }
 
-    /// Kills node `id` as `kill -9` does.
+    /// Kills node `id`, like `kill -9`.
     #[track_caller]
     pub fn kill(&mut self, id: u64) {
         self.nodes.remove(&id).unwrap_or_else(|| panic!("node {id} does not run")).kill();
     }
 
-    /// Kills all nodes as quickly as one can.
+    /// Kills all nodes as close to simultaneously as possible.
     pub fn kill_all(&mut self) {
         for process in self.nodes.values() {
             process.signal(libc::SIGKILL);
@@ -225,26 +225,26 @@ impl Cluster {
         self.nodes.clear();
     }
 
-    /// Removes the data of node `id`, which does not run.
+    /// Deletes the data of node `id`, which must not be running.
     #[track_caller]
     pub fn wipe(&mut self, id: u64) {
         assert!(!self.nodes.contains_key(&id), "node {id} runs");
         std::fs::remove_dir_all(self.data_dir(id)).unwrap();
     }
 
-    /// Asks node `id` to stop and waits until it has.
+    /// Sends SIGTERM to node `id` and waits for it to exit.
     #[track_caller]
     pub fn terminate(&mut self, id: u64) -> Ended {
         self.node(id).signal(libc::SIGTERM);
         self.nodes.remove(&id).unwrap().wait_end(SOON)
     }
 
-    /// A new client.
+    /// Returns a new client.
     pub fn client(&self) -> Client {
         Client::new(self.addresses(), REPLY_TIMEOUT)
     }
 
-    /// A connection to node `id`.
+    /// Opens a connection to node `id`.
     #[track_caller]
     pub fn connect(&self, id: u64) -> Connection {
         wait::until(&format!("a connection to node {id}"), SOON, || {
@@ -252,7 +252,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a write to every shard is acknowledged. Panics when a node has ended.
+    /// Waits until a write to every shard is acknowledged. Panics if a node has exited.
     #[track_caller]
     pub fn wait_ready(&mut self) {
         let mut client = self.client();
@@ -268,7 +268,7 @@ impl Cluster {
         }
     }
 
-    /// Panics when a node that was started has ended.
+    /// Panics if a started node has exited.
     #[track_caller]
     pub fn assert_running(&mut self) {
         for (id, process) in &mut self.nodes {
@@ -276,7 +276,7 @@ impl Cluster {
         }
     }
 
-    /// The node that leads the shard of `key`, as the running node `asked` says.
+    /// Returns the leader of the shard of `key`, according to the running node `asked`.
     pub fn leader_of(&self, key: &str, asked: u64) -> Option<u64> {
         let mut connection = Connection::open(self.address(asked), REPLY_TIMEOUT).ok()?;
         let slots = connection.command("CLUSTER SLOTS").ok()?;
@@ -286,7 +286,7 @@ impl Cluster {
         (1..=NODES).find(|id| self.address(*id) == range.owner)
     }
 
-    /// What node `id` itself has applied for `key`, old or new.
+    /// Returns the value of `key` on the local replica of node `id`, which may be stale.
     pub fn replica_value(&self, id: u64, key: &str) -> Result<Option<String>, String> {
         let run = || {
             let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
@@ -301,7 +301,7 @@ impl Cluster {
     }
 }
 
-/// A key that starts with `stem` and lies in `shard`.
+/// Returns a key that starts with `stem` and maps to `shard`.
 pub fn key_in_shard(stem: &str, shard: u16) -> String {
     let per_shard = 16_384 / SHARDS;
     (0..)
@@ -310,7 +310,7 @@ pub fn key_in_shard(stem: &str, shard: u16) -> String {
         .unwrap()
 }
 
-/// Ports and a directory for a `coracle dev`, which outlive it.
+/// Ports and a directory for `coracle dev`, which outlive the process.
 #[derive(Debug)]
 pub struct Place {
     ports: Ports,
@@ -318,7 +318,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Reserves them.
+    /// Reserves the ports and the directory.
     pub fn reserve() -> Self {
         let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
         Self { ports: Ports::reserve(), directory }
@@ -328,7 +328,7 @@ impl Place {
         self.directory.path().join("dev.log")
     }
 
-    /// What lies in the temporary directory of its `coracle dev`.
+    /// Lists the files in the temporary directory of the `coracle dev` process.
     pub fn temporary_files(&self) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(temporary_directory(&self.log())).unwrap();
         entries.map(|entry| entry.unwrap().path()).collect()
@@ -348,7 +348,7 @@ impl Dev {
         Self::start_at(Place::reserve(), more)
     }
 
-    /// As [`Dev::start`], at a place that an earlier one may have had.
+    /// As [`Dev::start`], with ports and a directory that may be reused from an earlier run.
     pub fn start_at(place: Place, more: &[&str]) -> Self {
         let mut arguments =
             vec!["dev".to_owned(), "--port".to_owned(), place.ports.base.to_string()];
@@ -359,32 +359,32 @@ impl Dev {
         dev
     }
 
-    /// Where it runs.
+    /// Returns the ports and the directory.
     pub fn place(&self) -> &Place {
         &self.place
     }
 
-    /// Its process.
+    /// Returns the process.
     pub fn process(&self) -> &Process {
         &self.process
     }
 
-    /// Its first client port.
+    /// Returns the first client port.
     pub fn port(&self) -> u16 {
         self.place.ports.base
     }
 
-    /// The client address of node `id`.
+    /// Returns the client address of node `id`.
     pub fn address(&self, id: u64) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.place.ports.client(id)).into()
     }
 
-    /// The peer address of node `id`.
+    /// Returns the peer address of node `id`.
     pub fn peer_address(&self, id: u64) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.place.ports.peer(id)).into()
     }
 
-    /// The largest argument of a command, in bytes, as the server says.
+    /// Returns the maximum size of a command argument in bytes, as reported by the server.
     #[track_caller]
     pub fn bulk_bytes_max(&self) -> usize {
         let mut connection = Connection::open(self.address(1), SOON).unwrap();
@@ -393,7 +393,7 @@ impl Dev {
         pair[1].text().unwrap().parse().unwrap()
     }
 
-    /// A client that knows only the ports of node `id`.
+    /// Returns a client whose only seed is node `id`.
     pub fn client(&self, id: u64) -> Client {
         Client::new(vec![self.address(id)], REPLY_TIMEOUT)
     }
@@ -416,7 +416,7 @@ impl Dev {
         });
     }
 
-    /// Sends it `signal` and waits until it has ended.
+    /// Sends `signal` to the process and waits for it to exit.
     #[track_caller]
     pub fn end(self, signal: libc::c_int) -> (Ended, Place) {
         self.process.signal(signal);

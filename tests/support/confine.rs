@@ -1,38 +1,41 @@
-//! Gives a process less than it wants, between `fork` and `exec`.
+//! Restricts a child process between `fork` and `exec`.
 
 use std::io;
 
-/// What is taken from a process before it starts. The default takes nothing.
+/// Restrictions applied to a process before it starts. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Confinement {
-    /// Most bytes of locked memory (soft and hard limit).
+    /// Limit on locked memory in bytes (soft and hard).
     pub locked_memory_bytes: Option<u64>,
-    /// Most open files (soft and hard limit).
+    /// Limit on open files (soft and hard).
     pub open_files: Option<u64>,
-    /// Runs as this user and group, without any privilege. Takes root to do.
+    /// The user and group to run as, without privileges. Requires root.
     pub user: Option<u32>,
     /// Whether a seccomp filter denies `io_uring_setup` with EPERM, as container runtimes do.
     pub deny_io_uring: bool,
-    /// Joins the network namespace of this descriptor. Takes root to do.
+    /// Descriptor of a network namespace to join. Requires root.
     pub network: Option<libc::c_int>,
 }
 
-/// The user without privileges on every Debian.
+/// The id of Debian's standard unprivileged user.
 const NOBODY: u32 = 65_534;
 
-/// `io_uring_setup` on all architectures that Linux numbers alike since 5.1.
+/// The number of `io_uring_setup` on all architectures that share Linux's system call numbering
+/// since 5.1.
 const SYS_IO_URING_SETUP: u32 = 425;
 
 /// Position of the system call number in `struct seccomp_data` (seccomp(2)).
 const SECCOMP_DATA_NUMBER: u32 = 0;
 
 impl Confinement {
-    /// No privileges: as another user if this test runs as root, else as it is.
+    /// Returns a confinement without privileges. It switches the user only if the test runs as
+    /// root.
     pub fn unprivileged() -> Self {
         Self { user: is_root().then_some(NOBODY), ..Self::default() }
     }
 
-    /// Applies it to this process. Async-signal-safe: system calls only.
+    /// Applies the restrictions to this process. Async-signal-safe, because it only makes system
+    /// calls.
     pub(super) fn enter(&self) -> io::Result<()> {
         if let Some(network) = self.network {
             // SAFETY: a plain system call.
@@ -51,7 +54,8 @@ impl Confinement {
             };
             check(result)?;
         }
-        // After the change of user, which clears it.
+        // Changing the user clears the parent-death signal, so set it afterwards.
+        //
         // SAFETY: a plain system call.
         check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) })?;
         if self.deny_io_uring { deny_io_uring() } else { Ok(()) }
@@ -64,7 +68,7 @@ fn limit(resource: libc::__rlimit_resource_t, most: u64) -> io::Result<()> {
     check(unsafe { libc::setrlimit(resource, &raw const limit) })
 }
 
-/// Installs: if the system call is `io_uring_setup`, fail with EPERM, else allow.
+/// Installs a seccomp filter that fails `io_uring_setup` with EPERM and allows everything else.
 fn deny_io_uring() -> io::Result<()> {
     let code = |code: u32| u16::try_from(code).unwrap_or(u16::MAX);
     let step = |code, k, jt, jf| libc::sock_filter { code, jt, jf, k };
@@ -88,7 +92,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether this test runs as root.
+/// Returns whether this test runs as root.
 pub fn is_root() -> bool {
     // SAFETY: a plain system call.
     unsafe { libc::geteuid() == 0 }

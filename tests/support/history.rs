@@ -1,4 +1,4 @@
-//! What the clients of a test do and see, collected from many threads, and whether it is linearizable.
+//! Records the operations of a test's client threads and checks them for linearizability.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -8,10 +8,10 @@ use coracle_testkit::history::{Call, KeyError, OperationId, Recorder, Reply as S
 use super::Reply;
 use super::client::Outcome;
 
-/// The number of clients that send reads to one node without waiting for answers.
+/// The id of the clients that send reads to one node without waiting for answers.
 pub const PROBE: usize = 1000;
 
-/// The number of the client that reads everything in the end.
+/// The id of the client that reads everything at the end.
 pub const LAST: usize = 2000;
 
 /// Operations of many clients.
@@ -19,18 +19,18 @@ pub const LAST: usize = 2000;
 pub struct History(Mutex<Recorder>);
 
 impl History {
-    /// The recorder. Clients wait while it is locked.
+    /// Locks the recorder, which blocks the clients.
     pub fn lock(&self) -> MutexGuard<'_, Recorder> {
         self.0.lock().unwrap()
     }
 
-    /// A client begins an operation. Its outcome is unknown until [`History::end`] is called.
+    /// Records the start of an operation. Its outcome is unknown until [`History::end`] is called.
     pub fn begin(&self, client: usize, key: &str, call: Call) -> OperationId {
         let key = Bytes::copy_from_slice(key.as_bytes());
         self.lock().begin(u32::try_from(client).unwrap(), &key, call)
     }
 
-    /// It has ended so.
+    /// Records the outcome of an operation.
     pub fn end(&self, id: &OperationId, outcome: &Outcome) {
         match outcome {
             Outcome::Done(reply) => self.replied(id, reply),
@@ -39,17 +39,17 @@ impl History {
         }
     }
 
-    /// It has ended with this reply.
+    /// Records the reply to an operation.
     pub fn replied(&self, id: &OperationId, reply: &Reply) {
         self.lock().replied(id, Seen::from(reply));
     }
 
-    /// How many operations have ended with a reply.
+    /// Returns the number of operations that received a reply.
     pub fn replies(&self) -> u64 {
         self.lock().replies()
     }
 
-    /// The keys whose histories no single copy could have given, or of which that can't be decided.
+    /// Returns the keys whose histories are not linearizable or cannot be decided.
     pub fn errors(&self) -> Vec<KeyError> {
         self.lock().errors().collect()
     }

@@ -1,5 +1,5 @@
-//! Values that are written over and over, and what must be found of them: of each key the last version
-//! that was acknowledged, or a later one whose outcome nobody knows.
+//! Repeatedly overwrites values and verifies them. Each key must hold its last acknowledged
+//! version, or a later one whose outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use super::client::{Client, Outcome};
 use super::cluster::{Cluster, SHARDS, key_in_shard};
 use super::wait::SOON;
 
-/// How long a client tries one write.
+/// How long a client retries one write.
 const WRITE_BOUND: Duration = Duration::from_secs(20);
 
-/// Clients that write at the same time.
+/// Number of concurrent writers.
 const WRITERS: u64 = 4;
 
-/// Versions of one key, from 1; 0 is none.
+/// The versions of one key. They start at 1, and 0 means none.
 #[derive(Clone, Copy, Debug, Default)]
 struct Versions {
     acknowledged: u64,
-    /// The last one that may have been written.
+    /// The last version that may have been written.
     attempted: u64,
 }
 
-/// Which versions of which keys were written. All values of a ledger are of one size.
+/// The written versions of each key. All values of a ledger have the same size.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     bytes: usize,
@@ -32,12 +32,12 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// An empty ledger of values of `bytes` bytes.
+    /// Creates an empty ledger for values of `bytes` bytes.
     pub fn new(bytes: usize) -> Self {
         Self { bytes, keys: BTreeMap::new(), acknowledged: 0 }
     }
 
-    /// Acknowledged writes.
+    /// Returns the number of acknowledged writes.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
@@ -55,8 +55,8 @@ impl Ledger {
         outcome
     }
 
-    /// Writes `rounds` more versions of `per_shard` keys in every shard, with several clients; all of them must
-    /// be acknowledged or of unknown outcome.
+    /// Writes `rounds` more versions of `per_shard` keys in every shard, using several clients.
+    /// Panics if a write is refused.
     #[track_caller]
     pub fn write_rounds(&mut self, cluster: &Cluster, per_shard: u64, rounds: u64) {
         let parts: Vec<Ledger> = std::thread::scope(|scope| {
@@ -90,7 +90,7 @@ impl Ledger {
         }
     }
 
-    /// Reads every key through its leader and panics when something acknowledged is lost.
+    /// Reads every key through its leader, and panics if an acknowledged write is lost.
     #[track_caller]
     pub fn verify(&self, cluster: &Cluster) {
         let mut client = cluster.client();
@@ -113,12 +113,12 @@ impl Ledger {
     }
 }
 
-/// Keys of which each shard has `per_shard`.
+/// Returns `per_shard` keys for each shard.
 pub fn keys(per_shard: u64) -> impl Iterator<Item = String> {
     (0..per_shard).flat_map(|nth| (0..SHARDS).map(move |shard| key_of(nth, shard)))
 }
 
-/// The `nth` key in `shard`.
+/// Returns the `nth` key in `shard`.
 pub fn key_of(nth: u64, shard: u16) -> String {
     key_in_shard(&format!("large-{nth}"), shard)
 }

@@ -1,8 +1,10 @@
-//! Client threads that write and read while nodes come and go, and the proof that nothing was lost.
+//! Client threads that write and read while nodes fail and restart, and a check that nothing was
+//! lost.
 //!
-//! Two kinds of keys. *Registers* are few, written and read again and again: their histories must be
-//! linearizable. *Inserts* are written once each: every acknowledged one must be there at the end,
-//! which also catches a loss that a later write to the same register would have covered.
+//! There are two kinds of keys. *Registers* are a few keys that are written and read repeatedly,
+//! and their histories must be linearizable. *Inserts* are written once each, and every
+//! acknowledged one must exist at the end. Inserts also catch losses that a later write to a
+//! register would hide.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,13 +19,13 @@ use super::history::{History, LAST};
 use super::random::Random;
 use super::wait::{self, SOON};
 
-/// Registers: few enough that clients meet on them, enough to lie in every shard.
+/// Number of registers: few enough for clients to contend, and enough to cover every shard.
 const REGISTERS: u64 = 32;
 
-/// How long a client tries one operation.
+/// How long a client retries one operation.
 const OPERATION_BOUND: Duration = Duration::from_secs(5);
 
-/// What all clients of one test share.
+/// State shared by all clients of one test.
 #[derive(Debug, Default)]
 struct Seen {
     history: History,
@@ -45,7 +47,7 @@ impl Load {
         Self::start_with(&|| cluster.client(), clients, seed)
     }
 
-    /// As [`Load::start`], with clients that `client` makes.
+    /// As [`Load::start`], with clients created by `client`.
     pub fn start_with(client: &dyn Fn() -> Client, clients: usize, seed: u64) -> Self {
         let seen = Arc::new(Seen::default());
         let threads = (0..clients)
@@ -70,16 +72,16 @@ impl Load {
         });
     }
 
-    /// Stops the clients, then checks against the healed cluster that every acknowledged write is
-    /// there and every history linearizable.
+    /// Stops the clients, then checks against the healed cluster that every acknowledged write
+    /// exists and every history is linearizable.
     #[track_caller]
     pub fn verify(self, cluster: &mut Cluster) {
         let client = cluster.client();
         self.verify_with(client, || cluster.assert_running());
     }
 
-    /// As [`Load::verify`], read by `client`; `healed` panics if the cluster is not. Gives the longest time that one
-    /// of the clients had to wait for an acknowledgement.
+    /// As [`Load::verify`], reading through `client`. `healed` must panic if the cluster is
+    /// unhealthy. Returns the longest time that any client waited for an acknowledgement.
     #[track_caller]
     pub fn verify_with(mut self, mut client: Client, healed: impl FnOnce()) -> Duration {
         self.seen.stop.store(true, Ordering::Relaxed);
@@ -112,7 +114,7 @@ impl Load {
 }
 
 impl Drop for Load {
-    /// Lets the clients of a test that failed end soon.
+    /// Stops the clients if the test failed before verification.
     fn drop(&mut self) {
         self.seen.stop.store(true, Ordering::Relaxed);
     }

@@ -1,23 +1,24 @@
-//! The harness of the whole-process tests: real `coracle` processes on loopback, a cluster client,
-//! and a check of what the clients saw.
+//! The harness for whole-process tests: real `coracle` processes on loopback, a cluster client, and
+//! checks of the clients' observations.
 //!
-//! * [`process`] starts, signals and ends processes; each dies with the test, whatever happens.
-//! * [`confine`] gives a process less than it wants: memory, a user, io_uring, open files.
+//! * [`process`] starts, signals and stops processes, which always die with the test.
+//! * [`confine`] restricts a process's memory, user, io_uring access and open files.
 //! * [`ports`] finds port ranges that no other test uses.
-//! * [`cluster`] is three `serve` processes, or one `dev` process; [`single`] is one that is alone.
-//! * [`probe`] sees that writes go on everywhere, and that a replica has caught up.
-//! * [`client`] follows `MOVED` and knows what may be tried again.
-//! * [`history`] records what clients do and see.
-//! * [`network`] is what lies between the nodes: nothing, a proxy, or network namespaces.
+//! * [`cluster`] runs three `serve` processes or one `dev` process, and [`single`] runs a single
+//!   node.
+//! * [`probe`] checks that every shard accepts writes, and that a replica has caught up.
+//! * [`client`] follows `MOVED` and retries when that is safe.
+//! * [`history`] records the clients' operations and results.
+//! * [`network`] connects the nodes directly, through a proxy, or through network namespaces.
 //! * [`small_disk`] is a file system that a test may fill.
-//! * [`ledger`] writes large values over and over and knows what must be read again; [`snapshots`] looks
-//!   at the files of snapshots and segments, and harms them.
-//! * [`load`] is client threads that write such histories while nodes come and go.
-//! * [`nemesis`] makes faults after a seeded plan; [`traffic`] is the clients that meet them, and
-//!   [`replicas`] what is read from single nodes.
+//! * [`ledger`] repeatedly writes large values and verifies them.
+//! * [`snapshots`] inspects and damages snapshot and segment files.
+//! * [`load`] runs client threads that record histories while nodes fail and restart.
+//! * [`nemesis`] injects faults from a seeded plan, [`traffic`] runs clients during those faults,
+//!   and [`replicas`] reads from individual nodes.
 //!
-//! Nothing here sleeps for luck: every wait is for a condition, with a bound, and says what it
-//! waited for when the bound is reached.
+//! Nothing here relies on fixed sleeps. Every wait has a condition and a timeout, and reports the
+//! condition if it times out.
 
 #![allow(unsafe_code, reason = "resource limits, signals and a seccomp filter for child processes")]
 #![allow(dead_code)] // each test program uses a part of the harness

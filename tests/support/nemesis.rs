@@ -1,8 +1,9 @@
-//! Makes faults, after a seeded plan: kills, stops and restarts nodes, and makes what lies between them
-//! worse. Faults overlap; now and then all are healed, and the cluster has to serve again.
+//! Injects faults from a seeded plan: it kills, pauses and restarts nodes, and degrades the network
+//! between them. Faults overlap. Periodically all of them are healed, and the cluster must serve
+//! again.
 //!
-//! The plan is drawn from a deck that holds every kind once, so that a long run has as many of each. The
-//! same seed draws the same faults, but not at the same moments: those are real time.
+//! Faults are drawn from a deck that holds every kind once, so that a long run has equal numbers of
+//! each. The same seed draws the same faults, but their timing depends on real time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -55,7 +56,7 @@ pub enum Kind {
 use Kind::*;
 
 impl Kind {
-    /// Whether this needs something between the nodes that knows frames.
+    /// Returns whether this fault needs the frame-aware proxy.
     fn needs_proxy(self) -> bool {
         matches!(
             self,
@@ -73,14 +74,15 @@ impl Kind {
     }
 }
 
-/// Most faults at the same time; each time with faults draws a number up to this.
+/// Maximum number of concurrent faults. Each fault phase picks a random limit up to this.
 const OVERLAP_MAX: u64 = 3;
 
-/// How late replies come at the leader that is about to be cut off, in the end: longer than it takes
-/// the others to elect another, so that it still believes to lead then.
+/// The final delay of replies to a leader that is about to be cut off. It exceeds the time for the
+/// others to elect a new leader, so the old one still considers itself the leader then.
 const LATE_MS: (u64, u64) = (1400, 2200);
 
-/// How that grows: at once, it would be a silence in which the leader steps down.
+/// The delay grows in these steps. A sudden jump would look like silence and make the leader step
+/// down.
 const LATE_STEP: Duration = Duration::from_millis(200);
 const LATE_STEP_EVERY: Duration = Duration::from_millis(150);
 
@@ -90,40 +92,40 @@ const CUT_OFF: Duration = Duration::from_millis(2500);
 /// How long faults last and how often they come, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Between two faults.
+    /// Time between two faults.
     pub pause: (u64, u64),
-    /// From a fault to its end.
+    /// Duration of a fault.
     pub length: (u64, u64),
-    /// Of a time with faults.
+    /// Duration of a fault phase.
     pub chaos: (u64, u64),
-    /// Of the time after, in which all is well.
+    /// Duration of the healthy phase that follows.
     pub calm: u64,
 }
 
-/// What a node is supposed to be doing.
+/// The expected state of a node.
 #[derive(Debug)]
 enum State {
     Up,
     Paused,
-    /// Told to end; to be started again then.
+    /// The node was sent SIGTERM, and is restarted once it exits.
     Ending(Box<Process>, Instant),
     Down,
 }
 
-/// What is to be done later.
+/// A scheduled action.
 #[derive(Clone, Debug)]
 enum Step {
     Start(u64),
     Resume(u64),
     Terminate(u64),
-    /// More of [`Kind::LateReplies`].
+    /// The next delay increase of [`Kind::LateReplies`].
     Delay(FaultId, u64, u32),
     Mute(u64),
     Heal(FaultId),
     Cut(u64, u64),
 }
 
-/// Makes the faults of one test.
+/// The fault injector of one test.
 #[derive(Debug)]
 pub struct Nemesis {
     pace: Pace,
@@ -131,11 +133,12 @@ pub struct Nemesis {
     deck: Vec<Kind>,
     kinds: Vec<Kind>,
     states: BTreeMap<u64, State>,
-    /// The node whose disk was lost, until all its replicas take part again. Of three, no second one may lose its disk
-    /// meanwhile: a majority has to keep what was acknowledged.
+    /// The node that lost its disk, until all its replicas participate again. No second node of the
+    /// three may lose its disk in the meantime, because a majority must keep the acknowledged
+    /// writes.
     returning: Option<u64>,
     later: BTreeMap<(Instant, u64), Step>,
-    /// When the faults that run now will end.
+    /// The end times of the active faults.
     ends: Vec<Instant>,
     count: u64,
     started: Instant,
@@ -145,8 +148,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// A nemesis for a cluster whose nodes all run. Makes only the kinds of faults with these names,
-    /// if there are any.
+    /// Creates a nemesis for a cluster whose nodes are all running. A nonempty `names` restricts
+    /// the kinds of faults.
     #[track_caller]
     pub fn new(cluster: &mut Cluster, pace: Pace, seed: u64, names: &[String]) -> Self {
         let is_proxied = matches!(cluster.network(), Network::Proxied(_));
@@ -172,26 +175,27 @@ impl Nemesis {
         }
     }
 
-    /// What was done when.
+    /// Returns the timestamped log of actions.
     pub fn timeline(&self) -> &[String] {
         &self.timeline
     }
 
-    /// How many faults of each kind were made.
+    /// Returns the number of injected faults of each kind.
     pub fn made(&self) -> &BTreeMap<Kind, u64> {
         &self.made
     }
 
-    /// The times from the end of all faults until every shard took a write.
+    /// Returns the times from healing all faults until every shard accepted a write.
     pub fn recoveries(&self) -> &[Duration] {
         &self.recoveries
     }
 
-    /// One time with faults and one without. `moment` says where the clients' histories are;
-    /// `progress` is called now and then.
+    /// Runs one fault phase and one healthy phase. `moment` returns the current position in the
+    /// clients' histories, and `progress` is called periodically.
     ///
     /// # Errors
-    /// A node that ended by itself or did not end when told to, or a cluster that does not serve again.
+    /// Fails if a node exits unexpectedly or does not exit on request, or if the cluster does not
+    /// recover.
     pub fn cycle(
         &mut self,
         cluster: &mut Cluster,
@@ -251,7 +255,7 @@ impl Nemesis {
         self.count
     }
 
-    /// The node that leads some shard, as one that can be asked says; else any.
+    /// Returns the leader of a random shard, according to a running node. Falls back to that node.
     fn leader(&mut self, cluster: &Cluster) -> Option<u64> {
         let up = self.up();
         let shard = u16::try_from(self.random.below(u64::from(SHARDS))).unwrap();
@@ -402,7 +406,7 @@ impl Nemesis {
         format!("{} for {length:?}: {rule}", names.join(" "))
     }
 
-    /// A leader gets replies that were sent long ago while the others elect another.
+    /// Makes a leader receive stale replies while the other nodes elect a new leader.
     fn delay_and_mute(&mut self, id: u64) -> String {
         let steps = u32::try_from(self.between(LATE_MS).as_millis() / LATE_STEP.as_millis());
         let steps = steps.unwrap();
@@ -417,7 +421,7 @@ impl Nemesis {
         format!("node {id} hears the other {two} later and later, {all:?} in the end; then is mute")
     }
 
-    /// Does what is due, and looks after the processes.
+    /// Runs the steps that are due, and checks the processes.
     fn tick(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         let now = Instant::now();
         while let Some(entry) = self.later.first_entry()
@@ -464,7 +468,7 @@ impl Nemesis {
                     proxy.cut(*a, *b);
                 }
             }
-            // Another fault has been there meanwhile.
+            // Another fault has changed the node's state in the meantime.
             _ => return,
         }
         self.note(format_args!("  {step:?}"));
@@ -492,7 +496,8 @@ impl Nemesis {
         }
     }
 
-    /// Ends all faults and waits until every shard takes a write, and a node that has lost its disk is back.
+    /// Heals all faults, then waits until every shard accepts a write and any node that lost its
+    /// disk has recovered.
     ///
     /// # Errors
     /// As [`Nemesis::cycle`].
@@ -534,21 +539,23 @@ impl Nemesis {
     }
 }
 
-/// Whether all replicas of a node that has lost its disk have data again, and count.
+/// Returns whether all replicas of a node that lost its disk have data again and count toward a
+/// quorum.
 fn has_returned(cluster: &Cluster, id: u64) -> bool {
     let has_data = |shard| cluster.replica_value(id, &key_in_shard("ready", shard));
     (0..SHARDS).all(|shard| matches!(has_data(shard), Ok(Some(_))))
         && info_number(cluster, id, "shards_returning") == Ok(0)
 }
 
-/// Whether a node was told to end while it was starting, and did so in the way that is meant for that.
+/// Returns whether a node received SIGTERM during startup and exited immediately, as intended for
+/// that case.
 fn ends_at_once(status: ExitStatus, output: &str) -> bool {
     let is_by_signal =
         status.code() == Some(128 + libc::SIGTERM) || status.signal() == Some(libc::SIGTERM);
     is_by_signal && !output.contains("draining")
 }
 
-/// The directions that are meant.
+/// Returns the `(from, to)` pairs of nodes for which `is_meant` is true.
 fn directions(is_meant: impl Fn(u64, u64) -> bool) -> Vec<(u64, u64)> {
     let pairs = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to)));
     pairs.filter(|(from, to)| from != to && is_meant(*from, *to)).collect()

@@ -1,4 +1,5 @@
-//! Probes: one key in every shard, to see that writes go on and that a replica has caught up.
+//! Probes, which are one key per shard, used to check that writes succeed and that a replica has
+//! caught up.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,7 @@ use super::client::Outcome;
 use super::cluster::{Cluster, SHARDS, key_in_shard};
 use super::wait::{self, SOON};
 
-/// Writes `value` to every shard through the nodes that run; gives the time until all had it.
+/// Writes `value` to every shard through the running nodes, and returns the time that this took.
 #[track_caller]
 pub fn writes_go_on(cluster: &Cluster, value: &str) -> Duration {
     let start = Instant::now();
@@ -23,13 +24,13 @@ pub fn writes_go_on(cluster: &Cluster, value: &str) -> Duration {
     start.elapsed()
 }
 
-/// Waits until node `id` itself has applied `value` in every shard.
+/// Waits until node `id` has applied `value` in every shard.
 #[track_caller]
 pub fn catches_up(cluster: &Cluster, id: u64, value: &str) {
     catches_up_in(cluster, id, value, 0..SHARDS);
 }
 
-/// Waits until node `id` itself has applied `value` in some shards.
+/// Waits until node `id` has applied `value` in each of `shards`.
 #[track_caller]
 pub fn catches_up_in(
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Real `coracle` processes: started, signalled, and ended with the test, whatever happens to it.
+//! Starts and signals real `coracle` processes, which never outlive the test.
 
 use std::env;
 use std::fs::{self, Permissions};
@@ -14,7 +14,8 @@ use coracle_testkit::process;
 use super::confine::Confinement;
 use super::wait;
 
-/// A running `coracle`. Dropping it kills it; if the test has failed, its log is printed then.
+/// A running `coracle` process. Dropping it kills the process, and prints its log if the test has
+/// failed.
 #[derive(Debug)]
 pub struct Process(process::Process);
 
@@ -26,12 +27,12 @@ impl Deref for Process {
     }
 }
 
-/// How a process ended and all that it printed.
+/// The exit status and output of a finished process.
 #[derive(Debug)]
 pub struct Ended {
-    /// Its exit status.
+    /// The exit status.
     pub status: ExitStatus,
-    /// Both of its output streams.
+    /// Standard output and standard error.
     pub output: String,
 }
 
@@ -42,7 +43,7 @@ impl Process {
         Self::start_program(&program(log, confinement), name, args, log, confinement)
     }
 
-    /// As [`Process::start`], with a program of another version.
+    /// As [`Process::start`], with another executable, such as a different version.
     pub fn start_program(
         program: &Path,
         name: &str,
@@ -60,22 +61,22 @@ impl Process {
         Self(started.unwrap_or_else(|error| panic!("cannot start {name}: {error}")))
     }
 
-    /// Ends it at once, as a power cut of the process.
+    /// Kills the process immediately.
     pub fn kill(self) {
         self.0.kill();
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.0.ended().is_none()
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status, if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.0.ended()
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     #[track_caller]
     pub fn wait_end(mut self, bound: Duration) -> Ended {
         let what = format!("the end of {}", self.name());
@@ -86,7 +87,7 @@ impl Process {
         Ended { status, output: self.output() }
     }
 
-    /// Processor time it has used, in seconds.
+    /// Returns the CPU time that the process has used, in seconds.
     pub fn cpu_seconds(&self) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap();
         // The name in parentheses may hold anything; the fields after it are fixed (proc(5)).
@@ -97,7 +98,7 @@ impl Process {
         ticks / ticks_per_second as f64
     }
 
-    /// The most resident memory it has had, in bytes.
+    /// Returns the peak resident memory of the process, in bytes.
     pub fn peak_rss_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -105,8 +106,12 @@ impl Process {
     }
 }
 
-/// The program to run: the one that was built with this test, or what `CORACLE_TEST_PROGRAM` names,
-/// such as a release build. Tests of other packages find it beside their own programs. Another user gets a copy that it may reach, and may write beside the log.
+/// Returns the executable to run: the one built with this test, or the one that
+/// `CORACLE_TEST_PROGRAM` names, such as a release build. Tests of other packages find it next to
+/// their own executables.
+///
+/// If the process runs as another user, returns a copy that this user can access, and makes the
+/// log's directory writable.
 fn program(log: &Path, confinement: Confinement) -> PathBuf {
     let built = env::var_os("CORACLE_TEST_PROGRAM").map_or_else(built_program, PathBuf::from);
     if confinement.user.is_none() {
@@ -135,7 +140,7 @@ fn built_program() -> PathBuf {
     program
 }
 
-/// Where a process with this log keeps its temporary files.
+/// Returns the temporary directory of the process that logs to `log`.
 pub fn temporary_directory(log: &Path) -> PathBuf {
     log.with_extension("tmp")
 }

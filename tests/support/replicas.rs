@@ -1,11 +1,12 @@
-//! Reads of single nodes, whoever leads: what must hold for these, too.
+//! Checks reads from individual nodes, whether or not they lead.
 //!
-//! While faults run, two connections to each node read registers. One says `READONLY` and may get old
-//! values; it must see such as somebody wrote, in an order in which they may have been written, each
-//! once. The other does not, and sends without waiting for replies: a leader that wakes up, or
-//! is alone and does not know it, finds reads that began long after it was replaced. What it answers
-//! to these goes into the histories that must be linearizable. At the end, when all is quiet, the
-//! replicas must be equal.
+//! During the faults, two connections to each node read the registers. The first uses `READONLY`
+//! and may get stale values. It must see only values that were written, in a possible write order,
+//! and no value may reappear. The second does not use `READONLY`, and sends reads without waiting
+//! for replies. A leader that resumes from a pause, or is isolated without knowing it, therefore
+//! receives reads that began long after it was replaced. Those replies are recorded in the
+//! histories that must be linearizable. Once the cluster is idle at the end, all replicas must be
+//! equal.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::Write as _;
@@ -26,28 +27,29 @@ use super::traffic::Seen;
 use super::wait::SOON;
 use super::{Connection, Reply};
 
-/// How long a replica may take to answer.
+/// Timeout for a replica's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node may take to answer a read that was sent without waiting: longer than it is paused.
+/// Timeout for the reply to a pipelined read. Longer than any pause of a node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest pause between two such reads.
+/// Maximum interval between pipelined reads.
 const PROBE_PAUSE_MS_MAX: u64 = 60;
 
 /// Pause between two reads of one replica.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// Pause after an attempt to reach a node that is not there.
+/// Delay before reconnecting to an unreachable node.
 const AWAY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Keys of one request when replicas are compared.
+/// Keys per pipeline when replicas are compared.
 const KEYS_PER_REQUEST: usize = 500;
 
-/// The different values that one connection saw of one key, in order, and until when.
+/// The successive values that one connection saw for one key, each with the history position at
+/// which it was first seen.
 type Sequence = Vec<(Option<Bytes>, u64)>;
 
-/// What connections to replicas have seen.
+/// The observations of all connections to replicas.
 #[derive(Debug, Default)]
 pub struct Sightings {
     count: AtomicU64,
@@ -55,12 +57,12 @@ pub struct Sightings {
 }
 
 impl Sightings {
-    /// Reads that were answered.
+    /// Returns the number of answered reads.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Compares all that was seen with what was written: gives what is wrong.
+    /// Checks all observations against the writes in `history`, and returns the violations.
     pub fn check(&self, history: &Recorder) -> Vec<String> {
         let written: HashMap<&[u8], HashMap<&[u8], &Operation>> =
             history.keys().map(|key| (&key[..], writes(history.history(key)))).collect();
@@ -85,10 +87,10 @@ fn writes(history: &[Operation]) -> HashMap<&[u8], &Operation> {
         .collect()
 }
 
-/// Whether one connection to one replica may have seen these values of a key, one after the other.
+/// Checks that one connection to one replica could have seen this sequence of values for a key.
 ///
 /// # Errors
-/// Why not.
+/// Describes the violation.
 pub fn check_sequence(
     sequence: &[(Option<Bytes>, u64)],
     writes: &HashMap<&[u8], &Operation>,
@@ -136,7 +138,7 @@ pub(super) fn watch(
                 let value = match connection.call(&[b"GET", key.as_bytes()]) {
                     Ok(Reply::Nil) => None,
                     Ok(Reply::Bulk(bytes)) => Some(bytes.into_owned().into()),
-                    // Such as MOVED by a node that does not have the slot's replica running yet.
+                    // For example `MOVED` from a node whose replica of the slot is not running yet.
                     Ok(_) => continue,
                     Err(_) => break,
                 };
@@ -155,7 +157,7 @@ pub(super) fn watch(
     }
 }
 
-/// Sends reads to the node at `address`, whether it answers or not, until the clients stop.
+/// Sends reads to the node at `address` without waiting for replies, until the clients stop.
 pub(super) fn probe(
     seen: &Seen,
     address: SocketAddr,
@@ -200,7 +202,7 @@ fn take_answers(seen: &Seen, mut connection: Connection, sent: Receiver<Operatio
     for id in sent {
         match connection.reply() {
             Ok(reply @ (Reply::Nil | Reply::Bulk(_))) => seen.history.replied(&id, &reply),
-            // Another node leads, or none.
+            // The node is not the leader.
             Ok(_) => seen.history.lock().refused(&id),
             Err(_) => return,
         }
@@ -213,7 +215,7 @@ fn open(address: SocketAddr) -> std::io::Result<Connection> {
     Ok(connection)
 }
 
-/// Waits until all replicas of a quiet cluster are equal; gives the differences if they never are.
+/// Waits until all replicas of an idle cluster are equal. Returns the differences on timeout.
 pub fn compare(cluster: &Cluster) -> Vec<String> {
     let deadline = std::time::Instant::now() + SOON;
     loop {
@@ -253,7 +255,7 @@ fn differences(contents: &[Contents]) -> Vec<String> {
     differences
 }
 
-/// All that the replicas of one node hold.
+/// Returns all keys and values in the replicas of one node.
 fn contents(address: SocketAddr) -> Contents {
     let mut connection = Connection::open(address, SOON)?;
     connection.command("READONLY")?;

@@ -1,4 +1,4 @@
-//! A node that is alone, and is started again and again.
+//! A single-node cluster that can be restarted repeatedly.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use super::process::Process;
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
 
-/// One node, alone.
+/// A single-node cluster.
 #[derive(Debug)]
 pub struct Single {
     process: Option<Process>,
@@ -19,12 +19,13 @@ pub struct Single {
     address: SocketAddr,
     log: PathBuf,
     _ports: Ports,
-    // Last, so that the process is gone when it is removed.
+    // Declared last, so that the process is killed before the directory is removed.
     _directory: TempDir,
 }
 
 impl Single {
-    /// Reserves ports and starts nothing. `settings` are more arguments, each with a space before it.
+    /// Reserves ports without starting the node. `settings` holds extra arguments, each preceded by
+    /// a space.
     pub fn new(data: &Path, settings: &str) -> Self {
         let (ports, directory) = (Ports::reserve(), tempfile::tempdir().unwrap());
         let text = format!(
@@ -44,23 +45,23 @@ impl Single {
         }
     }
 
-    /// Where clients reach it.
+    /// Returns the client address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The process id, while it runs.
+    /// Returns the process id. The node must be running.
     pub fn id(&self) -> u32 {
         self.process.as_ref().unwrap().id()
     }
 
-    /// Starts it.
+    /// Starts the node without waiting for it to be ready.
     pub fn launch(&mut self) {
         let confinement = Confinement::default();
         self.process = Some(Process::start("the node", &self.arguments, &self.log, confinement));
     }
 
-    /// Starts it and waits until it serves `keys` keys.
+    /// Starts the node and waits until it serves `keys` keys.
     pub fn start(&mut self, keys: usize) -> Connection {
         self.launch();
         wait::until(&format!("a node with {keys} keys"), SOON, || {
@@ -70,7 +71,7 @@ impl Single {
         })
     }
 
-    /// Waits until it serves `keys` keys. When it has ended it is started again, as a supervisor does.
+    /// Waits until the node serves `keys` keys, restarting it like a supervisor if it exits.
     pub fn recovers(&mut self, keys: usize) -> Connection {
         wait::until(&format!("a node with {keys} keys"), SOON, || {
             if !self.process.as_mut().unwrap().is_running() {
@@ -89,12 +90,12 @@ impl Single {
         }
     }
 
-    /// What it has printed since it was started, while it runs.
+    /// Returns the output of the running node since its start.
     pub fn output(&self) -> String {
         self.process.as_ref().map_or_else(String::new, |process| process.output())
     }
 
-    /// Ends it by `kill -9` or by SIGTERM.
+    /// Stops the node, with `kill -9` if `kills` is set and with SIGTERM otherwise.
     pub fn end(&mut self, kills: bool) {
         let process = self.process.take().unwrap();
         if kills {
@@ -102,7 +103,7 @@ impl Single {
         }
         process.signal(libc::SIGTERM);
         let ended = process.wait_end(SOON);
-        // A node that was still about to serve ends at once, and says so with its exit code.
+        // A node that is still starting exits immediately, and indicates this in its exit code.
         let is_well = ended.status.success() || ended.status.code() == Some(128 + libc::SIGTERM);
         assert!(is_well, "{}\n{}", ended.status, ended.output);
     }

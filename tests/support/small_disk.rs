@@ -1,4 +1,4 @@
-//! A small file system of its own, in a file, so that a test may fill it.
+//! A small file-backed file system that a test may fill.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-/// What a small disk is formatted with.
+/// The file system type of a small disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     Ext4,
@@ -31,17 +31,19 @@ impl FileSystem {
 #[derive(Debug)]
 pub struct SmallDisk {
     mount: PathBuf,
-    // After the mount, so that it outlives it.
+    // Declared after the mount, so that the directory outlives it.
     _directory: TempDir,
 }
 
 impl SmallDisk {
-    /// Makes and mounts an ext4 of `bytes` bytes; the reason when that is not possible here.
+    /// Creates and mounts an ext4 file system of `bytes` bytes. Returns the reason if that is not
+    /// possible.
     pub fn mount(bytes: u64) -> Result<Self, String> {
         Self::mount_as(FileSystem::Ext4, bytes)
     }
 
-    /// Makes and mounts a file system of `bytes` bytes; the reason when that is not possible here.
+    /// Creates and mounts a file system of `bytes` bytes. Returns the reason if that is not
+    /// possible.
     pub fn mount_as(kind: FileSystem, bytes: u64) -> Result<Self, String> {
         let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
         let (image, mount) = (directory.path().join("image"), directory.path().join("mount"));
@@ -53,13 +55,13 @@ impl SmallDisk {
         Ok(Self { mount, _directory: directory })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// How many flushes its device has completed. The device is its own, so they are all ours (and
-    /// the journal's: one in five seconds).
+    /// Returns the number of flushes that the device has completed. The device is not shared, so
+    /// all come from the test, except for one from the journal every five seconds.
     pub fn flushes(&self) -> u64 {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mount = self.mount.to_str().unwrap();
@@ -71,13 +73,14 @@ impl SmallDisk {
         stat.split_whitespace().nth(15).unwrap().parse().unwrap()
     }
 
-    /// Has every write wait until the result is dropped; the reason when that is not possible here.
+    /// Blocks all writes until the returned guard is dropped. Returns the reason if that is not
+    /// possible.
     pub fn freeze(&self) -> Result<Frozen, String> {
         run(Command::new("fsfreeze").arg("--freeze").arg(&self.mount))?;
         Ok(Frozen(self.mount.clone()))
     }
 
-    /// Takes all free space with one file; removing the file gives it back.
+    /// Fills all free space with one file and returns its path. Removing the file frees the space.
     pub fn fill(&self) -> PathBuf {
         let path = self.mount.join("filler");
         let file = File::create(&path).unwrap();
@@ -92,7 +95,7 @@ impl SmallDisk {
     }
 }
 
-/// A file system that takes nothing.
+/// A guard that keeps a file system frozen.
 #[derive(Debug)]
 pub struct Frozen(PathBuf);
 
@@ -104,7 +107,7 @@ impl Drop for Frozen {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: it goes when the last process that uses it has ended.
+        // Unmount lazily, once the last process that uses the file system has exited.
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount));
     }
 }
@@ -112,7 +115,7 @@ impl Drop for SmallDisk {
 fn allocate(file: &File, length: u64) -> std::io::Result<()> {
     use std::os::fd::AsRawFd as _;
     let length = libc::off_t::try_from(length).unwrap();
-    // SAFETY: a plain system call on a descriptor that is open during it.
+    // SAFETY: a plain system call on a descriptor that stays open during the call.
     match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, length) } {
         0 => Ok(()),
         code => Err(std::io::Error::from_raw_os_error(code)),

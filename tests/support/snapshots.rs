@@ -1,5 +1,5 @@
-//! Snapshots and segments of single nodes, seen from outside: `INFO`, files, and what one does to files
-//! that must not go unnoticed.
+//! Inspects a node's snapshots and segments through `INFO` and the file system, and damages their
+//! files in ways that the node must detect.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,13 +12,13 @@ use super::cluster::{Cluster, REPLY_TIMEOUT, SHARDS};
 use super::probe::{catches_up, writes_go_on};
 use super::{Connection, Reply, wait};
 
-/// Longest wait for snapshots of small shards, in a debug build on a busy machine.
+/// Timeout for snapshots of small shards, in a debug build on a busy machine.
 const SAVE_BOUND: Duration = Duration::from_secs(60);
 
-/// Bytes of a block as `stat` counts them.
+/// Size of the blocks that `stat` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// `INFO` of node `id`, as names and values.
+/// Returns the `INFO` of node `id`, as names and values.
 pub fn info(cluster: &Cluster, id: u64) -> Result<BTreeMap<String, String>, String> {
     let run = || Connection::open(cluster.address(id), REPLY_TIMEOUT)?.command("INFO");
     let reply = run().map_err(|error| error.to_string())?;
@@ -27,18 +27,19 @@ pub fn info(cluster: &Cluster, id: u64) -> Result<BTreeMap<String, String>, Stri
     Ok(lines.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
 }
 
-/// A number of `INFO`.
+/// Returns a numeric `INFO` field.
 pub fn info_number(cluster: &Cluster, id: u64, name: &str) -> Result<u64, String> {
     let info = info(cluster, id)?;
     let value = info.get(name).ok_or_else(|| format!("INFO of node {id} has no {name}"))?;
     value.parse().map_err(|_| format!("{name} is {value}"))
 }
 
-/// Asks node `id` for snapshots of all its shards and waits until it has them. `mark` is a value that no probe
-/// has had before: with it, every shard has something new to keep.
+/// Requests snapshots of all shards from node `id` and waits for them. `mark` must be a new probe
+/// value. It is written first, so that every shard has a change to save.
 #[track_caller]
 pub fn save(cluster: &Cluster, id: u64, mark: &str) {
-    // The node takes snapshots by itself, too: perhaps of the mark, before it is asked.
+    // List the manifests first, because the node may snapshot the mark on its own before the
+    // request.
     let before = manifests(cluster, id);
     writes_go_on(cluster, mark);
     catches_up(cluster, id, mark);
@@ -57,7 +58,7 @@ pub fn save(cluster: &Cluster, id: u64, mark: &str) {
     });
 }
 
-/// The newest whole snapshot of each shard of a node: its two files.
+/// The two files of a complete snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     /// The manifest.
@@ -66,12 +67,12 @@ pub struct Files {
     pub chunks: PathBuf,
 }
 
-/// The newest snapshot of each shard that has one, by its files.
+/// Returns the files of the newest snapshot of each shard that has one.
 pub fn manifests(cluster: &Cluster, id: u64) -> BTreeMap<u16, Files> {
     let mut newest = BTreeMap::new();
     let mut names: Vec<PathBuf> = files(&cluster.data_dir(id));
     names.retain(|path| path.extension().is_some_and(|kind| kind == "manifest"));
-    // Names have numbers of fixed length: the last of a shard is the newest.
+    // The numbers in the names have a fixed width, so a shard's newest snapshot sorts last.
     names.sort();
     for manifest in names {
         let name = manifest.file_stem().unwrap().to_string_lossy().into_owned();
@@ -82,7 +83,7 @@ pub fn manifests(cluster: &Cluster, id: u64) -> BTreeMap<u16, Files> {
     newest
 }
 
-/// The segments of a node's log, oldest first.
+/// Returns the segments of a node's log, oldest first.
 pub fn segments(cluster: &Cluster, id: u64) -> Vec<PathBuf> {
     let mut segments = files(&cluster.data_dir(id));
     segments.retain(|path| name_of(path).starts_with("seg-"));
@@ -90,19 +91,19 @@ pub fn segments(cluster: &Cluster, id: u64) -> Vec<PathBuf> {
     segments
 }
 
-/// The last part of a path.
+/// Returns the file name of `path`.
 pub fn name_of(path: &Path) -> String {
     path.file_name().unwrap().to_string_lossy().into_owned()
 }
 
-/// Allocated bytes of a node's data directory.
+/// Returns the allocated bytes of a node's data directory.
 pub fn disk_bytes(cluster: &Cluster, id: u64) -> u64 {
-    // What is removed meanwhile is not counted.
+    // Files deleted in the meantime are not counted.
     let meta = files(&cluster.data_dir(id)).into_iter().filter_map(|path| fs::metadata(path).ok());
     meta.map(|meta| meta.blocks() * STAT_BLOCK_BYTES).sum()
 }
 
-/// Names of a node's files and their allocated KiB, to be shown.
+/// Lists a node's files with their allocated KiB, for display.
 pub fn listing(cluster: &Cluster, id: u64) -> Vec<String> {
     let files = files(&cluster.data_dir(id)).into_iter();
     let line = |path: PathBuf| {
@@ -125,13 +126,13 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// Turns over some bits of a file at `position`.
+/// Flips some bits of a file at `position`.
 #[track_caller]
 pub fn damage(path: &Path, position: u64) {
     try_to_damage(path, position).unwrap();
 }
 
-/// The same for a file that a running node may remove meanwhile.
+/// Like `damage`, but returns an error, for a file that a running node may delete concurrently.
 pub fn try_to_damage(path: &Path, position: u64) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut bytes = [0; 16];
@@ -141,7 +142,7 @@ pub fn try_to_damage(path: &Path, position: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Turns over some bits in each of the blocks of a file from `first` on.
+/// Flips some bits in every block of a file, starting at offset `first`.
 #[track_caller]
 pub fn damage_all(path: &Path, first: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
@@ -155,10 +156,10 @@ pub fn damage_all(path: &Path, first: u64) {
     file.sync_all().unwrap();
 }
 
-/// Damages a file; the second one is another of its kind.
+/// A function that damages the first file. The second is another file of the same kind.
 pub type Harm = fn(&Path, &Path);
 
-/// What may become of a whole file.
+/// The ways to damage a whole file.
 pub const HARMS: [(&str, Harm); 4] =
     [("missing", remove), ("cut", cut), ("zeroed", zero), ("swapped", swap)];
 
@@ -176,7 +177,7 @@ fn zero(path: &Path, _: &Path) {
     fs::write(path, vec![0; len as usize]).unwrap();
 }
 
-/// Gives each of two files the name of the other.
+/// Swaps the names of two files.
 #[track_caller]
 pub fn swap(a: &Path, b: &Path) {
     let aside = a.with_extension("aside");

@@ -1,18 +1,19 @@
-//! Client threads that use all kinds of commands on few keys, while faults run; what they saw is
-//! checked at the end.
+//! Client threads that run all kinds of commands on a few keys during faults. Their observations
+//! are checked at the end.
 //!
 //! | keys | commands | checked for |
 //! |---|---|---|
-//! | registers, few and for good | SET, GET; GET of replicas that may be old | linearizability; order |
-//! | pairs, few and for good | MSET and MGET of two keys of one slot | linearizability as one key, never torn |
+//! | registers, few and permanent | SET, GET; stale GET from replicas | linearizability; order |
+//! | pairs, few and permanent | MSET and MGET of two keys of one slot | linearizability as one key, never torn |
 //! | mixed | SET, GET, SET GET, SET NX, DEL | linearizability |
 //! | counters | INCR, GET | linearizability: nothing lost, nothing twice |
 //! | texts | APPEND, GET | the same, and the order |
-//! | inserts, new each time | SET | being there at the end |
+//! | inserts, new each time | SET | presence at the end |
 //!
-//! Every value is written once. A command without an answer counts as *unknown*: it may take effect at
-//! any time later, or never. As these pile up on a key they explain more and more, so the keys of
-//! the last kinds but one are left after some operations, sooner if many were unknown.
+//! Every value is written once. A command without a reply counts as *unknown*: it may take effect
+//! at any later time, or never. Unknown commands weaken the check as they accumulate on a key, so
+//! mixed, counter and text keys are retired after a number of operations, and sooner if many were
+//! unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -32,22 +33,22 @@ use super::random::Random;
 use super::replicas::{self, Sightings};
 use super::wait::{self, SOON};
 
-/// Keys of each kind: few, so that clients meet on them.
+/// Number of keys of each kind, small enough for clients to contend.
 const KEYS: u64 = 6;
 
-/// What a key that is left one day bears: one for an operation, more for one of unknown outcome.
+/// The wear at which a key is retired. Each operation adds one, and an unknown outcome adds more.
 const WEAR_MAX: u64 = 150;
 const WEAR_OF_UNKNOWN: u64 = 25;
 
-/// How long a client tries one operation, and waits for one reply.
+/// How long a client retries one operation, and how long it waits for one reply.
 const OPERATION_BOUND: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longest pause between two operations of one client. The log is kept for ever, so a load without
-/// pauses would fill disk and memory in the long run.
+/// Maximum pause between two operations of one client. The log is never trimmed, so load without
+/// pauses would fill disk and memory in a long run.
 const PAUSE_MS_MAX: u64 = 8;
 
-/// What all clients of one test share.
+/// State shared by all clients of one test.
 #[derive(Debug)]
 pub(super) struct Seen {
     pub(super) history: History,
@@ -58,7 +59,8 @@ pub(super) struct Seen {
     unknown: AtomicU64,
     refused: AtomicU64,
     started: Instant,
-    /// When the last operation was acknowledged, and the longest time without; in ms since the start.
+    /// The time of the last acknowledgement since the start, and the longest gap between
+    /// acknowledgements, in ms.
     last_ms: AtomicU64,
     longest_gap_ms: AtomicU64,
     pub(super) stop: AtomicBool,
@@ -78,12 +80,12 @@ impl Seen {
     }
 }
 
-/// Something that must not be.
+/// A violation found by a check.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// For the terminal.
+    /// A summary for the terminal.
     pub text: String,
-    /// All about it.
+    /// The full details.
     pub detail: String,
 }
 
@@ -93,14 +95,14 @@ impl From<String> for Finding {
     }
 }
 
-/// How many operations ended how.
+/// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     pub acknowledged: u64,
     pub unknown: u64,
     pub refused: u64,
     pub stale_reads: u64,
-    /// Longest time in which nothing at all was acknowledged.
+    /// Longest time without any acknowledgement.
     pub longest_gap: Duration,
 }
 
@@ -112,12 +114,12 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Starts `clients` threads, and two for each node that read what it holds.
+    /// Starts `clients` client threads, and two reader threads for each node.
     pub fn start(cluster: &Cluster, clients: usize, seed: u64) -> Self {
         Self::start_with(cluster.addresses(), clients, seed)
     }
 
-    /// As [`Traffic::start`], with the nodes at these addresses; not all of them need be there.
+    /// As [`Traffic::start`], for the nodes at `addresses`, which need not all be running.
     pub fn start_with(addresses: Vec<SocketAddr>, clients: usize, seed: u64) -> Self {
         let worn = |kind| (kind, (0..KEYS).map(|_| AtomicU64::new(0)).collect());
         let seen = Arc::new(Seen {
@@ -154,7 +156,7 @@ impl Traffic {
         Self { seen, threads }
     }
 
-    /// How many operations ended how, so far.
+    /// Returns the operation counts so far.
     pub fn tally(&self) -> Tally {
         Tally {
             acknowledged: self.seen.history.replies(),
@@ -165,12 +167,12 @@ impl Traffic {
         }
     }
 
-    /// The present moment in the histories, to find the way from a fault to an operation.
+    /// Returns the current position in the histories, for correlating faults with operations.
     pub fn moment(&self) -> u64 {
         self.seen.history.lock().now()
     }
 
-    /// The different error replies of clients that have ended, without redirections.
+    /// Returns the distinct error replies of the clients that have finished, excluding redirects.
     pub fn errors(&self) -> BTreeSet<String> {
         self.seen.errors.lock().unwrap().clone()
     }
@@ -185,14 +187,14 @@ impl Traffic {
         });
     }
 
-    /// Stops the clients, then looks at the healed cluster: gives all that is wrong.
+    /// Stops the clients, checks the healed cluster, and returns all violations.
     pub fn finish(&mut self, cluster: &mut Cluster) -> Vec<Finding> {
         let mut found = self.finish_with(cluster.client());
         found.extend(replicas::compare(cluster).into_iter().map(Finding::from));
         found
     }
 
-    /// As [`Traffic::finish`], read by `client`; copies are not compared.
+    /// As [`Traffic::finish`], reading through `client` and without comparing the replicas.
     pub fn finish_with(&mut self, mut client: Client) -> Vec<Finding> {
         self.stop();
         let mut found = self.read_all(&mut client);
@@ -212,7 +214,7 @@ impl Traffic {
         found
     }
 
-    /// Stops the clients and checks what they saw, whatever has become of the cluster.
+    /// Stops the clients and checks their histories, without contacting the cluster.
     pub fn check_histories(&mut self) -> Vec<Finding> {
         self.stop();
         let errors = self.seen.history.errors();
@@ -252,7 +254,7 @@ impl Traffic {
 }
 
 impl Drop for Traffic {
-    /// Lets the clients of a test that failed end soon.
+    /// Stops the clients if the test failed before the checks.
     fn drop(&mut self) {
         self.seen.stop.store(true, Ordering::Relaxed);
     }
@@ -283,7 +285,7 @@ impl Worker {
         self.seen.errors.lock().unwrap().extend(self.client.errors().iter().cloned());
     }
 
-    /// A value that nobody else writes.
+    /// Returns a value that no other operation writes.
     fn value(&self) -> String {
         format!("{}-{}", self.number, self.count)
     }
@@ -348,7 +350,7 @@ impl Worker {
         }
     }
 
-    /// A key of a kind that is left when it is worn.
+    /// Returns a key of the given kind. Keys are replaced when their wear reaches the limit.
     fn worn_key(&mut self, kind: &'static str) -> String {
         let number = self.random.below(KEYS);
         let wear = &self.seen.wear[kind][usize::try_from(number).unwrap()];
@@ -392,12 +394,13 @@ fn register_key(number: u64) -> String {
     format!("register-{number}")
 }
 
-/// The two keys of a pair.
+/// Returns the two keys of a pair.
 fn halves(pair: &str) -> [String; 2] {
     [format!("{pair}a"), format!("{pair}b")]
 }
 
-/// Reads a key, or both of a pair as if they were one. A torn pair is a value that nobody wrote.
+/// Reads a key, or both keys of a pair as one. A torn pair is returned as a value that was never
+/// written.
 fn read(client: &mut Client, key: &str, bound: Duration) -> Outcome {
     if !key.starts_with('{') {
         return client.get(key, bound);

@@ -1,15 +1,16 @@
-//! Waiting for a condition, with a bound.
+//! Waiting for a condition with a timeout.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A bound for what should take a second or two: generous, because the machine may be slow and busy.
+/// A timeout for things that should take a second or two. Generous, because the machine may be slow
+/// and busy.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// Pause between two looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Looks until `look` gives something; panics with `what` and the last reason when `bound` is over.
+/// Polls `look` until it succeeds. Panics with `what` and the last error once `bound` has elapsed.
 #[track_caller]
 pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
@@ -24,7 +25,7 @@ pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Result<T,
     }
 }
 
-/// The value of the environment variable `name`, for longer or shorter runs.
+/// Reads a number from the environment variable `name`, for adjusting the length of runs.
 pub fn from_env(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
@@ -32,17 +33,17 @@ pub fn from_env(name: &str, default: u64) -> u64 {
     }
 }
 
-/// Says on the terminal, whatever the test harness captures, that a test was not possible here.
+/// Reports that a test was skipped, bypassing the test harness's output capture.
 pub fn skip(test: &str, reason: &str) {
     use std::io::Write as _;
     let line = format!("SKIPPED {test}: {reason}\n");
-    // The standard macros are captured by the test harness; this is not.
+    // The test harness captures the print macros, but not direct writes.
     let _ = std::io::stderr().lock().write_all(line.as_bytes());
 }
 
-/// Keeps the other tests of this program waiting, for tests that need the machine for themselves.
+/// Takes a process-wide lock, for tests that need the machine to themselves.
 pub fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
-    // A test that failed while it held this leaves nothing behind that matters here.
+    // Ignore poisoning, because the lock protects no data.
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,7 +11,7 @@ use criterion::Criterion;
 use criterion::profiler::Profiler;
 use pprof::ProfilerGuard;
 
-/// Samples per second; prime, so that they do not fall in step with a timer.
+/// The sampling rate is prime so that samples do not synchronize with a timer.
 const SAMPLES_PER_SECOND: i32 = 997;
 
 /// Samples the process while criterion runs one benchmark.
@@ -44,7 +44,7 @@ fn write(guard: &ProfilerGuard<'_>, dir: &Path) -> Result<String, Box<dyn std::e
     Ok(path.display().to_string())
 }
 
-/// Criterion as all benches here use it: with flame graphs.
+/// Returns the criterion configuration that all benchmarks use, with flame graphs enabled.
 pub fn criterion() -> Criterion {
     Criterion::default().with_profiler(FlameGraph::default())
 }

@@ -1,4 +1,4 @@
-//! TLS and the login with which the load reaches its servers.
+//! TLS and login settings for connecting to the servers.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,7 +12,7 @@ use coracle::{CredentialsError, Secret};
 use coracle_testkit::connection::Connection;
 use coracle_testkit::resp::encode_auth;
 
-/// The flags for a protected server.
+/// Command-line flags for a server that requires TLS or a login.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AccessArgs {
     #[command(flatten)]
@@ -25,12 +25,12 @@ pub struct AccessArgs {
     password_file: Option<PathBuf>,
 }
 
-/// The default is plain text without a login.
+/// Connection settings. The default is plain text without a login.
 #[derive(Debug, Default)]
 pub struct Access {
     pub tls: Option<Connector>,
     login: Option<(Option<String>, Secret)>,
-    /// The names behind addresses, for checking certificates.
+    /// The host name of each address, for verifying certificates.
     hosts: Mutex<HashMap<SocketAddr, String>>,
 }
 
@@ -45,7 +45,7 @@ impl Access {
         })
     }
 
-    /// Notes the name of a server. Blocking.
+    /// Resolves a server's host name and records it for certificate verification. Blocks.
     pub fn learn(&self, host: &str, port: u16) {
         if self.tls.is_some() {
             let named = (host, port)
@@ -57,18 +57,18 @@ impl Access {
         }
     }
 
-    /// The host that the certificate at `address` has to name.
+    /// Returns the host name that the certificate at `address` must match.
     pub fn host(&self, address: SocketAddr) -> String {
         let hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
         hosts.get(&address).cloned().unwrap_or_else(|| address.ip().to_string())
     }
 
-    /// The first command of each connection, if there has to be one.
+    /// Returns the `AUTH` command that starts each connection, if a login is configured.
     pub fn auth(&self) -> Option<Vec<u8>> {
         self.login.as_ref().map(|(user, password)| encode_auth(user.as_deref(), password.expose()))
     }
 
-    /// A blocking connection that is logged in.
+    /// Opens a blocking connection and logs in.
     pub fn open(&self, address: SocketAddr, timeout: Duration) -> io::Result<Connection> {
         let socket = TcpStream::connect_timeout(&address, timeout)?;
         let stream = Stream::begin(socket.try_clone()?, self.tls.as_ref(), &self.host(address))?;

@@ -1,8 +1,9 @@
-//! Load in the background of something else: it runs until told to stop, and what clients saw can be
-//! asked for any span of time, as in "before, while and after".
+//! Background load that runs until it is stopped. Client-side statistics can be queried for any
+//! time span, such as before, during and after an event.
 //!
-//! The threads hand on their numbers in short intervals (see [`Settings::interval`]); a span consists
-//! of the intervals that lie in it as a whole. A request counts in the interval in which it ended.
+//! The threads report their statistics in short intervals (see [`Settings::interval`]). A span
+//! consists of the intervals that lie entirely within it. A request counts in the interval in which
+//! it ended.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,12 +23,13 @@ use super::worker::{self, Interval, WorkerReport};
 use super::workload::{Codec, KeySpace};
 use super::{LoadError, Outcome, cpu_time, new_run_id, raise_open_files};
 
-/// Longest run; whoever starts one means to stop it.
+/// Upper bound on the length of a run. Callers are expected to stop it earlier.
 const DURATION_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long a request may be refused for now before it counts as failed: longer than an election.
+/// How long a temporarily refused request is retried before it counts as failed. Longer than an
+/// election.
 const GIVE_UP: Duration = Duration::from_secs(30);
 
-/// What the load is to be. Writes only.
+/// The parameters of the load, which consists of writes only.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Members of the cluster.
@@ -40,49 +42,51 @@ pub struct Settings {
     pub value_bytes: usize,
     /// Distinct keys.
     pub keys: u32,
-    /// Each key in its turn, instead of at random.
+    /// Whether to write the keys sequentially instead of at random.
     pub in_turn: bool,
-    /// Writes per second over all clients: an open loop.
+    /// Writes per second over all clients. Selects an open loop.
     pub rate: Option<f64>,
-    /// Ends by itself after so many writes.
+    /// Number of writes after which the load ends.
     pub requests: Option<u64>,
     /// Length of an interval.
     pub interval: Duration,
-    /// How long a reply may take.
+    /// Timeout for a reply.
     pub timeout: Duration,
-    /// Seed of the choice of keys.
+    /// Seed for choosing keys.
     pub seed: u64,
 }
 
-/// What happened in one interval.
+/// The statistics of one interval.
 #[derive(Debug)]
 struct Slice {
     ok: u64,
     errors: u64,
-    /// Latency in nanoseconds and how many had it. Sparse: a full histogram has 200 KiB.
+    /// Pairs of a latency in nanoseconds and its count. Stored sparsely because a full histogram
+    /// takes 200 KiB.
     latencies: Vec<(u64, u64)>,
 }
 
-/// What clients saw in a span of time.
+/// Client-side statistics of a time span.
 #[derive(Clone, Debug)]
 pub struct Span {
-    /// Length of the intervals that were counted.
+    /// Total length of the intervals in the span.
     pub seconds: f64,
     /// Writes that were acknowledged.
     pub ok: u64,
     /// Writes that failed.
     pub errors: u64,
-    /// Nanoseconds from the due moment in an open loop, else from the first try to send.
+    /// Latency in nanoseconds, from the scheduled time in an open loop and from the first send
+    /// attempt otherwise.
     pub latency: Histogram<u64>,
 }
 
 impl Span {
-    /// Acknowledged writes per second.
+    /// Returns the acknowledged writes per second.
     pub fn per_second(&self) -> f64 {
         if self.seconds > 0.0 { self.ok as f64 / self.seconds } else { 0.0 }
     }
 
-    /// A quantile of the latency in microseconds.
+    /// Returns a latency quantile in microseconds.
     pub fn us(&self, quantile: f64) -> f64 {
         self.latency.value_at_quantile(quantile) as f64 / 1e3
     }
@@ -99,10 +103,10 @@ pub struct Background {
 }
 
 impl Background {
-    /// Finds the owners of the slots and starts.
+    /// Discovers the slot owners and starts the load.
     ///
     /// # Errors
-    /// [`LoadError`]: no server can be reached, or too few open files are allowed.
+    /// [`LoadError`] if no server can be reached, or the open file limit is too low.
     pub fn start(settings: &Settings) -> Result<Self, LoadError> {
         raise_open_files(settings.clients, settings.addresses.len() as u64)?;
         let topology = find_cluster(&settings.addresses)?;
@@ -128,7 +132,7 @@ impl Background {
             codec: Codec::new(new_run_id(), settings.value_bytes),
             topology,
         };
-        // Not before: large key spaces take a while to make.
+        // Restart the clock, because building a large key space takes a while.
         plan.start = Instant::now();
         let slices = Arc::new(Mutex::new(Vec::new()));
         let (start, interval, stop_at) = (plan.start, plan.interval, Arc::clone(&plan.stop_at));
@@ -137,17 +141,17 @@ impl Background {
         Ok(Self { start, interval, stop_at, slices, thread: Some(thread) })
     }
 
-    /// Writes that were acknowledged until the last interval's end.
+    /// Returns the number of writes acknowledged up to the end of the last interval.
     pub fn acknowledged(&self) -> u64 {
         self.lock().iter().map(|slice| slice.ok).sum()
     }
 
-    /// Whether it has ended by itself.
+    /// Returns whether the load has ended on its own.
     pub fn is_over(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// What clients saw from `from` to `to`.
+    /// Returns the statistics from `from` to `to`.
     pub fn between(&self, from: Instant, to: Instant) -> Span {
         let number = |moment: Instant| {
             let since = moment.saturating_duration_since(self.start);
@@ -172,10 +176,10 @@ impl Background {
         span
     }
 
-    /// Stops it, and gives the result of the whole.
+    /// Stops the load and returns the result of the whole run.
     ///
     /// # Errors
-    /// [`LoadError`]: its thread could not go on.
+    /// [`LoadError`] if the load thread failed.
     pub fn finish(mut self) -> Result<Outcome, LoadError> {
         self.stop();
         let Some(thread) = self.thread.take() else { return Err(LoadError::WorkerPanicked) };
@@ -196,7 +200,7 @@ impl Drop for Background {
     fn drop(&mut self) {
         self.stop();
         if let Some(thread) = self.thread.take() {
-            // Its result interests nobody any more.
+            // The result is no longer needed.
             let _ = thread.join();
         }
     }
@@ -238,7 +242,7 @@ fn run(plan: &Plan, slices: &Mutex<Vec<Slice>>) -> Result<Outcome, LoadError> {
     Ok(Outcome::new(plan, reports?, Vec::new(), cpu))
 }
 
-/// Keeps what the threads hand on, in the order of the intervals.
+/// Merges the threads' reports and stores them in interval order.
 fn collect(plan: &Plan, intervals: &Receiver<Interval>, slices: &Mutex<Vec<Slice>>) {
     let mut open: BTreeMap<u64, (u32, Stats)> = BTreeMap::new();
     for Interval { number, stats } in intervals {

@@ -1,9 +1,9 @@
 //! A nonblocking connection to a RESP server.
 //!
-//! [`Connection`] keeps, for every command it has sent, a tag of the caller's choice, and hands it
-//! back with the command's reply: RESP answers in order. In the steady state a call of
-//! [`Connection::send`] is one `write`, a call of [`Connection::receive`] is one `read`, and neither
-//! allocates: bytes live in the caller's scratch buffers unless the kernel splits a message.
+//! [`Connection`] stores a caller-chosen tag for every command sent and returns it with the
+//! command's reply, relying on RESP replies being in order. In the steady state,
+//! [`Connection::send`] is one `write`, [`Connection::receive`] is one `read`, and neither
+//! allocates: bytes stay in the caller's scratch buffers unless the kernel splits a message.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -17,19 +17,19 @@ use thiserror::Error;
 
 use super::access::Access;
 
-/// Why a connection is of no use any more. What it had in flight has an unknown outcome.
+/// An error that makes a connection unusable. The outcome of its commands in flight is unknown.
 #[derive(Debug, Error)]
 pub enum ConnectionError {
-    /// The operating system says so.
+    /// An I/O error occurred.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The server closed it.
+    /// The server closed the connection.
     #[error("the server closed the connection")]
     Closed,
     /// The server sent something that is not RESP.
     #[error(transparent)]
     Protocol(#[from] RespError),
-    /// The server sent a reply that nothing had asked for.
+    /// The server sent a reply with no command in flight.
     #[error("the server sent a reply without a command")]
     Unasked,
 }
@@ -39,23 +39,23 @@ pub enum ConnectionError {
 pub struct Connection<T> {
     stream: Stream<TcpStream>,
     has_tls: bool,
-    /// The next reply is that to `AUTH`.
+    /// Whether the next reply is the reply to `AUTH`.
     logs_in: bool,
-    /// Whether the connect is complete.
+    /// Whether the connection is established.
     open: bool,
-    /// What the kernel did not take yet.
+    /// Bytes that the kernel has not accepted yet.
     unsent: Vec<u8>,
-    /// The start of a reply whose rest has not arrived.
+    /// The received part of an incomplete reply.
     partial: Vec<u8>,
     in_flight: VecDeque<T>,
 }
 
 impl<T> Connection<T> {
-    /// Starts to connect to `address`; events come under `token`. Usable once
-    /// [`Connection::on_writable`] has returned `true`.
+    /// Starts connecting to `address` and registers for events under `token`. The connection is
+    /// usable once [`Connection::on_writable`] has returned `true`.
     ///
     /// # Errors
-    /// What the operating system refuses at once.
+    /// Returns errors that the operating system reports immediately.
     pub fn connect(
         address: SocketAddr,
         access: &Access,
@@ -77,26 +77,26 @@ impl<T> Connection<T> {
         })
     }
 
-    /// Whether the connect is complete.
+    /// Returns whether the connection is established.
     pub fn is_open(&self) -> bool {
         self.open
     }
 
-    /// The tags of the commands in flight, oldest first.
+    /// Returns the tags of the commands in flight, oldest first.
     pub fn in_flight(&self) -> &VecDeque<T> {
         &self.in_flight
     }
 
-    /// Gives up the connection; returns the tags of what was in flight.
+    /// Closes the connection and returns the tags of the commands in flight.
     pub fn into_in_flight(self) -> VecDeque<T> {
         self.in_flight
     }
 
-    /// Call when the socket is writable: completes the connect, sends what was left over.
-    /// Returns whether the connection is open.
+    /// Handles a writable socket: finishes connecting and sends buffered bytes. Returns whether the
+    /// connection is open.
     ///
     /// # Errors
-    /// The connect failed, or the connection did.
+    /// Fails if connecting or writing fails.
     pub fn on_writable(&mut self) -> Result<bool, ConnectionError> {
         if !self.open {
             if let Some(error) = self.stream.socket().take_error()? {
@@ -113,10 +113,11 @@ impl<T> Connection<T> {
         Ok(true)
     }
 
-    /// Sends encoded commands; `tags` has one tag for each of them, in order.
+    /// Sends encoded commands. `tags` has one tag per command, in order.
     ///
     /// # Errors
-    /// The connection failed. The tags are in flight all the same: part of it may have left.
+    /// Fails if the connection fails. The tags still count as in flight, because some commands may
+    /// have been sent.
     pub fn send(
         &mut self,
         commands: &[u8],
@@ -132,11 +133,12 @@ impl<T> Connection<T> {
         Ok(())
     }
 
-    /// Reads what has arrived, through `scratch`, and gives every complete reply with its tag to
-    /// `on_reply`. `until_end`: the socket reported its end, so read up to it.
+    /// Reads the available bytes into `scratch` and passes every complete reply with its tag to
+    /// `on_reply`. Set `until_end` if the socket reported a hangup, to read until end of file.
     ///
     /// # Errors
-    /// The connection failed or ended; replies that came before that were given out.
+    /// Fails if the connection fails or is closed. Replies received before that have been
+    /// delivered.
     pub fn receive(
         &mut self,
         scratch: &mut [u8],
@@ -152,8 +154,8 @@ impl<T> Connection<T> {
                 Err(error) => return Err(error.into()),
             };
             self.take_replies(&scratch[..count], &mut on_reply)?;
-            // epoll(7), edge-triggered: a short read of a stream socket says that it is drained.
-            // TLS gives a record at a time.
+            // With edge-triggered epoll(7), a short read means that a stream socket is drained.
+            // This does not hold for TLS, which returns one record at a time.
             if count < scratch.len() && !until_end && !self.has_tls {
                 return Ok(());
             }
@@ -184,7 +186,7 @@ impl<T> Connection<T> {
     }
 }
 
-/// Gives out all complete replies in `bytes`; returns how many bytes they take.
+/// Delivers all complete replies in `bytes` and returns the number of bytes consumed.
 fn give_out<T>(
     bytes: &[u8],
     in_flight: &mut VecDeque<T>,
@@ -199,7 +201,7 @@ fn give_out<T>(
     Ok(used)
 }
 
-/// Writes as much as the kernel takes now.
+/// Writes as much as possible without blocking.
 fn write_some(stream: &mut impl Write, bytes: &[u8]) -> io::Result<usize> {
     let mut taken = 0;
     while taken < bytes.len() {

@@ -1,7 +1,7 @@
-//! A RESP server for tests: a thread per connection, and a script that decides every answer.
+//! A RESP server for tests, with a thread per connection and a script that decides every reply.
 //!
-//! It keeps what was SET, so that GET answers truly; the script can refuse, redirect, stall or drop
-//! instead. Everything ends with the [`Fake`].
+//! By default it serves `SET` and `GET` from memory. The script can refuse, redirect, stall or
+//! disconnect instead. Dropping the [`Fake`] stops the server.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,9 +14,9 @@ use std::thread::JoinHandle;
 
 use coracle_testkit::resp::{Reply, parse};
 
-/// What the server does with one command.
+/// The server's reaction to one command.
 pub enum Act {
-    /// Answers as a store does.
+    /// Executes the command normally.
     Serve,
     /// Answers with these bytes.
     Say(String),
@@ -26,8 +26,8 @@ pub enum Act {
     Drop,
 }
 
-/// Decides on a command from its number (over all connections, from 1, control commands not counted)
-/// and its words.
+/// Chooses the reaction to a command from its number and arguments. Commands are numbered from 1
+/// over all connections, excluding control commands.
 pub type Script = dyn Fn(u64, &[Vec<u8>]) -> Act + Send + Sync;
 
 struct State {
@@ -47,7 +47,8 @@ pub struct Fake {
 }
 
 impl Fake {
-    /// Starts one on a free loopback port. It answers `CLUSTER SLOTS` with itself for all slots.
+    /// Starts a server on a free loopback port. Its `CLUSTER SLOTS` reply assigns all slots to
+    /// itself.
     pub fn start(script: impl Fn(u64, &[Vec<u8>]) -> Act + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -64,22 +65,22 @@ impl Fake {
         Self { address, state, listener: Some(listener) }
     }
 
-    /// A store without tricks.
+    /// Starts a server that executes every command normally.
     pub fn store() -> Self {
         Self::start(|_, _| Act::Serve)
     }
 
-    /// What it says to `CLUSTER SLOTS` from now on.
+    /// Sets the reply to `CLUSTER SLOTS`.
     pub fn set_slots(&self, ranges: &[(u16, u16, SocketAddr)]) {
         *self.state.slots.lock().unwrap() = slots(ranges);
     }
 
-    /// Commands that arrived, control commands not counted.
+    /// Returns the number of commands received, excluding control commands.
     pub fn commands(&self) -> u64 {
         self.state.commands.load(Ordering::SeqCst)
     }
 
-    /// Keys that were SET.
+    /// Returns the number of stored keys.
     pub fn keys(&self) -> usize {
         self.state.data.lock().unwrap().len()
     }
@@ -88,7 +89,7 @@ impl Fake {
 impl Drop for Fake {
     fn drop(&mut self) {
         self.state.stopped.store(true, Ordering::SeqCst);
-        // Wakes the accepting thread; the port is this test's own.
+        // Wake the accepting thread. The port belongs to this test.
         drop(TcpStream::connect(self.address));
         for stream in self.state.open.lock().unwrap().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
@@ -143,7 +144,7 @@ fn serve(mut stream: TcpStream, state: &State) {
                 Ok(text) => out.extend_from_slice(&text),
                 Err(Act::Stall) => {
                     let _ = stream.write_all(&out);
-                    // Sleeps until the test ends or the client closes; never answers.
+                    // Block without replying until the test ends or the client disconnects.
                     while !matches!(stream.read(&mut chunk), Ok(0) | Err(_)) {}
                     return;
                 }

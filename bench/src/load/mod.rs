@@ -1,20 +1,21 @@
-//! `coracle-bench load`: how many requests per second, and how long each takes, over RESP.
+//! `coracle-bench load`: measures throughput and latency over RESP.
 //!
-//! Two kinds of run:
+//! There are two kinds of run:
 //!
-//! * **Closed loop** (default): each client sends `--pipeline` commands, waits for all replies, sends
-//!   the next ones. It finds the most that the server can do; its latencies are those of a busy server.
-//! * **Open loop** (`--rate`): requests have moments at which they are due, whatever the server does.
-//!   A request that has to wait for its client's turn is late, and its lateness counts: `intended`
-//!   latency runs from the due moment (no coordinated omission), `service` latency from the moment at
-//!   which the client was free to send it.
+//! * **Closed loop** (default): each client sends `--pipeline` commands and waits for all replies
+//!   before it sends more. This finds the maximum throughput, and the latencies are those of a
+//!   saturated server.
+//! * **Open loop** (`--rate`): requests follow a fixed schedule, regardless of the server. If a
+//!   request has to wait for its client, the delay counts: `intended` latency is measured from the
+//!   scheduled time (no coordinated omission), and `service` latency from the time at which the
+//!   client was free to send it.
 //!
-//! The servers are a Redis Cluster, found through any of its members, or with `--single` any one RESP
-//! server. Servers may fail, come back and redirect; the run goes on, and the report says what
-//! happened to each request (see [`session`]).
+//! The target is a Redis Cluster, discovered through any of its members, or with `--single` any
+//! single RESP server. The run continues when servers fail, restart or redirect, and the report
+//! accounts for every request (see [`session`]).
 //!
-//! The tool is built to take little CPU from the servers that share its machine: one thread by
-//! default, no runtime, one `read` and one `write` per client and batch, no allocation per request.
+//! The tool is designed to take little CPU from servers on the same machine: one thread by default,
+//! no runtime, one `read` and one `write` per client and batch, and no allocation per request.
 
 pub mod access;
 pub mod background;
@@ -60,74 +61,74 @@ use crate::scratch::scratch;
 pub use outcome::Outcome;
 pub use stats::{LatencySummary, latency_histogram};
 
-/// Most clients: each has at least one connection.
+/// Maximum number of clients. Each has at least one connection.
 const CLIENTS_MAX: i64 = 100_000;
-/// Most commands in one write.
+/// Maximum number of commands in one write.
 const PIPELINE_MAX: i64 = 100_000;
-/// One line of progress for each of these.
+/// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// File descriptors that the tool needs besides its connections.
 const DESCRIPTORS_SPARE: u64 = 64;
 
-/// How long the server of `--flamegraph` may take until it serves.
+/// Startup timeout of the in-process server used with `--flamegraph`.
 const OWN_SERVER_MAX: Duration = Duration::from_secs(10);
 
 /// Options of `coracle-bench load`.
 #[derive(Args, Clone, Debug)]
 pub struct LoadArgs {
-    /// Servers to start from, host:port; one member of a cluster is enough
+    /// Seed servers as host:port; one member of a cluster is enough
     #[arg(long, default_value = "127.0.0.1:7001", value_delimiter = ',')]
     addr: Vec<String>,
-    /// The address is one plain RESP server, not a cluster
+    /// Treat the address as a single RESP server, not a cluster
     #[arg(long)]
     single: bool,
-    /// Load a server of one core in this process, and draw a flame graph of both
+    /// Run a single-core server in this process, and write a flame graph of server and load
     #[arg(long, value_name = "FILE", conflicts_with_all = ["addr", "single"])]
     flamegraph: Option<PathBuf>,
-    /// Independent clients
+    /// Number of independent clients
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=CLIENTS_MAX))]
     clients: u32,
     /// Commands that a client sends before it waits for the replies
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=PIPELINE_MAX))]
     pipeline: u32,
-    /// Measured time
+    /// Seconds to measure
     #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     seconds: f64,
-    /// Time before it that is not counted
+    /// Seconds of warm-up before the measurement
     #[arg(long, default_value_t = 0.0, value_name = "SECONDS", value_parser = parse_seconds)]
     warmup: f64,
-    /// Stop after so many requests, if the time is not up before
+    /// Stop after this many requests, unless the time runs out first
     #[arg(long)]
     requests: Option<u64>,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 128, value_parser = parse_value_bytes)]
     value_bytes: usize,
-    /// Reads (GET) among 100 requests; the others are writes (SET)
+    /// Percentage of reads (GET); the other requests are writes (SET)
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
     read_percent: u32,
-    /// Have each batch with writes end with `WAITAOF 1 N 0`: they count when the disks of so many replicas of a Redis
-    /// (7.2 or newer) have them, too
+    /// End each batch that has writes with `WAITAOF 1 N 0`, so that they count only when they are
+    /// also on disk on N replicas (Redis 7.2 or newer)
     #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=9))]
     waitaof: Option<u32>,
-    /// Requests per second over all clients: an open loop
+    /// Requests per second over all clients; selects an open loop
     #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
-    /// Distinct keys, chosen at random
+    /// Number of distinct keys, chosen at random
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     keys: u32,
-    /// Check that values read are values written, and that no acknowledged write is missing
+    /// Check that every value read was written, and that no acknowledged write is missing
     #[arg(long)]
     check: bool,
-    /// Threads of load; one is enough unless it is the bottleneck
+    /// Number of load threads; one is enough unless it is the bottleneck
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     threads: u32,
-    /// How long a reply may take before the connection is given up, in milliseconds
+    /// Reply timeout in milliseconds, after which the connection is closed
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     timeout_ms: u64,
-    /// How long a request that is refused for now is tried again, in milliseconds
+    /// How long to retry a temporarily refused request, in milliseconds
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     retry_ms: u64,
-    /// Seed of the choice of keys, to repeat a run
+    /// Seed for choosing keys, to repeat a run
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Also write the results to this file
@@ -158,32 +159,32 @@ fn parse_value_bytes(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Why a run did not happen, or must not count.
+/// The reason that a run failed or is invalid.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// A name in `--addr` has no address.
+    /// A name in `--addr` cannot be resolved.
     #[error("cannot resolve {address}: {source}; give --addr as host:port")]
     Resolve {
-        /// What was given.
+        /// The address as given.
         address: String,
-        /// What the resolver says.
+        /// The resolver's error.
         source: io::Error,
     },
     /// A certificate or the password cannot be read.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// None of the servers can be measured.
+    /// None of the servers can be reached.
     #[error("no server can be reached:{}", list(.0))]
     Unreachable(Vec<ReachError>),
-    /// `--check` with values too small to carry what is checked.
+    /// The values are too small to hold the stamp that `--check` needs.
     #[error(
         "--check needs --value-bytes {STAMP_BYTES} or more: values then name their key and write"
     )]
     ValueTooSmall,
-    /// The operating system refuses what the tool itself needs.
+    /// A load thread cannot get a resource from the operating system.
     #[error("cannot start a thread of load: {0}")]
     Worker(io::Error),
-    /// More connections than open files are allowed.
+    /// The connections would exceed the open file limit.
     #[error(
         "{needed} open files are needed for {clients} clients, but only {limit} are allowed; \
          raise the limit (ulimit -n) or lower --clients"
@@ -191,27 +192,27 @@ pub enum LoadError {
     OpenFiles {
         /// Descriptors needed.
         needed: u64,
-        /// Clients asked for.
+        /// The requested number of clients.
         clients: u32,
         /// The hard limit.
         limit: u64,
     },
-    /// A thread of load ended by a panic.
+    /// A load thread panicked.
     #[error("a thread of load failed; this is a bug of coracle-bench")]
     WorkerPanicked,
-    /// The run took place but not one request succeeded.
+    /// The run completed, but no request succeeded.
     #[error("not one request succeeded: {0}")]
     NothingSucceeded(String),
-    /// Values were read that cannot be right.
+    /// Reads returned incorrect values.
     #[error("{0} values read cannot be right; see the table")]
     Violations(u64),
     /// The results cannot be written.
     #[error(transparent)]
     Json(#[from] JsonError),
-    /// The server of `--flamegraph` does not start.
+    /// The in-process server for `--flamegraph` does not start.
     #[error("the server in this process does not start: {0}")]
     OwnServer(Box<dyn std::error::Error + Send + Sync>),
-    /// No flame graph.
+    /// The flame graph cannot be produced.
     #[error(transparent)]
     FlameGraph(#[from] FlameError),
 }
@@ -280,7 +281,7 @@ impl OwnServer {
     }
 }
 
-/// Finds the servers and fixes everything that the run needs.
+/// Discovers the servers and builds the plan of the run.
 fn prepare(args: &LoadArgs) -> Result<Plan, LoadError> {
     if args.check && args.value_bytes < STAMP_BYTES {
         return Err(LoadError::ValueTooSmall);
@@ -313,7 +314,7 @@ fn prepare(args: &LoadArgs) -> Result<Plan, LoadError> {
     })
 }
 
-/// A number that tells this run's values from those of earlier ones.
+/// Returns an id that distinguishes this run's values from those of earlier runs.
 fn new_run_id() -> u32 {
     let since = SystemTime::UNIX_EPOCH.elapsed();
     since.map_or(0, |since| (since.as_nanos() / 1000) as u32 ^ std::process::id())
@@ -346,7 +347,7 @@ fn find_servers(
     Err(LoadError::Unreachable(errors))
 }
 
-/// Allows as many open files as the clients may need: one connection to each server for each.
+/// Raises the open file limit to allow one connection from each client to each server.
 fn raise_open_files(clients: u32, servers: u64) -> Result<(), LoadError> {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limits = getrlimit(Resource::Nofile);
@@ -359,7 +360,7 @@ fn raise_open_files(clients: u32, servers: u64) -> Result<(), LoadError> {
         Ok(()) => limits.current.unwrap_or(u64::MAX),
         Err(_) => getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
     };
-    // One connection for each client is the least; more are needed only while slots move.
+    // One connection per client is the minimum. More are needed only while slots move.
     let needed = u64::from(clients) + DESCRIPTORS_SPARE;
     if allowed < needed {
         return Err(LoadError::OpenFiles { needed, clients, limit: allowed });
@@ -367,7 +368,7 @@ fn raise_open_files(clients: u32, servers: u64) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// Carries `plan` out on its threads, with a line of progress for each second.
+/// Runs `plan` on its threads and prints a progress line every second.
 fn execute(plan: &Plan, progress: &Progress) -> Result<Outcome, LoadError> {
     let plan = Plan { start: Instant::now(), ..plan.clone() };
     let cpu_before = cpu_time();
@@ -393,7 +394,7 @@ fn execute(plan: &Plan, progress: &Progress) -> Result<Outcome, LoadError> {
     Ok(Outcome::new(&plan, reports?, seconds, cpu))
 }
 
-/// CPU time of this process so far.
+/// Returns the CPU time that this process has used.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)

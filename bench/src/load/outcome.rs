@@ -15,36 +15,36 @@ use crate::report::{self, Table, grouped, micros};
 /// One second of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Second {
-    /// Which one, counted from 1 after the warm-up.
+    /// The number of the second, starting at 1 after the warm-up.
     pub second: u64,
-    /// Good replies in it.
+    /// Successful requests.
     pub ok: u64,
-    /// Requests that ended badly in it.
+    /// Failed requests.
     pub errors: u64,
-    /// Median service latency in it.
+    /// Median service latency.
     pub p50_us: f64,
-    /// 99th percentile of it.
+    /// 99th percentile of the service latency.
     pub p99_us: f64,
-    /// Longest service latency in it.
+    /// Maximum service latency.
     pub max_us: f64,
 }
 
-/// What was asked for.
+/// The parameters of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Asked {
-    /// Clients.
+    /// Number of clients.
     pub clients: u32,
     /// Commands per batch.
     pub pipeline: usize,
-    /// Threads of load.
+    /// Number of load threads.
     pub threads: u32,
-    /// Reads among 100.
+    /// Percentage of reads.
     pub read_percent: u32,
     /// Requests per second; absent in a closed loop.
     pub rate: Option<f64>,
     /// Distinct keys.
     pub keys: u32,
-    /// Bytes of a value.
+    /// Size of a value in bytes.
     pub value_bytes: usize,
     /// Servers at the start.
     pub servers: Vec<String>,
@@ -53,35 +53,35 @@ pub struct Asked {
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outcome {
-    /// What was asked for.
+    /// The parameters of the run.
     pub asked: Asked,
     /// Measured seconds.
     pub seconds: f64,
-    /// Requests that got a good reply in this time.
+    /// Successful requests during the measurement.
     pub ok: u64,
-    /// The same per second.
+    /// Successful requests per second.
     pub per_second: f64,
-    /// Of these, reads.
+    /// Successful reads.
     pub reads: u64,
     /// Reads that found no value.
     pub misses: u64,
-    /// Latency from the client's first try to send to the reply.
+    /// Latency from the first send attempt to the reply.
     pub service: LatencySummary,
-    /// Latency from the due moment to the reply; in an open loop only.
+    /// Latency from the scheduled time to the reply. Open loop only.
     pub intended: Option<LatencySummary>,
-    /// Requests that ended without a good reply, by reason.
+    /// Failed requests, by reason.
     pub errors: BTreeMap<String, u64>,
-    /// Writes among them of which nobody knows whether they took place.
+    /// Failed writes whose outcome is unknown.
     pub unknown_writes: u64,
-    /// What was met and overcome.
+    /// Problems that the clients recovered from, by kind.
     pub notices: BTreeMap<String, u64>,
-    /// Values read that cannot be right; absent without `--check`.
+    /// Incorrect values read, by kind. Absent without `--check`.
     pub violations: Option<BTreeMap<String, u64>>,
     /// Open loop: requests that were due but could not be sent in time.
     pub unsent: u64,
     /// Requests without an outcome at the end.
     pub unfinished: u64,
-    /// Longest time without any good reply. With several threads an upper bound.
+    /// Longest time without a successful reply. An upper bound if there are several threads.
     pub longest_pause_ms: f64,
     /// CPU seconds that this tool used.
     pub tool_cpu_seconds: f64,
@@ -90,7 +90,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Sums up what the threads of `plan` report.
+    /// Aggregates the reports of the threads of `plan`.
     pub fn new(
         plan: &Plan,
         reports: Vec<WorkerReport>,
@@ -126,7 +126,7 @@ impl Outcome {
         }
     }
 
-    /// Prints the result for people.
+    /// Prints the result in human-readable form.
     pub fn print(&self) {
         report::print(&self.render());
     }
@@ -197,10 +197,10 @@ impl Outcome {
         table
     }
 
-    /// Whether the run counts.
+    /// Checks that the run is valid.
     ///
     /// # Errors
-    /// When nothing succeeded, or a value was wrong.
+    /// Fails if no request succeeded or a value was incorrect.
     pub fn verdict(&self) -> Result<(), LoadError> {
         let violations = self.violations.iter().flat_map(BTreeMap::values).sum();
         if violations > 0 {

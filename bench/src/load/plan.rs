@@ -1,4 +1,4 @@
-//! What one run is to do, shared read-only by its threads, and the moments that structure it.
+//! The parameters and schedule of one run, shared read-only by its threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,13 +12,13 @@ use super::workload::{Codec, KeySpace};
 /// One run. All times inside the tool are nanoseconds since [`Plan::start`].
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Time zero: warm-up begins.
+    /// Time zero, when the warm-up begins.
     pub start: Instant,
-    /// Not counted at the beginning.
+    /// Time before the measurement starts.
     pub warmup: Duration,
-    /// Counted after it.
+    /// Length of the measurement.
     pub duration: Duration,
-    /// Ends the run early, after so many requests.
+    /// Number of requests after which the run ends early.
     pub requests: Option<u64>,
     /// Independent clients, over all threads.
     pub clients: u32,
@@ -28,64 +28,64 @@ pub struct Plan {
     pub threads: u32,
     /// Requests per second over all clients (open loop); `None` is a closed loop.
     pub rate: Option<f64>,
-    /// Reads among 100 requests.
+    /// Percentage of reads.
     pub read_percent: u32,
-    /// Replicas that have to have the writes of a batch on their disks, before it is over.
+    /// Number of replicas that must have the writes of a batch on disk before the batch completes.
     pub waitaof: Option<u32>,
-    /// Whether values that are read get checked.
+    /// Whether to verify the values read.
     pub check: bool,
-    /// How long a reply may take before its connection is given up.
+    /// Reply timeout, after which the connection is closed.
     pub timeout: Duration,
-    /// How long a request that was refused for now is tried again.
+    /// How long to retry a temporarily refused request.
     pub give_up: Duration,
-    /// Seed of the choice of keys.
+    /// Seed for choosing keys.
     pub seed: u64,
-    /// Each key in its turn instead of at random: to fill a store.
+    /// Whether to use the keys sequentially instead of at random, to fill a store.
     pub in_turn: bool,
-    /// Numbers are handed on for each of these intervals.
+    /// Interval at which the threads report statistics.
     pub interval: Duration,
-    /// Ends the run early, at this time; `u64::MAX` is never.
+    /// Time at which the run ends early, or `u64::MAX` for never.
     pub stop_at: Arc<AtomicU64>,
     /// The keys.
     pub keys: Arc<KeySpace>,
-    /// Builds commands and judges values.
+    /// Encodes commands and verifies values.
     pub codec: Codec,
-    /// Who owns which slot.
+    /// The owner of each slot.
     pub topology: Arc<Topology>,
 }
 
 impl Plan {
-    /// Nanoseconds since time zero.
+    /// Returns the nanoseconds since time zero.
     pub fn now(&self) -> u64 {
         nanos(self.start.elapsed())
     }
 
-    /// When counting begins.
+    /// Returns the start of the measurement.
     pub fn measure_from(&self) -> u64 {
         nanos(self.warmup)
     }
 
-    /// When counting ends and no new request starts.
+    /// Returns the end of the measurement, after which no new request starts.
     pub fn measure_to(&self) -> u64 {
         nanos(self.warmup + self.duration).min(self.stop_at.load(Ordering::Relaxed))
     }
 
-    /// The slot whose owner serves client number `client`: clients are spread over the slots, and so
-    /// over the servers by their share of them.
+    /// Returns the slot whose owner serves client number `client`. Clients are spread evenly over
+    /// the slots, so each server gets clients in proportion to its slots.
     pub fn home_slot(&self, client: u32) -> u16 {
         let slot = (2 * u64::from(client) + 1) * SLOTS as u64 / (2 * u64::from(self.clients));
         u16::try_from(slot).expect("a client's number is less than their count")
     }
 
-    /// When arrival `round` of client number `client` is due in an open loop. The clients take
-    /// turns, so arrivals are evenly spaced over the whole run.
+    /// Returns the scheduled time of request `round` of client number `client` in an open loop. The
+    /// clients take turns, so requests are evenly spaced over the whole run.
     pub fn due(&self, rate: f64, client: u32, round: u64) -> u64 {
         let number = round as f64 * f64::from(self.clients) + f64::from(client);
         (number * 1e9 / rate) as u64
     }
 }
 
-/// `duration` in nanoseconds; durations here are hours at most.
+/// Converts `duration` to nanoseconds. The durations of a run are far too short to overflow.
 pub fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).expect("less than 584 years")
 }

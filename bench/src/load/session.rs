@@ -1,10 +1,10 @@
-//! One logical client: what it wants to send, where, and what became of it.
+//! One logical client, which creates requests, routes them and records their outcomes.
 //!
-//! A session has a home, the server that owns its home slot, and draws keys that the home owns: so
-//! a pipeline is one `write` to one server, as with any cluster client that groups by server. When
-//! slots move, the home moves with the next batch.
+//! A session has a home, the server that owns its home slot, and picks keys that this server owns.
+//! A pipeline is therefore one `write` to one server, as with any cluster client that groups by
+//! server. When slots move, the home changes with the next batch.
 //!
-//! The fate of a request:
+//! The life cycle of a request:
 //!
 //! ```text
 //! queue -> in flight -> good reply                                    ok
@@ -14,7 +14,7 @@
 //!              '------> connection lost, no reply in time             error; a write is "unknown"
 //! ```
 //!
-//! A request that was never sent is not lost with a connection: it waits in the queue.
+//! Requests that were never sent stay in the queue when a connection is lost.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -30,20 +30,22 @@ use super::slots::{ServerId, SlotMap};
 use super::stats::Stats;
 use super::workload::{Op, Random};
 
-/// First pause after a failure; doubles up to the longest.
+/// Initial backoff after a failure. It doubles up to the maximum.
 const PAUSE_NS_MIN: u64 = 5_000_000;
-/// Longest pause between two tries. Short, so that a failover's end is seen when it comes.
+/// Maximum backoff between attempts. Short, so that the end of a failover is noticed promptly.
 const PAUSE_NS_MAX: u64 = 100_000_000;
-/// Redirections that a request follows at once; then it pauses, lest two servers play ping-pong.
+/// Redirects that a request follows immediately. After that it backs off, in case two servers
+/// redirect to each other.
 const MOVED_AT_ONCE_MAX: u16 = 3;
-/// Draws of a random key before a session accepts one that its home does not own.
+/// Attempts to pick a random key that the session's home owns before any key is accepted.
 const DRAWS_MAX: usize = 64;
-/// Distinct error texts that are counted apart; servers may put changing numbers into them.
+/// Maximum number of distinct error texts that are counted separately. Servers may include varying
+/// numbers in them.
 const ERROR_KINDS_MAX: usize = 24;
-/// Bytes of an error text that tell its kind.
+/// Length of the prefix of an error text that identifies its kind.
 const ERROR_TEXT_BYTES_MAX: usize = 80;
 
-/// One request, from its birth to its end.
+/// The state of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     key: u32,
@@ -52,44 +54,44 @@ pub struct Request {
     /// Whether a write of the key was acknowledged before this read was sent.
     acknowledged: bool,
     sequence: u64,
-    /// When the schedule wanted it sent; in a closed loop, when it was made.
+    /// The scheduled send time. In a closed loop, the creation time.
     intended: u64,
-    /// When it was taken from the schedule.
+    /// When the request was taken from the schedule.
     born: u64,
-    /// When its client first tried to send it; 0 before.
+    /// When the client first tried to send the request, or 0 until then.
     started: u64,
-    /// When it was sent last.
+    /// When the request was last sent.
     last_sent: u64,
 }
 
-/// What the sessions of one thread share.
+/// State shared by the sessions of one thread.
 #[derive(Debug)]
 pub struct Shared<'a> {
     /// The run.
     pub plan: &'a Plan,
     /// Registers connections.
     pub registry: Registry,
-    /// Who owns which slot, as far as this thread knows.
+    /// This thread's view of the slot owners.
     pub map: SlotMap,
     /// Counts since the last interval.
     pub stats: Stats,
     /// Chooses keys.
     pub random: Random,
-    /// Commands on their way out.
+    /// Buffer for encoding outgoing commands.
     pub out: Vec<u8>,
     /// The keys that have an acknowledged write, one bit each; empty without checks.
     pub acknowledged: Vec<u64>,
-    /// Marks the next write.
+    /// The sequence number with which writes are stamped.
     pub sequence: u64,
-    /// Keys in their turn: the next one of this thread.
+    /// This thread's next key, if keys are used sequentially.
     pub next_key: u64,
-    /// Requests that may still be made.
+    /// Number of requests that may still be created.
     pub quota: u64,
-    /// No new requests: the run is ending.
+    /// Whether the run is ending, so that no new requests are created.
     pub closing: bool,
-    /// When the last good reply came, and the longest time without one.
+    /// When the last successful reply arrived.
     pub last_ok: u64,
-    /// See `last_ok`; nanoseconds.
+    /// Longest time without a successful reply, in nanoseconds.
     pub longest_pause: u64,
 }
 
@@ -123,7 +125,7 @@ impl Shared<'_> {
         }
     }
 
-    /// A random key that `home` owns, if one is found soon.
+    /// Returns a random key, owned by `home` if a bounded number of attempts finds one.
     fn random_key(&mut self, home: Option<ServerId>) -> u32 {
         let keys = &self.plan.keys;
         let mut key = self.random.below(keys.len());
@@ -136,7 +138,7 @@ impl Shared<'_> {
         key
     }
 
-    /// The threads share the keys out among themselves.
+    /// Returns this thread's next sequential key. The threads partition the keys.
     fn key_in_turn(&mut self) -> u32 {
         let keys = u64::from(self.plan.keys.len());
         let key = self.next_key % keys;
@@ -152,7 +154,7 @@ impl Shared<'_> {
         }
     }
 
-    /// Records a good reply.
+    /// Records a successful reply.
     fn finish(&mut self, request: &Request, missing: bool, now: u64) {
         if now < self.plan.measure_to() {
             self.stats.count_ok(request.op, missing);
@@ -180,7 +182,7 @@ impl Shared<'_> {
     }
 }
 
-/// What a reply means for its session.
+/// The session's next action after a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Done,
@@ -191,27 +193,27 @@ enum Verdict {
 /// One logical client.
 #[derive(Debug)]
 pub struct Session {
-    /// Its number over all threads.
+    /// The client's number across all threads.
     number: u32,
-    /// Its place in its thread; part of its tokens.
+    /// The session's index in its thread, which is part of its tokens.
     place: usize,
     queue: VecDeque<Request>,
     connections: Vec<Option<Connection<Request>>>,
     in_flight: usize,
-    /// Writes that have their reply, but not on all disks that are waited for.
+    /// Acknowledged writes that still await the `WAITAOF` reply.
     unflushed: Vec<Request>,
-    /// Whether it ever had a connection.
+    /// Whether the session has ever sent a request.
     has_sent: bool,
-    /// Nothing is sent before.
+    /// Nothing is sent before this time.
     resume_at: u64,
     pause_ns: u64,
-    /// Open loop: arrivals that are due, and those that were taken into the queue.
+    /// Open loop: the number of arrivals that are due, and of those taken into the queue.
     arrivals_due: u64,
     arrivals_taken: u64,
 }
 
 impl Session {
-    /// Client `number` of the run, the `place`th of its thread.
+    /// Creates the session of client `number`, which has index `place` in its thread.
     pub fn new(number: u32, place: usize) -> Self {
         Self {
             number,
@@ -228,27 +230,27 @@ impl Session {
         }
     }
 
-    /// The token of its connection to `server`.
+    /// Returns the token of the connection to `server`.
     fn token(&self, server: ServerId) -> Token {
         Token(self.place << 32 | server.0 as usize)
     }
 
-    /// The place and the server that `token` stands for.
+    /// Returns the session index and the server that `token` encodes.
     pub fn of_token(token: Token) -> (usize, ServerId) {
         (token.0 >> 32, ServerId(token.0 as u32))
     }
 
-    /// Whether it has nothing left to do but new requests.
+    /// Returns whether no requests are queued or in flight.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.in_flight == 0
     }
 
-    /// Whether it waits for a moment to try again.
+    /// Returns whether the session is backing off.
     pub fn is_paused(&self, now: u64) -> bool {
         self.resume_at > now
     }
 
-    /// One more arrival of the open loop is due.
+    /// Records that another open-loop arrival is due.
     pub fn arrive(&mut self) {
         self.arrivals_due += 1;
     }
@@ -257,9 +259,9 @@ impl Session {
         self.arrivals_due - self.arrivals_taken
     }
 
-    /// Arrivals that were due but never became a request because the server could not keep up. How
-    /// long each has waited until `end` is recorded as its latency, the least it can have: leaving
-    /// them out would hide the overload.
+    /// Discards the arrivals that were due but never became requests because the server could not
+    /// keep up, and returns their number. Records the wait of each until `end` as a lower bound on
+    /// its latency, because omitting them would hide the overload.
     pub fn give_up_arrivals(&mut self, shared: &mut Shared<'_>, end: u64) -> u64 {
         let left = self.arrivals_left();
         let Some(rate) = shared.plan.rate else { return left };
@@ -273,7 +275,7 @@ impl Session {
         left
     }
 
-    /// Makes new requests as the loop allows, and sends what can be sent.
+    /// Creates as many new requests as the loop allows, and sends those that can be sent.
     pub fn pump(&mut self, shared: &mut Shared<'_>, now: u64) {
         if self.is_paused(now) {
             return;
@@ -327,7 +329,7 @@ impl Session {
         }
     }
 
-    /// Makes sure that there is a connection to `server`; says whether it is open.
+    /// Connects to `server` if necessary. Returns whether the connection is open.
     fn connection(
         &mut self,
         server: ServerId,
@@ -362,7 +364,8 @@ impl Session {
                 break;
             }
             if request.started == 0 {
-                // Waiting for a server that is away counts; the run's first connect does not.
+                // Time spent waiting for an unavailable server counts, but the initial connect does
+                // not.
                 request.started = if self.has_sent { request.born } else { now };
             }
             request.last_sent = now;
@@ -390,7 +393,7 @@ impl Session {
         }
     }
 
-    /// Something happened on the connection to `server`.
+    /// Handles an event on the connection to `server`.
     pub fn on_event(
         &mut self,
         server: ServerId,
@@ -411,7 +414,7 @@ impl Session {
         scratch: &mut [u8],
         shared: &mut Shared<'_>,
     ) -> Result<(), ConnectionError> {
-        // An event of a connection that is gone already is nobody's.
+        // Ignore events for connections that are already closed.
         let Some(Some(connection)) = self.connections.get_mut(server.0 as usize) else {
             return Ok(());
         };
@@ -443,7 +446,7 @@ impl Session {
         received
     }
 
-    /// Gives up connections that take too long, and requests that were retried for too long.
+    /// Closes connections that have timed out, and fails requests that were retried for too long.
     pub fn check_times(&mut self, shared: &mut Shared<'_>, now: u64) {
         let limit = nanos(shared.plan.timeout);
         for index in 0..self.connections.len() {
@@ -466,7 +469,8 @@ impl Session {
         }
     }
 
-    /// The run is over: counts what is still in flight. Returns how many requests were unfinished.
+    /// Fails the requests still in flight at the end of the run. Returns the number of unfinished
+    /// requests.
     pub fn abandon(&mut self, shared: &mut Shared<'_>) -> u64 {
         let mut unfinished = self.queue.len() as u64;
         for connection in self.connections.drain(..).flatten() {
@@ -510,7 +514,7 @@ impl Session {
     }
 }
 
-/// A short, stable name for what befell a connection.
+/// Returns a short, stable name for a connection error.
 fn describe(error: &ConnectionError) -> &'static str {
     match error {
         ConnectionError::Closed => "closed by the server",
@@ -602,7 +606,7 @@ fn judge_error(
             Verdict::RetryLater
         }
         _ => {
-            // Coracle's answer when leadership was lost with the write under way.
+            // Coracle sends this reply if it lost leadership while the write was in flight.
             if kind == "UNKNOWN" && request.op == Op::Write {
                 shared.stats.unknown_writes += 1;
             }

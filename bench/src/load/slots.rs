@@ -1,15 +1,15 @@
-//! Which server owns which slot, as one load thread sees it.
+//! One load thread's map from slots to servers.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use coracle_testkit::slots::{SLOTS, SlotRange};
 
-/// A small number that stands for a server's address for the length of a run.
+/// A small integer that identifies a server address during a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServerId(pub u32);
 
-/// One thread's view of who owns which slot. Servers get numbers once and keep them.
+/// One thread's view of the slot owners. Server ids never change once assigned.
 #[derive(Debug)]
 pub struct SlotMap {
     owners: Vec<Option<ServerId>>,
@@ -18,7 +18,7 @@ pub struct SlotMap {
 }
 
 impl SlotMap {
-    /// A map in which nobody owns anything.
+    /// Creates a map in which no slot has an owner.
     pub fn new() -> Self {
         Self { owners: vec![None; SLOTS], addresses: Vec::new(), ids: HashMap::new() }
     }
@@ -32,18 +32,18 @@ impl SlotMap {
         }
     }
 
-    /// Notes that `slot` moved to `owner`.
+    /// Records that `slot` moved to `owner`.
     pub fn note_moved(&mut self, slot: u16, owner: SocketAddr) {
         let id = self.intern(owner);
         self.owners[usize::from(slot)] = Some(id);
     }
 
-    /// Who owns `slot`.
+    /// Returns the owner of `slot`.
     pub fn owner(&self, slot: u16) -> Option<ServerId> {
         self.owners[usize::from(slot)]
     }
 
-    /// Where the server `id` listens.
+    /// Returns the address of the server `id`.
     pub fn address(&self, id: ServerId) -> SocketAddr {
         self.addresses[id.0 as usize]
     }

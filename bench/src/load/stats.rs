@@ -1,4 +1,4 @@
-//! What a run counts: latencies, operations, and everything that went wrong, by kind.
+//! The statistics of a run: latencies, operations, and errors by kind.
 
 use std::collections::BTreeMap;
 
@@ -7,43 +7,44 @@ use hdrhistogram::Histogram;
 use super::workload::{Op, Violation};
 use crate::report::micros;
 
-/// Shortest latency that is told apart from zero, in nanoseconds.
+/// Smallest latency that is distinguishable from zero, in nanoseconds.
 const LATENCY_NS_MIN: u64 = 100;
-/// Longest latency that is recorded as such, in nanoseconds; longer ones count as this.
+/// Largest recordable latency, in nanoseconds. Larger ones are clamped.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 
-/// A histogram of nanoseconds with three significant digits.
+/// Creates a histogram of nanoseconds with three significant digits.
 pub fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(LATENCY_NS_MIN, LATENCY_NS_MAX, 3)
         .expect("constant bounds, accepted by the library")
 }
 
-/// Numbers of one thread for one second, or of the whole run.
+/// Statistics of one thread for one second, or of the whole run.
 #[derive(Clone, Debug)]
 pub struct Stats {
-    /// From the client's first try to send the request to its good reply, in nanoseconds. Waiting for
-    /// a server that is away and retries are part of it; the first connect of a client is not.
+    /// Latency from the first send attempt to the successful reply, in nanoseconds. Includes
+    /// retries and waiting for an unavailable server, but not a client's initial connect.
     pub service: Histogram<u64>,
-    /// From the moment the schedule intended to its reply; empty in a closed loop.
+    /// Latency from the scheduled time to the reply. Empty in a closed loop.
     pub intended: Histogram<u64>,
-    /// Requests that ended with a good reply.
+    /// Successful requests.
     pub ok: u64,
-    /// Of these, reads.
+    /// Successful reads.
     pub reads: u64,
-    /// Of these reads, those that found no value.
+    /// Successful reads that found no value.
     pub misses: u64,
-    /// Writes whose outcome nobody knows: the connection was lost, or the reply never came.
+    /// Writes with an unknown outcome, for example because the connection was lost or the reply
+    /// never came.
     pub unknown_writes: u64,
-    /// Requests that ended without a good reply, by reason.
+    /// Failed requests, by reason.
     pub errors: BTreeMap<String, u64>,
-    /// What was met and overcome: redirections, retries, reconnects.
+    /// Problems that the clients recovered from: redirects, retries, reconnects.
     pub notices: BTreeMap<String, u64>,
-    /// Values read that cannot be right, by kind.
+    /// Incorrect values read, by kind.
     pub violations: BTreeMap<&'static str, u64>,
 }
 
 impl Stats {
-    /// All zero.
+    /// Creates empty statistics.
     pub fn new() -> Self {
         Self {
             service: latency_histogram(),
@@ -58,24 +59,24 @@ impl Stats {
         }
     }
 
-    /// Counts a good reply.
+    /// Counts a successful request.
     pub fn count_ok(&mut self, op: Op, missing: bool) {
         self.ok += 1;
         self.reads += u64::from(op == Op::Read);
         self.misses += u64::from(missing);
     }
 
-    /// Counts a request that ended without a good reply.
+    /// Counts a failed request.
     pub fn count_error(&mut self, kind: &str) {
         count(&mut self.errors, kind);
     }
 
-    /// Counts something that was overcome.
+    /// Counts a problem that a client recovered from.
     pub fn count_notice(&mut self, kind: &str) {
         count(&mut self.notices, kind);
     }
 
-    /// Counts a value that cannot be right.
+    /// Counts an incorrect value.
     pub fn count_violation(&mut self, violation: Violation) {
         let kind = match violation {
             Violation::WrongOrigin => "not a value of this key",
@@ -85,7 +86,7 @@ impl Stats {
         *self.violations.entry(kind).or_default() += 1;
     }
 
-    /// Adds the numbers of `other`.
+    /// Merges in the statistics of `other`.
     pub fn add(&mut self, other: &Self) {
         for (mine, theirs) in
             [(&mut self.service, &other.service), (&mut self.intended, &other.intended)]
@@ -108,7 +109,7 @@ impl Stats {
         }
     }
 
-    /// Requests that ended without a good reply.
+    /// Returns the number of failed requests.
     pub fn errors_total(&self) -> u64 {
         self.errors.values().sum()
     }
@@ -121,30 +122,30 @@ fn count(counts: &mut BTreeMap<String, u64>, kind: &str) {
     }
 }
 
-/// The figures of a histogram that a report shows, in microseconds.
+/// A summary of a latency histogram for reports, in microseconds.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct LatencySummary {
-    /// How many were recorded.
+    /// Number of samples.
     pub count: u64,
     /// Arithmetic mean.
     pub mean_us: f64,
     /// Median.
     pub p50_us: f64,
-    /// 90 % were at most this.
+    /// 90th percentile.
     pub p90_us: f64,
-    /// 99 % were at most this.
+    /// 99th percentile.
     pub p99_us: f64,
-    /// 99.9 % were at most this.
+    /// 99.9th percentile.
     pub p999_us: f64,
-    /// The longest.
+    /// Maximum.
     pub max_us: f64,
 }
 
 impl LatencySummary {
-    /// The heads of a table of latencies; the first column is for names.
+    /// The column headers of a latency table. The first column holds the row names.
     pub const HEADS: [&str; 7] = ["latency", "mean", "p50", "p90", "p99", "p99.9", "max"];
 
-    /// A row of such a table.
+    /// Formats the summary as a row of a latency table.
     pub fn row(&self, name: &str) -> Vec<String> {
         let figures =
             [self.mean_us, self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];

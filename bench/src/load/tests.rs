@@ -90,7 +90,7 @@ fn check_finds_the_value_of_another_key() {
     assert!(violations.contains_key("not a value of this key"), "{outcome:?}");
 }
 
-/// Answers MOVED for all slots it does not own.
+/// Starts a server that replies `MOVED` for all slots that it does not own.
 fn owner_of(first: u16, last: u16, other: Arc<OnceLock<SocketAddr>>) -> Fake {
     Fake::start(move |_, words| {
         let slot = slot_of(&words[1]);
@@ -108,7 +108,8 @@ fn moved_is_followed_and_the_map_is_refreshed() {
     let b = owner_of(8192, 16383, Arc::clone(&b_knows));
     a_knows.set(b.address).unwrap();
     b_knows.set(a.address).unwrap();
-    // The first answer is old: A for everything. B, which MOVED leads to, knows better.
+    // A's slot map is stale and assigns every slot to A. B, the target of `MOVED`, has the current
+    // map.
     b.set_slots(&[(0, 8191, a.address), (8192, 16383, b.address)]);
     let options = "--clients 8 --pipeline 4 --requests 20000 --keys 1000 --check --read-percent 20";
     let outcome = measure(&[a.address], options);
@@ -218,7 +219,7 @@ fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
     let dying = Arc::new(AtomicBool::new(false));
     let b = {
         let (a, dying) = (Arc::clone(&a), Arc::clone(&dying));
-        // Its 100th command is the first that is never answered, however the threads are scheduled.
+        // B drops every command from the 100th on, regardless of thread scheduling.
         Fake::start(move |number, _| {
             if number < 100 {
                 return Act::Serve;
@@ -246,7 +247,7 @@ fn when_a_server_dies_its_clients_move_to_the_one_that_takes_over() {
 
 #[test]
 fn an_open_loop_keeps_its_schedule_and_counts_the_wait_for_a_stalled_server() {
-    // One command takes 200 ms; those that are due meanwhile must not look quick.
+    // One command takes 200 ms. Requests that are due in the meantime must not appear fast.
     let server = Fake::start(|number, _| {
         if number == 50 {
             std::thread::sleep(Duration::from_millis(200));
@@ -364,7 +365,7 @@ fn a_server_with_tls_and_a_password_is_measured() {
         );
         prepare(&Line::parse_from(line.split_whitespace()).args).map_err(|error| error.to_string())
     };
-    // The first question to a server has little time.
+    // Retry, because the first request to a server has a short timeout.
     let attempts = |options: String| (0..100).map(move |_| plan(&options));
     let tls = format!("--tls-ca {}", pem.display());
     for (options, advice) in [(String::new(), "--tls-ca"), (tls.clone(), "--password-file")] {

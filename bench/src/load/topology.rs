@@ -1,9 +1,9 @@
-//! Keeps the map of slot owners fresh, on a thread of its own, so that no load thread ever waits for
+//! Refreshes the map of slot owners on a dedicated thread, so that load threads never wait for
 //! `CLUSTER SLOTS`.
 //!
-//! Load threads ask for a refresh when they meet a `MOVED` or lose a server; requests that come
-//! together become one refresh. Each load thread compares a version number once per turn and takes the
-//! new ranges when it has changed.
+//! Load threads request a refresh when they receive `MOVED` or lose a server. Concurrent requests
+//! are coalesced. Each load thread checks a version number once per loop iteration and loads the
+//! new ranges if it has changed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,49 +19,49 @@ use thiserror::Error;
 
 use super::access::Access;
 
-/// How long one server may take to answer a control command. Short: in a failover the first server
-/// asked may be the stopped one, and the next one knows better.
+/// Timeout for a control command. It is short because, during a failover, the first server tried
+/// may be the stopped one, and the next has the current map.
 pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(300);
-/// Least time between two refreshes, so that a failover does not become a storm of them.
+/// Minimum time between refreshes, so that a failover does not cause a refresh storm.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// Refresh requests that may wait; more would ask for the same thing.
+/// Maximum number of queued refresh requests. More would be redundant.
 const REFRESH_QUEUE_MAX: usize = 16;
 
 /// Why a server cannot be measured.
 #[derive(Debug, Error)]
 pub enum ReachError {
-    /// No connection, or it failed.
+    /// Connecting failed, or the connection broke.
     #[error("{address}: {source}")]
     Connection {
-        /// Who was asked.
+        /// The server's address.
         address: SocketAddr,
-        /// What happened.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The server has no cluster mode.
+    /// The server is not in cluster mode.
     #[error(
         "{address} is not in cluster mode ({text}); add --single to measure a single RESP server"
     )]
     NotACluster {
-        /// Who was asked.
+        /// The server's address.
         address: SocketAddr,
-        /// Its answer.
+        /// The server's reply.
         text: String,
     },
-    /// The server's slots make no sense.
+    /// The server's slot map is invalid.
     #[error("{address}: {source}")]
     Slots {
-        /// Who was asked.
+        /// The server's address.
         address: SocketAddr,
-        /// What is wrong.
+        /// The parse error.
         source: SlotsError,
     },
     /// The server refuses commands.
     #[error("{address} answers PING with an error: {text}")]
     Refused {
-        /// Who was asked.
+        /// The server's address.
         address: SocketAddr,
-        /// Its answer.
+        /// The server's reply.
         text: String,
     },
 }
@@ -83,7 +83,7 @@ fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'sta
         .map_err(|source| ReachError::Connection { address, source })
 }
 
-/// The slot ranges as the server at `address` knows them.
+/// Fetches the slot ranges from the server at `address`.
 ///
 /// # Errors
 /// [`ReachError`].
@@ -99,7 +99,7 @@ pub fn ask_cluster(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange
     })
 }
 
-/// One range that gives all slots to the single server at `address`, once it answers PING.
+/// Pings the server at `address`, then returns one range that assigns all slots to it.
 ///
 /// # Errors
 /// [`ReachError`].
@@ -113,7 +113,7 @@ pub fn ask_single(address: SocketAddr, access: &Access) -> Result<Vec<SlotRange>
 /// The newest slot ranges, shared between the refreshing thread and the load threads.
 #[derive(Debug)]
 pub struct Topology {
-    /// The way into its servers.
+    /// The settings for connecting to the servers.
     pub access: Access,
     version: AtomicU64,
     ranges: Mutex<Arc<Vec<SlotRange>>>,
@@ -121,7 +121,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// A topology that never changes.
+    /// Creates a topology that never changes.
     pub fn fixed(ranges: Vec<SlotRange>, access: Access) -> Arc<Self> {
         Arc::new(Self {
             access,
@@ -131,8 +131,8 @@ impl Topology {
         })
     }
 
-    /// A topology that starts as `ranges` and is refreshed from its servers, or from `seeds`, when
-    /// asked. Its thread ends with the last handle.
+    /// Creates a topology that starts as `ranges` and is refreshed on request from its servers or
+    /// from `seeds`. The refresh thread exits when the last handle is dropped.
     pub fn refreshed(ranges: Vec<SlotRange>, seeds: Vec<SocketAddr>, access: Access) -> Arc<Self> {
         let (sender, requests) = sync_channel(REFRESH_QUEUE_MAX);
         let topology = Arc::new(Self {
@@ -146,17 +146,17 @@ impl Topology {
         topology
     }
 
-    /// Grows whenever the ranges have changed. Starts at 1.
+    /// Returns a version that starts at 1 and increases whenever the ranges change.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The newest ranges.
+    /// Returns the latest ranges.
     pub fn ranges(&self) -> Arc<Vec<SlotRange>> {
         Arc::clone(&self.ranges.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Asks for a refresh, first from `hint`. Returns at once.
+    /// Requests a refresh that tries `hint` first. Does not block.
     pub fn request_refresh(&self, hint: Option<SocketAddr>) {
         let Some(requests) = &self.requests else { return };
         match requests.try_send(hint) {
@@ -189,7 +189,8 @@ fn refresh_loop(
             }
             asked.push(address);
             if let Ok(ranges) = ask_cluster(address, &topology.access) {
-                // Published even when equal: a load thread may have noted a MOVED in between.
+                // Publish even if unchanged, because a load thread may have applied a `MOVED` in
+                // the meantime.
                 topology.publish(ranges);
                 break;
             }

@@ -1,9 +1,9 @@
-//! One thread of load: an epoll loop over its sessions.
+//! One load thread: an epoll loop over its sessions.
 //!
-//! A turn of the loop is one `epoll_wait`, one `read` and one `write` for each session that got its
-//! replies, then whatever the clock says: arrivals of the open loop, once in a while timeouts and
-//! retries, once in a second the numbers for the progress line. Arrivals wake the loop through a
-//! timerfd, because `epoll_wait` itself counts in milliseconds.
+//! Each iteration does one `epoll_wait`, and one `read` and one `write` for each session that
+//! received replies. It then handles timed work: open-loop arrivals, periodic checks for timeouts
+//! and retries, and once per second the statistics for the progress line. Arrivals wake the loop
+//! through a timerfd, because `epoll_wait` has millisecond resolution.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -23,36 +23,37 @@ use super::slots::SlotMap;
 use super::stats::Stats;
 use super::workload::Random;
 
-/// Token of the arrival timer; no session has it.
+/// Token of the arrival timer, distinct from all session tokens.
 const TIMER: Token = Token(usize::MAX);
-/// How often timeouts are looked at.
+/// Interval between timeout checks.
 const TICK_NS: u64 = 50_000_000;
-/// How often they are looked at while a session waits to try again.
+/// Interval between timeout checks while a session is backing off.
 const TICK_PAUSED_NS: u64 = 2_000_000;
-/// Arrivals closer together than this share one wake-up: below it, waking costs more than it tells.
+/// Arrivals closer together than this share one wake-up, because more precision is not worth the
+/// cost.
 const TIMER_NS_MIN: u64 = 20_000;
-/// Bytes read at once.
+/// Size of the read buffer.
 const SCRATCH_BYTES: usize = 64 << 10;
-/// Longest wait for the last replies, whatever the timeout.
+/// Longest wait for the last replies, even if the timeout is longer.
 const DRAIN_NS_MAX: u64 = 3_000_000_000;
 
-/// The numbers of one thread for one interval.
+/// The statistics of one thread for one interval.
 #[derive(Debug)]
 pub struct Interval {
-    /// Intervals of the measured time that are over.
+    /// Number of completed intervals in the measurement.
     pub number: u64,
-    /// What happened in the last of them.
+    /// The statistics of the latest interval.
     pub stats: Stats,
 }
 
-/// What a thread has to say at its end.
+/// The final report of a thread.
 #[derive(Debug)]
 pub struct WorkerReport {
-    /// All counts of the measured time.
+    /// The statistics of the whole measurement.
     pub stats: Stats,
-    /// Nanoseconds that were measured.
+    /// Length of the measurement in nanoseconds.
     pub measured_ns: u64,
-    /// Longest time without any good reply, in nanoseconds.
+    /// Longest time without a successful reply, in nanoseconds.
     pub longest_pause_ns: u64,
     /// Open loop: requests that were due but could not be sent before the end.
     pub unsent: u64,
@@ -65,13 +66,13 @@ struct Worker<'a> {
     plan: &'a Plan,
     poll: Poll,
     timer: OwnedFd,
-    /// When the timer is set to; `u64::MAX` is not at all.
+    /// The timer's deadline, or `u64::MAX` if it is not set.
     timer_at: u64,
     sessions: Vec<Session>,
     numbers: Vec<u32>,
     shared: Shared<'a>,
     topology_version: u64,
-    /// The next arrival: how many of each session came before, and whose turn it is.
+    /// The round of the next arrival, and the session whose turn it is.
     round: u64,
     turn: usize,
     total: Stats,
@@ -81,10 +82,10 @@ struct Worker<'a> {
     progress: Sender<Interval>,
 }
 
-/// Runs thread number `thread` of `plan` to its end.
+/// Runs thread number `thread` of `plan` to completion.
 ///
 /// # Errors
-/// Only what makes the thread itself impossible (no epoll, no timer); servers that fail are counted.
+/// Fails only if epoll or the timer fails. Server failures are counted in the report.
 pub fn run(plan: &Plan, thread: u32, progress: Sender<Interval>) -> io::Result<WorkerReport> {
     let mut worker = Worker::new(plan, thread, progress)?;
     worker.run()?;
@@ -174,7 +175,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// When the next arrival of this thread is due; never in a closed loop or at the end.
+    /// Returns when this thread's next arrival is due, or `u64::MAX` in a closed loop or when the
+    /// run is ending.
     fn next_arrival(&self) -> u64 {
         match self.plan.rate {
             Some(rate) if !self.sessions.is_empty() && !self.shared.closing => {
@@ -184,8 +186,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Hands out the arrivals that are due. Sessions that got one are pumped once, so that several
-    /// arrivals of one session leave in one write.
+    /// Assigns the due arrivals to their sessions. Each affected session is pumped once, so that
+    /// its arrivals share one write.
     fn arrivals(&mut self, now: u64) {
         let mut due = 0;
         let end = now.min(self.plan.measure_to().saturating_sub(1));
@@ -222,7 +224,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// What the clock asks for: the end of the warm-up, intervals, timeouts, retries.
+    /// Handles timed work: the end of the warm-up, intervals, timeouts and retries.
     fn tick(&mut self, now: u64) {
         let from = self.plan.measure_from();
         if self.measuring_since.is_none() && now >= from {
@@ -245,7 +247,7 @@ impl<'a> Worker<'a> {
         self.next_tick = self.next_tick_after(now, paused);
     }
 
-    /// The next regular tick, or the next moment that structures the run if that comes first.
+    /// Returns the next regular tick, or the next phase or interval boundary if that is earlier.
     fn next_tick_after(&self, now: u64, paused: bool) -> u64 {
         let regular = now + if paused { TICK_PAUSED_NS } else { TICK_NS };
         [self.plan.measure_from(), self.interval_end(), self.plan.measure_to()]
@@ -262,7 +264,7 @@ impl<'a> Worker<'a> {
         self.intervals += 1;
         let stats = std::mem::replace(&mut self.shared.stats, Stats::new());
         self.total.add(&stats);
-        // Nobody listens any more only when the main thread is gone; then numbers matter to nobody.
+        // Sending fails only if the main thread has exited, and then the statistics are not needed.
         let _ = self.progress.send(Interval { number: self.intervals, stats });
     }
 

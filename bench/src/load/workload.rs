@@ -1,23 +1,24 @@
-//! What the load consists of: keys, values, and how a value proves where it comes from.
+//! The keys and values of the load, and the verification of values.
 //!
-//! A key is `load:` and eleven digits. A value starts with 40 bytes that name its origin, followed by
-//! filler that depends on the sequence number, so that two values mixed into one are seen:
+//! A key is `load:` and eleven digits. A value starts with a 40-byte stamp that identifies its
+//! origin. The filler after it depends on the sequence number, so that a mix of two values is
+//! detected:
 //!
 //! ```text
 //! load:00000000042 | run id, 8 hex digits | sequence number, 16 hex digits | filler
 //! ```
 //!
-//! Values shorter than that carry only the start, and cannot be checked.
+//! Shorter values hold only a prefix of the stamp and cannot be checked.
 
 use coracle::server::slot_of;
 
-/// Bytes of every key.
+/// Length of every key.
 pub const KEY_BYTES: usize = 16;
-/// Bytes of a value that name its origin; the least value size that can be checked.
+/// Length of the stamp, which is the smallest value size that can be checked.
 pub const STAMP_BYTES: usize = KEY_BYTES + 8 + 16;
-/// Largest value: what the server takes as one payload, less room for the command around it.
+/// Maximum value size: the server's payload limit, less room for the rest of the command.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Most keys: their slots are kept in memory, two bytes each.
+/// Maximum number of keys. Their slots are kept in memory, two bytes each.
 pub const KEYS_MAX: u32 = 16 << 20;
 
 /// Period of the filler; prime, so that shifted copies differ.
@@ -32,9 +33,9 @@ pub enum Op {
     Read,
     /// `SET key value`
     Write,
-    /// `WAITAOF 1 replicas 0`, behind the writes of a batch
+    /// `WAITAOF 1 replicas 0`, sent after the writes of a batch
     WaitAof {
-        /// Replicas that are waited for.
+        /// Number of replicas to wait for.
         replicas: u32,
     },
 }
@@ -46,24 +47,24 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    /// Keys 0 to `keys` - 1.
+    /// Creates the keys 0 to `keys` - 1.
     pub fn new(keys: u32) -> Self {
         let slots = (0..keys).map(|key| slot_of(&key_bytes(key))).collect();
         Self { slots }
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn len(&self) -> u32 {
         self.slots.len() as u32
     }
 
-    /// The slot of `key`.
+    /// Returns the slot of `key`.
     pub fn slot(&self, key: u32) -> u16 {
         self.slots[key as usize]
     }
 }
 
-/// The text of `key`.
+/// Returns the name of `key`.
 pub fn key_bytes(key: u32) -> [u8; KEY_BYTES] {
     let mut text = *b"load:00000000000";
     let mut rest = key;
@@ -76,33 +77,33 @@ pub fn key_bytes(key: u32) -> [u8; KEY_BYTES] {
     text
 }
 
-/// Builds commands and judges what comes back, for one run.
+/// Encodes the commands and verifies the values of one run.
 #[derive(Clone, Debug)]
 pub struct Codec {
     run_id: u32,
     value_bytes: usize,
-    /// `*3 … $<len>`: all that stands before the value except the key.
+    /// `*3 … $<len>`: the parts of the command before the value, except the key.
     set_head: Vec<u8>,
     set_middle: Vec<u8>,
     get_head: Vec<u8>,
-    /// Filler for any sequence number: the part from `sequence % FILLER_PERIOD` on.
+    /// The filler of a value is the slice of this that starts at `sequence % FILLER_PERIOD`.
     filler: Vec<u8>,
 }
 
-/// What is wrong with a value that was read.
+/// A defect in a value that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// It is the value of another key, or no value of this tool.
+    /// The value belongs to another key, or was not written by this tool.
     WrongOrigin,
-    /// Its length or its filler is not what was written.
+    /// The length or the filler differs from the written one.
     Mangled,
-    /// A write of this key was acknowledged before the read was sent, but the read found nothing, or
-    /// a value from an earlier run.
+    /// A write of this key was acknowledged before the read was sent, but the read found nothing,
+    /// or a value from an earlier run.
     LostWrite,
 }
 
 impl Codec {
-    /// A codec for values of `value_bytes`, marked with `run_id`.
+    /// Creates a codec for values of `value_bytes`, stamped with `run_id`.
     pub fn new(run_id: u32, value_bytes: usize) -> Self {
         let set_head = format!("*3\r\n$3\r\nSET\r\n${KEY_BYTES}\r\n").into_bytes();
         let set_middle = format!("\r\n${value_bytes}\r\n").into_bytes();
@@ -111,12 +112,12 @@ impl Codec {
         Self { run_id, value_bytes, set_head, set_middle, get_head, filler }
     }
 
-    /// Bytes of each value.
+    /// Returns the size of each value.
     pub fn value_bytes(&self) -> usize {
         self.value_bytes
     }
 
-    /// Appends the command to `out`. `sequence` marks the value of a write.
+    /// Appends the command to `out`. The value of a write is stamped with `sequence`.
     pub fn encode(&self, out: &mut Vec<u8>, op: Op, key: u32, sequence: u64) {
         let key = key_bytes(key);
         match op {
@@ -142,11 +143,11 @@ impl Codec {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Judges the `value` that a read of `key` returned. `acknowledged`: this run had a write of
-    /// the key acknowledged before the read was sent.
+    /// Verifies the `value` that a read of `key` returned. `acknowledged` says whether a write of
+    /// the key in this run was acknowledged before the read was sent.
     ///
     /// # Errors
-    /// The [`Violation`] that it shows.
+    /// Returns the [`Violation`] found.
     pub fn check(
         &self,
         key: u32,
@@ -163,7 +164,7 @@ impl Codec {
             return Err(Violation::WrongOrigin);
         }
         if run_id != u64::from(self.run_id) {
-            // An earlier run may have used another value size; only its age counts here.
+            // An earlier run may have used another value size, so only check for staleness.
             return if acknowledged { Err(Violation::LostWrite) } else { Ok(()) };
         }
         if value.len() != self.value_bytes || value[STAMP_BYTES..] != *self.filler_of(sequence) {
@@ -199,12 +200,12 @@ fn hex(digits: &[u8]) -> Option<u64> {
         .try_fold(0u64, |value, &digit| Some(value << 4 | u64::from((digit as char).to_digit(16)?)))
 }
 
-/// A small generator of random numbers (SplitMix64): enough to choose keys, and reproducible.
+/// A small, reproducible random number generator (SplitMix64), sufficient for choosing keys.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// A generator that always gives the same numbers for the same `seed`.
+    /// Creates a generator whose output is determined by `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -217,7 +218,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, which is not zero.
+    /// Returns a number below `bound`, which must not be zero.
     pub fn below(&mut self, bound: u32) -> u32 {
         (((self.next() >> 32) * u64::from(bound)) >> 32) as u32
     }

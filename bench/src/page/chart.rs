@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 pub(super) type Point = (f64, f64);
 type Curves = BTreeMap<String, Vec<Point>>;
 
-/// The pixels of the lowest and the highest value of each axis.
+/// Pixel positions of the lowest and the highest value on each axis.
 const X: [f64; 2] = [56.0, 450.0];
 const Y: [f64; 2] = [234.0, 10.0];
 
 const COLOURS: [&str; 6] = ["#2b7bd6", "#e0701a", "#2a9d62", "#b45fc9", "#d6455d", "#8a8f98"];
 
-/// Latencies are microseconds, times seconds, and a percentile is its number of nines.
+/// The kind of chart. Latencies are in microseconds, times in seconds, and percentiles in number of
+/// nines.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(super) enum Axes {
     LatencyByPercentile,
@@ -25,7 +26,7 @@ pub(super) enum Axes {
 struct Ticks(Vec<(f64, String)>);
 
 impl Ticks {
-    /// From 0 in round steps.
+    /// Returns ticks from 0 in round steps.
     fn linear(highest: f64, label: fn(f64) -> String) -> Self {
         let highest = highest.clamp(1.0, 1e12);
         let mut steps =
@@ -39,7 +40,8 @@ impl Ticks {
         )
     }
 
-    /// The powers of ten around two logarithms of microseconds.
+    /// Returns ticks at the powers of ten that enclose a range, given as logarithms of
+    /// microseconds.
     fn decades(lowest: f64, highest: f64) -> Self {
         let (first, last) = (lowest.clamp(0.0, 7.0) as u32, highest.clamp(0.0, 8.0).ceil() as u32);
         let label = |power: u32| {
@@ -66,7 +68,7 @@ fn count(value: f64) -> String {
     }
 }
 
-/// The curves of `earlier` are dashed.
+/// Draws a chart. The curves of `earlier` are dashed.
 pub(super) fn draw(axes: Axes, curves: &Curves, earlier: Option<&Curves>) -> String {
     let scaled =
         |&(x, y): &Point| (x, if axes == Axes::RateOverTime { y } else { y.max(1.0).log10() });
@@ -86,7 +88,7 @@ pub(super) fn draw(axes: Axes, curves: &Curves, earlier: Option<&Curves>) -> Str
         let before =
             earlier.and_then(|earlier| earlier.get(name)).map(|points| (points, "earlier"));
         for (points, class) in before.into_iter().chain([(points, "now")]) {
-            // The first point is there twice, so that a single one shows as a dot.
+            // Repeat the first point, so that a single point shows as a dot.
             let pixels = points.first().into_iter().chain(points).map(scaled);
             let pixels: String =
                 pixels.map(|(x, y)| format!("{},{} ", xs.pixel(x, X), ys.pixel(y, Y))).collect();
@@ -110,7 +112,7 @@ fn grid(xs: &Ticks, ys: &Ticks) -> String {
     columns.chain(rows).collect()
 }
 
-/// For the content of an element.
+/// Escapes `text` for use as element content.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }

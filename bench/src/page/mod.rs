@@ -1,7 +1,8 @@
-//! `--html`: a run as one page that needs no script and no network.
+//! `--html`: reports a run as one self-contained page that needs no scripts or network.
 //!
-//! Like standard output, the page belongs to the process: commands add tables and curves as they report, and `main` writes
-//! it. It carries its data, so a later run can draw it beside its own.
+//! Like standard output, the page is global to the process: commands add tables and curves as they
+//! report, and `main` writes it. The page embeds its data, so that a later run can be compared with
+//! it.
 
 mod chart;
 
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::chart::{Axes, Point, escape};
 
-/// The title of a chart that is the only one of its kind.
+/// The chart title for commands that have only one distribution chart.
 pub const DISTRIBUTION: &str = "Latency distribution";
 
 /// The text before and after the data in a page.
@@ -27,9 +28,9 @@ static RUN: Mutex<Option<Run>> = Mutex::new(None);
 struct Run {
     name: String,
     command: String,
-    /// All that was printed.
+    /// The printed output.
     text: String,
-    /// By their titles.
+    /// The charts, by title.
     charts: BTreeMap<String, Chart>,
 }
 
@@ -60,7 +61,8 @@ pub fn text(text: &str) {
     record(|run| run.text += text);
 }
 
-/// Adds the distribution of latencies in nanoseconds, up to the percentile that their number supports.
+/// Adds a distribution of latencies in nanoseconds, up to the highest percentile that the sample
+/// count supports.
 pub fn distribution(title: &str, curve: &str, latencies: &Histogram<u64>) {
     let nines = (0..=120)
         .map(|step| f64::from(step) / 20.0)
@@ -77,7 +79,7 @@ pub fn rate(curve: &str, second: u64, count: u64) {
     });
 }
 
-/// Adds a latency of one second.
+/// Adds the latency for one second of the run.
 pub fn latency(curve: &str, second: u64, us: f64) {
     record(|run| {
         run.plot("Latency over time", Axes::LatencyOverTime, curve, &[(second as f64, us)])
@@ -91,7 +93,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Begins to record. Mistakes in the two paths are found now, not after the run.
+    /// Starts recording. Checks both paths now, so that mistakes are reported before the run.
     pub fn begin(path: &Path, beside: Option<&Path>) -> io::Result<Self> {
         let read = |path: &Path| {
             let html = std::fs::read_to_string(path).map_err(|error| about(path, error))?;

@@ -1,10 +1,9 @@
-//! A cluster of real `coracle serve` processes on loopback: started, killed, wiped, and ended with this
-//! value, whatever happens.
+//! A cluster of real `coracle serve` processes on loopback. Nodes can be started, killed and wiped,
+//! and are always killed when the cluster is dropped.
 //!
-//! Node *n* (from 1) has its data in `node-n/` and its log lines in `node-n.log` of the run's directory.
-//! Its client ports begin at `base + 2 (n - 1) cores`, its peer ports after them. The base lies below
-//! the range that Linux gives to outgoing connections, so that a node that is restarted finds its
-//! ports free.
+//! Node *n* (from 1) keeps its data in `node-n/` and logs to `node-n.log` in the run's directory.
+//! Its client ports begin at `base + 2 (n - 1) cores`, followed by its peer ports. The base is
+//! below Linux's ephemeral port range, so that a restarted node finds its ports free.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -21,48 +20,48 @@ use super::control::Control;
 use super::guard::StopSignal;
 use super::monitor::Monitor;
 
-/// First port that is looked at, and how many.
+/// The start and the size of the range that is searched for free ports.
 const PORTS_FROM: u16 = 20_000;
 const PORTS: u16 = 12_000;
-/// Pause between two looks of a wait.
+/// Polling interval of a wait.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
-/// How often a wait says that it lasts.
+/// Interval between "still waiting" messages.
 const SAY_EVERY: Duration = Duration::from_secs(10);
-/// Longest wait for a node to start and for the cluster to serve: long logs have to be read.
+/// Timeout for a node to start and the cluster to serve. Allows for replaying long logs.
 pub const READY_BOUND: Duration = Duration::from_secs(120);
-/// What a node says when its cores have recovered and it serves.
+/// Text that a node logs once its cores have recovered and it is serving.
 pub const SERVES: &str = " serves on ";
 
-/// What the nodes of a cluster have in common.
+/// The settings shared by the nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Spec {
-    /// The `coracle` program.
+    /// The `coracle` executable.
     pub server: PathBuf,
     /// The run's directory.
     pub dir: PathBuf,
-    /// How many.
+    /// Number of nodes.
     pub nodes: u64,
-    /// Cores of each.
+    /// Cores per node.
     pub cores: u16,
-    /// Shards of the cluster.
+    /// Number of shards in the cluster.
     pub shards: u32,
-    /// More arguments of `coracle serve`.
+    /// Extra arguments for `coracle serve`.
     pub settings: Vec<String>,
 }
 
-/// The nodes. Dropping it kills those that run.
+/// The nodes of a cluster. Dropping it kills the running ones.
 #[derive(Debug)]
 pub struct Cluster {
     spec: Spec,
     base: u16,
-    /// Those that run, and since when.
+    /// The running nodes and their start times.
     nodes: BTreeMap<u64, (Process, Instant)>,
     monitor: Arc<Monitor>,
     stop: StopSignal,
 }
 
 impl Cluster {
-    /// Finds ports; starts nothing.
+    /// Finds free ports without starting any node.
     ///
     /// # Errors
     /// No ports are free.
@@ -79,12 +78,12 @@ impl Cluster {
         Ok(Self { spec, base, nodes: BTreeMap::new(), monitor, stop })
     }
 
-    /// Ids of all nodes.
+    /// Returns the ids of all nodes.
     pub fn ids(&self) -> std::ops::RangeInclusive<u64> {
         1..=self.spec.nodes
     }
 
-    /// Starts node `id`; does not wait for it.
+    /// Starts node `id` without waiting for it to be ready.
     ///
     /// # Errors
     /// The program cannot be started.
@@ -119,7 +118,7 @@ impl Cluster {
         arguments
     }
 
-    /// The client address of node `id`'s first core.
+    /// Returns the client address of node `id`'s first core.
     pub fn address(&self, id: u64) -> SocketAddr {
         let first = self.base + 2 * (id - 1) as u16 * self.spec.cores;
         (Ipv4Addr::LOCALHOST, first).into()
@@ -129,22 +128,22 @@ impl Cluster {
         (Ipv4Addr::LOCALHOST, self.address(id).port() + self.spec.cores).into()
     }
 
-    /// The client addresses of all nodes.
+    /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.ids().map(|id| self.address(id)).collect()
     }
 
-    /// Where node `id` has its data.
+    /// Returns the data directory of node `id`.
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.spec.dir.join(format!("node-{id}"))
     }
 
-    /// What node `id` has printed since it was started last.
+    /// Returns the output of node `id` since its last start.
     pub fn log(&self, id: u64) -> String {
         self.nodes.get(&id).map(|(process, _)| process.output()).unwrap_or_default()
     }
 
-    /// Starts all nodes that do not run, and waits until every shard takes writes.
+    /// Starts all stopped nodes, and waits until every shard accepts writes.
     ///
     /// # Errors
     /// See [`Cluster::wait_ready`].
@@ -157,10 +156,11 @@ impl Cluster {
         self.wait_ready().map(drop)
     }
 
-    /// Waits until a write to every shard is acknowledged; says when the first and the last was.
+    /// Waits until a write to every shard is acknowledged. Returns the times of the first and the
+    /// last acknowledgment.
     ///
     /// # Errors
-    /// A node has ended, or it takes too long.
+    /// A node has exited, or the wait timed out.
     pub fn wait_ready(&mut self) -> Result<(Instant, Instant), TiersError> {
         let mut control = self.control();
         let mut first = None;
@@ -173,15 +173,15 @@ impl Cluster {
         Ok((first.unwrap_or(last), last))
     }
 
-    /// A client for control commands.
+    /// Returns a client for control commands.
     pub fn control(&self) -> Control {
         Control::new(self.addresses(), self.spec.shards)
     }
 
-    /// Looks until `look` gives something; keeps an eye on the nodes meanwhile.
+    /// Polls `look` until it succeeds, checking each time that the nodes are alive.
     ///
     /// # Errors
-    /// A node has ended, the program is asked to stop, or `bound` is over.
+    /// A node has exited, the program was interrupted, or `bound` has elapsed.
     pub fn until<T>(
         &mut self,
         what: &str,
@@ -209,7 +209,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until node `id` has said `text` since it was started; gives how long that took.
+    /// Waits until node `id` has logged `text` since its last start. Returns the time since that
+    /// start.
     ///
     /// # Errors
     /// See [`Cluster::until`].
@@ -227,7 +228,7 @@ impl Cluster {
         Ok(self.nodes.get(&id).map_or(Duration::ZERO, |(_, started)| started.elapsed()))
     }
 
-    /// Fails when a node has ended that nobody killed.
+    /// Checks that no node has exited unexpectedly.
     ///
     /// # Errors
     /// [`TiersError::NodeEnded`] with the last lines of its log.
@@ -241,12 +242,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// The process of node `id`, if it runs.
+    /// Returns the process id of node `id`, if it is running.
     pub fn pid(&self, id: u64) -> Option<u32> {
         self.nodes.get(&id).map(|(process, _)| process.id())
     }
 
-    /// Ends node `id` as `kill -9` does.
+    /// Kills node `id`, like `kill -9`.
     pub fn kill(&mut self, id: u64) {
         self.monitor.forget(id);
         if let Some((process, _)) = self.nodes.remove(&id) {
@@ -261,10 +262,10 @@ impl Cluster {
         }
     }
 
-    /// Removes the data of node `id`, which does not run.
+    /// Deletes the data of node `id`, which must not be running.
     ///
     /// # Errors
-    /// The operating system refuses.
+    /// The directory cannot be removed.
     pub fn wipe(&mut self, id: u64) -> Result<(), TiersError> {
         assert!(!self.nodes.contains_key(&id), "node {id} runs");
         let dir = self.data_dir(id);
@@ -272,7 +273,7 @@ impl Cluster {
             .map_err(|source| TiersError::Dir { dir: dir.display().to_string(), source })
     }
 
-    /// The signal to stop.
+    /// Returns the stop signal.
     pub fn stop(&self) -> &StopSignal {
         &self.stop
     }
@@ -284,7 +285,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The first of `count` ports in a row that are free now.
+/// Returns the first of `count` consecutive ports that are currently free.
 fn find_ports(count: u16) -> Option<u16> {
     let places = PORTS / count;
     let start = (std::process::id() % u32::from(places)) as u16;
@@ -294,10 +295,10 @@ fn find_ports(count: u16) -> Option<u16> {
     })
 }
 
-/// The `coracle` beside this program.
+/// Returns the path of the `coracle` executable next to this program.
 ///
 /// # Errors
-/// There is none.
+/// The file does not exist.
 pub fn server_beside_us() -> Result<PathBuf, TiersError> {
     let missing = |path: &Path| TiersError::NoServer(path.display().to_string());
     let own = std::env::current_exe().map_err(|_| missing(Path::new("coracle")))?;
@@ -305,10 +306,10 @@ pub fn server_beside_us() -> Result<PathBuf, TiersError> {
     if server.is_file() { Ok(server) } else { Err(missing(&server)) }
 }
 
-/// Bytes free for us on the disk of `dir`.
+/// Returns the bytes available to this process on the file system of `dir`.
 ///
 /// # Errors
-/// What the operating system says.
+/// Returns any I/O error.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     let facts = rustix::fs::statvfs(dir)?;
     Ok(facts.f_bavail * facts.f_frsize)

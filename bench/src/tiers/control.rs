@@ -1,5 +1,6 @@
-//! What a run asks single nodes: `INFO`, the value that a replica itself has, `BGSAVE`; and probes: keys
-//! with a place in every shard, written to see that the shard takes writes and that a replica applies.
+//! Control commands for individual nodes: `INFO`, reads from a specific replica, and `BGSAVE`. Also
+//! probes, which are one key per shard, written to check that the shard accepts writes and that a
+//! replica applies them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -14,15 +15,15 @@ use super::TiersError;
 use crate::load::access::Access;
 use crate::load::topology::ask_cluster;
 
-/// Longest wait for one reply. A node that recovers or snapshots may be slow.
+/// Timeout for one reply. A node may be slow while it recovers or takes a snapshot.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Redirections that one command follows.
+/// Maximum number of redirects that one command follows.
 const MOVED_MAX: usize = 4;
 
 /// `INFO` as names and values.
 pub type Info = BTreeMap<String, String>;
 
-/// A client for control commands. After an error the connection is made anew.
+/// A client for control commands. It reconnects after an error.
 #[derive(Debug)]
 pub struct Control {
     seeds: Vec<SocketAddr>,
@@ -32,15 +33,15 @@ pub struct Control {
 }
 
 impl Control {
-    /// A client of the cluster of `seeds`, which has `shards` shards.
+    /// Creates a client for the cluster at `seeds`, which has `shards` shards.
     pub fn new(seeds: Vec<SocketAddr>, shards: u32) -> Self {
         Self { seeds, shards, slots: Vec::new(), connections: HashMap::new() }
     }
 
-    /// Sends a command to `address`; gives the reply as text, an error reply as an error.
+    /// Sends a command to `address` and returns the reply as text.
     ///
     /// # Errors
-    /// What happened, in words.
+    /// Returns a description of the failure, or the text of an error reply.
     pub fn call(&mut self, address: SocketAddr, command: &[&[u8]]) -> Result<String, String> {
         let mut connection = match self.connections.remove(&address) {
             Some(connection) => connection,
@@ -57,7 +58,7 @@ impl Control {
         }
     }
 
-    /// `INFO` of the node at `address`.
+    /// Returns the `INFO` of the node at `address`.
     ///
     /// # Errors
     /// As [`Control::call`].
@@ -67,7 +68,8 @@ impl Control {
         Ok(lines.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
     }
 
-    /// What the replica at `address` has applied for `key`; empty for nothing.
+    /// Returns the value of `key` that the replica at `address` has applied, or an empty string if
+    /// there is none.
     ///
     /// # Errors
     /// As [`Control::call`].
@@ -76,10 +78,10 @@ impl Control {
         self.call(address, &[b"GET", key])
     }
 
-    /// Writes `value` to the probe of `shard`, once, through the shard's leader.
+    /// Makes one attempt to write `value` to the probe of `shard`, through the shard's leader.
     ///
     /// # Errors
-    /// Why it is not acknowledged.
+    /// Returns the reason that the write was not acknowledged.
     pub fn put_probe(&mut self, shard: u32, value: &str) -> Result<(), String> {
         let key = probe_key(shard, self.shards);
         let slot = slot_of(key.as_bytes());
@@ -106,10 +108,10 @@ impl Control {
         (0..self.shards).try_for_each(|shard| self.put_probe(shard, value))
     }
 
-    /// Whether the replica at `address` has applied `value` in every shard.
+    /// Checks that the replica at `address` has applied `value` in every shard.
     ///
     /// # Errors
-    /// Which shard has not, and what it has.
+    /// Names the first shard that differs, and its value.
     pub fn has_probes(&mut self, address: SocketAddr, value: &str) -> Result<(), String> {
         for shard in 0..self.shards {
             let found = self.replica_get(address, probe_key(shard, self.shards).as_bytes())?;
@@ -132,7 +134,7 @@ impl Control {
     }
 }
 
-/// A key that lies in `shard` of `shards`.
+/// Returns a key that maps to `shard` out of `shards`.
 fn probe_key(shard: u32, shards: u32) -> String {
     let lies_there = |key: &String| {
         u64::from(slot_of(key.as_bytes())) * u64::from(shards) / SLOTS as u64 == u64::from(shard)
@@ -143,20 +145,20 @@ fn probe_key(shard: u32, shards: u32) -> String {
         .expect("there are more keys than slots")
 }
 
-/// Snapshots of a node, as `INFO persistence` tells of them.
+/// The snapshot status of a node, from `INFO persistence`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SaveState {
-    /// Whether one is under way.
+    /// Whether a snapshot is in progress.
     pub running: bool,
-    /// When the last one was finished, seconds since 1970.
+    /// When the last snapshot finished, in seconds since the Unix epoch.
     pub last: u64,
 }
 
 impl SaveState {
-    /// Reads it off `info`.
+    /// Parses the status from `info`.
     ///
     /// # Errors
-    /// The server does not tell.
+    /// A field is missing.
     pub fn of(info: &Info) -> Result<Self, TiersError> {
         let number = |name: &'static str| {
             let value = info.get(name).and_then(|value| value.parse().ok());

@@ -1,5 +1,6 @@
-//! Many GiB of small values over the same keys: disk must stay within its budget, throughput and memory
-//! flat. The run is cut into ten parts of equally many bytes.
+//! Writes many GiB of small values to the same keys. Disk usage must stay within its budget, and
+//! throughput and memory must stay flat. The run is divided into ten parts with equal numbers of
+//! bytes.
 
 use std::time::{Duration, Instant};
 
@@ -13,39 +14,40 @@ use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, grouped, micros};
 
-/// Nodes.
+/// Number of nodes.
 const NODES: u64 = 3;
-/// Parts of the run.
+/// Number of parts in the run.
 const PARTS: u64 = 10;
-/// Budget of disk for each node.
+/// Disk budget of each node.
 const LOG_DISK_MIB: u64 = 4096;
-/// Budget of memory for each node.
+/// Memory budget of each node.
 const LOG_MEMORY_MIB: u64 = 256;
-/// Least throughput of the last part, as a share of the first one's.
+/// Minimum throughput of the last part, relative to the first.
 const THROUGHPUT_KEPT: f64 = 0.9;
-/// Most memory of the last part, as a share of that of the second one: in the first, the log's memory
-/// fills up.
+/// Maximum memory of the last part, relative to the second. The log's memory is still filling up
+/// during the first.
 const MEMORY_GROWTH: f64 = 1.1;
-/// Length of the load's intervals: in a short run they tell the parts apart, in a long one they are few.
+/// Statistics intervals: fine enough to separate the parts of a short run, and coarse in a long run
+/// to limit their number.
 const SHORT_INTERVAL: Duration = Duration::from_millis(50);
 const LONG_INTERVAL: Duration = Duration::from_secs(1);
-/// From here on a run is long.
+/// Size from which a run counts as long.
 const LONG_GIB: f64 = 4.0;
-/// How often progress is said.
+/// Interval between progress messages.
 const SAY_EVERY: Duration = Duration::from_secs(10);
-/// How long nothing may be acknowledged.
+/// Longest allowed time without an acknowledged write.
 const STANDSTILL_MAX: Duration = Duration::from_secs(60);
 
 /// Options of `coracle-bench tiers endurance`.
 #[derive(Args, Clone, Debug)]
 pub struct EnduranceArgs {
-    /// GiB of values that are written
+    /// GiB of values to write
     #[arg(long, default_value_t = 50.0, value_parser = parse_gib)]
     gib: f64,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     value_bytes: u32,
-    /// Distinct keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     keys: u32,
     #[command(flatten)]
@@ -60,7 +62,7 @@ fn parse_gib(text: &str) -> Result<f64, String> {
 }
 
 impl EnduranceArgs {
-    /// What it needs before it begins.
+    /// Returns the requirements of the scenario.
     pub fn needs(&self) -> Needs {
         let defaults = Tier {
             log_memory_mib: Some(LOG_MEMORY_MIB),
@@ -69,7 +71,7 @@ impl EnduranceArgs {
         };
         let written_mib = (self.gib * 1024.0) as u64;
         let node_mib = match self.common.bare {
-            // Small values may take several times their size.
+            // Small values may take several times their size on disk.
             true => written_mib * 3,
             false => self.common.tier.log_disk_mib.unwrap_or(LOG_DISK_MIB) + 512,
         };
@@ -77,14 +79,14 @@ impl EnduranceArgs {
     }
 }
 
-/// What one part of the run looked like.
+/// The measurements of one part of the run.
 struct Part {
     span: Span,
     rss_mib: Vec<f64>,
     disk_mib: Vec<f64>,
 }
 
-/// Plays the scenario.
+/// Runs the scenario.
 ///
 /// # Errors
 /// [`TiersError`].
@@ -140,7 +142,7 @@ pub fn run(args: &EnduranceArgs, stage: &mut Stage, report: &mut Report) -> Resu
     Ok(())
 }
 
-/// Waits for the end of the load; gives when each part began, and the end.
+/// Waits for the load to finish. Returns the start time of each part, followed by the end time.
 fn watch_parts(
     stage: &mut Stage,
     load: &Background,

@@ -1,8 +1,9 @@
-//! Nothing that this program starts outlives it, and Ctrl-C lets it clean up.
+//! Signal handling that lets the program clean up after Ctrl-C. No child process outlives the
+//! program.
 //!
-//! SIGINT, SIGTERM and SIGHUP are blocked in all threads and awaited on one of their own, which sets a
-//! flag that every wait looks at: so all that runs is ended by its owners, and the directory is
-//! removed. The second signal ends the program at once; what it has started ends with it
+//! SIGINT, SIGTERM and SIGHUP are blocked in all threads. A dedicated thread receives them and sets
+//! a flag that every wait checks, so the program unwinds normally, stops its processes and removes
+//! its directory. A second signal exits immediately, and the child processes die with the program
 //! ([`coracle_testkit::process`]).
 
 #![allow(unsafe_code, reason = "the signal mask")]
@@ -14,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use super::TiersError;
 
-/// Signals this close together are one.
+/// Signals within this interval count as one.
 const SAME_WISH: Duration = Duration::from_secs(1);
-/// Longest sleep between two looks at the signal.
+/// Longest sleep between checks of the stop flag.
 const STEP: Duration = Duration::from_millis(20);
 
 /// Whether the program has been asked to stop. Cheap to clone.
@@ -24,10 +25,11 @@ const STEP: Duration = Duration::from_millis(20);
 pub struct StopSignal(Arc<AtomicBool>);
 
 impl StopSignal {
-    /// Takes the signals away from this thread and all that it starts later.
+    /// Blocks the signals in this thread and in all threads that it spawns later, and starts the
+    /// signal thread.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns any operating system error.
     pub fn watch() -> io::Result<Self> {
         let signals = block()?;
         let stop = Self::default();
@@ -35,7 +37,7 @@ impl StopSignal {
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
             let mut first = None;
             while wait_for(&signals).is_ok() {
-                // Some senders signal the process and its group: that is one wish, not two.
+                // Some senders signal both the process and its group. Count that as one request.
                 if first.get_or_insert_with(Instant::now).elapsed() > SAME_WISH {
                     eprintln!("coracle-bench: ending at once; its directory is left behind");
                     std::process::exit(130);
@@ -48,7 +50,7 @@ impl StopSignal {
         Ok(stop)
     }
 
-    /// Whether to go on.
+    /// Fails if the program has been asked to stop.
     ///
     /// # Errors
     /// [`TiersError::Interrupted`].

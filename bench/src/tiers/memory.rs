@@ -1,6 +1,7 @@
-//! Large entries through a small budget of memory. One node is down while they are written and is
-//! started afterwards; it catches up from the log (`--catch-up log`: the others keep all of it) or by a
-//! snapshot. The keys are few, so that resident memory is that of the log and not of the state.
+//! Writes large entries with a small memory budget. One node is down during the writes and is
+//! started afterwards. It catches up from the log (`--catch-up log`, where the others keep the
+//! whole log) or from a snapshot. There are few keys, so resident memory reflects the log rather
+//! than the state.
 
 use std::time::{Duration, Instant};
 
@@ -14,43 +15,43 @@ use crate::load::background::{Background, Settings};
 use crate::load::workload::VALUE_BYTES_MAX;
 use crate::report::Table;
 
-/// Nodes; the last one is down while the entries are written.
+/// Number of nodes. The last one is down while the entries are written.
 const NODES: u64 = 3;
-/// Budget of memory for each node.
+/// Memory budget of each node.
 const LOG_MEMORY_MIB: u64 = 256;
-/// What resident memory may be over the budget.
+/// Maximum ratio of resident memory to the budget.
 const OVER_BUDGET: f64 = 1.25;
-/// Longest time that catching up may take.
+/// Timeout for catching up.
 const CATCH_UP_BOUND: Duration = Duration::from_secs(1800);
 
 /// Options of `coracle-bench tiers memory`.
 #[derive(Args, Clone, Debug)]
 pub struct MemoryArgs {
-    /// Entries that are written
+    /// Number of entries to write
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     entries: u64,
-    /// KiB of each
+    /// Size of each entry in KiB
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=VALUE_BYTES_MAX as u64 >> 10))]
     value_kib: u64,
-    /// Distinct keys: the state is as large as their values
+    /// Number of distinct keys, which determines the size of the state
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     keys: u32,
-    /// How the node that was down gets what it lacks
+    /// How the node that was down catches up
     #[arg(long, value_enum, default_value_t = CatchUp::Log)]
     catch_up: CatchUp,
-    /// Go on writing while it catches up, with so many clients
+    /// Number of clients that keep writing while the node catches up
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     clients_meanwhile: u32,
     #[command(flatten)]
     pub common: Common,
 }
 
-/// How a node that was down gets what it lacks.
+/// How a node that was down catches up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum CatchUp {
-    /// The others keep the whole log
+    /// The other nodes keep the whole log
     Log,
-    /// As the settings, or the server's defaults, have it
+    /// The log is compacted according to the settings or the server's defaults
     Snapshot,
 }
 
@@ -59,7 +60,7 @@ impl MemoryArgs {
         self.entries * self.value_kib / 1024
     }
 
-    /// What it needs before it begins.
+    /// Returns the requirements of the scenario.
     pub fn needs(&self) -> Needs {
         let mut defaults = Tier { log_memory_mib: Some(LOG_MEMORY_MIB), ..Tier::default() };
         let mut disk_mib = 2048 * NODES;
@@ -73,7 +74,7 @@ impl MemoryArgs {
     }
 }
 
-/// Plays the scenario.
+/// Runs the scenario.
 ///
 /// # Errors
 /// [`TiersError`].

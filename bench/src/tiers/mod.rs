@@ -1,11 +1,10 @@
-//! `coracle-bench tiers`: whether a log that outgrows memory and disk, its snapshots and their transfer
-//! keep what they promise, seen from outside.
+//! `coracle-bench tiers`: black-box tests of a log that outgrows memory and disk, its snapshots,
+//! and snapshot transfer.
 //!
-//! Each scenario starts a cluster of real `coracle serve` processes on loopback, loads it over RESP,
-//! looks at the processes and their directories from outside ([`monitor`]), takes the raw figures of the
-//! machine in the same run ([`raw`]), and prints what it found beside what was to be reached
-//! ([`targets`]). Its directory goes at the end, and so does every process it started ([`guard`]),
-//! also after Ctrl-C and failures.
+//! Each scenario starts a cluster of real `coracle serve` processes on loopback, loads it over
+//! RESP, samples the processes and their directories ([`monitor`]), measures the machine's baseline
+//! in the same run ([`raw`]), and prints the results next to their targets ([`targets`]). Its
+//! directory and processes are always cleaned up, even after Ctrl-C or a failure ([`guard`]).
 //!
 //! | scenario | question |
 //! |---|---|
@@ -52,116 +51,116 @@ pub struct TiersArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Scenario {
-    /// Large entries through a small budget of memory; a follower that was down catches up
+    /// Write large entries with a small memory budget, then let a stopped follower catch up
     Memory(memory::MemoryArgs),
-    /// Many GiB of small values over the same keys: disk, throughput and memory over time
+    /// Write many GiB of small values to the same keys, and track disk, throughput and memory
     Endurance(endurance::EnduranceArgs),
-    /// A node loses its data under full load and comes back by snapshots
+    /// Wipe a node under full load, and let it recover from snapshots
     Rejoin(rejoin::RejoinArgs),
-    /// A long log is read after kill -9
+    /// Replay a long log after kill -9
     Restart(restart::RestartArgs),
-    /// Snapshots of a large state under steady load
+    /// Take snapshots of a large state under steady load
     Snapshot(snapshot::SnapshotArgs),
 }
 
 /// Why a scenario has no result.
 #[derive(Debug, Error)]
 pub enum TiersError {
-    /// Ctrl-C.
+    /// The run was interrupted, for example by Ctrl-C.
     #[error("stopped before the end; no result")]
     Interrupted,
-    /// The signals cannot be watched.
+    /// Signal handling cannot be set up.
     #[error("cannot watch for signals: {0}")]
     Signals(io::Error),
-    /// No `coracle` to start.
+    /// The `coracle` executable was not found.
     #[error("there is no {0}: build it (cargo build --release), or name it with --server")]
     NoServer(String),
     /// The directory cannot be used.
     #[error("directory {dir}: {source}; choose another place with --dir")]
     Dir {
-        /// Which.
+        /// The directory.
         dir: String,
-        /// What the operating system says.
+        /// The operating system error.
         source: io::Error,
     },
-    /// Less space than the scenario may need.
+    /// There is less free space than the scenario may need.
     #[error(
         "{dir} has {free_mib} MiB free, this run may need {needed_mib}: choose another place with --dir, \
          or smaller sizes"
     )]
     Space {
-        /// Where.
+        /// The directory.
         dir: String,
-        /// MiB that are free.
+        /// Free space in MiB.
         free_mib: u64,
-        /// MiB that are needed.
+        /// Required space in MiB.
         needed_mib: u64,
     },
-    /// No free ports in a row.
+    /// There are not enough consecutive free ports.
     #[error("not enough free ports in a row on 127.0.0.1 between 20000 and 32000")]
     Ports,
     /// A node does not start.
     #[error("cannot start node {id} with {server}: {source}")]
     Start {
-        /// Which.
+        /// The node's id.
         id: u64,
-        /// The program.
+        /// The path of the executable.
         server: String,
-        /// What the operating system says.
+        /// The operating system error.
         source: io::Error,
     },
-    /// A node has ended by itself.
+    /// A node exited unexpectedly.
     #[error("node {id} has ended, {status}; its last lines:\n  {lines}")]
     NodeEnded {
-        /// Which.
+        /// The node's id.
         id: u64,
-        /// How.
+        /// The exit status.
         status: ExitStatus,
-        /// What it said last.
+        /// The last lines of the node's output.
         lines: String,
     },
-    /// Something does not come.
+    /// A wait timed out.
     #[error("waited {bound:?} for {what}; last: {last}")]
     Timeout {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The timeout.
         bound: Duration,
-        /// Why it was not there.
+        /// The result of the last check.
         last: String,
     },
-    /// The nodes do not tell what has to be known.
+    /// A required field is missing from the nodes' `INFO`.
     #[error("the nodes' INFO has no {0}: this server cannot be measured so")]
     NoField(&'static str),
     /// A node refuses a command.
     #[error("node {id} refuses {command}: {reason}")]
     Refused {
-        /// Which.
+        /// The node's id.
         id: u64,
-        /// What was asked.
+        /// The command.
         command: &'static str,
-        /// Its answer.
+        /// The node's reply.
         reason: String,
     },
-    /// Writes that had to succeed did not.
+    /// Required writes failed.
     #[error("{what}: {ok} of {wanted} writes were acknowledged; errors: {errors}")]
     Incomplete {
-        /// What was being written.
+        /// The phase of the scenario.
         what: &'static str,
-        /// Acknowledged.
+        /// Acknowledged writes.
         ok: u64,
-        /// Asked for.
+        /// Requested writes.
         wanted: u64,
-        /// By kind.
+        /// The errors, by kind.
         errors: String,
     },
-    /// A raw figure cannot be taken.
+    /// The baseline cannot be measured.
     #[error("cannot take the raw figures: {0}")]
     Raw(io::Error),
-    /// The load does not run.
+    /// The load failed.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// Figures were taken, but not as good as they should be.
+    /// The run completed, but missed this many targets.
     #[error("{0} of the targets were missed")]
     Missed(usize),
     /// The results cannot be written.
@@ -197,14 +196,14 @@ pub fn run(args: &TiersArgs) -> Result<(), TiersError> {
     }
 }
 
-/// What a scenario needs before it begins.
+/// The requirements of a scenario.
 #[derive(Clone, Debug)]
 pub struct Needs {
-    /// Nodes of the cluster.
+    /// Number of nodes.
     nodes: u64,
-    /// Disk space that it may take, in MiB, over all nodes.
+    /// Disk space that the scenario may use over all nodes, in MiB.
     disk_mib: u64,
-    /// Settings of the nodes where the command line has none.
+    /// Node settings that apply unless the command line overrides them.
     defaults: settings::Tier,
 }
 
@@ -226,7 +225,7 @@ fn play(
     if common.strict && !report.all_met() { Err(TiersError::Missed(missed)) } else { Ok(()) }
 }
 
-/// A directory that the user names or that is made here.
+/// Parses a directory path, which must not be empty.
 fn parse_dir(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err("expected a directory".to_owned()) } else { Ok(text.into()) }
 }

@@ -1,5 +1,5 @@
-//! Looks at the nodes from outside while a run lasts, each 100 ms, on a thread of its own: resident
-//! memory, and allocated blocks of the data directory.
+//! Samples each node's resident memory and the allocated blocks of its data directory every 100 ms,
+//! on a dedicated thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,38 +15,39 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
-/// Extension of files of snapshots' chunks.
+/// Extension of snapshot chunk files.
 const CHUNKS: &str = "chunks";
-/// Time between two looks.
+/// Sampling interval.
 const EVERY: Duration = Duration::from_millis(100);
-/// Bytes of a block as `stat` counts them (stat(2)).
+/// Size of the blocks that `stat` counts (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// What one look found.
+/// One sample of one node.
 #[derive(Clone, Debug)]
 struct Sample {
     at: Instant,
     node: u64,
-    /// `VmRSS`; none while the node does not run.
+    /// `VmRSS`, or `None` if the node is not running.
     rss_bytes: Option<u64>,
-    /// Allocated bytes by kind of file; none if the directory cannot be read.
+    /// Allocated bytes by kind of file, or `None` if the directory cannot be read.
     disk: Option<Disk>,
 }
 
 /// Allocated bytes of a data directory, by kind of file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Disk {
-    /// Kind of file (the letters that its name begins with) and bytes.
+    /// Bytes by kind of file, which is the leading letters of the file name.
     pub kinds: BTreeMap<String, u64>,
-    /// Of snapshots' chunks, what has been written: their files get all their space at once.
+    /// Bytes written to snapshot chunk files. Tracked separately because those files are
+    /// preallocated.
     pub chunks_written: u64,
 }
 
 impl Disk {
-    /// Walks `dir`. What goes away meanwhile is not counted.
+    /// Measures `dir` recursively. Files deleted during the walk are not counted.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns any other I/O error.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let mut disk = Self::default();
         for path in files_below(dir)? {
@@ -62,16 +63,17 @@ impl Disk {
         Ok(disk)
     }
 
-    /// All bytes.
+    /// Returns the total bytes.
     pub fn total(&self) -> u64 {
         self.kinds.values().sum()
     }
 }
 
-/// All files in `dir` and its directories, in no order.
+/// Lists the files under `dir` recursively, in no particular order. Files deleted during the walk
+/// are omitted.
 ///
 /// # Errors
-/// What the operating system says; what goes away meanwhile is left out.
+/// Returns any other I/O error.
 pub fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let Some(entries) = unless_gone(fs::read_dir(dir))? else { return Ok(files) };
@@ -87,15 +89,15 @@ pub fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Bytes of a file that were written, as the file system knows them; space that is only allocated does
-/// not count (lseek(2), `SEEK_DATA`).
+/// Returns the bytes of a file that hold data, excluding space that is only allocated (lseek(2),
+/// `SEEK_DATA`).
 fn written_bytes(file: &File) -> io::Result<u64> {
     let mut written = 0;
     let mut position = 0;
     loop {
         let begin = match seek(file, SeekFrom::Data(position)) {
             Ok(begin) => begin,
-            // Nothing but a hole until the end.
+            // The rest of the file is a hole.
             Err(Errno::NXIO) => return Ok(written),
             Err(error) => return Err(error.into()),
         };
@@ -118,7 +120,7 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// `VmRSS` of a process in bytes; none if it is gone.
+/// Returns the `VmRSS` of a process in bytes, or `None` if the process has exited.
 pub fn rss_bytes(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -135,7 +137,7 @@ pub struct Monitor {
     stop: AtomicBool,
 }
 
-/// Keeps the monitor's thread; it ends with this.
+/// A guard that stops the monitor's thread when dropped.
 #[derive(Debug)]
 pub struct Watching {
     monitor: Arc<Monitor>,
@@ -143,7 +145,7 @@ pub struct Watching {
 }
 
 impl Monitor {
-    /// Starts to look at the nodes whose data lies in `dir`.
+    /// Starts sampling the nodes whose data is in `dir`.
     pub fn start(dir: &Path) -> (Arc<Self>, Watching) {
         let monitor = Arc::new(Self {
             dir: dir.to_owned(),
@@ -157,12 +159,12 @@ impl Monitor {
         (monitor, watching)
     }
 
-    /// Node `id` runs as process `pid`.
+    /// Records that node `id` runs as process `pid`.
     pub fn watch(&self, id: u64, pid: u32) {
         lock(&self.pids).insert(id, pid);
     }
 
-    /// Node `id` does not run any more.
+    /// Records that node `id` has stopped.
     pub fn forget(&self, id: u64) {
         lock(&self.pids).remove(&id);
     }
@@ -195,18 +197,18 @@ impl Monitor {
         samples.iter().filter(wanted).filter_map(pick).collect()
     }
 
-    /// Most resident memory of a node in a span of time; 0 without any sample.
+    /// Returns a node's peak resident memory in a time span, or 0 if there are no samples.
     pub fn rss_max(&self, node: u64, from: Instant, to: Instant) -> u64 {
         self.select(node, from, to, |sample| sample.rss_bytes).into_iter().max().unwrap_or(0)
     }
 
-    /// Most disk of a node in a span of time, and what of it was of which kind then.
+    /// Returns a node's peak disk usage in a time span, by kind of file.
     pub fn disk_max(&self, node: u64, from: Instant, to: Instant) -> Disk {
         let disks = self.select(node, from, to, |sample| sample.disk.clone());
         disks.into_iter().max_by_key(Disk::total).unwrap_or_default()
     }
 
-    /// What was written of a node's snapshots' chunks, over a span of time.
+    /// Returns the samples of a node's written snapshot chunk bytes in a time span.
     pub fn chunks_written(&self, node: u64, from: Instant, to: Instant) -> Vec<(Instant, u64)> {
         self.select(node, from, to, |sample| {
             Some((sample.at, sample.disk.as_ref()?.chunks_written))
@@ -218,7 +220,7 @@ impl Drop for Watching {
     fn drop(&mut self) {
         self.monitor.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It has no result.
+            // The thread has no result.
             let _ = thread.join();
         }
     }

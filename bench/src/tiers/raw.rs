@@ -1,8 +1,8 @@
-//! What the machine itself does with large transfers, taken in the same run: O_DIRECT reads and writes
-//! of 1 MiB, a loopback connection, and all three one after the other.
+//! Measures the machine's raw rates for large transfers in the same run: O_DIRECT reads and writes
+//! of 1 MiB, a loopback connection, and all three chained together.
 //!
-//! Threads that block in the kernel are the depth: at 1 MiB a request, a system call more or less does
-//! not show. Where the file system refuses O_DIRECT the page cache is used, and the figure says so.
+//! Queue depth comes from blocking threads, since system call overhead is negligible at 1 MiB per
+//! request. If the file system refuses O_DIRECT, the page cache is used and the result says so.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use coracle_wal::AlignedBuf;
 use serde::Serialize;
 
-/// Bytes of one request: what PLATFORM facts found best for cold reads.
+/// Size of one request, which measured best for uncached reads.
 const REQUEST_BYTES: u64 = 1 << 20;
 /// Reads in flight.
 pub const READ_DEPTH: u64 = 16;
-/// Writes in flight: more bring nothing.
+/// Writes in flight. More do not help.
 const WRITE_DEPTH: u64 = 4;
 /// Connections that read, send and write at the same time.
 const RELAYS: u64 = 4;
@@ -33,17 +33,17 @@ pub struct RawRates {
     pub write: f64,
     /// From memory to memory over loopback.
     pub loopback: f64,
-    /// Read, sent and written again: all three at the same time, on this one machine.
+    /// Reading, sending and writing concurrently on this machine.
     pub relay: f64,
     /// Whether the files were opened with O_DIRECT.
     pub direct: bool,
 }
 
 impl RawRates {
-    /// Measures with these files.
+    /// Measures the rates using `files`.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns any I/O error.
     pub fn with(files: &Relay) -> io::Result<Self> {
         let Relay { source, bytes, direct, .. } = files;
         Ok(Self {
@@ -55,13 +55,13 @@ impl RawRates {
         })
     }
 
-    /// The slowest of the three, which bounds a transfer.
+    /// Returns the lowest of the read, write and loopback rates, which bounds a transfer.
     pub fn bound(&self) -> f64 {
         self.read.min(self.write).min(self.loopback)
     }
 }
 
-/// Two files, to read from and to write to. They go with this.
+/// A source and a target file, which are deleted on drop.
 #[derive(Debug)]
 pub struct Relay {
     source: File,
@@ -73,10 +73,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Writes both files, of `bytes` bytes, in `dir`.
+    /// Creates and fills both files in `dir`, with `bytes` bytes each.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns any I/O error.
     pub fn prepare(dir: &Path, bytes: u64) -> io::Result<Self> {
         let bytes = bytes.next_multiple_of(REQUEST_BYTES);
         let scratch = [Scratch::new(dir, "raw-from"), Scratch::new(dir, "raw-to")];
@@ -88,19 +88,19 @@ impl Relay {
         Ok(Self { source, target, bytes, direct, _scratch: scratch })
     }
 
-    /// Reads the one, sends it over loopback and writes the other, all at the same time; MiB/s.
+    /// Concurrently reads the source, sends it over loopback and writes the target. Returns MiB/s.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Returns any I/O error.
     pub fn run(&self) -> io::Result<f64> {
         relay(&self.source, &self.target, self.bytes)
     }
 }
 
-/// Reads the files `paths` from their beginning to their end, at depth 16; MiB/s.
+/// Reads the files `paths` in full, at depth 16. Returns MiB/s.
 ///
 /// # Errors
-/// What the operating system says.
+/// Returns any I/O error.
 pub fn read_files(paths: &[PathBuf]) -> io::Result<f64> {
     let mut files = Vec::new();
     for path in paths {
@@ -111,7 +111,7 @@ pub fn read_files(paths: &[PathBuf]) -> io::Result<f64> {
     read(&files)
 }
 
-/// A file that goes with this.
+/// A file that is deleted on drop.
 #[derive(Debug)]
 struct Scratch(PathBuf);
 
@@ -127,7 +127,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What cannot be removed goes with the directory.
+        // If this fails, the file is removed with its directory.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -142,7 +142,7 @@ fn open_direct(options: &mut OpenOptions, path: &Path) -> io::Result<(File, bool
     }
 }
 
-/// Runs `work` on `depth` threads; each takes the next request until there is none.
+/// Runs `work` on `depth` threads, each of which takes requests until none are left.
 fn in_parallel(
     requests: u64,
     depth: u64,
@@ -190,7 +190,7 @@ fn write(file: &File, bytes: u64) -> io::Result<f64> {
 }
 
 fn read(files: &[(File, u64)]) -> io::Result<f64> {
-    // Where each request reads.
+    // The file and offset of each request.
     let requests: Vec<(usize, u64)> = files
         .iter()
         .enumerate()
@@ -202,7 +202,7 @@ fn read(files: &[(File, u64)]) -> io::Result<f64> {
     let start = Instant::now();
     in_parallel(requests.len() as u64, READ_DEPTH, |request, buf| {
         let (nth, position) = requests[request as usize];
-        // Short only at the end of a file.
+        // A read is short only at the end of a file.
         let count = files[nth].0.read_at(buf, position)?;
         read.fetch_add(count as u64, Ordering::Relaxed);
         Ok(())
@@ -230,7 +230,8 @@ fn loopback(bytes: u64) -> io::Result<f64> {
     Ok(rate(bytes, start.elapsed()))
 }
 
-/// Each of some connections takes its share of the file: read, send | receive, write.
+/// Copies `source` to `target` over several loopback connections, each carrying a share of the
+/// file.
 fn relay(source: &File, target: &File, bytes: u64) -> io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;

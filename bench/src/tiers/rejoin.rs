@@ -1,20 +1,23 @@
-//! A node loses its data directory under full load and comes back: how long until it is a full member
-//! again, how quickly its snapshots travel, and what clients notice.
+//! Wipes a node's data directory under full load and restarts it. Measures the time until it is a
+//! full member again, the snapshot transfer rate, and the impact on clients.
 //!
 //! ```text
 //! fill   raw figures   | before | killed, wiped | away | started ------ applies all ------ counts |  another dies
 //!                       full load ...............................................................|   writes go on
 //! ```
 //!
-//! *Applies all*: in every shard it has a value that was written after its start. *Counts*: it says itself
-//! that no replica of it is returning any more (`INFO`, where it tells), and afterwards the proof:
-//! another node is killed, and writes to all shards go on, which takes the vote of the one that came
-//! back. The transfer's rate is that of the bytes that it says it received (`INFO`), from first to last; of
-//! a server that does not tell, that of what is written to its snapshots' files. What could be had beside that load is
-//! measured, too: the same way (read, send, write) without a server, at the expense of the load's commits.
+//! *Applies all*: in every shard, the node has applied a value written after its start. *Counts*:
+//! its `INFO`, if it has the field, reports no more recovering replicas. To verify this, another
+//! node is then killed, and writes to all shards must continue, which requires the vote of the
+//! rejoined node.
 //!
-//! With `--interrupt` it is killed once more when half of the state has arrived, and must not receive that
-//! half again.
+//! The transfer rate is computed from the received bytes that the node reports in `INFO`, from the
+//! first byte to the last. If the server does not report them, the bytes written to its snapshot
+//! files are used. For comparison, the same path (read, send, write) is also measured without a
+//! server while the load runs, at the expense of the load's commits.
+//!
+//! With `--interrupt`, the node is killed again when half of the state has arrived, and must not
+//! receive that half again.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -31,54 +34,56 @@ use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, duration};
 
-/// Nodes.
+/// Number of nodes.
 const NODES: u64 = 3;
 /// The node that loses its data, and the one that is killed at the end.
 const VICTIM: u64 = 3;
 const OTHER: u64 = 1;
-/// Least rate of the transfer, as a share of the raw bound.
+/// Minimum transfer rate, relative to the raw bound.
 const OF_RAW: f64 = 0.8;
-/// What p99 may be meanwhile, to that of before.
+/// Maximum p99 latency during the rejoin, relative to before.
 const P99_RATIO_MAX: f64 = 2.0;
-/// Most that an interrupted transfer may receive after the restart, as a share of what was missing then.
+/// Maximum bytes that an interrupted transfer may receive after the restart, relative to the bytes
+/// that were missing.
 const RESUMED_MAX: f64 = 1.2;
-/// Longest time to come back.
+/// Timeout for rejoining.
 const REJOIN_BOUND: Duration = Duration::from_secs(1200);
-/// Longest time to the next write after a kill.
+/// Timeout for the first write after a node is killed.
 const FAILOVER_BOUND: Duration = Duration::from_secs(30);
 /// Time for things to settle after a change of load.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Keys that are compared on all replicas at the end.
+/// Maximum number of keys compared across the replicas at the end.
 const COMPARED_MAX: u32 = 500;
-/// The field of `INFO` that counts replicas which do not count yet.
+/// The `INFO` field that counts recovering replicas, which do not count toward a quorum yet.
 const RETURNING: &str = "shards_returning";
-/// The field of `INFO` that counts bytes of snapshots which were received since the process began.
+/// The `INFO` field that counts the snapshot bytes received since the process started.
 const RECEIVED: &str = "snapshot_bytes_received";
-/// Least time between two looks at it.
+/// Minimum interval between polls of that counter.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Options of `coracle-bench tiers rejoin`.
 #[derive(Args, Clone, Debug)]
 pub struct RejoinArgs {
-    /// MiB of values that are the state
+    /// Size of the state, in MiB of values
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     state_mib: u64,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(64..=1 << 20))]
     value_bytes: u32,
     /// Writes per second instead of full load
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Seconds of load before the node is killed: long enough that the snapshots which such a load brings are among it
+    /// Seconds of load before the node is killed; long enough to include the snapshots that the
+    /// load triggers
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Seconds that the node is away
+    /// Seconds that the node stays down
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
     away_s: u64,
-    /// Kill the node once more, half way through
+    /// Kill the node again halfway through the transfer
     #[arg(long)]
     interrupt: bool,
-    /// MiB of the files for the raw figures
+    /// Size of the files for the raw measurements, in MiB
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(16..=1 << 16))]
     raw_mib: u64,
     #[command(flatten)]
@@ -91,7 +96,7 @@ impl RejoinArgs {
         keys.clamp(1, KEYS_MAX.into()) as u32
     }
 
-    /// What it needs before it begins.
+    /// Returns the requirements of the scenario.
     pub fn needs(&self) -> Needs {
         let defaults = Tier { log_memory_mib: Some(256), ..Tier::default() };
         let node_mib = self.common.tier.log_disk_mib.unwrap_or(self.state_mib * 4 + 2048);
@@ -99,25 +104,26 @@ impl RejoinArgs {
     }
 }
 
-/// When what happened, after the node was started again.
+/// The timeline of the node's recovery after its restart.
 struct Comeback {
     started: Instant,
     applied: Instant,
     counts: Instant,
     resumed: Option<Resumed>,
-    /// Bytes of snapshots that it said it had received, since it was started last; empty if it did not.
+    /// Samples of the snapshot bytes that the node reported receiving since its last start. Empty
+    /// if it reports none.
     received: Vec<(Instant, u64)>,
 }
 
 /// An interrupted transfer.
 struct Resumed {
-    /// Bytes of snapshots that it had when it was killed.
+    /// Snapshot bytes that the node had when it was killed.
     had: u64,
-    /// When it was started again.
+    /// When the node was restarted.
     again: Instant,
 }
 
-/// Plays the scenario.
+/// Runs the scenario.
 ///
 /// # Errors
 /// [`TiersError`].
@@ -146,7 +152,7 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
     stage.cluster.kill(VICTIM);
     stage.cluster.wipe(VICTIM)?;
     stage.cluster.wait_ready()?;
-    // What waited for the new leaders ends here.
+    // Let the requests that waited for the new leaders finish.
     stage.pass(SETTLE)?;
     let (from, to) = stage.pass(Duration::from_secs(args.away_s))?;
     let away = load.between(from, to);
@@ -234,12 +240,12 @@ fn come_back(args: &RejoinArgs, stage: &mut Stage) -> Result<Comeback, TiersErro
     Ok(Comeback { started, applied, counts, resumed, received })
 }
 
-/// A number of `INFO`; none if the server does not tell.
+/// Returns a numeric `INFO` field, or `None` if the server does not report it.
 fn number(info: &Info, name: &str) -> Option<u64> {
     info.get(name)?.parse().ok()
 }
 
-/// Adds what the node says it has received, unless it was asked just before.
+/// Samples the node's received snapshot bytes, unless the last sample is recent.
 fn look_at_received(control: &mut Control, node: SocketAddr, received: &mut Vec<(Instant, u64)>) {
     if received.last().is_some_and(|(at, _)| at.elapsed() < LOOK_EVERY) {
         return;
@@ -270,7 +276,7 @@ fn raw_table(raw: &RawRates, beside_load: f64, report: &mut Report) {
     report.figure("relay_beside_load", beside_load);
 }
 
-/// How the snapshots came in.
+/// Reports on the snapshot transfer.
 fn transfer(
     args: &RejoinArgs,
     stage: &Stage,
@@ -327,7 +333,7 @@ fn transfer(
     report.tables.push(table);
 }
 
-/// Bytes by which files grew, and from when to when.
+/// The number of bytes by which files grew, and the period of the growth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Growth {
     bytes: u64,
@@ -335,8 +341,7 @@ struct Growth {
     last: Instant,
 }
 
-/// Sums up what was added from sample to sample, beginning with `base` at `begin`; what was removed is not
-/// taken off.
+/// Sums the increases between samples, starting from `base` at `begin`. Decreases are ignored.
 fn growth(begin: Instant, base: u64, samples: &[(Instant, u64)]) -> Option<Growth> {
     let mut grown: Option<Growth> = None;
     let (mut before, mut since) = (base, begin);

@@ -1,8 +1,8 @@
-//! A long log without snapshots is read after kill -9. Rounds of raw reads of the very same files and
-//! of restarts take turns, for machines change their pace.
+//! Measures the replay of a long log without snapshots after kill -9. Restarts alternate with raw
+//! reads of the same files, because the speed of a machine varies over time.
 //!
-//! With several nodes, each round restarts the first one alone (so that it has the disk for itself),
-//! and at the end all of them at once, for the time to the first write.
+//! With several nodes, each round restarts only the first, so that it has the disk to itself. At
+//! the end, all nodes restart together to measure the time to the first write.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,27 +20,27 @@ use crate::load::background::{Background, Settings};
 use crate::load::workload::KEYS_MAX;
 use crate::report::Table;
 
-/// What the names of the log's files begin with.
+/// File name prefix of log segments.
 const SEGMENT: &str = "seg-";
-/// Least rate of recovery, as a share of raw reads.
+/// Minimum recovery rate, relative to raw reads.
 const OF_RAW: f64 = 0.7;
 
 /// Options of `coracle-bench tiers restart`.
 #[derive(Args, Clone, Debug)]
 pub struct RestartArgs {
-    /// MiB of log that are written
+    /// MiB of log to write
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     log_mib: u64,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     value_bytes: u32,
-    /// Distinct keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(1..=i64::from(KEYS_MAX)))]
     keys: u32,
-    /// Nodes of the cluster
+    /// Number of nodes
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// How often the node is restarted
+    /// Number of restarts
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub struct RestartArgs {
 }
 
 impl RestartArgs {
-    /// What it needs before it begins.
+    /// Returns the requirements of the scenario.
     pub fn needs(&self) -> Needs {
         let defaults = Tier {
             snapshot_log_mib: Some(NEVER_MIB),
@@ -60,13 +60,13 @@ impl RestartArgs {
     }
 }
 
-/// Plays the scenario.
+/// Runs the scenario.
 ///
 /// # Errors
 /// [`TiersError`].
 pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result<(), TiersError> {
     stage.cluster.start_all()?;
-    // How long a start takes that has nothing to read: it is part of every restart.
+    // Measure startup with an empty log, which is a fixed cost of every restart.
     stage.cluster.kill_all();
     stage.cluster.start(1)?;
     let empty = stage.cluster.wait_for_line(1, SERVES, READY_BOUND)?;
@@ -143,7 +143,7 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     Ok(())
 }
 
-/// The segments of a node's log, in order.
+/// Returns the segment files of a node's log, in order.
 fn log_files(stage: &Stage, id: u64) -> Result<Vec<PathBuf>, TiersError> {
     let dir = stage.cluster.data_dir(id);
     let fail = |source| TiersError::Dir { dir: dir.display().to_string(), source };

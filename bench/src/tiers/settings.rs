@@ -1,4 +1,4 @@
-//! Options that all scenarios share, and what of them becomes arguments of the nodes.
+//! Options shared by all scenarios, and the node arguments derived from them.
 
 use std::path::PathBuf;
 
@@ -6,39 +6,40 @@ use clap::Args;
 
 use super::parse_dir;
 
-/// More than any run writes: a limit that is never reached.
+/// A size limit that no run reaches.
 pub const NEVER_MIB: u64 = 1 << 24;
-/// A budget that holds no run back, in seconds.
+/// A time limit that no run reaches, in seconds.
 pub const NEVER_S: u64 = 7 * 24 * 3600;
 
-/// The nodes' settings of the tiered log; what is left out has the scenario's default, or the server's.
+/// The nodes' settings for the tiered log. Unset values use the scenario's default, or else the
+/// server's.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Tier {
-    /// Memory for the newest entries, for each node
+    /// Memory budget per node for the newest entries
     #[arg(long, value_name = "MIB")]
     pub log_memory_mib: Option<u64>,
-    /// Disk for log and snapshots, for each node
+    /// Disk budget per node for the log and snapshots
     #[arg(long, value_name = "MIB")]
     pub log_disk_mib: Option<u64>,
-    /// Log of a shard after which it gets a snapshot
+    /// Log size at which a shard takes a snapshot
     #[arg(long, value_name = "MIB")]
     pub snapshot_log_mib: Option<u64>,
-    /// Time after which a shard gets a snapshot
+    /// Time after which a shard takes a snapshot
     #[arg(long, value_name = "SECONDS")]
     pub snapshot_interval_s: Option<u64>,
-    /// Log of a shard that is kept behind its snapshot
+    /// Amount of log that a shard keeps from before its snapshot
     #[arg(long, value_name = "MIB")]
     pub keep_log_mib: Option<u64>,
-    /// How long the log is kept for a follower that is behind
+    /// How long the log is kept for a lagging follower
     #[arg(long, value_name = "SECONDS")]
     pub keep_log_s: Option<u64>,
-    /// Most that transfers of snapshots may take, for each node
+    /// Rate limit per node for snapshot transfers
     #[arg(long, value_name = "MIB_PER_S")]
     pub transfer_mib_per_s: Option<u64>,
 }
 
 impl Tier {
-    /// Names of the nodes' flags and values.
+    /// Returns the nodes' flags with their values.
     fn flags(&self) -> [(&'static str, Option<u64>); 7] {
         [
             ("--log-memory-mib", self.log_memory_mib),
@@ -55,19 +56,19 @@ impl Tier {
 /// Options of all scenarios.
 #[derive(Args, Clone, Debug)]
 pub struct Common {
-    /// The server to start [default: the coracle beside this program]
+    /// The server to start [default: the coracle next to this program]
     #[arg(long, value_name = "FILE")]
     pub server: Option<PathBuf>,
-    /// Where a directory for the nodes' data is made; it goes at the end. Choose the disk to measure
+    /// Parent of the nodes' temporary data directory; choose one on the disk to measure
     #[arg(long, default_value = ".", value_parser = parse_dir)]
     pub dir: PathBuf,
-    /// Keep that directory, with data and logs
+    /// Keep the data directory and the logs
     #[arg(long)]
     pub keep: bool,
-    /// Cores of each node
+    /// Cores per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub cores: u16,
-    /// Shards of the cluster
+    /// Number of shards in the cluster
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub shards: u32,
     /// Size of the nodes' log segments
@@ -78,13 +79,13 @@ pub struct Common {
     /// Keep compacted segments as archive files
     #[arg(long)]
     pub archive: bool,
-    /// Give the nodes no setting of the tiered log at all, to compare with a server without one
+    /// Pass no tiered log settings to the nodes, to compare with a server that has no tiered log
     #[arg(long)]
     pub bare: bool,
-    /// One more argument for all nodes, such as --server-arg=--start-on-damage; repeatable
+    /// An extra argument for all nodes, such as --server-arg=--start-on-damage; repeatable
     #[arg(long = "server-arg", value_name = "ARGUMENT", allow_hyphen_values = true)]
     pub server_args: Vec<String>,
-    /// Independent clients of the load [default: the scenario's]
+    /// Number of independent clients [default: the scenario's]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub clients: Option<u32>,
     /// Commands that a client sends before it waits [default: the scenario's]
@@ -99,7 +100,7 @@ pub struct Common {
 }
 
 impl Common {
-    /// The arguments of the nodes beside those of every cluster.
+    /// Returns the node arguments that are added to the basic cluster arguments.
     pub fn node_settings(&self, defaults: &Tier) -> Vec<String> {
         let mut arguments = Vec::new();
         let mut option = |name: &str, value: u64| {

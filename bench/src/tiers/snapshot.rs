@@ -1,8 +1,8 @@
-//! Snapshots of a large state under steady load: first of one node's shards, then of all nodes' at the
-//! same time. What do clients notice, and how much memory does it take?
+//! Takes snapshots of a large state under steady load, first on one node and then on all nodes at
+//! once. Measures the impact on clients and the extra memory.
 //!
-//! The load is an open loop, so that a pause shows in everything that was due meanwhile. Without
-//! `--rate` it is a share of what the cluster took just before in a closed loop.
+//! The load is an open loop, so that a stall shows in every request that was due during it. Without
+//! `--rate`, the rate is a fraction of the cluster's closed-loop throughput, measured just before.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,34 +18,34 @@ use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::KEYS_MAX;
 use crate::report::{Table, grouped};
 
-/// Nodes.
+/// Number of nodes.
 const NODES: u64 = 3;
-/// What p99 may be while a snapshot is taken, to that of before.
+/// Maximum p99 latency during a snapshot, relative to before.
 const P99_RATIO_MAX: f64 = 1.5;
-/// Most extra memory, as a share of the state.
+/// Maximum extra memory, relative to the size of the state.
 const MEMORY_SHARE_MAX: f64 = 0.1;
-/// Longest time that snapshots may take.
+/// Timeout for taking snapshots.
 const SAVE_BOUND: Duration = Duration::from_secs(600);
-/// How long the closed loop runs that finds the rate.
+/// Length of the closed-loop run that determines the rate.
 const PROBE_FOR: Duration = Duration::from_secs(4);
 /// Time for things to settle after a change of load.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Bytes that the server keeps for a key beside its value, roughly: for the number of keys.
+/// Minimum value size, which is roughly the server's overhead per key. Limits the number of keys.
 const VALUE_BYTES_MIN: u32 = 64;
 
 /// Options of `coracle-bench tiers snapshot`.
 #[derive(Args, Clone, Debug)]
 pub struct SnapshotArgs {
-    /// MiB of values that are the state
+    /// Size of the state, in MiB of values
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     state_mib: u64,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(i64::from(VALUE_BYTES_MIN)..=1 << 20))]
     value_bytes: u32,
-    /// Writes per second [default: --load-percent of what the cluster takes at most]
+    /// Writes per second [default: --load-percent of the cluster's maximum throughput]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Load as a share of what the cluster takes at most
+    /// Load as a percentage of the cluster's maximum throughput
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=100))]
     load_percent: u32,
     /// Seconds before, between and after the snapshots
@@ -61,7 +61,7 @@ impl SnapshotArgs {
         keys.clamp(1, KEYS_MAX.into()) as u32
     }
 
-    /// What it needs before it begins.
+    /// Returns the requirements of the scenario.
     pub fn needs(&self) -> Needs {
         let defaults = Tier {
             log_memory_mib: Some(64),
@@ -82,7 +82,7 @@ struct Phase {
     span: Span,
 }
 
-/// Plays the scenario.
+/// Runs the scenario.
 ///
 /// # Errors
 /// [`TiersError`].
@@ -130,7 +130,7 @@ pub fn run(args: &SnapshotArgs, stage: &mut Stage, report: &mut Report) -> Resul
     Ok(())
 }
 
-/// Finds what the cluster takes at most, and gives the share of it that is asked for.
+/// Measures the cluster's maximum throughput and returns the requested fraction of it.
 fn steady_rate(
     args: &SnapshotArgs,
     stage: &mut Stage,
@@ -145,11 +145,12 @@ fn steady_rate(
     Ok((most * f64::from(args.load_percent) / 100.0).max(1.0))
 }
 
-/// Asks the nodes for snapshots and waits until all have one; gives the span.
+/// Requests snapshots from the nodes and waits until all have finished. Returns the start and end
+/// times.
 fn save(stage: &mut Stage, ids: &[u64]) -> Result<(Instant, Instant), TiersError> {
     let mut control = stage.cluster.control();
     let bound = SAVE_BOUND;
-    // `INFO` tells the time of a snapshot in whole seconds: a new one must be told from the one before.
+    // `INFO` reports snapshot times in whole seconds, so wait to make the new one distinguishable.
     stage.pass(Duration::from_millis(1100))?;
     let from = Instant::now();
     let began = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
@@ -160,7 +161,7 @@ fn save(stage: &mut Stage, ids: &[u64]) -> Result<(Instant, Instant), TiersError
     }
     for &id in ids {
         let address = stage.cluster.address(id);
-        // A server that never tells of snapshots is not waited for.
+        // Fail immediately if the server does not report its snapshot status.
         let info = control.info(address);
         let info = info.map_err(|reason| TiersError::Refused { id, command: "INFO", reason })?;
         SaveState::of(&info)?;
@@ -198,7 +199,7 @@ fn rss_of(stage: &Stage, phase: &Phase) -> Vec<f64> {
 
 fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Report) {
     let state_mib = mib(u64::from(args.keys()) * u64::from(args.value_bytes));
-    // Each snapshot is compared with the calm just before it.
+    // Each snapshot is compared with the quiet phase just before it.
     for pair in phases.windows(2) {
         let [calm, busy] = pair else { continue };
         if !busy.name.contains("snapshot") {

@@ -1,5 +1,5 @@
-//! What a scenario plays on: a directory, a cluster in it, a monitor, load; and steps that several
-//! scenarios take.
+//! The environment of a scenario (a directory, a cluster, a monitor and load), and steps that
+//! several scenarios share.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,28 +17,28 @@ use crate::load::background::{Background, Settings, Span};
 use crate::load::workload::key_bytes;
 use crate::report::{Progress, Table, grouped, micros};
 
-/// Pause between two looks at a load that runs.
+/// Polling interval for a running load.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 /// Length of the load's intervals.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long a reply may take.
+/// Timeout for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a load that has a number of writes to do may go on without one that succeeds.
+/// Longest time that a fixed-size load may run without a successful write.
 const STANDSTILL_MAX: Duration = Duration::from_secs(60);
-/// Bytes under way at the same time while a store is filled: enough for any disk.
+/// Bytes in flight while filling a store. Enough to saturate any disk.
 const FILL_WINDOW_BYTES: usize = 8 << 20;
-/// How long replicas may take to become equal when nothing is written any more.
+/// Timeout for the replicas to converge after the writes have stopped.
 const AGREE_BOUND: Duration = Duration::from_secs(20);
-/// Most clients and commands per client that fill a store.
+/// Maximum number of clients and pipeline depth for filling a store.
 const FILL_CLIENTS_MAX: usize = 64;
 const FILL_PIPELINE_MAX: usize = 64;
 
-/// Directory, cluster and monitor.
+/// The directory, cluster and monitor of a scenario.
 #[derive(Debug)]
 pub struct Stage {
-    /// The nodes. Before the directory, so that they are gone when it goes.
+    /// The nodes. Declared before the directory, so that they are killed before it is removed.
     pub cluster: Cluster,
-    /// What they look like from outside.
+    /// Memory and disk samples of the nodes.
     pub seen: std::sync::Arc<Monitor>,
     _watching: Watching,
     directory: TempDir,
@@ -47,7 +47,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Checks that there is room, makes the directory; starts nothing.
+    /// Checks for free space and creates the directory, without starting any node.
     ///
     /// # Errors
     /// [`TiersError`].
@@ -85,12 +85,13 @@ impl Stage {
         Ok(Self { cluster, seen, _watching: watching, directory, progress, begun })
     }
 
-    /// Says what happens now.
+    /// Prints a progress message with the elapsed time.
     pub fn say(&self, line: &str) {
         self.progress.note(&format!("{:>6.1} s  {line}", self.begun.elapsed().as_secs_f64()));
     }
 
-    /// The machine's own rates, measured in the run's directory, and the files for it, to measure again with.
+    /// Measures the machine's raw rates in the run's directory. Also returns the files, for
+    /// measuring again.
     ///
     /// # Errors
     /// [`TiersError::Raw`].
@@ -100,7 +101,7 @@ impl Stage {
         Ok((RawRates::with(&files).map_err(TiersError::Raw)?, files))
     }
 
-    /// Load on this cluster with nothing special about it.
+    /// Returns default load settings for this cluster.
     pub fn load_settings(&self, value_bytes: usize, keys: u32) -> Settings {
         Settings {
             addresses: self.cluster.addresses(),
@@ -120,7 +121,7 @@ impl Stage {
     /// Writes each of `keys` keys once.
     ///
     /// # Errors
-    /// A write failed, or none succeeds any more.
+    /// A write failed, or the writes stalled.
     pub fn fill(&mut self, value_bytes: usize, keys: u32) -> Result<(), TiersError> {
         let window = (FILL_WINDOW_BYTES / value_bytes.max(1)).clamp(1, 4096);
         let clients = window.min(FILL_CLIENTS_MAX);
@@ -137,10 +138,10 @@ impl Stage {
         complete("filling the store", &load.finish()?, keys.into())
     }
 
-    /// Waits until a load with a number of writes has done them.
+    /// Waits for a load with a fixed number of writes to finish.
     ///
     /// # Errors
-    /// A node ends, the program is asked to stop, or nothing is acknowledged any more.
+    /// A node exits, the program is asked to stop, or the writes stall.
     pub fn run_to_end(&mut self, load: &Background, writes: u64) -> Result<(), TiersError> {
         let (mut last, mut since) = (0, Instant::now());
         let mut said = Instant::now();
@@ -166,10 +167,10 @@ impl Stage {
         Ok(())
     }
 
-    /// Lets time pass while everything runs; gives the span.
+    /// Waits for `time` while checking the nodes. Returns the start and end times.
     ///
     /// # Errors
-    /// A node ends, or the program is asked to stop.
+    /// A node exits, or the program is asked to stop.
     pub fn pass(&mut self, time: Duration) -> Result<(Instant, Instant), TiersError> {
         let from = Instant::now();
         while from.elapsed() < time {
@@ -180,7 +181,7 @@ impl Stage {
         Ok((from, Instant::now()))
     }
 
-    /// Waits until node `id` itself has applied `mark`, which is written first, in every shard.
+    /// Writes `mark` to every shard, and waits until node `id` has applied it in all of them.
     ///
     /// # Errors
     /// It takes longer than `bound`.
@@ -194,11 +195,11 @@ impl Stage {
 }
 
 impl Stage {
-    /// Whether all replicas have the same values for the first `keys` keys of the load. Waits a little
-    /// for replicas that are still applying.
+    /// Returns whether all replicas have the same values for the first `keys` keys of the load.
+    /// Waits briefly for replicas that are still applying.
     ///
     /// # Errors
-    /// A node does not answer.
+    /// A node exits, or the program is asked to stop.
     pub fn replicas_agree(&mut self, keys: u32) -> Result<bool, TiersError> {
         let mut control = self.cluster.control();
         let addresses = self.cluster.addresses();
@@ -238,7 +239,7 @@ pub fn complete(what: &'static str, outcome: &Outcome, wanted: u64) -> Result<()
     Err(TiersError::Incomplete { what, ok: outcome.ok, wanted, errors: errors.join(", ") })
 }
 
-/// A table of what clients saw in some spans.
+/// Returns a table of the client-side statistics of `spans`.
 pub fn spans_table(title: &str, spans: &[(&str, &Span)]) -> Table {
     let mut table =
         Table::new(title, &["", "seconds", "writes/s", "failed", "p50", "p99", "p99.9", "max"]);
@@ -257,7 +258,7 @@ pub fn spans_table(title: &str, spans: &[(&str, &Span)]) -> Table {
     table
 }
 
-/// The same for the JSON.
+/// Returns the statistics of a span for the JSON output.
 pub fn span_figures(span: &Span) -> BTreeMap<&'static str, f64> {
     BTreeMap::from([
         ("seconds", span.seconds),
@@ -270,7 +271,7 @@ pub fn span_figures(span: &Span) -> BTreeMap<&'static str, f64> {
     ])
 }
 
-/// The median of some figures; not a number for none.
+/// Returns the median, or NaN if `figures` is empty.
 pub fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)

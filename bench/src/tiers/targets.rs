@@ -1,4 +1,4 @@
-//! What a scenario has to reach, beside what it reached; and the report of one.
+//! The targets of a scenario, and the report that compares the results with them.
 
 use std::collections::BTreeMap;
 
@@ -6,47 +6,47 @@ use serde::Serialize;
 
 use crate::report::Table;
 
-/// On which side of its limit a figure should be.
+/// The direction of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// The limit is the most.
+    /// The limit is an upper bound.
     AtMost,
-    /// The limit is the least.
+    /// The limit is a lower bound.
     AtLeast,
 }
 
-/// A figure, its limit, and whether it was met.
+/// A measured value, its limit, and whether the limit was met.
 #[derive(Clone, Debug, Serialize)]
 pub struct Target {
-    /// What was measured.
+    /// A description of the measurement.
     pub what: String,
-    /// What came out; not a number if it could not be measured, which counts as missed.
+    /// The measured value. NaN means that it could not be measured, which counts as a miss.
     pub figure: f64,
-    /// Of figure and limit.
+    /// The unit of the value and the limit.
     pub unit: &'static str,
-    /// Which side is good.
+    /// The direction of the limit.
     pub rule: Rule,
-    /// Where the sides meet.
+    /// The limit.
     pub limit: f64,
-    /// Whether the figure is on the good side.
+    /// Whether the value is within the limit.
     pub met: bool,
 }
 
 impl Target {
-    /// `figure` should be `limit` or less.
+    /// Creates a target that requires `figure` to be at most `limit`.
     pub fn at_most(what: impl Into<String>, figure: f64, limit: f64, unit: &'static str) -> Self {
         let (what, met) = (what.into(), figure <= limit);
         Self { what, figure, unit, rule: Rule::AtMost, limit, met }
     }
 
-    /// `figure` should be `limit` or more.
+    /// Creates a target that requires `figure` to be at least `limit`.
     pub fn at_least(what: impl Into<String>, figure: f64, limit: f64, unit: &'static str) -> Self {
         let (what, met) = (what.into(), figure >= limit);
         Self { what, figure, unit, rule: Rule::AtLeast, limit, met }
     }
 
-    /// `holds` should be true; shown as 1 of 1.
+    /// Creates a target that requires `holds` to be true. It is shown as a value with the limit 1.
     pub fn holds(what: impl Into<String>, holds: bool) -> Self {
         Self::at_least(what, f64::from(u8::from(holds)), 1.0, "")
     }
@@ -55,39 +55,39 @@ impl Target {
 /// The result of a scenario.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// Its name.
+    /// The name of the scenario.
     pub scenario: &'static str,
     /// The arguments that all nodes were given.
     pub settings: Vec<String>,
-    /// What was to be reached.
+    /// The targets and their results.
     pub targets: Vec<Target>,
-    /// Everything else, by name.
+    /// All other measurements, by name.
     pub figures: BTreeMap<String, serde_json::Value>,
-    /// The tables for people; their figures are above.
+    /// Human-readable tables of the data in the other fields.
     #[serde(skip)]
     pub tables: Vec<Table>,
 }
 
 impl Report {
-    /// An empty one.
+    /// Creates an empty report.
     pub fn new(scenario: &'static str, settings: Vec<String>) -> Self {
         let (targets, figures, tables) = (Vec::new(), BTreeMap::new(), Vec::new());
         Self { scenario, settings, targets, figures, tables }
     }
 
-    /// Keeps a figure for the JSON.
+    /// Records a measurement for the JSON output.
     pub fn figure(&mut self, name: impl Into<String>, value: impl Serialize) {
-        // Only maps with odd keys fail, and there are none.
+        // Serialization fails only for maps with unsupported keys, which are not used.
         let value = serde_json::to_value(value).unwrap_or(serde_json::Value::Null);
         self.figures.insert(name.into(), value);
     }
 
-    /// Whether all targets were met.
+    /// Returns whether all targets were met.
     pub fn all_met(&self) -> bool {
         self.targets.iter().all(|target| target.met)
     }
 
-    /// Prints the result for people.
+    /// Prints the result in human-readable form.
     pub fn print(&self) {
         self.tables.iter().for_each(Table::print);
         let mut table = Table::new("targets", &["", "measured", "", "limit", ""]);
@@ -107,12 +107,12 @@ impl Report {
     }
 }
 
-/// A number as people read it: two decimals if it is small.
+/// Formats a number, with two decimals if it is small.
 pub fn short(value: f64) -> String {
     if value.abs() < 100.0 { format!("{value:.2}") } else { format!("{value:.0}") }
 }
 
-/// Bytes in MiB.
+/// Converts bytes to MiB.
 pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / (1 << 20) as f64
 }

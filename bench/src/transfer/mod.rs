@@ -1,8 +1,9 @@
-//! `coracle-bench transfer`: a snapshot pulled over the loopback interface from one core's files to
-//! another's, beside the bounds of it: raw reads, raw writes and raw loopback in the same run.
+//! `coracle-bench transfer`: pulls a snapshot over loopback from one core's files to another's, and
+//! compares the rate with its bounds in the same run: raw reads, raw writes and raw loopback.
 //!
-//! The rounds take turns, so that drift of the machine cancels out; the figures are medians. Both stores
-//! are usually on one disk, which then reads and writes at once: "read and write" is that bound.
+//! The measurements alternate so that changes in machine speed cancel out, and the results are
+//! medians. Both stores are usually on one disk, which then reads and writes at once. "Read and
+//! write" is the bound for that case.
 
 mod raw;
 
@@ -40,22 +41,22 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Measures how fast a snapshot moves from one core to another.
 #[derive(Args, Clone, Debug)]
 pub struct TransferArgs {
-    /// Directory on the disk to measure; files are made in it and removed
+    /// Directory on the disk to measure; temporary files are created in it
     #[arg(long)]
     dir: PathBuf,
-    /// Directory for the receiver, if it is to be on another disk
+    /// Directory for the receiver, to put it on another disk
     #[arg(long)]
     to: Option<PathBuf>,
-    /// Bytes of the snapshot in MiB
+    /// Size of the snapshot in MiB
     #[arg(long, default_value_t = 1024)]
     mib: u64,
-    /// Rounds of which the median is taken
+    /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Requests outstanding
+    /// Number of outstanding requests
     #[arg(long, default_value_t = PullLimits::default().requests_outstanding)]
     window: usize,
-    /// Received MiB after which chunks are made durable
+    /// MiB to receive between syncs
     #[arg(long, default_value_t = PullLimits::default().sync_every_bytes >> 20)]
     sync_mib: u64,
     /// Pin sender and receiver to these CPUs
@@ -72,7 +73,7 @@ pub enum TransferBenchError {
     /// A core did not start or panicked.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// The disk or the network failed.
@@ -81,21 +82,21 @@ pub enum TransferBenchError {
     /// A store did not open.
     #[error("{0}")]
     Open(#[from] OpenError),
-    /// A snapshot was not written.
+    /// The snapshot could not be written.
     #[error("{0}")]
     Write(#[from] WriteError),
-    /// It was not pulled.
+    /// The snapshot could not be pulled.
     #[error("{0}")]
     Pull(#[from] PullError),
-    /// A core ended without saying why.
+    /// A core exited without reporting an error.
     #[error("a core ended early")]
     Ended,
-    /// The results could not be kept.
+    /// The results could not be written.
     #[error(transparent)]
     Json(#[from] report::JsonError),
 }
 
-/// MiB/s of one round.
+/// The rates of one round, in MiB/s.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Round {
     read: f64,
@@ -110,9 +111,10 @@ struct Report {
     mib: u64,
     rounds: Vec<Round>,
     median: Round,
-    /// The pull over the least of read, write and loopback.
+    /// The pull rate divided by the lowest of the read, write and loopback rates.
     to_least: f64,
-    /// The pull over the least of read and write at once, and loopback.
+    /// The pull rate divided by the lower of the concurrent read-and-write rate and the loopback
+    /// rate.
     to_least_at_once: f64,
 }
 
@@ -213,7 +215,7 @@ fn spec(name: &str, cpu: Option<usize>) -> CoreSpec {
     CoreSpec::new(name).pinned_to(cpu)
 }
 
-/// A core with a snapshot to give. It runs until the program ends.
+/// Starts a core that serves a snapshot until the program exits.
 fn start_sender(
     dir: PathBuf,
     mib: u64,
@@ -257,7 +259,7 @@ async fn send(env: GlommioEnv, dir: PathBuf, mib: u64, told: mpsc::Sender<String
     }
 }
 
-/// A core that pulls when it is told to, until its `start` is dropped.
+/// A core that pulls the snapshot on request, until `start` is dropped.
 struct ReceiverCore {
     core: CoreHandle<Outcome>,
     start: UnboundedSender<()>,

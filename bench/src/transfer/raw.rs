@@ -1,4 +1,4 @@
-//! What the device and the loopback interface do with nothing of ours between: the bounds of a transfer.
+//! Measures the raw rates of the device and the loopback interface, which bound a transfer.
 
 #![allow(unsafe_code, reason = "the raw device: a bare ring, to compare ours with")]
 
@@ -14,25 +14,25 @@ use std::time::{Duration, Instant};
 use coracle::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 
-/// Bytes of one read, write or send: as long as a chunk.
+/// Size of one read, write or send, the same as a chunk.
 const STEP: usize = 1 << 20;
-/// Transfers in flight: what PLATFORM facts say a fast device needs.
+/// Requests in flight, enough to saturate a fast device.
 const DEPTH: usize = 8;
 
-/// What is done to a file.
+/// The operation on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
     Read,
     Write,
 }
 
-/// Makes a file of `bytes` that are not zeros, durable.
+/// Creates a durable file of `bytes` bytes with nonzero content.
 pub(super) fn make(path: &Path, bytes: u64) -> io::Result<()> {
     run(path, bytes, Way::Write).map(|_| ())
 }
 
-/// Reads or writes `bytes` of a file with O_DIRECT, in order, several at once. A write goes to a new file
-/// whose space is reserved, as a transfer does, and ends with a flush.
+/// Reads or writes `bytes` of a file sequentially with O_DIRECT and several requests in flight. As
+/// in a transfer, writes go to a new preallocated file and end with a flush.
 pub(super) fn run(path: &Path, bytes: u64, way: Way) -> io::Result<Duration> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(libc::O_DIRECT);
@@ -77,8 +77,8 @@ fn go(file: &File, bytes: u64, way: Way, bufs: &mut [AlignedBuf]) -> io::Result<
             };
             position += STEP as u64;
             running += 1;
-            // SAFETY: the buffer is not touched before its completion was seen; on an error the program
-            // ends.
+            // SAFETY: the buffer is not touched until its completion is received. On an error, the
+            // program exits.
             let pushed = unsafe { ring.submission().push(&entry.user_data(index as u64)) };
             pushed.map_err(io::Error::other)?;
         }
@@ -122,7 +122,7 @@ pub(super) fn loopback(bytes: u64) -> io::Result<Duration> {
     Ok(elapsed)
 }
 
-/// Reads one file and writes another one at the same time; the longer of the two.
+/// Reads one file while writing another, and returns the longer of the two times.
 pub(super) fn both(from: &Path, to: &Path, bytes: u64) -> io::Result<Duration> {
     let from = from.to_owned();
     let reading = thread::spawn(move || run(&from, bytes, Way::Read));

@@ -1,16 +1,16 @@
-//! Where one peer frame ends and the next begins, after `docs/wire-format.md`. Written apart from the
-//! engine's decoder, so that a mistake of one of them shows.
+//! Splits a stream into peer frames according to `docs/wire-format.md`. Independent of the engine's
+//! decoder, so that a mistake in either one is detected.
 
-/// Bytes of the fixed part.
+/// Size of the fixed header.
 const HEADER_BYTES: usize = 24;
 
-/// First type that is a message of a shard; below are greetings and pings.
+/// The lowest frame type that is a shard message. Lower types are handshakes and pings.
 const FIRST_MESSAGE: u8 = 16;
 
-/// Takes the next frame off `bytes` if all of it is there.
+/// Removes the next frame from `bytes` and returns it, if it is complete.
 ///
 /// # Errors
-/// What is wrong with it: a node has sent something that is not a frame.
+/// Describes the defect if a node sent an invalid frame.
 pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, String> {
     if bytes.len() < HEADER_BYTES {
         return Ok(None);
@@ -35,7 +35,7 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, String> {
     Ok(Some(std::mem::replace(bytes, rest)))
 }
 
-/// Whether a frame carries a message of a shard.
+/// Returns whether a frame carries a shard message.
 pub fn is_message(frame: &[u8]) -> bool {
     frame.starts_with(&[0xC0, 0xAC]) && frame.get(3).is_some_and(|kind| *kind >= FIRST_MESSAGE)
 }

@@ -1,9 +1,9 @@
-//! What lies between the nodes of a test cluster, and how it is made worse.
+//! The network between the nodes of a test cluster, with fault injection.
 //!
-//! * [`proxy`] passes frames on between their peer ports, and can lose, delay, reorder, repeat and
-//!   damage them; it works everywhere.
-//! * [`namespace`] gives each node a network of its own, whose packets it can drop, those of clients
-//!   included; it takes root.
+//! * [`proxy`] forwards frames between the peer ports, and can drop, delay, reorder, duplicate and
+//!   corrupt them. It works everywhere.
+//! * [`namespace`] gives each node its own network and can drop packets, including those of
+//!   clients. It requires root.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,7 +22,7 @@ use super::ports::Ports;
 /// The network of a cluster.
 #[derive(Debug)]
 pub enum Network {
-    /// Loopback, as it is.
+    /// Plain loopback.
     Plain,
     /// Loopback for clients, a proxy between the nodes.
     Proxied(Proxy),
@@ -31,14 +31,14 @@ pub enum Network {
 }
 
 impl Network {
-    /// A proxy between the `nodes` that have these ports.
+    /// Starts a proxy between the `nodes` that use `ports`.
     pub fn proxied(ports: &Ports, nodes: u64, seed: u64) -> Self {
         let peer = |id| (id, SocketAddr::from((Ipv4Addr::LOCALHOST, ports.peer(id))));
         let peers: BTreeMap<_, _> = (1..=nodes).map(peer).collect();
         Self::Proxied(Proxy::start(&peers, seed))
     }
 
-    /// The host that node `id` listens at.
+    /// Returns the host on which node `id` listens.
     pub fn host(&self, id: u64) -> Ipv4Addr {
         match self {
             Self::Plain | Self::Proxied(_) => Ipv4Addr::LOCALHOST,
@@ -46,7 +46,8 @@ impl Network {
         }
     }
 
-    /// Where `viewer` finds the peer port of `node`, which listens at `port`.
+    /// Returns the address at which `viewer` reaches the peer port of `node`, which listens on
+    /// `port`.
     pub fn peer(&self, viewer: u64, node: u64, port: u16) -> SocketAddr {
         match self {
             Self::Proxied(proxy) if viewer != node => proxy.address(viewer, node),
@@ -54,7 +55,7 @@ impl Network {
         }
     }
 
-    /// Makes the way of peer messages from one node to another worse.
+    /// Applies `rule` to peer traffic from one node to another.
     #[track_caller]
     pub fn impair(&mut self, fault: FaultId, from: u64, to: u64, rule: Rule) {
         match self {
@@ -67,7 +68,7 @@ impl Network {
         }
     }
 
-    /// Takes node `id` off the network: in a namespace, also for clients.
+    /// Disconnects node `id` from its peers. With namespaces, also disconnects it from clients.
     #[track_caller]
     pub fn isolate(&mut self, fault: FaultId, id: u64, nodes: u64) {
         if let Self::Namespaces(namespaces) = self {
@@ -79,7 +80,7 @@ impl Network {
         }
     }
 
-    /// Takes a fault away, wherever it is.
+    /// Removes a fault from all links.
     pub fn heal(&mut self, fault: FaultId) {
         match self {
             Self::Plain => {}
@@ -88,7 +89,7 @@ impl Network {
         }
     }
 
-    /// The proxy, if this is one.
+    /// Returns the proxy, if there is one.
     pub fn proxy(&self) -> Option<&Proxy> {
         match self {
             Self::Proxied(proxy) => Some(proxy),
@@ -96,7 +97,7 @@ impl Network {
         }
     }
 
-    /// The network namespace that node `id` belongs into.
+    /// Returns the descriptor of node `id`'s network namespace, if it has one.
     pub fn namespace(&self, id: u64) -> Option<libc::c_int> {
         match self {
             Self::Namespaces(namespaces) => Some(namespaces.descriptor(id)),

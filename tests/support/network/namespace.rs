@@ -1,9 +1,10 @@
-//! A network namespace for each node, all on one bridge, and the test on it, too. Takes root.
+//! A network namespace for each node, connected to each other and to the test by one bridge.
+//! Requires root.
 //!
-//! Two faults, both without a word to anybody, so that TCP does what it does when packets are lost:
-//! * a node's cable is **unplugged**: its end of the bridge goes down;
-//! * packets of one node to another are **dropped**: the first is given a hardware address for the
-//!   second that nobody has.
+//! There are two faults. Both are silent, so TCP reacts as it does to real packet loss:
+//! * a node is **unplugged**: its port on the bridge goes down;
+//! * packets from one node to another are **dropped**: the sender is given an unused hardware
+//!   address for the receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -19,10 +20,11 @@ use super::proxy::FaultId;
 /// A hardware address that no interface has.
 const NOBODY: &str = "02:00:00:00:00:fe";
 
-/// Names of bridges, interfaces and namespaces: this, the number of the network, and what it is.
+/// Name prefix of bridges, interfaces and namespaces. It is followed by the network number and,
+/// where needed, the node id.
 const PREFIX: &str = "coratest";
 
-/// Networks that tests may have at the same time.
+/// Maximum number of concurrent test networks.
 const NETWORKS: u8 = 50;
 
 /// The networks of the nodes of one cluster; removed when dropped.
@@ -36,10 +38,10 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Makes them for nodes 1 to `nodes`; the reason when that is not possible here.
+    /// Creates the namespaces for nodes 1 to `nodes`.
     ///
     /// # Errors
-    /// What `ip` said.
+    /// Returns the reason that this is not possible, usually the error from `ip`.
     pub fn make(nodes: u64) -> Result<Self, String> {
         let (number, reservation) = (0..NETWORKS)
             .find_map(|number| Some((number, reserve(number)?)))
@@ -51,7 +53,7 @@ impl Namespaces {
             unplugged: BTreeMap::new(),
             _reservation: reservation,
         };
-        // What a test that was killed may have left under this number.
+        // Clean up after a killed test that used this number.
         made.remove(nodes);
         let (bridge, address) = (made.bridge(), format!("{}/24", made.host(254)));
         ip(&["link", "add", &bridge, "type", "bridge"])?;
@@ -77,17 +79,17 @@ impl Namespaces {
         Ok(())
     }
 
-    /// The address of node `id`; 254 is the test's own.
+    /// Returns the address of node `id`. The id 254 is the test itself.
     pub fn host(&self, id: u64) -> Ipv4Addr {
         Ipv4Addr::new(10, 213, self.number, u8::try_from(id).unwrap())
     }
 
-    /// For setns(2).
+    /// Returns the descriptor of node `id`'s namespace, for setns(2).
     pub fn descriptor(&self, id: u64) -> libc::c_int {
         self.descriptors[&id].as_raw_fd()
     }
 
-    /// Loses the packets of one node to another.
+    /// Drops the packets from one node to another.
     #[track_caller]
     pub fn drop_packets(&mut self, fault: FaultId, from: u64, to: u64) {
         let (space, host) = (self.space(from), self.host(to).to_string());
@@ -97,14 +99,14 @@ impl Namespaces {
         self.dropped.entry((from, to)).or_default().insert(fault);
     }
 
-    /// Pulls a node's cable.
+    /// Disconnects a node from the bridge.
     #[track_caller]
     pub fn unplug(&mut self, fault: FaultId, id: u64) {
         ip(&["link", "set", &self.cable(id), "down"]).unwrap();
         self.unplugged.entry(id).or_default().insert(fault);
     }
 
-    /// Takes a fault away, wherever it is.
+    /// Removes a fault from all links.
     #[track_caller]
     pub fn heal(&mut self, fault: FaultId) {
         let (mut dropped, mut unplugged) =
@@ -151,7 +153,8 @@ impl Drop for Namespaces {
     }
 }
 
-/// Holds the number of a network; like ports, by a name that goes with the process.
+/// Reserves a network number. As for ports, it uses an abstract socket name, which is released when
+/// the process exits.
 fn reserve(number: u8) -> Option<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("coracle-test-network-{number}")).ok()?;
     UnixListener::bind_addr(&name).ok()
@@ -167,7 +170,7 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
     Err(format!("ip {}: {}", arguments.join(" "), reason.trim()))
 }
 
-/// Whether there is any sense in trying.
+/// Returns whether the test runs as root and the kernel has network namespaces.
 pub fn is_possible() -> bool {
     super::super::confine::is_root() && fs::metadata("/proc/self/ns/net").is_ok()
 }

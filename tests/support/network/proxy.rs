@@ -1,13 +1,13 @@
-//! A proxy for the peer ports that knows where frames begin and end.
+//! A frame-aware proxy for the peer ports.
 //!
-//! For every ordered pair of nodes there is a listener, and the first is told that the second is
-//! there. Each direction of each connection has a thread that reads frames, does to them what the
-//! [`Rule`] of the direction says, and passes on what is left. The rule of a direction holds for the
-//! bytes from one node to another, whichever of the two has dialled.
+//! Every ordered pair of nodes has a listener, whose address the first node is given as the address
+//! of the second. Each direction of each connection has a thread that reads frames, applies the
+//! [`Rule`] of that direction, and forwards the remaining frames. A rule applies to all bytes from
+//! one node to another, regardless of which node dialled.
 //!
-//! A frame is lost, repeated or late as a whole; only `corrupted` touches bytes. While a direction is
-//! deaf, the end of a connection does not get through either: no reset, no FIN, as with a cable cut.
-//! What TCP itself does then, send again, only [`super::namespace`] shows.
+//! Frames are dropped, duplicated or delayed as a whole, and only `corrupted` changes bytes. While
+//! a direction is `deaf`, closing a connection is not forwarded either: as with a cut cable, there
+//! is no reset and no FIN. Only [`super::namespace`] exercises TCP retransmission.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,28 +21,28 @@ use super::frame;
 use super::rule::{Rule, happens};
 use crate::support::random::Random;
 
-/// Longest wait of a thread before it looks at its rule again.
+/// Longest time that a thread waits before it rechecks its rule.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Bytes that one direction holds back before it reads no more.
+/// Bytes that one direction buffers before it stops reading.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// Frames that each direction remembers, to send them again.
+/// Number of frames that each direction keeps for replay.
 const REMEMBERED: usize = 512;
 
-/// Longest frame that is remembered.
+/// Size of the largest frame that is kept for replay.
 const REMEMBERED_BYTES_MAX: usize = 16 << 10;
 
-/// How late a frame that is overtaken can be.
+/// Maximum extra delay of a reordered frame.
 const OVERTAKEN_MS_MAX: u64 = 60;
 
-/// How long a connect to a node may take.
+/// Timeout for connecting to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Names a fault, so that it can be taken away again.
+/// Identifies a fault, so that it can be removed later.
 pub type FaultId = u64;
 
-/// What happened to frames so far.
+/// Frame counts by outcome.
 #[derive(Debug, Default)]
 pub struct Counters {
     passed: AtomicU64,
@@ -54,12 +54,12 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Frames that went on their way.
+    /// Returns the number of frames accepted for forwarding.
     pub fn passed(&self) -> u64 {
         self.passed.load(Ordering::Relaxed)
     }
 
-    /// Frames that did not arrive.
+    /// Returns the number of dropped frames.
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
@@ -131,7 +131,7 @@ struct Connection {
 
 impl Connection {
     fn close(&self) {
-        // Errors mean that it was closed already.
+        // An error means that the socket is already closed.
         let _ = self.dialled.shutdown(Shutdown::Both);
         let _ = self.accepted.shutdown(Shutdown::Both);
     }
@@ -166,7 +166,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Proxies between the nodes with these peer addresses.
+    /// Starts proxies between the nodes with these peer addresses.
     pub fn start(nodes: &BTreeMap<u64, SocketAddr>, seed: u64) -> Self {
         let each = |from: u64| nodes.keys().map(move |to| (from, *to));
         let pairs: Vec<_> =
@@ -190,7 +190,7 @@ impl Proxy {
         Self { shared, listeners }
     }
 
-    /// Where `viewer` finds `node`.
+    /// Returns the address at which `viewer` reaches `node`.
     pub fn address(&self, viewer: u64, node: u64) -> SocketAddr {
         self.listeners[&(viewer, node)]
     }
@@ -202,7 +202,7 @@ impl Proxy {
         });
     }
 
-    /// Takes a fault away, wherever it is.
+    /// Removes a fault from all directions.
     pub fn heal(&self, fault: FaultId) {
         for direction in self.shared.directions.values() {
             direction.change(|faults| {
@@ -222,12 +222,12 @@ impl Proxy {
         }
     }
 
-    /// What happened to frames so far.
+    /// Returns the frame counters.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// What nodes have sent that was not a frame.
+    /// Returns descriptions of the invalid frames that nodes have sent.
     pub fn defects(&self) -> Vec<String> {
         self.shared.defects.lock().unwrap().clone()
     }
@@ -240,7 +240,7 @@ impl Drop for Proxy {
             connection.close();
         }
         for listener in self.listeners.values() {
-            // Wakes the thread that accepts.
+            // Wake the accepting thread.
             let _ = TcpStream::connect(listener);
         }
     }
@@ -266,7 +266,7 @@ fn serve(
     target: SocketAddr,
 ) -> io::Result<()> {
     let (from, to) = pair;
-    // A SYN does not get through where nothing does.
+    // A SYN is also lost while the direction drops everything.
     while shared.directions[&(from, to)].rule().deaf {
         if shared.is_stopped() || has_ended(&dialled)? {
             return Ok(());
@@ -293,7 +293,7 @@ fn serve(
     Ok(())
 }
 
-/// Whether the other side of a quiet connection has closed it.
+/// Returns whether the other end of an idle connection has closed it.
 fn has_ended(stream: &TcpStream) -> io::Result<bool> {
     stream.set_nonblocking(true)?;
     let peeked = stream.peek(&mut [0]);
@@ -307,14 +307,14 @@ struct Pump<'a> {
     direction: &'a Direction,
     pair: (u64, u64),
     random: Random,
-    /// What has been read and is not a whole frame yet.
+    /// Received bytes that do not form a complete frame yet.
     read: Vec<u8>,
-    /// Frames that wait, by when they are due and when they came.
+    /// Delayed frames, ordered by due time and then by arrival.
     held: BTreeMap<(Instant, u64), Vec<u8>>,
     held_bytes: usize,
     count: u64,
     last_due: Instant,
-    /// When the bandwidth allows the next frame.
+    /// When the bandwidth limit allows the next frame.
     free_at: Instant,
 }
 
@@ -335,7 +335,7 @@ impl<'a> Pump<'a> {
         }
     }
 
-    /// Passes frames on until either side closes.
+    /// Forwards frames until either side closes.
     fn run(mut self, mut from: &TcpStream, to: &TcpStream) {
         let mut chunk = vec![0; 64 << 10];
         let mut timeout = Duration::ZERO;
@@ -367,7 +367,7 @@ impl<'a> Pump<'a> {
                     _ => break,
                 },
             }
-            // It may have changed while nothing came.
+            // The rule may have changed during the read.
             let rule = self.direction.rule();
             if let Err(reason) = self.take_frames(&rule) {
                 let (from, to) = self.pair;
@@ -379,7 +379,7 @@ impl<'a> Pump<'a> {
         self.finish(to);
     }
 
-    /// Sends what is held after the sender has closed, as far as it gets through.
+    /// Forwards the buffered frames after the sender has closed, subject to the rule.
     fn finish(mut self, to: &TcpStream) {
         while !self.shared.is_stopped() {
             let rule = self.direction.rule();
@@ -411,7 +411,7 @@ impl<'a> Pump<'a> {
             let delay = rule.delay_min + Duration::from_micros(self.random.below(delay_us + 1));
             let mut due = (now + delay).max(self.last_due);
             if frame::is_message(&frame) && happens(rule.reordered, &mut self.random) {
-                // Does not hold up what follows.
+                // A reordered frame does not delay later frames.
                 due += Duration::from_millis(1 + self.random.below(OVERTAKEN_MS_MAX));
                 add(&counters.reordered);
             } else {

@@ -1,42 +1,43 @@
-//! What happens to the bytes from one node to another.
+//! Fault rules for the traffic from one node to another.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::support::random::Random;
 
-/// What a link does to the frames of one direction. The default passes them on.
+/// The faults applied to the frames of one direction. The default forwards them unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// Nothing arrives, and the sender does not learn of it.
+    /// All frames are silently dropped.
     pub deaf: bool,
-    /// Nothing is taken from the sender, whose buffers fill.
+    /// Nothing is read from the sender, so its buffers fill up.
     pub clogged: bool,
-    /// Of 1000 frames, so many are lost.
+    /// Frames dropped, per 1000.
     pub dropped: u64,
-    /// So many arrive twice.
+    /// Frames duplicated, per 1000.
     pub duplicated: u64,
-    /// After so many, one that went long before arrives again, maybe one of an earlier connection.
+    /// Frames followed by a replay of an old frame, per 1000. The old frame may be from an earlier
+    /// connection.
     pub replayed: u64,
-    /// So many arrive after others that were sent later.
+    /// Frames delivered after later frames, per 1000.
     pub reordered: u64,
-    /// So many arrive with a flipped bit.
+    /// Frames with a flipped bit, per 1000.
     pub corrupted: u64,
-    /// Each frame takes so much longer.
+    /// Fixed delay of each frame.
     pub delay_min: Duration,
-    /// And up to so much longer still.
+    /// Maximum random delay added to the fixed delay.
     pub delay_max: Duration,
-    /// Most bytes in a second; 0 for no limit.
+    /// Bandwidth limit, or 0 for no limit.
     pub bytes_per_second: u64,
 }
 
 impl Rule {
-    /// Nothing arrives.
+    /// Returns a rule that drops everything.
     pub fn deaf() -> Self {
         Self { deaf: true, ..Self::default() }
     }
 
-    /// Both at once.
+    /// Combines two rules, taking the more severe value of each field.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         let slower = |a: u64, b: u64| if a == 0 || b == 0 { a.max(b) } else { a.min(b) };
@@ -82,7 +83,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// Whether something that happens to `of_1000` happens now.
+/// Returns true with a probability of `of_1000` in 1000.
 pub fn happens(of_1000: u64, random: &mut Random) -> bool {
     of_1000 > 0 && random.below(1000) < of_1000
 }

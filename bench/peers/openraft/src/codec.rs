@@ -1,4 +1,5 @@
-//! The binary encoding of messages and log records. A command takes 4 bytes besides its payload, as in Coracle.
+//! The binary encoding of messages and log records. A command takes 4 bytes besides its payload, as
+//! in Coracle.
 //!
 //! Only this process writes what it reads, so malformed input panics.
 
@@ -12,11 +13,11 @@ use openraft::{EntryPayload, SnapshotMeta, StoredMembership};
 use crate::machine::Tally;
 use crate::types::{Command, Entry, LogId, Snapshot, Types, Vote, membership};
 
-// These take the place of a command's length.
+// Markers that appear in place of a command's length.
 const END: u32 = u32::MAX;
 const BLANK: u32 = END - 1;
 const MEMBERSHIP: u32 = END - 2;
-/// The log id of the next entry follows. Otherwise it is the successor of the previous one.
+/// Precedes an explicit log id. Without it, an entry's log id is the successor of the previous one.
 const LOG_ID: u32 = END - 3;
 
 /// A value that can be sent or stored.

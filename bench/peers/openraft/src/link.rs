@@ -1,7 +1,8 @@
 //! The TCP connection between two nodes, which all groups share.
 //!
-//! A frame has its length, its [`Kind`], a group, a call number and a body. Frames that are sent in one turn of the
-//! runtime go out in one write. A call is a request, or a stream of appends, with its replies.
+//! A frame has its length, its [`Kind`], a group, a call number and a body. Frames that are sent in
+//! one turn of the runtime go out in one write. A call is a request, or a stream of appends, with
+//! its replies.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -44,7 +45,7 @@ pub struct Link {
     outgoing: RefCell<Vec<u8>>,
     has_outgoing: Notify,
     last_call: Cell<u64>,
-    /// Where the replies to each open call of this node go.
+    /// The reply channel of each open call of this node.
     calls: RefCell<FxHashMap<u64, UnboundedSender<Bytes>>>,
 }
 
@@ -71,7 +72,7 @@ impl Drop for Call {
 }
 
 impl Link {
-    /// Starts to send frames over `stream`, and to pass those that arrive to `groups`.
+    /// Starts sending frames over `stream` and dispatching received frames to `groups`.
     pub fn start(
         self: &Rc<Self>,
         stream: std::net::TcpStream,
@@ -139,7 +140,8 @@ impl Link {
             let kind = KINDS[usize::from(frame.get_u8())];
             let id @ (group, call) = (frame.get_u32_le(), frame.get_u64_le());
             let raft = &groups[group as usize];
-            // Sending to a channel fails only if its call has ended, and then the frame is not needed.
+            // Sending to a channel fails only if its call has ended, and then the frame is not
+            // needed.
             match kind {
                 Kind::Append => {
                     let stream =

@@ -1,4 +1,5 @@
-//! The state machine. It counts the commands and reads the first byte of each, as that of `coracle-bench embedded` does.
+//! The state machine. Like the one in `coracle-bench embedded`, it counts the commands and reads
+//! the first byte of each.
 
 use std::cell::RefCell;
 use std::io;

@@ -1,4 +1,5 @@
-//! Runs the load of `coracle-bench embedded` on three openraft nodes in one process. See the README.
+//! Runs the load of `coracle-bench embedded` on three openraft nodes in one process. See the
+//! README.
 
 mod codec;
 mod link;
@@ -36,10 +37,10 @@ const EVENT_WITHIN: Duration = Duration::from_secs(60);
 /// Measures durable commits on three openraft nodes in one process.
 #[derive(Parser)]
 struct Args {
-    /// Raft groups; writes go to all of them in turn
+    /// Number of Raft groups; writes are spread round-robin
     #[arg(long, default_value_t = 1, value_parser = between(1, 16_384))]
     shards: usize,
-    /// Bytes of each command
+    /// Size of each command in bytes
     #[arg(long, default_value_t = 256, value_parser = between(0, 16 << 10))]
     value_bytes: usize,
     /// Commands in flight at the same time
@@ -48,16 +49,16 @@ struct Args {
     /// Write batches of N commands instead of single commands; N must divide --in-flight
     #[arg(long, value_name = "N", value_parser = between(1, 64 << 10))]
     batch: Option<usize>,
-    /// Most appends to one follower of one group that wait for their replies
+    /// Maximum number of unacknowledged appends per follower and group
     #[arg(long, default_value = "8")]
     pipeline: NonZeroUsize,
-    /// Counted seconds
+    /// Seconds to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Seconds before them that are not counted
+    /// Seconds of warm-up before the measurement
     #[arg(long, default_value_t = 1)]
     warmup: u64,
-    /// Where the nodes keep their logs, in unnamed files
+    /// Directory for the nodes' logs, which are unnamed files
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Also write the results to this file
@@ -73,7 +74,8 @@ fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
-/// Connects every pair of nodes. Returns the connections of each node, with the id of the other end.
+/// Connects every pair of nodes. Returns the connections of each node, with the id of the other
+/// end.
 fn connect() -> io::Result<[Vec<(usize, TcpStream)>; NODES]> {
     let mut streams: [Vec<_>; NODES] = Default::default();
     let listener = TcpListener::bind("127.0.0.1:0")?;

@@ -27,7 +27,7 @@ pub struct Network {
     pub group: u32,
     /// The node's links, by the id of the other node.
     pub links: Rc<[Rc<Link>]>,
-    /// Most appends to one follower that wait for their replies.
+    /// Maximum number of unacknowledged appends per follower.
     pub pipeline: usize,
 }
 

@@ -1,4 +1,5 @@
-//! One node: a single-threaded runtime with a replica of every group, and the load on the groups that it leads.
+//! One node: a single-threaded runtime with a replica of every group, and the load on the groups
+//! that it leads.
 
 use std::collections::VecDeque;
 use std::net::TcpStream;
@@ -24,7 +25,7 @@ use crate::{Args, Result};
 
 /// How long the first election of a group may take.
 const ELECTED_WITHIN: Duration = Duration::from_secs(30);
-/// How often its end is checked for.
+/// Interval for polling whether the election has finished.
 const ELECTION_POLL: Duration = Duration::from_millis(20);
 
 /// State that the main thread shares with a node.
@@ -41,7 +42,7 @@ pub struct Control {
 pub enum Event {
     /// The load has started.
     Started,
-    /// The load has ended, and the groups that the node leads have applied so many commands.
+    /// The load has ended. `applied` counts the commands applied by the groups that the node leads.
     Ended { applied: u64 },
 }
 
@@ -77,14 +78,16 @@ impl Node {
         }
         join(&mut tasks).await?;
 
-        // Requests are dealt out to the groups in turn. With fewer requests than groups, each serves several groups.
+        // Requests are assigned to the groups round-robin. With fewer requests than groups, each
+        // serves several groups.
         let (requests, shards) = (args.in_flight / args.batch.unwrap_or(1), args.shards);
         let windows = (id..shards.min(requests)).step_by(NODES);
         let clients = windows.len();
         for (client, group) in windows.enumerate() {
             let groups = led.iter().skip(client).step_by(clients).cloned().collect();
             let window = (requests - group).div_ceil(shards);
-            // A client is not interrupted while it has answers to replace, so its writes reach openraft together.
+            // Do not preempt a client while it replaces completed requests, so that its writes
+            // reach openraft together.
             tasks.spawn_local(unconstrained(Client { groups, window, args, control }.run()));
         }
         let _ = self.events.send(Ok(Event::Started));

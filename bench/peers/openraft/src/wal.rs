@@ -1,8 +1,8 @@
 //! The write-ahead log that all groups of a node share.
 //!
-//! Records are encoded straight into an aligned buffer. A thread swaps that buffer for an empty one, adds a checksum, and
-//! writes it with `O_DIRECT` and `fdatasync` to a prefilled file, while the node fills the next one. The file is a ring that
-//! is never read back.
+//! Records are encoded straight into an aligned buffer. A thread swaps that buffer for an empty
+//! one, adds a checksum, and writes it with `O_DIRECT` and `fdatasync` to a prefilled file, while
+//! the node fills the next one. The file is a ring that is never read back.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -44,7 +44,7 @@ pub enum Record {
 struct Buffer {
     memory: MmapMut,
     len: usize,
-    /// The number of the last record in it. Records count from 1.
+    /// The number of the last record in the buffer. Records are numbered from 1.
     last: u64,
 }
 
@@ -92,7 +92,8 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Appends a record of at most `bytes_max` bytes. Calls `callback` when it is durable, and returns its number.
+    /// Appends a record of at most `bytes_max` bytes. Calls `callback` when it is durable, and
+    /// returns its number.
     pub async fn append(
         &self,
         (kind, group): (Record, u32),
@@ -123,7 +124,8 @@ impl Wal {
         durable.wait_for(|&durable| durable >= record).await.expect("the writer runs");
     }
 
-    /// Runs after the tasks that are ready at the time of an append, so their records share one write.
+    /// Runs after the tasks that are ready at the time of an append, so their records share one
+    /// write.
     async fn wake_writer(self: Rc<Self>, writer: Thread) {
         loop {
             self.appended.notified().await;
