@@ -1,11 +1,11 @@
-//! A node: its cores started, reached, and stopped. The heart of the embedding API.
+//! Starts, accesses and stops a node. This is the center of the embedding API.
 //!
-//! [`Node::builder`] takes a configuration, a factory of state machines (one for each shard, made on
-//! the thread of the core that hosts it) and, if wanted, a service: an async function that runs on
-//! every core beside the shards, with a listener on the core's client port. The server is such a
-//! service; an embedder's own protocol is another.
+//! [`Node::builder`] takes a configuration and a state machine factory, which is called for each
+//! shard on the thread of the core that hosts it. You can also add a service: an async function
+//! that runs on every core alongside the shards, with a listener on the core's client port. The
+//! built-in server is one such service, and your own protocol can be another.
 //!
-//! [`NodeHandle`] is the way in from any thread and any runtime.
+//! [`NodeHandle`] gives access to the node from any thread and any runtime.
 
 use std::error::Error as StdError;
 use std::io;
@@ -56,34 +56,34 @@ use crate::{
     StateMachine, TransferError,
 };
 
-/// Makes the state machine of a shard. Called once for each shard, on its core's thread.
+/// Creates the state machine of a shard. Called once per shard, on its core's thread.
 pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
 
-/// A factory of state machines that can fail, with the text of its error.
+/// A fallible state machine factory. The error is a message.
 type TryFactory = Arc<dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + Send + Sync>;
 
-/// What a service is given on each core.
+/// The context passed to a service on each core.
 pub struct ServiceContext {
     /// The core's runtime: tasks, clock, streams.
     pub env: GlommioEnv,
-    /// The core's shards.
+    /// A handle to the core's shards.
     pub core: CoreHandle,
-    /// Bound to the core's client port.
+    /// A listener bound to the core's client port.
     pub listener: TcpListener,
 }
 
 type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 type Service = Arc<dyn Fn(ServiceContext) -> LocalFuture + Send + Sync>;
-/// Makes a service before the cores start, given a way to the cluster.
+/// Creates a service before the cores start, given a client builder for the cluster.
 type ServiceFactory = Box<dyn FnOnce(ClientBuilder) -> Result<Service, StartError> + Send + Sync>;
 
-/// The answer of a client port to plain text where TLS is required.
+/// The reply to a plain-text connection on a client port that requires TLS.
 const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or redis-cli --tls\r\n";
 
-/// Why a node did not start. Whatever had been started is stopped again.
+/// The reason that a node failed to start. Anything that had already started has been stopped.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
     /// A file with certificates, a password or users is not usable.
@@ -92,46 +92,46 @@ pub enum StartError {
     /// The data directory is not usable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The node has run before, with other voters.
+    /// The configured initial voters differ from those of the node's first start.
     #[error(
         "this node first started with the voters {first}, not {now}: the initial voters cannot be changed; \
          leave --voter (or 'voters') away, or name the first ones"
     )]
     Voters {
-        /// At the first start.
+        /// The voters of the first start.
         first: String,
-        /// In the configuration.
+        /// The voters in the current configuration.
         now: String,
     },
-    /// The thread that keeps the members could not be started.
+    /// The membership thread could not be started.
     #[error("cannot start the thread that keeps the members: {0}")]
     Keeper(std::io::Error),
-    /// The machine does not let us do what a core needs.
+    /// The host does not meet the requirements for running a core.
     #[error(transparent)]
     Preflight(#[from] runtime::preflight::PreflightError),
     /// The host name of a member could not be resolved.
     #[error(transparent)]
     Resolve(#[from] runtime::ResolveError),
-    /// A core's thread or its runtime could not be started, the factory of state machines failed, or a state machine has
-    /// other [layers](Layer) than its shard.
+    /// A core's thread or runtime could not be started, the state machine factory failed, or a
+    /// state machine's [layers](Layer) do not match its shard's.
     #[error("cannot start core {core}: {reason}")]
     Core {
-        /// Which core.
+        /// The core that failed.
         core: CoreId,
-        /// What went wrong.
+        /// A description of the failure.
         reason: String,
     },
-    /// A core's log, its replicas or its peer port are not usable.
+    /// A core's log, replicas or peer port could not be opened.
     #[error("{0}{hint}", hint = way_out(.0))]
     Open(#[from] OpenError),
     /// The client port could not be opened.
     #[error("core {core} cannot listen for clients on {address}: {source}")]
     Listen {
-        /// Which core.
+        /// The core that failed.
         core: CoreId,
         /// The address.
         address: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The monitoring port could not be opened.
@@ -141,7 +141,7 @@ pub enum StartError {
     Metrics {
         /// The address.
         address: String,
-        /// The reason of the system.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The admin port could not be opened.
@@ -152,12 +152,12 @@ pub enum StartError {
     Admin {
         /// The address.
         address: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// What to do about an error that a node can't mend without others.
+/// Returns advice for errors that the node cannot repair by itself.
 fn way_out(error: &OpenError) -> &'static str {
     match error {
         OpenError::Wal { source: coracle_wal::OpenError::Damaged(_), .. } => {
@@ -167,7 +167,7 @@ fn way_out(error: &OpenError) -> &'static str {
     }
 }
 
-/// Returns the text of an error, followed by those of its sources that it does not include.
+/// Formats an error, followed by any of its sources that the message does not already include.
 fn with_sources(error: &(dyn StdError + 'static)) -> String {
     let sources = std::iter::successors(error.source(), |&error| error.source());
     sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
@@ -176,7 +176,8 @@ fn with_sources(error: &(dyn StdError + 'static)) -> String {
 }
 
 fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
-    // Said here because it would be found later, and blamed on those ports.
+    // Report the conflict here. Otherwise it would surface later as a failure of the client or peer
+    // port.
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
     let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));
@@ -186,10 +187,11 @@ fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListen
     }
 }
 
-/// Where others find an admin port: on the host for peers, if it listens on all interfaces.
+/// Returns the admin address to advertise. Uses the peer host if the port listens on all
+/// interfaces.
 fn published(config: &Config, given: &str, listener: &AdminListener) -> Option<String> {
     let address = listener.local_addr().ok()?;
-    // A name stays a name, since certificates are checked against it.
+    // Keep host names unresolved, since certificates are checked against them.
     let host = if address.ip().is_unspecified() {
         &config.own_member()?.peer_host
     } else {
@@ -198,7 +200,7 @@ fn published(config: &Config, given: &str, listener: &AdminListener) -> Option<S
     Some(format!("{host}:{}", address.port()))
 }
 
-/// A node being described. Made by [`Node::builder`].
+/// A builder for a node, created by [`Node::builder`].
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     config: Config,
@@ -211,29 +213,32 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// Opens an [admin port](crate::admin) at `host:port`; port 0 is any that is free, which the log tells.
-    /// [`Config::tls`] and [`Config::admin_token_file`] protect it. Without this call, there is none.
+    /// Opens an [admin port](crate::admin) at `host:port`. Port 0 selects a free port, which is
+    /// logged. [`Config::tls`] and [`Config::admin_token_file`] protect it. By default there is no
+    /// admin port.
     pub fn admin(mut self, address: impl Into<String>) -> Self {
         self.admin = Some(address.into());
         self
     }
 
-    /// Lets the admin port do more than its node.
+    /// Sets admin port options, such as log control.
     pub fn admin_options(mut self, options: AdminOptions) -> Self {
         self.admin_options = options;
         self
     }
 
-    /// Limits the memory of the node's state machines, which report their size with [`StateMachine::memory_bytes`]. Keep a
-    /// clone of `limit` to read the usage or to change the limit. [`default_limit`](crate::memory::default_limit) suggests
-    /// a value. Without this call, there is no limit.
+    /// Limits the memory of the node's state machines, which report their size with
+    /// [`StateMachine::memory_bytes`]. Keep a clone of `limit` to read the usage or to change the
+    /// limit. [`default_limit`](crate::memory::default_limit) suggests a value. By default there is
+    /// no limit.
     pub fn memory_limit(mut self, limit: crate::MemoryLimit) -> Self {
         self.memory_limit = Some(limit);
         self
     }
 
-    /// Replaces the failure detector of the configuration. `make` is called on the thread of a core for each new connection
-    /// to a peer, with the peer's id and the time of the core's clock. A wrong verdict costs time, never safety.
+    /// Overrides the configured failure detector. `make` is called on a core's thread for each new
+    /// peer connection, with the peer's ID and the current time on the core's clock. An inaccurate
+    /// detector causes delays but never compromises safety.
     pub fn failure_detector(
         mut self,
         make: impl Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync + 'static,
@@ -242,9 +247,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Runs `service` on every core, with a listener on the core's client port. It ends when
-    /// [`CoreHandle::stopping`] resolves and it has answered what is in flight; it is given a bounded
-    /// time for that. Without a service, the client ports stay closed.
+    /// Runs `service` on every core, with a listener on the core's client port. Once
+    /// [`CoreHandle::stopping`] resolves, the service has a bounded time to finish its in-flight
+    /// requests and return. Without a service, the client ports stay closed.
     pub fn service<F, S>(self, service: S) -> Self
     where
         S: Fn(ServiceContext) -> F + Send + Sync + 'static,
@@ -253,7 +258,7 @@ impl NodeBuilder {
         self.service_from(|_| Ok(service))
     }
 
-    /// As [`NodeBuilder::service`], for a service whose preparation may fail.
+    /// Like [`NodeBuilder::service`], for a service whose setup can fail.
     pub(crate) fn service_from<F, S>(
         mut self,
         make: impl FnOnce(ClientBuilder) -> Result<S, StartError> + Send + Sync + 'static,
@@ -269,18 +274,20 @@ impl NodeBuilder {
         self
     }
 
-    /// Checks the configuration and the files that it names, without touching the data directory or a port.
+    /// Validates the configuration and the files that it refers to, without touching the data
+    /// directory or any port.
     ///
     /// # Errors
-    /// [`StartError::Config`] or [`StartError::Credentials`], as a start would give them.
+    /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
+    /// return.
     pub fn check(self) -> Result<(), StartError> {
         prepare(&self.config, self.service).map(drop)
     }
 
-    /// Starts the node: returns when all its cores have read their logs, listen, and run.
+    /// Starts the node. Returns once all cores have read their logs and are listening and running.
     ///
     /// # Errors
-    /// [`StartError`] with what to do about it. Nothing is left running.
+    /// [`StartError`], whose message suggests a remedy. Nothing is left running.
     pub fn start(self) -> Result<Node, StartError> {
         let Self { config, machines, service, admin, admin_options, memory_limit, detectors } =
             self;
@@ -340,14 +347,15 @@ impl NodeBuilder {
             node.admin = Some(server);
         }
         if let Some(founding) = founding {
-            // So that a new store of one node takes requests from now on. It ends when there is a cluster.
+            // Wait until the cluster is created, so that a new single-node store accepts requests
+            // immediately.
             let _ = founding.recv_timeout(FOUND_AFTER);
         }
         Ok(node)
     }
 }
 
-/// The part of a start that changes nothing.
+/// Runs the startup steps that have no side effects.
 fn prepare(
     config: &Config,
     service: Option<ServiceFactory>,
@@ -361,18 +369,18 @@ fn prepare(
     Ok((security, client, service))
 }
 
-/// What the start of each core needs. Shared until all have started.
+/// The inputs for starting each core, shared until all cores have started.
 struct CoreStart {
     config: Config,
-    /// Addresses to listen at for clients and for peers.
+    /// The hosts to listen on for clients and for peers.
     listen: [String; 2],
-    /// Of core 0; the others differ in `core` and ports.
+    /// The configuration of core 0. The others differ in `core` and ports.
     core_config: CoreConfig,
     cpus: Option<Vec<usize>>,
     memory_limit: Option<crate::MemoryLimit>,
     data_dir: Arc<DataDir>,
     machines: TryFactory,
-    /// The recorded layers, and whether both copies of the file have them.
+    /// The recorded layers, and whether both copies of the file are intact.
     recorded: (LayerMap, bool),
     service: Option<Service>,
     detectors: Option<DetectorFactory>,
@@ -380,27 +388,27 @@ struct CoreStart {
     client: ClientBuilder,
 }
 
-/// A running node. Dropping it stops it, too, but [`Node::stop`] says how it went.
+/// A running node. Dropping it also stops it, but only [`Node::stop`] transfers leadership first.
 pub struct Node {
     handle: NodeHandle,
     mailboxes: Vec<Mailbox>,
     threads: Vec<CoreThread<()>>,
-    /// Ends before the lock on the directory does: it writes there.
+    /// Must stop before the directory lock is released, because it writes to the directory.
     keeper: Option<MembershipThread>,
-    /// Dropped after the cores have ended: until then they can be asked how they are.
+    /// Dropped after the cores exit, so that their status can be queried until then.
     admin: Option<Acceptor>,
     monitor: Option<Monitor>,
-    /// Held until all cores have ended.
+    /// Keeps the directory locked until all cores have exited.
     _data_dir: Arc<DataDir>,
-    /// Reservations of their CPUs.
+    /// The CPU reservations of the cores.
     _cpus: Vec<runtime::cpus::Reservation>,
 }
 
 impl Node {
-    /// Describes a node of `config` whose shards have the state machines that `machines` makes.
+    /// Returns a builder for a node with `config`, whose state machines are created by `machines`.
     ///
-    /// The [layers](Layer) that `machines` constructs are recorded in the data directory. A later start with other layers
-    /// fails, unless it only adds `over_old_log` forms.
+    /// The [layers](Layer) that `machines` constructs are recorded in the data directory. A later
+    /// start with different layers fails, unless it only adds `over_old_log` forms.
     pub fn builder(
         config: Config,
         machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
@@ -408,8 +416,8 @@ impl Node {
         Self::try_builder(config, move |shard| Ok(machines(shard)))
     }
 
-    /// Describes a node like [`Node::builder`], with a factory that can fail. [`NodeBuilder::start`] then returns
-    /// [`StartError::Core`] with the text of the error and its sources.
+    /// Like [`Node::builder`], but the factory can fail. [`NodeBuilder::start`] then returns
+    /// [`StartError::Core`] with the messages of the error and its sources.
     pub fn try_builder(
         config: Config,
         machines: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, Box<dyn StdError + Send + Sync>>
@@ -428,15 +436,18 @@ impl Node {
         }
     }
 
-    /// The way in. Cheap to clone; outlives the node, and then answers `ShuttingDown`.
+    /// Returns a handle to the node. The handle is cheap to clone and may outlive the node, after
+    /// which requests fail with `ShuttingDown`.
     #[must_use]
     pub fn handle(&self) -> NodeHandle {
         self.handle.clone()
     }
 
-    /// Stops the node: leadership is handed over, which takes two election timeouts at most; then nothing new is
-    /// accepted, what is in flight is finished within a bounded time, the logs are made durable. Blocks until all
-    /// is done.
+    /// Stops the node gracefully and blocks until it has stopped.
+    ///
+    /// The node first transfers leadership, which takes at most two election timeouts. It then
+    /// stops accepting requests, finishes in-flight requests within a bounded time, and makes the
+    /// logs durable.
     pub fn stop(mut self) {
         self.stop_cores(Mailbox::drain_and_stop);
     }
@@ -450,7 +461,7 @@ impl Node {
         self.keeper = None;
         for (mailbox, thread) in self.mailboxes.iter().zip(&self.threads) {
             while !thread.is_finished() && !stop(mailbox) {
-                std::thread::yield_now(); // full: the core is emptying it
+                std::thread::yield_now(); // the mailbox is full and being drained
             }
         }
         for thread in self.threads.drain(..) {
@@ -467,7 +478,7 @@ impl Drop for Node {
     }
 }
 
-/// The way into a node from any thread and any runtime. Cheap to clone.
+/// A handle for using a node from any thread and any runtime. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NodeHandle(Arc<HandleInner>);
 
@@ -481,67 +492,68 @@ struct HandleInner {
     news: MembershipQueue,
     client: ClientBuilder,
     core_dirs: Vec<PathBuf>,
-    /// Set when the cores have made their state machines.
+    /// Set once the cores have created their state machines.
     layers: OnceLock<LayerMap>,
-    /// How many subscriptions there are.
+    /// Its reference count tracks the number of subscriptions.
     subscribers: Arc<()>,
 }
 
 impl NodeHandle {
-    /// The node's id.
+    /// Returns the node's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.0.id
     }
 
-    /// The name of its cluster.
+    /// Returns the cluster name.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         &self.0.cluster_id
     }
 
-    /// The number that its cluster got when it was founded; no other cluster has it. `None` while the node has found no
-    /// cluster, or has ended.
+    /// Returns the UUID assigned to the cluster at creation. Returns `None` if the node does not
+    /// belong to a cluster yet, or has stopped.
     pub async fn cluster_uuid(&self) -> Option<ClusterUuid> {
         Some(self.0.cores.first()?.status().await?.identity?.uuid)
     }
 
-    /// What the node waits for, and what an operator can do, while it has found no cluster.
+    /// If the node does not belong to a cluster yet, returns what it is waiting for and what an
+    /// operator can do.
     pub async fn waits_for(&self) -> Option<Waiting> {
         self.0.news.waits_for().await
     }
 
-    /// Shards of the cluster.
+    /// Returns the number of shards in the cluster.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.0.shards
     }
 
-    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if there is no such shard.
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if there is
+    /// no such shard.
     #[must_use]
     pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
         self.0.layers.get()?.get(shard)
     }
 
-    /// Shortest time without a leader before an election.
+    /// Returns the minimum time without a leader before an election.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         self.0.election_timeout
     }
 
-    /// Describes a [`Client`] of this node's cluster. It forwards proposals and queries to the leader, where this handle
-    /// would answer `NotLeader`. Connect once, and clone the client.
+    /// Returns a builder for a [`Client`] of this node's cluster. A client routes proposals and
+    /// queries to the leader in cases where this handle would return `NotLeader`. Connect once and
+    /// clone the client.
     pub fn client(&self) -> ClientBuilder {
         self.0.client.clone()
     }
 
-    /// Proposes `payload` to `shard`. Resolves when it is committed durably and applied on this node,
-    /// or with the reason why it is not.
+    /// Proposes `payload` to `shard`. Resolves once it is durably committed and applied on this
+    /// node.
     ///
     /// # Errors
-    /// [`ProposeError`]: `NotLeader` says where to try, `Overloaded` is said at once when a limit is
-    /// reached, `OutcomeUnknown` when leadership was lost with the proposal in flight. A payload that the shard's
-    /// sessions or timers cannot read ends with a [rejection](ProposeError::rejection).
+    /// [`ProposeError`]: `NotLeader` includes a leader hint, `Overloaded` is returned immediately when a limit is reached, and `OutcomeUnknown` means that leadership was lost with the proposal in flight. A payload that the shard's sessions or timers cannot decode fails with a [rejection](ProposeError::rejection).
     pub fn propose(
         &self,
         shard: ShardId,
@@ -553,13 +565,15 @@ impl NodeHandle {
         }
     }
 
-    /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest way to write: the
-    /// batch is handed over, logged, replicated and applied as a whole. Its commands get consecutive indexes. Resolves when
-    /// the last one is durable on a majority and applied here.
+    /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest
+    /// way to write, because the batch is submitted, logged, replicated and applied as a unit. Its
+    /// commands get consecutive indexes. Resolves when the last one is durable on a majority and
+    /// applied on this node.
     ///
     /// # Errors
-    /// [`BatchError`]. A batch that is empty, too large or meets a limit is refused as a whole. After a change of leader
-    /// only a prefix may be applied, and the error says what is known.
+    /// [`BatchError`]. A batch that is empty, is too large or hits a limit is rejected as a whole.
+    /// After a leader change, possibly only a prefix is applied, and the error reports what is
+    /// known.
     pub fn propose_batch(
         &self,
         shard: ShardId,
@@ -571,12 +585,12 @@ impl NodeHandle {
         }
     }
 
-    /// Proposes several payloads to `shard`, in this order. Each gets an answer of its own: some may be refused while others
-    /// are applied. Payloads that arrive together share messages and durable
+    /// Proposes several payloads to `shard` in order. Each has its own result, so some may be
+    /// rejected while others are applied. Payloads that arrive together share messages and durable
     /// writes.
     ///
     /// # Errors
-    /// As [`NodeHandle::propose`], for each of them.
+    /// Each proposal can fail like [`NodeHandle::propose`].
     pub fn propose_many<P: Into<Bytes>>(
         &self,
         shard: ShardId,
@@ -585,18 +599,18 @@ impl NodeHandle {
         payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
     }
 
-    /// The shard of a key, as the server shares keys out: by the hash slots of Redis Cluster, so that keys with the same part
-    /// in braces are in one shard.
+    /// Returns the shard that owns `key`. Like the server, it uses Redis Cluster hash slots, so
+    /// keys with the same hash tag (the part in braces) map to the same shard.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::key_hash_slot(key), self.0.shards)
     }
 
-    /// Like [`NodeHandle::propose`], in two steps: where the entry stands in the leader's log, and
-    /// later its result.
+    /// Like [`NodeHandle::propose`], but returns two futures: one for the entry's position in the
+    /// leader's log, and one for its result.
     ///
     /// # Errors
-    /// As [`NodeHandle::propose`], from each of the two.
+    /// Each future can fail like [`NodeHandle::propose`].
     pub fn propose_in_steps(
         &self,
         shard: ShardId,
@@ -611,12 +625,14 @@ impl NodeHandle {
         }
     }
 
-    /// Asks the state machine of `shard`. With [`Consistency::Linearizable`] this node has to lead it. With
-    /// [`Consistency::Bounded`] any node that has a replica answers, from a state that is shown to be new enough; with
-    /// [`Consistency::Stale`], from whatever it has.
+    /// Queries the state machine of `shard`.
+    ///
+    /// With [`Consistency::Linearizable`], this node must lead the shard. With
+    /// [`Consistency::Bounded`], any replica can respond from a state that is proven recent enough.
+    /// With [`Consistency::Stale`], any replica responds from its current state.
     ///
     /// # Errors
-    /// [`QueryError`]; a query may always be asked again.
+    /// [`QueryError`]. Queries are always safe to retry.
     pub fn query(
         &self,
         shard: ShardId,
@@ -629,12 +645,15 @@ impl NodeHandle {
         }
     }
 
-    /// How `shard`, which this node must lead, is at some moment between call and answer, as a quorum has confirmed:
-    /// who leads it in which term, what is committed and applied, who belongs to it and how far each of them is.
-    /// [`NodeHandle::status`] tells at once, and on every node, what that node knew last, which may be old.
+    /// Returns the quorum-confirmed status of `shard`, which this node must lead.
+    ///
+    /// The status is from some point between the call and the response. It includes the leader and
+    /// term, the commit and applied indexes, and the members and their progress. In contrast,
+    /// [`NodeHandle::status`] works on any node and returns its local view immediately, which may
+    /// be stale.
     ///
     /// # Errors
-    /// [`QueryError`]: `NotLeader` names who is to be asked instead. It may always be asked again.
+    /// [`QueryError`]. `NotLeader` names the node to ask instead. The call is always safe to retry.
     pub fn shard_status(&self, shard: ShardId) -> Pending<ShardStatus, QueryError> {
         match self.core_of(shard) {
             Some(core) => core.shard_status(shard),
@@ -642,11 +661,11 @@ impl NodeHandle {
         }
     }
 
-    /// Has this node take a snapshot of its replica of `shard`, whether one is due or not. Resolves with the
-    /// index of the last entry in it when it is durable.
+    /// Takes a snapshot of this node's replica of `shard`, even if none is due. Resolves to the
+    /// index of the snapshot's last entry once the snapshot is durable.
     ///
     /// # Errors
-    /// [`SnapshotRequestError`]; the state and the log are as before then.
+    /// [`SnapshotRequestError`]. On error, the state and the log are unchanged.
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
         match self.core_of(shard) {
             Some(core) => core.snapshot(shard),
@@ -654,14 +673,13 @@ impl NodeHandle {
         }
     }
 
-    /// Changes who belongs to `shard`, which this node must lead: see
-    /// [`CoreHandle::reconfigure`](coracle_engine::core::CoreHandle::reconfigure). Resolves when the change is
-    /// committed; one that goes through a joint configuration is left by the leader afterwards, which
-    /// [`NodeHandle::status`] tells.
+    /// Changes the membership of `shard`, which this node must lead; see
+    /// [`CoreHandle::reconfigure`](coracle_engine::core::CoreHandle::reconfigure). Resolves when
+    /// the change is committed. If the change uses a joint configuration, the leader leaves it
+    /// afterwards, which you can observe with [`NodeHandle::status`].
     ///
     /// # Errors
-    /// [`ReconfigureError`]: `Refused` says why nothing was changed and what to do, `OutcomeUnknown` that leadership
-    /// was lost meanwhile.
+    /// [`ReconfigureError`]: `Refused` explains why nothing was changed and what to do, and `OutcomeUnknown` means that leadership was lost during the change.
     pub fn reconfigure(
         &self,
         shard: ShardId,
@@ -673,12 +691,13 @@ impl NodeHandle {
         }
     }
 
-    /// Hands leadership of `shard`, which this node must have, over to node `to`, or to whoever can take it soonest.
-    /// Resolves within about an election timeout, with the node that leads. Meanwhile requests wait, and are then
-    /// refused as `NotLeader` with the name of the leader.
+    /// Transfers leadership of `shard`, which this node must lead, to node `to`, or to the node
+    /// that can take over soonest. Resolves to the new leader within about one election timeout.
+    /// Requests wait during the transfer and then fail with `NotLeader`, naming the new leader.
     ///
     /// # Errors
-    /// [`TransferError`]; this node leads on, or another one than was chosen.
+    /// [`TransferError`]. Either this node remains the leader, or a node other than the target
+    /// became leader.
     pub fn transfer_leadership(
         &self,
         shard: ShardId,
@@ -690,16 +709,17 @@ impl NodeHandle {
         }
     }
 
-    /// Hands over all shards that this node leads, and says what came of it on each core; those that have ended are
-    /// left out. It takes two election timeouts at most. From then on the node declines to lead until it is started
-    /// again; it goes on to vote and to store.
+    /// Transfers leadership of all shards away from this node, and returns a report for each core
+    /// that is still running. Takes at most two election timeouts. The node then declines to lead
+    /// until it restarts, but continues to vote and store entries.
     pub async fn drain(&self) -> Vec<DrainReport> {
         let all = futures_util::future::join_all(self.0.cores.iter().map(RemoteCore::drain));
         all.await.into_iter().flatten().collect()
     }
 
-    /// All members of the cluster, those that were removed included: where they are reached, and what this node knows of
-    /// each besides. In the order of their ids. Empty when the node has ended.
+    /// Returns all members of the cluster, including removed ones, ordered by ID. Each item has the
+    /// member's addresses and its status as seen by this node. The list is empty if the node has
+    /// stopped.
     pub async fn members(&self) -> Vec<MemberStatus> {
         match self.0.cores.first() {
             Some(first) => first.members().await.unwrap_or_default(),
@@ -707,24 +727,28 @@ impl NodeHandle {
         }
     }
 
-    /// Adds a member to the cluster, or changes how one is reached. The version of `record` and whether it says
-    /// `removed` do not matter; what it leaves open stays as it is known. Resolves with the new record when
-    /// this node has it on disk; the others hear of it at once, or when they are there again. A new member
-    /// belongs to no shard: [`NodeHandle::reconfigure`] adds it to them. One that was removed comes back this way.
+    /// Adds a member to the cluster, changes a member's addresses, or re-adds a removed member.
+    ///
+    /// The version and `removed` flag of `record` are ignored, and unset fields keep their known
+    /// values. Resolves to the new record once this node has stored it. Other nodes receive it
+    /// immediately, or when they reconnect. A new member belongs to no shard until
+    /// [`NodeHandle::reconfigure`] adds it.
     ///
     /// # Errors
-    /// [`AddMemberError`]; nothing has changed then.
+    /// [`AddMemberError`]. On error, nothing has changed.
     pub fn add_member(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
         self.0.news.add(record)
     }
 
-    /// Removes a member from the cluster: no node talks to it any more, but for telling it so. Resolves with its record
-    /// when this node has that on disk. Unless `force` is given, it is refused for a node that belongs to a shard, as
-    /// far as this node knows. With `force`, the leaders of its shards take it out afterwards, one by one, where others
-    /// can vote.
+    /// Removes a member from the cluster. Nodes stop communicating with it, except to notify it of
+    /// the removal. Resolves to its record once this node has stored the change.
+    ///
+    /// Without `force`, the call fails if the member belongs to any shard in this node's view. With
+    /// `force`, the shard leaders remove the member afterwards, one shard at a time, wherever other
+    /// voters remain.
     ///
     /// # Errors
-    /// [`RemoveMemberError`]; nothing has changed then.
+    /// [`RemoveMemberError`]. On error, nothing has changed.
     pub async fn remove_member(
         &self,
         id: NodeId,
@@ -742,10 +766,11 @@ impl NodeHandle {
         self.0.news.remove(id).await
     }
 
-    /// Changes a setting of all cores, until the node ends.
+    /// Changes a setting on all cores until the node stops.
     ///
     /// # Errors
-    /// [`SettingError`]. What makes no sense is refused by all cores; else the same may be asked for again.
+    /// [`SettingError`]. An invalid value is rejected by all cores. After any other error, the call
+    /// can be retried.
     pub async fn set(&self, setting: Setting) -> Result<(), SettingError> {
         for core in &self.0.cores {
             core.set(setting).await?;
@@ -753,17 +778,18 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Who leads `shard`, as far as this node knows.
+    /// Returns the leader of `shard`, as last known to this node.
     pub async fn leader(&self, shard: ShardId) -> Option<NodeId> {
         let status = self.core_of(shard)?.status().await?;
         status.shards.iter().find(|found| found.shard == shard)?.leader
     }
 
-    /// Begins to tell what changes on this node: leaders, members, snapshots, its health. `None` if there are
-    /// [`SUBSCRIBERS_MAX`] subscriptions already, or a core has ended or has too much to do.
+    /// Subscribes to this node's events: changes of leaders, members, snapshots and health. Returns
+    /// `None` if there are already [`SUBSCRIBERS_MAX`] subscriptions, or if a core has stopped or
+    /// is overloaded.
     ///
-    /// What is told and in which order is said in [`Changes`](coracle_engine::core::ClusterEvents); a subscriber that takes
-    /// nothing never holds the node up.
+    /// See the [event stream](coracle_engine::core::ClusterEvents) for the events and their order.
+    /// A slow subscriber never blocks the node.
     ///
     /// ```no_run
     /// # async fn watch(node: coracle::NodeHandle) {
@@ -780,14 +806,14 @@ impl NodeHandle {
     #[must_use]
     pub fn subscribe(&self) -> Option<Subscription> {
         let counted = self.0.subscribers.clone();
-        // One is ours, one is that of the node.
+        // Exclude `counted` and the node's own reference.
         let taken = Arc::strong_count(&counted) - 2;
         let events = (taken < SUBSCRIBERS_MAX).then(|| RemoteCore::subscribe(&self.0.cores))??;
         Some(Subscription { events, _counted: counted })
     }
 
-    /// How each core is and what it knows of its shards, without asking anybody; those that have ended are left out.
-    /// What a leader knows for sure, [`NodeHandle::shard_status`] tells.
+    /// Returns the local status of each running core and its shards, without contacting other
+    /// nodes. Use [`NodeHandle::shard_status`] for a view that a quorum has confirmed.
     pub async fn status(&self) -> Vec<CoreStatus> {
         let mut all = Vec::with_capacity(self.0.cores.len());
         for core in &self.0.cores {
@@ -796,8 +822,8 @@ impl NodeHandle {
         all
     }
 
-    /// The latencies, queue depths and sizes of each core and its shards, for an exporter of your own. Cores that have
-    /// ended are left out.
+    /// Returns the latencies, queue depths and sizes of each running core and its shards, for use
+    /// in a custom exporter.
     pub async fn metrics(&self) -> Vec<CoreMetrics> {
         let all =
             futures_util::future::join_all(self.cores().iter().map(|core| core.metrics(true)));
@@ -808,7 +834,7 @@ impl NodeHandle {
         &self.0.cores
     }
 
-    /// The directory with the log and the snapshots of a shard that exists.
+    /// Returns the directory that holds the log and snapshots of `shard`, which must exist.
     pub(crate) fn dir_of(&self, shard: ShardId) -> &Path {
         let dirs = &self.0.core_dirs;
         &dirs[usize::from(CoreId::hosting(shard, self.0.shards, dirs.len() as u16).0)]
@@ -823,7 +849,7 @@ impl NodeHandle {
     }
 }
 
-/// What changes on a node, as it happens: see [`NodeHandle::subscribe`].
+/// A stream of a node's events; see [`NodeHandle::subscribe`].
 #[derive(Debug)]
 pub struct Subscription {
     events: ClusterEvents,
@@ -831,7 +857,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// The next event; `None` when the node has ended.
+    /// Returns the next event, or `None` once the node has stopped.
     pub async fn next(&mut self) -> Option<ClusterEvent> {
         self.events.next().await
     }
@@ -845,7 +871,7 @@ impl Stream for Subscription {
     }
 }
 
-/// The engine's configuration of core 0.
+/// Builds the engine configuration of core 0.
 fn core_config(
     config: &Config,
     keeper: &MembershipHandle,
@@ -887,14 +913,15 @@ fn core_config(
     })
 }
 
-/// One CPU for each core, or none for any; and what keeps other nodes off them.
+/// Chooses one CPU per core, or `None` to run unpinned. Also returns the reservations that keep
+/// other nodes off those CPUs.
 fn choose_cpus(
     config: &Config,
     keeper: &MembershipHandle,
 ) -> (Option<Vec<usize>>, Vec<runtime::cpus::Reservation>) {
     let cpus = runtime::allowed_cpus();
     let cores = usize::from(config.cores);
-    // Members on our own host take their share of the same CPUs, also those that are not running now.
+    // Other members on this host need CPUs too, even if they are not running now.
     let needed = keeper.members_here().len() * cores;
     match config.pin {
         PinMode::Never => (None, Vec::new()),
@@ -976,12 +1003,12 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
 /// A core that has read its log.
 struct OpenedCore {
     layers: CoreLayers,
-    /// Lets the core run, if it waits for its layers to be recorded.
+    /// Releases the core if it is waiting for its layers to be recorded.
     recorded: oneshot::Sender<()>,
 }
 
-/// Records the layers of all cores, and returns them. This comes after all cores have accepted their data: a core with
-/// empty shards accepts any layers.
+/// Records and returns the layers of all cores. Must run only after every core has accepted its
+/// data, because a core with empty shards accepts any layers.
 fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap, StartError> {
     let merge = |part: fn(&CoreLayers) -> &LayerMap| {
         let runs = cores.iter().flat_map(|core| part(&core.layers).runs().iter().cloned());
@@ -998,7 +1025,7 @@ fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap,
     Ok(current)
 }
 
-/// The life of a core on its thread.
+/// The main task of a core's thread.
 async fn run_core(
     shared: Arc<CoreStart>,
     core: CoreId,
@@ -1016,7 +1043,8 @@ async fn run_core(
     if is_changed && may_run.await.is_err() {
         return opened.close().await;
     }
-    // A task of its own: the core's loop turns far more often than the service has to look.
+    // Run the service in its own task, because the core's loop wakes far more often than the
+    // service needs to be polled.
     let service_ended = service.map(|service| {
         let (ended, service_ended) = oneshot::channel();
         env.spawn(async move {
@@ -1027,14 +1055,14 @@ async fn run_core(
     });
     opened.run().await;
     if let Some(ended) = service_ended {
-        // The core has answered everything; let the answers leave.
+        // The core has answered all requests. Give the service time to send the replies.
         select(ended, std::pin::pin!(env.sleep(DRAIN_TIMEOUT))).await;
     }
 }
 
-/// Opens the directory of a core's log. No other process uses the data directory, which is locked. So a log that stays
-/// locked belongs to a process that was killed, and the kernel still finishes its last writes: that lasts as long as the
-/// disk stalls.
+/// Opens the directory of a core's log, waiting while the log is locked. The data directory lock
+/// excludes other live processes, so a locked log belongs to a killed process whose last writes the
+/// kernel is still finishing. That takes as long as the disk is stalled.
 async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
     for _ in 1..EARLIER_WRITES_WAITS {
         match UringDisk::open(dir, method).await {
@@ -1067,7 +1095,7 @@ async fn open_core(
     let client = format!("{client_host}:{}", own.client_port + core.0);
 
     let tls = shared.security.tls.clone();
-    // The client port first: a port in use should be found before anything is written.
+    // Bind the client port first, so that a port conflict is detected before anything is written.
     let listener = match &shared.service {
         None => None,
         Some(service) => Some((
@@ -1096,7 +1124,7 @@ async fn open_core(
     Ok((opened, layers, service))
 }
 
-/// The addresses at which the node listens for clients and for peers.
+/// Returns the resolved hosts to listen on for clients and for peers.
 fn listen_hosts(config: &Config) -> Result<[String; 2], StartError> {
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
     let address = |host| members::resolve(config.listen.as_deref().unwrap_or(host));

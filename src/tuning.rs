@@ -1,4 +1,4 @@
-//! Process-wide settings that suit a node. The library applies them only on request.
+//! Recommended process-wide settings for a node. The library applies them only on request.
 
 #![allow(unsafe_code, reason = "`mallopt` has no safe wrapper")]
 
@@ -6,14 +6,17 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::runtime::{IO_MEMORY_BYTES, allowed_cpus, preflight};
 
-/// Tunes the whole process for running nodes. The server calls this at startup; the library never does.
+/// Tunes the whole process for running nodes. The server calls this at startup; the library never
+/// does.
 ///
-/// - Makes glibc's allocator return every freed block of 128 KiB or more to the system. Otherwise such blocks leave holes
-///   in the heap, and a node needs about a quarter more memory than its budget. In exchange, each allocation of that size
-///   causes page faults, **in all code of the process**.
-/// - Raises the soft limit on open files to the hard limit. Programs that use `select` rely on the lower limit.
-/// - Raises the soft limit on locked memory, which io_uring needs, to the hard limit. A privileged process also raises the
-///   hard limit if that is too low for one core per CPU.
+/// - Makes glibc's allocator return every freed block of 128 KiB or more to the system. Otherwise
+///   such blocks leave holes in the heap, and a node needs about a quarter more memory than its
+///   budget. In exchange, each allocation of that size causes page faults, **in all code of the
+///   process**.
+/// - Raises the soft limit on open files to the hard limit. Programs that use `select` rely on the
+///   lower limit.
+/// - Raises the soft limit on locked memory, which io_uring needs, to the hard limit. A privileged
+///   process also raises the hard limit if that is too low for one core per CPU.
 ///
 /// Call it before starting a node. Settings that the system refuses stay unchanged.
 pub fn tune_process() {

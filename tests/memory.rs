@@ -1,8 +1,9 @@
-//! What an idle replica takes in memory: the bytes that are allocated and not freed while all shards of a cluster in
-//! this process sleep, with many shards and with few. Neither the machine nor the time it takes matters.
+//! Measures the memory of an idle replica by comparing the live heap bytes of two fully quiescent
+//! in-process clusters, one with many shards and one with few. The result does not depend on the
+//! machine or on timing.
 //!
-//! `cargo test --test memory -- --nocapture` tells the figure. What the operating system counts is more: `coracle-bench
-//! idle` measures that.
+//! `cargo test --test memory -- --nocapture` prints the value. Resident memory is higher, and
+//! `coracle-bench idle` measures that.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -19,10 +20,11 @@ use support::wait;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Most bytes of an idle replica. It has an empty key-value store without sessions and a log of one or two entries.
+/// Maximum bytes per idle replica, which has an empty key-value store with no open sessions and a
+/// log of one or two entries.
 const REPLICA_BYTES_MAX: usize = 3000;
 
-/// Shards of the smaller cluster, and of the larger one.
+/// Shard counts of the smaller and the larger cluster.
 const SHARDS: [u32; 2] = [100, 600];
 const NODES: usize = 3;
 
@@ -38,7 +40,7 @@ fn an_idle_replica_takes_little_memory() {
     );
 }
 
-/// What a cluster with so many shards has allocated when all of them sleep.
+/// Returns the bytes allocated by a cluster with `shards` shards once all of them are quiescent.
 fn bytes_asleep(shards: u32) -> usize {
     let dir = tempfile::tempdir().unwrap();
     let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
@@ -52,7 +54,7 @@ fn bytes_asleep(shards: u32) -> usize {
     bytes
 }
 
-/// An error while a shard has no leader, or anyone is awake.
+/// Returns an error while any shard has no leader or any replica is not quiescent.
 fn awake(nodes: &[NodeHandle]) -> Result<(), String> {
     let cores: Vec<_> = nodes.iter().flat_map(|node| block_on(node.status())).collect();
     let awake: u64 = cores.iter().map(|core| core.counters.shards_awake).sum();

@@ -1,9 +1,9 @@
-//! `coracle-bench wal`: the raw device, the disk of a core and the log on it, side by side in one run.
+//! `coracle-bench wal`: compares the raw device, a core's disk layer and the log in one run.
 //!
-//! Three layers do the same work in turns, over and over, so that drift of the machine cancels out:
-//! **raw** is a bare ring with a blocking wait, **disk** is [`UringDisk`] in a core's executor, and
-//! **wal** is the log on that disk. "Idle" has nothing else to do; "busy" has a task that computes for
-//! 200 us between looks, as a core does that applies entries.
+//! The three layers repeatedly take turns at the same work, so that changes in machine speed cancel
+//! out. **raw** is plain io_uring with a blocking wait, **disk** is [`UringDisk`] in a core's
+//! executor, and **wal** is the log on that disk. An "idle" core does nothing else. A "busy" core
+//! has a task that computes for 200 us between polls, like a core that applies entries.
 
 mod log;
 pub(crate) mod raw;
@@ -31,13 +31,13 @@ use crate::page;
 use crate::report::{self, Progress, Table};
 use crate::scratch::{ScratchError, scratch};
 
-/// What a busy core computes between two looks at its I/O.
+/// How long a busy core computes between I/O polls.
 const COMPUTE: Duration = Duration::from_micros(200);
 
-/// Measures what the disk takes durably, and what the log makes of it.
+/// Measures durable writes on the raw disk and through the log.
 #[derive(Args, Clone, Debug)]
 pub struct WalArgs {
-    /// Directory on the disk to measure; files are made in it and removed
+    /// Directory on the disk to measure; temporary files are created in it
     #[arg(long)]
     dir: PathBuf,
     /// How durable writes reach the device: auto, linked, dsync, buffered-none
@@ -46,13 +46,13 @@ pub struct WalArgs {
     /// Pin the core to this CPU
     #[arg(long)]
     cpu: Option<usize>,
-    /// Microseconds to look for completions before sleeping
+    /// Microseconds to poll for completions before sleeping
     #[arg(long, default_value_t = 0)]
     spin_us: u64,
     /// Measure only the rows whose name contains this
     #[arg(long)]
     only: Option<String>,
-    /// A few seconds instead of about a minute
+    /// Run for a few seconds instead of about a minute
     #[arg(long)]
     quick: bool,
     /// Write all results to this file, as JSON
@@ -66,7 +66,7 @@ pub enum WalBenchError {
     /// The core did not start or panicked.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// The disk failed.
@@ -81,12 +81,12 @@ pub enum WalBenchError {
     /// The log failed.
     #[error("{0}")]
     Log(#[from] coracle_wal::WalFailure),
-    /// The results could not be kept.
+    /// The results could not be written.
     #[error(transparent)]
     Json(#[from] report::JsonError),
 }
 
-/// Whether the core computes beside its I/O.
+/// Whether the core also computes while it does I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Mode {
@@ -94,22 +94,22 @@ enum Mode {
     Busy,
 }
 
-/// The work of one row.
+/// The workload of one result row.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     name: &'static str,
-    /// Bytes of one raw write, and raw writes in flight.
+    /// The size of a raw write, and the number in flight.
     raw_bytes: usize,
     raw_depth: usize,
-    /// Bytes of one record's payload, and records in flight.
+    /// The payload size of a record, and the number in flight.
     record_bytes: usize,
     records: usize,
-    /// What one record counts in MiB/s: the batch that it fills, or its payload.
+    /// Bytes that one record contributes to MiB/s: either the batch that it fills, or its payload.
     counted: usize,
     mode: Mode,
 }
 
-/// One record fills one batch: these bytes less what the log adds to it.
+/// Returns a case in which each record, with the log's overhead, fills one batch of `bytes`.
 const fn batches(name: &'static str, bytes: usize, depth: usize, mode: Mode) -> Case {
     let record_bytes = bytes - log::BATCH_OVERHEAD_BYTES;
     Case {
@@ -123,7 +123,8 @@ const fn batches(name: &'static str, bytes: usize, depth: usize, mode: Mode) -> 
     }
 }
 
-/// Many small records in flight; raw writes take as many bytes at a time, one after another.
+/// Returns a case with many small records in flight. Raw writes have the same total size and run
+/// one at a time.
 const fn records(name: &'static str, bytes: usize, count: usize, mode: Mode) -> Case {
     Case {
         name,
@@ -149,7 +150,7 @@ const CASES: [Case; 10] = [
     records("128 B x 1024 in flight, busy", 128, 1024, Mode::Busy),
 ];
 
-/// What one layer did in one or more rounds.
+/// The measurements of one layer over one or more rounds.
 #[derive(Clone, Debug)]
 struct Sample {
     latency_ns: Histogram<u64>,
@@ -213,9 +214,9 @@ struct Row {
     raw: Figures,
     disk: Figures,
     wal: Figures,
-    /// MiB/s of the log over those of the raw device.
+    /// The log's throughput divided by that of the raw device.
     wal_to_raw: f64,
-    /// Median of the log less that of the raw device.
+    /// The log's median latency minus that of the raw device.
     p50_over_raw_us: f64,
 }
 
@@ -303,7 +304,7 @@ fn row_of(case: &Case, samples: &[Sample; 3]) -> Row {
     }
 }
 
-/// Durable writes of 4 KiB with each method, idle and busy.
+/// Measures durable writes of 4 KiB with each sync method, idle and busy.
 async fn measure_methods(
     env: &GlommioEnv,
     dir: &Path,
@@ -367,7 +368,7 @@ async fn run_disk(
     Ok(all)
 }
 
-/// Computes for one turn, in a way that is not optimised away.
+/// Spins for one compute slice, in a way that is not optimised away.
 fn compute() {
     let start = Instant::now();
     while start.elapsed() < COMPUTE {
@@ -375,7 +376,7 @@ fn compute() {
     }
 }
 
-/// A task that computes for as long as this lives.
+/// A guard for a task that computes until the guard is dropped.
 struct Computing(Rc<Cell<bool>>);
 
 impl Computing {

@@ -1,4 +1,5 @@
-//! `coracle-bench embedded --via client` starts the program as a child, so it is tested as a process.
+//! `coracle-bench embedded --via client` starts the program as a child, so it is tested as a
+//! process.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,7 +1,7 @@
-//! Where the outcome of a request goes: through a channel, or to a [desk](Desk) of the core.
+//! Delivers the outcome of a request through a channel or through a [local reply pool](Desk).
 //!
-//! A channel costs an allocation and several atomic operations for each request. Tasks of the core itself need neither:
-//! their outcomes lie on a desk, whose places are used again.
+//! A channel costs an allocation and several atomic operations per request. Tasks on the core
+//! itself avoid both by using the core's pool, whose slots are reused.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -11,17 +11,17 @@ use std::task::{Context, Poll, Waker};
 
 use futures_channel::oneshot;
 
-/// The way for one outcome. Dropping it tells whoever waits that there is none.
+/// The sending half for one outcome. Dropping it notifies the receiver that there is no outcome.
 #[derive(Debug)]
 pub(crate) enum Answer<T> {
-    /// Perhaps to another thread.
+    /// The receiver may be on another thread.
     Channel(oneshot::Sender<T>),
-    /// To a task of this core.
+    /// The receiver is a task on this core.
     Desk(Sender<T>),
 }
 
 impl<T> Answer<T> {
-    /// Gives the outcome, or gives it back if nobody waits any more.
+    /// Sends the outcome, or returns it if the receiver was dropped.
     pub(crate) fn send(self, outcome: T) -> Result<(), T> {
         match self {
             Self::Channel(channel) => channel.send(outcome),
@@ -36,7 +36,7 @@ impl<T> From<oneshot::Sender<T>> for Answer<T> {
     }
 }
 
-/// Outcomes of one kind that are waited for on a core. Clones are the same.
+/// A core-local pool of reply slots for outcomes of one type. Clones share the pool.
 #[derive(Debug)]
 pub(crate) struct Desk<T>(Rc<RefCell<Places<T>>>);
 
@@ -49,12 +49,12 @@ struct Places<T> {
 #[derive(Debug)]
 enum Place<T> {
     Vacant,
-    /// Somebody will want the outcome, or does already.
+    /// The receiver is alive, and may already be waiting.
     Awaited(Option<Waker>),
     There(T),
-    /// There will be none.
+    /// The sender was dropped without sending.
     Never,
-    /// Nobody wants it.
+    /// The receiver was dropped.
     Unwanted,
 }
 
@@ -71,7 +71,7 @@ impl<T> Clone for Desk<T> {
 }
 
 impl<T> Desk<T> {
-    /// A place for one outcome.
+    /// Allocates a slot for one outcome.
     pub(crate) fn place(&self) -> (Sender<T>, Receiver<T>) {
         let mut places = self.0.borrow_mut();
         let at = match places.vacant.pop() {
@@ -90,7 +90,7 @@ impl<T> Desk<T> {
         )
     }
 
-    /// Gives back the memory of a burst that is over.
+    /// Frees the pool's memory if all slots are vacant and there are more than `kept`.
     pub(crate) fn give_back(&self, kept: usize) {
         let mut places = self.0.borrow_mut();
         if places.vacant.len() == places.places.len() && places.places.len() > kept {
@@ -106,7 +106,7 @@ impl<T> Desk<T> {
         std::mem::replace(&mut places.places[at as usize], place)
     }
 
-    /// Ends the wait for a place, with this; whatever was there is given back if nobody wants it.
+    /// Completes a slot with `outcome`. Returns `outcome` if the receiver was dropped.
     fn end(&self, at: u32, outcome: Place<T>) -> Option<Place<T>> {
         let mut places = self.0.borrow_mut();
         let place = &mut places.places[at as usize];
@@ -123,7 +123,7 @@ impl<T> Desk<T> {
     }
 }
 
-/// The core's side of a place.
+/// The sending half of a slot, held by the core.
 #[derive(Debug)]
 pub(crate) struct Sender<T> {
     desk: Desk<T>,
@@ -149,7 +149,7 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-/// The waiting side of a place: the outcome, or `None` if there will be none.
+/// The receiving half of a slot. Resolves to `None` if the sender is dropped without sending.
 #[derive(Debug)]
 pub(crate) struct Receiver<T> {
     desk: Desk<T>,

@@ -10,11 +10,12 @@ use crate::limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use crate::payloads::{LENGTH_BYTES, Payloads};
 use crate::{LogIndex, ProposeError, Term};
 
-/// Commands for one shard that are proposed together: one buffer, one hand-over to the core, and one future.
+/// Commands for one shard that are proposed together: one buffer, one hand-over to the core, and
+/// one future.
 ///
-/// The commands get consecutive log indexes and are applied in order, each as an entry of its own. A batch is accepted or
-/// refused as a whole, but it is **not atomic**: if the leader fails, only a prefix may be committed. [`BatchError`] says
-/// what is known in that case.
+/// The commands get consecutive log indexes and are applied in order, each as an entry of its own.
+/// A batch is accepted or refused as a whole, but it is **not atomic**: if the leader fails, only a
+/// prefix may be committed. [`BatchError`] says what is known in that case.
 ///
 /// ```
 /// use coracle_engine::{Batch, Replies};
@@ -44,7 +45,8 @@ pub enum Replies {
     None,
     /// The reply to the last command.
     Last,
-    /// The reply to every command, up to [`BATCH_REPLY_BYTES_MAX`](crate::limits::BATCH_REPLY_BYTES_MAX) in total.
+    /// The reply to every command, up to
+    /// [`BATCH_REPLY_BYTES_MAX`](crate::limits::BATCH_REPLY_BYTES_MAX) in total.
     All,
 }
 
@@ -71,8 +73,8 @@ impl Batch {
 
     /// Copies a command to the end of the batch.
     ///
-    /// If the command exceeds a limit, proposing the batch fails with an error that names the limit. Use
-    /// [`has_room_for`](Self::has_room_for) to fill batches up to their limits.
+    /// If the command exceeds a limit, proposing the batch fails with an error that names the
+    /// limit. Use [`has_room_for`](Self::has_room_for) to fill batches up to their limits.
     #[inline]
     pub fn push(&mut self, command: impl AsRef<[u8]>) {
         let command = command.as_ref();
@@ -85,7 +87,8 @@ impl Batch {
         self.bytes = self.bytes.saturating_add(LENGTH_BYTES + command.len());
     }
 
-    /// Returns true if the batch stays within its limits after a command of `bytes` bytes is pushed.
+    /// Returns true if the batch stays within its limits after a command of `bytes` bytes is
+    /// pushed.
     #[inline]
     #[must_use]
     pub fn has_room_for(&self, bytes: usize) -> bool {
@@ -106,16 +109,14 @@ impl Batch {
         self.count == 0
     }
 
-    /// Returns the size that counts towards [`BATCH_BYTES_MAX`]: the commands, and 4 bytes for each.
+    /// Returns the size that counts towards [`BATCH_BYTES_MAX`]: the commands, and 4 bytes for
+    /// each.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Checks the limits, and returns the batch in the form in which it travels.
-    ///
-    /// # Errors
-    /// [`BatchError::Empty`], [`BatchError::TooLarge`] or [`BatchError::CommandTooLarge`].
+    /// Checks the limits and converts the batch to its wire form.
     #[doc(hidden)]
     pub fn seal(self) -> Result<SealedBatch, BatchError> {
         if let Some((position, bytes)) = self.oversized {
@@ -160,7 +161,8 @@ pub struct SealedBatch {
 }
 
 impl SealedBatch {
-    /// Reads `count` commands in the packed form. Returns `None` if they are malformed or exceed a limit.
+    /// Reads `count` commands in the packed form. Returns `None` if they are malformed or exceed a
+    /// limit.
     #[must_use]
     pub fn from_packed(count: u32, packed: bytes::Bytes, replies: Replies) -> Option<Self> {
         check_size(count as usize, packed.len()).ok()?;
@@ -192,8 +194,8 @@ pub struct CommittedBatch {
     pub count: usize,
     /// The [replies](Replies) that were asked for, in order.
     ///
-    /// Replies beyond [`BATCH_REPLY_BYTES_MAX`](crate::limits::BATCH_REPLY_BYTES_MAX) are dropped, so there can be fewer
-    /// than were asked for. Their commands are applied all the same.
+    /// Replies beyond [`BATCH_REPLY_BYTES_MAX`](crate::limits::BATCH_REPLY_BYTES_MAX) are dropped,
+    /// so there can be fewer than were asked for. Their commands are applied all the same.
     pub replies: Payloads,
 }
 
@@ -211,13 +213,16 @@ impl CommittedBatch {
     }
 }
 
-/// Why a [`Batch`] was not applied as a whole. `E` is the error of a single proposal on the same handle.
+/// Why a [`Batch`] was not applied as a whole. `E` is the error of a single proposal on the same
+/// handle.
 ///
-/// The log never holds a command of a batch without all commands before it. So whatever happens, the commands that take
-/// effect are a prefix of the batch, and [`applied`](Self::applied) is a lower bound on its length. The bound is exact
-/// unless the [cause](Self::cause) says that the outcome is unknown.
+/// The log never holds a command of a batch without all commands before it. So whatever happens,
+/// the commands that take effect are a prefix of the batch, and [`applied`](Self::applied) is a
+/// lower bound on its length. The bound is exact unless the [cause](Self::cause) says that the
+/// outcome is unknown.
 ///
-/// [`Rejected`](Self::Rejected) is the exception: commands that the shard's layers drop leave gaps in that prefix.
+/// [`Rejected`](Self::Rejected) is the exception: commands that the shard's layers drop leave gaps
+/// in that prefix.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BatchError<E = ProposeError> {
@@ -247,23 +252,25 @@ pub enum BatchError<E = ProposeError> {
         /// The limit.
         max: usize,
     },
-    /// No command is known to be applied. If the cause says that the outcome is unknown, any prefix of the batch may be
-    /// applied. Otherwise none of it is.
+    /// No command is known to be applied. If the cause says that the outcome is unknown, any prefix
+    /// of the batch may be applied. Otherwise none of it is.
     #[error(transparent)]
     Failed(E),
-    /// The first commands are applied, and the cause holds for the rest as it does in [`Failed`](Self::Failed).
+    /// The first commands are applied, and the cause holds for the rest as it does in
+    /// [`Failed`](Self::Failed).
     #[error("only the first {} commands of the batch are known to be applied: {cause}", .applied.count)]
     Interrupted {
         /// The commands that are applied.
         applied: CommittedBatch,
-        /// What happened to the rest.
+        /// The error for the remaining commands.
         cause: E,
     },
-    /// The shard's sessions or timers dropped a command that is not in their format. Other commands of the batch may have
-    /// been applied, so do not send it again.
+    /// The shard's sessions or timers dropped a command that is not in their format. Other commands
+    /// of the batch may have been applied, so do not send it again.
     #[error("command {position} of the batch was dropped: {reason}")]
     Rejected {
-        /// The position of a dropped command, from 0. With [`Replies::Last`], only the last command is checked.
+        /// The position of a dropped command, from 0. With [`Replies::Last`], only the last command
+        /// is checked.
         position: usize,
         /// Why it was dropped, and what to do.
         reason: String,
@@ -280,7 +287,8 @@ impl<E> BatchError<E> {
         }
     }
 
-    /// Returns what happened to the commands after those, if the batch was valid and has not been committed as a whole.
+    /// Returns the error for the commands after the applied prefix, if the batch was valid but not
+    /// committed as a whole.
     #[must_use]
     pub fn cause(&self) -> Option<&E> {
         match self {

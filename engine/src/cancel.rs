@@ -1,4 +1,4 @@
-//! [`Cancel`]: tells a pull to give up.
+//! [`Cancel`]: cancels a snapshot pull.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -13,7 +13,7 @@ struct Flag {
     changed: Signal,
 }
 
-/// A flag that is set once, and those who wait for it. Clones are the same flag.
+/// A one-shot flag that tasks can wait for. Clones share the flag.
 #[derive(Clone, Debug, Default)]
 pub struct Cancel(Rc<Flag>);
 
@@ -24,16 +24,16 @@ impl Cancel {
         self.0.changed.set();
     }
 
-    /// Whether it is set.
+    /// Returns true if the flag is set.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.0.set.get()
     }
 
-    /// Waits until it is set.
+    /// Waits until the flag is set.
     pub(crate) async fn cancelled(&self) {
         poll_fn(|cx| {
-            // The signal is for being woken; one waiter may take it from another.
+            // The signal is only a wakeup, and another waiter may consume it, so check the flag.
             while !self.0.set.get() {
                 if self.0.changed.poll_take(cx).is_pending() {
                     return Poll::Pending;

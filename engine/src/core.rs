@@ -1,29 +1,32 @@
 //! One core of a node: its shards, its log and its connections to the cores of its peers.
 //!
 //! # The loop
-//! A core has three queues: commands of other threads ([`Mailbox`]), commands of its own tasks ([`CoreHandle`]), and events
-//! from its connections and its disk. Its loop ([`Core::run`]) works in *turns*. The order of the steps is what safety
-//! rests on:
+//! A core has three queues: commands from other threads ([`Mailbox`]), commands from its own tasks
+//! ([`CoreHandle`]), and events from its connections and its disk. Its loop ([`Core::run`]) works
+//! in *turns*. Safety depends on the order of these steps:
 //!
-//! 1. Raft learns what the log has made durable since the last turn. Messages that waited for it are sent.
-//! 2. Commands and events are taken in order. Each goes to its replica, whose Raft core notes in its
-//!    [`Ready`](raft::Ready) what to do.
-//! 3. Each touched shard is visited once. Its proposals and reads of the turn enter Raft together, and its messages go to
-//!    the connections. Its hard state and entries are appended to the log as one group, and promises that depend on them
-//!    are queued behind the position of that group. Then its committed entries are applied, and their clients get replies.
-//! 4. After the turn, each connection sends what it has in one write.
+//! 1. Writes that became durable since the last turn are reported to Raft. Messages that waited for
+//!    them are sent.
+//! 2. Commands and events are processed in order. Each goes to its replica, whose Raft core records
+//!    the resulting work in its [`Ready`](raft::Ready).
+//! 3. Each touched shard is visited once. Its proposals and reads from this turn enter Raft
+//!    together, and its messages go to the connections. Its hard state and entries are appended to
+//!    the log as one group, and messages that depend on them are held until that group is durable.
+//!    Then its committed entries are applied, and their clients get replies.
+//! 4. After the turn, each connection sends its queued messages in one write.
 //!
-//! Nothing calls back into the loop. The log, the connections and the clients are other tasks; their results arrive as
-//! events of a later turn.
+//! Nothing calls back into the loop. The log, the connections and the clients are other tasks;
+//! their results arrive as events in a later turn.
 //!
 //! # When the log is full
-//! The log can refuse a group that Raft has already accepted, because its backlog or the disk is full. Refused groups are
-//! kept in order and retried each turn. Until they are in the log, the core appends nothing newer, accepts no proposals
-//! and takes no entries from peers, so one turn bounds what is kept. Votes and acknowledgements queue behind them, up to a
-//! limit at which the core stops reading from its peers.
+//! The log can refuse a group that Raft has already accepted, because its backlog or the disk is
+//! full. Refused groups are kept in order and retried each turn. Until they are in the log, the
+//! core appends nothing newer and accepts neither proposals nor entries from peers, so it keeps at
+//! most one turn's worth. Votes and acknowledgements queue after them, up to a limit at which the
+//! core stops reading from its peers.
 //!
-//! A log that has *failed* is different: the core reports the failure to all clients, closes its connections, gives up
-//! leadership of its shards and does nothing more.
+//! If the log has *failed*, the core reports the failure to all clients, closes its connections,
+//! steps down as leader of its shards and does nothing more.
 
 pub(crate) mod catch_up;
 pub(crate) mod commands;
@@ -118,26 +121,26 @@ pub struct Core<E: Env> {
     pub(crate) manager: Rc<ConnectionManager>,
     pub(crate) mailbox: MailboxReceiver,
     pub(crate) storage: Storage<E::Disk>,
-    /// Reads what has left memory back from the log.
+    /// Reads evicted entries from the log.
     pub(crate) fetcher: Rc<LogFetcher<E::Disk>>,
-    /// How the log and the snapshots share the disk.
+    /// The division of disk space between the log and the snapshots.
     pub(crate) disk_share: DiskShare<E::Disk>,
     pub(crate) snapshots: Snapshots<E::Disk>,
     pub(crate) maintenance: LogMaintenance,
     pub(crate) memory: MemoryGuard,
     /// The shards of this core, ordered by id.
     pub(crate) shards: Vec<Replica>,
-    /// Shards of this core that could not be brought up, and why. They take no part.
+    /// Replicas that failed to start, with the reason. They do not participate in their shards.
     pub(crate) lost: BTreeMap<ShardId, String>,
-    /// Those of them with which nothing is wrong but that their state machine refuses their snapshot.
+    /// The subset of `lost` that failed only because the state machine rejected the snapshot.
     pub(crate) refused: BTreeSet<ShardId>,
-    /// How all those are.
+    /// Status of each replica that failed to start.
     pub(crate) lost_statuses: Vec<ShardStatus>,
-    /// Indices into `shards` that this turn has to look after.
+    /// Indices into `shards` of the replicas to process in this turn.
     pub(crate) touched: Vec<usize>,
-    /// Those that get ticks.
+    /// Replicas that are not quiescent, and so receive ticks.
     pub(crate) active: Vec<usize>,
-    /// Entries that have left memory since the last tick because their shards sleep.
+    /// Entries evicted since the last tick because their shards are quiescent.
     pub(crate) resting_entries: u64,
     pub(crate) connections: Connections,
     pub(crate) liveness: Liveness,
@@ -148,17 +151,18 @@ pub struct Core<E: Env> {
     pub(crate) counters: CoreCounters,
     pub(crate) meter: Meter,
     pub(crate) recovery: Recovery,
-    /// Updates for which the mailboxes of other cores had no room.
+    /// Updates that did not fit into the mailboxes of other cores.
     pub(crate) missed_updates: MissedUpdates,
-    /// A connection had no room for the address book: send it again at the next tick.
+    /// Whether the member table must be resent at the next tick because a connection's queue was
+    /// full.
     pub(crate) book_missed: bool,
-    /// The membership thread has learned that no replica of this core is blank.
+    /// Whether the membership thread has been notified that no replica of this core is blank.
     pub(crate) formed: bool,
     pub(crate) decommission: Decommission,
     pub(crate) failed: bool,
-    /// While it hands over everything.
+    /// The drain in progress, if any.
     pub(crate) drain: Option<Drain>,
-    /// It was told to hand over everything, and leads nothing for the rest of its life.
+    /// Whether a drain was requested. If so, the core never leads a shard again.
     pub(crate) drained: bool,
     pub(crate) stall: StallDetector,
     pub(crate) balancer: LeaderBalancer,
@@ -168,31 +172,32 @@ pub struct Core<E: Env> {
 }
 
 impl<E: Env> Core<E> {
-    /// The way in for other tasks of this core.
+    /// Returns a handle for other tasks on this core.
     #[must_use]
     pub fn handle(&self) -> CoreHandle {
         CoreHandle::new(self.commands.clone())
     }
 
-    /// Has `observer` shown the state of the core now, and after each of its turns.
+    /// Calls `observer` with the state of the core now and after each turn.
     pub fn observe(&mut self, mut observer: Box<dyn Observer>) {
         observer.after_turn(&self.look(None));
         self.observer = Some(observer);
     }
 
-    /// Watches each connection to a peer with a detector from `detectors`, instead of the configured kind.
+    /// Monitors each peer connection with a detector from `detectors` instead of the configured
+    /// kind.
     pub fn detect_failures_with(&mut self, detectors: DetectorFactory) {
         self.detectors = Some(detectors);
     }
 
-    /// What recovery found in the log.
+    /// Returns the result of log recovery.
     #[must_use]
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 
-    /// Runs until the core is asked to stop: then finishes what is in flight, for a bounded time, and
-    /// makes the log durable.
+    /// Runs until the core is asked to stop. Then waits a bounded time for in-flight work and makes
+    /// the log durable.
     pub async fn run(mut self) {
         let ticks = tick(self.env.clone(), self.events.clone(), self.config.heartbeat_interval / 2);
         self.env.spawn(ticks);
@@ -213,7 +218,7 @@ impl<E: Env> Core<E> {
                 }
             }
             if self.has_news() {
-                // Also for commands: other threads may send them without end.
+                // Yield for pending commands too, because other threads may send them continuously.
                 self.env.yield_now().await;
             }
         }
@@ -224,16 +229,16 @@ impl<E: Env> Core<E> {
         self.storage.wal().close().await;
     }
 
-    /// Whether commands, events or committed entries wait.
+    /// Returns true if commands, events or committed entries are pending.
     fn has_news(&self) -> bool {
         let asked = !(self.commands.is_empty() && self.mailbox.0.is_empty());
         asked || !(self.events.is_empty() && self.touched.is_empty())
     }
 
-    /// Ready when there is anything for a turn to do.
+    /// Returns `Ready` when there is work for a turn.
     fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut ready = self.has_news() || self.mailbox.0.poll_ready(cx);
-        // Registers our waker with the queues even if something else is ready: cheap, and never lost.
+        // Register the waker even if other work is ready. This is cheap and avoids lost wakeups.
         ready |= self.events.arrived.poll_take(cx).is_ready();
         if !self.failed && self.storage.is_busy() {
             ready |= self.storage.poll_progress(cx);
@@ -241,16 +246,19 @@ impl<E: Env> Core<E> {
         if ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Runs one turn, and further ones while they only continue with the events of other shards. The other tasks wait
-    /// meanwhile, so that these turns share their writes to the log and the connections.
+    /// Runs one turn, and further ones while they only continue with the events of other shards.
+    /// The other tasks wait meanwhile, so that these turns share their writes to the log and the
+    /// connections.
     fn take_turns(&mut self) {
         let began = self.env.now();
         while self.turn() && self.env.now().saturating_sub(began) < APPLY_TURN_MAX {}
     }
 
-    /// One turn; see the module documentation. Returns true if it stopped taking events because it had enough shards.
+    /// One turn; see the module documentation. Returns true if it stopped taking events because it
+    /// had enough shards.
     fn turn(&mut self) -> bool {
-        // Shards that are left from the last turn have slow state machines, so short turns would not be quick.
+        // Shards that are left from the last turn have slow state machines, so short turns would
+        // not be quick.
         let may_be_short = self.touched.is_empty();
         self.counters.turns += 1;
         self.check_storage();
@@ -294,7 +302,7 @@ impl<E: Env> Core<E> {
             if let Some(mark) = promise.mark {
                 self.acknowledge(at, |shard| shard.step(raft::Event::Durable(mark)));
             } else if self.shards[at].wants_cold().is_some() {
-                self.touch(at); // what was written again can be read now
+                self.touch(at); // the rewritten entries are now readable
             }
             for (to, message) in promise.messages.drain(..) {
                 self.send(at, to, message);
@@ -303,7 +311,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// What other threads ask, then what tasks of this core ask.
+    /// Handles commands from other threads, then commands from this core's tasks.
     fn take_commands(&mut self) {
         for _ in 0..self.config.limits.events_per_turn_max {
             let Some(command) = self.mailbox.0.take() else { break };
@@ -384,8 +392,8 @@ impl<E: Env> Core<E> {
         self.resend_updates();
     }
 
-    /// With each tick: what a burst has made long, and is empty now, becomes short. At each turn that would cost too
-    /// much under load.
+    /// Shrinks queues that grew in a burst and are now empty. Runs once per tick, because once per
+    /// turn would cost too much under load.
     fn give_back(&mut self) {
         self.events.give_back();
         self.commands.give_back();
@@ -396,18 +404,20 @@ impl<E: Env> Core<E> {
         batch::release_unused();
     }
 
-    /// Carries out what the shards of this turn want done.
+    /// Performs the pending work of the shards touched in this turn.
     fn finish_turn(&mut self) {
         let refusal = self.write_refusal();
         let takes_relief = refusal.as_ref().is_some_and(|error| self.takes_relief(error));
         let any_peer_full = self.is_any_peer_full();
-        // After everything that this turn took in: reads by lease are as of now.
+        // Read the clock after all of this turn's input, because lease reads are evaluated at this
+        // time.
         let now = self.env.now();
         self.collect_memory_rooms(now);
         self.storage.allow_run_records(self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE));
         // Shards that are touched from here on wait for the next turn.
         let done = self.touched.len();
-        // However long the state machines take, heartbeats go on, and no shard waits for another's.
+        // Split the time budget so that slow state machines delay neither heartbeats nor other
+        // shards.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
         let is_busy = self.is_collecting();
         let applied = self.counters.applied;
@@ -435,7 +445,8 @@ impl<E: Env> Core<E> {
             self.meter.proposed(&self.shards[at], self.counters.proposals - before, now);
             self.send_messages(at);
             if i == 0 {
-                // Wakes the connections before the log: the followers' writes are on the critical path, and ours is not.
+                // Wakes the connections before the log: the followers' writes are on the critical
+                // path, and ours is not.
                 self.connections.values().for_each(|connection| connection.flush());
             }
             self.store(at);
@@ -464,7 +475,7 @@ impl<E: Env> Core<E> {
         self.settle_memory(now);
     }
 
-    /// Applies the committed entries of a shard for about `share` at most, and answers its reads.
+    /// Applies a shard's committed entries for at most about `share`, and answers its reads.
     fn apply(&mut self, at: usize, share: Duration, clock: &mut ApplyClock) {
         let shard = &mut self.shards[at];
         let began = (shard.applied() < shard.raft.commit()).then(|| self.env.now());
@@ -478,7 +489,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Asks for the evicted entries that a shard's followers or its state machine need.
+    /// Requests the evicted entries that a shard's followers or state machine need.
     fn read_evicted(&mut self, at: usize) {
         if !self.failed && self.shards[at].halted().is_none() {
             self.keep_offered(at);
@@ -487,7 +498,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Shrinks memory to its budget, and starts the reads and the snapshot that are wanted.
+    /// Evicts entries to meet the memory budget, and starts pending log reads and the next
+    /// snapshot.
     fn maintain_after_turn(&mut self) {
         if self.failed {
             return;
@@ -500,8 +512,8 @@ impl<E: Env> Core<E> {
         self.begin_snapshot();
     }
 
-    /// Hands the log what one shard wants stored, with the promises that rest on it, and publishes
-    /// its leadership.
+    /// Passes a shard's pending writes, and the messages that depend on them, to the log. Publishes
+    /// leadership changes.
     fn store(&mut self, at: usize) {
         let shard = &mut self.shards[at];
         if self.failed || shard.halted().is_some() {
@@ -514,7 +526,8 @@ impl<E: Env> Core<E> {
         self.meter.elections_won +=
             u64::from(leadership_changed && shard.raft.role() == raft::Role::Leader);
         shard.end_transfers();
-        // Until it is known who leads instead, clients are to come here and wait.
+        // Until the new leader is known, clients should keep sending requests here, where they
+        // wait.
         let wait = shard.raft.leader().is_none() && shard.raft.holds_clients();
         let leadership_changed = (leadership_changed || shard.unpublished) && !wait;
         shard.unpublished = wait;
@@ -550,7 +563,8 @@ struct ApplyClock {
     spent: Duration,
 }
 
-/// A connection on which nothing was heard for this long is dead: both sides say something with each heartbeat interval.
+/// Returns how long a connection may be silent before it counts as dead. Both sides send something
+/// every heartbeat interval.
 pub(crate) fn silence_max(config: &CoreConfig) -> Duration {
     SILENCE_TIMEOUTS * config.election_timeout
 }

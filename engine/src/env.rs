@@ -1,7 +1,7 @@
-//! The one seam for all I/O: disk, network, clock, tasks and randomness.
+//! The abstraction for all I/O: disk, network, clock, tasks and randomness.
 //!
-//! The root package implements it with sockets, files and io_uring; the simulator implements it in memory.
-//! All of it belongs to one core's thread; no future here needs to be `Send`.
+//! The root package implements it with sockets, files and io_uring; the simulator implements it in
+//! memory. An environment belongs to one core's thread, so its futures need not be `Send`.
 
 use std::future::Future;
 use std::io;
@@ -12,37 +12,38 @@ use coracle_wal::{AlignedBuf, Disk};
 
 use crate::limits::RECEIVE_CHUNK_BYTES;
 
-/// What a core may do to the outside world.
+/// A core's interface to the outside world.
 #[allow(async_fn_in_trait)] // one thread per core: futures are never sent
 pub trait Env: Clone + 'static {
     /// The directory of the core's log.
     type Disk: Disk;
-    /// Receives connections.
+    /// A listener for incoming connections.
     type Listener: Listener<Reader = Self::Reader, Writer = Self::Writer>;
     /// The receiving half of a byte stream.
     type Reader: StreamReader;
     /// The sending half of a byte stream.
     type Writer: StreamWriter;
 
-    /// Time since some fixed moment; never goes backwards. For intervals only.
+    /// Returns the monotonic time since an arbitrary moment. Use it only to measure intervals.
     fn now(&self) -> Duration;
-    /// Wall-clock time in milliseconds since 1970; may jump. Never used for safety.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. It may jump, so safety
+    /// never depends on it.
     fn unix_ms(&self) -> u64;
-    /// A random number.
+    /// Returns a random number.
     fn random(&self) -> u64;
-    /// Runs a task on this core until it ends.
+    /// Spawns a task on this core.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
-    /// Runs a task on which others wait, such as the driver of a log: when it is woken, it should run before others. As any
-    /// task unless implemented.
+    /// Spawns a task that other tasks wait for, such as the log driver. When woken, it should run
+    /// before other tasks. By default it is an ordinary task.
     fn spawn_first(&self, task: impl Future<Output = ()> + 'static) {
         self.spawn(task);
     }
-    /// Waits.
+    /// Waits for `duration`.
     async fn sleep(&self, duration: Duration);
     /// Lets other tasks of this core run once.
     async fn yield_now(&self);
-    /// Opens a byte stream to `address` (`ip:port`). Names are resolved beforehand and given as `name/ip:port`, for checking
-    /// certificates.
+    /// Opens a byte stream to `address` (`ip:port`). Names are resolved beforehand and given as
+    /// `name/ip:port`, for checking certificates.
     async fn connect(
         &self,
         address: &str,
@@ -59,29 +60,30 @@ pub trait Listener: 'static {
     type Reader: StreamReader;
     /// The sending half of an accepted stream.
     type Writer: StreamWriter;
-    /// Waits for the next connection; also gives the peer's address, for messages.
+    /// Waits for the next connection. Also returns the peer's address, for diagnostics.
     async fn accept(&self) -> io::Result<(Self::Reader, Self::Writer, String)>;
 }
 
 /// The receiving half of a byte stream. Dropping both halves closes the connection.
 #[allow(async_fn_in_trait)]
 pub trait StreamReader: 'static {
-    /// Appends what has arrived to `buf`, at most its spare capacity (which the caller has reserved
-    /// and which is not zero). `Ok(0)` is the end of the stream.
+    /// Appends received bytes to `buf`, up to its spare capacity, which must not be zero. Returns
+    /// `Ok(0)` at the end of the stream.
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize>;
 
-    /// Waits until a [`read`](Self::read) is worth a buffer, so that an idle stream needs none. It may end early, and does
-    /// so at once unless implemented.
+    /// Waits until a [`read`](Self::read) is likely to return data, so that an idle stream needs no
+    /// buffer. May return early. The default implementation returns immediately.
     async fn readable(&mut self) {}
 
-    /// Reads exactly `len` bytes into `buf[at..at + len]`, and gives the buffer back in any case. Nothing
-    /// beyond them is taken off the stream; what an earlier [`read`](Self::read) has taken is the
-    /// caller's to put in front. A future that is dropped loses the buffer and an unknown part of the
-    /// stream: only closing is left then.
+    /// Reads exactly `len` bytes into `buf[at..at + len]`, and always returns the buffer.
     ///
-    /// Where the stream ends before, the error is [`io::ErrorKind::UnexpectedEof`]; where the buffer has
-    /// no such place, [`io::ErrorKind::InvalidInput`]. Implementations with a better way than a copy have
-    /// their own.
+    /// No further bytes are consumed. The caller must prepend any bytes that an earlier
+    /// [`read`](Self::read) consumed. Dropping the future loses the buffer and an unknown part of
+    /// the stream, so the stream must then be closed.
+    ///
+    /// Fails with [`io::ErrorKind::UnexpectedEof`] if the stream ends early, and with
+    /// [`io::ErrorKind::InvalidInput`] if the range is outside the buffer. The default
+    /// implementation copies; override it to avoid the copy.
     async fn read_aligned(
         &mut self,
         mut buf: AlignedBuf,
@@ -95,7 +97,7 @@ pub trait StreamReader: 'static {
         while !rest.is_empty() {
             let most = rest.len().min(RECEIVE_CHUNK_BYTES);
             let mut piece = BytesMut::with_capacity(most);
-            // Room for not one byte more: it would be lost to whoever reads next.
+            // Cap the capacity, because extra bytes would be lost to the next read.
             drop(piece.split_off(most));
             match self.read(&mut piece).await {
                 Ok(0) => return (Err(io::ErrorKind::UnexpectedEof.into()), buf),
@@ -109,18 +111,19 @@ pub trait StreamReader: 'static {
         (Ok(()), buf)
     }
 
-    /// False if the stream is authenticated, and the certificate of the other side is not for `host`.
+    /// Returns false if the stream is authenticated and the peer's certificate is not valid for
+    /// `host`.
     fn peer_may_be(&self, _host: &str) -> bool {
         true
     }
 }
 
-/// The place of `len` bytes from `at` on, if the buffer has it. For [`StreamReader::read_aligned`].
+/// Returns `buf[at..at + len]` if it is in bounds. A helper for [`StreamReader::read_aligned`].
 pub fn place_in(buf: &mut [u8], at: usize, len: usize) -> Option<&mut [u8]> {
     buf.get_mut(at..at.checked_add(len)?)
 }
 
-/// The error where [`place_in`] finds none.
+/// Returns the error for a range that [`place_in`] rejects.
 pub fn no_such_place(buf: &[u8], at: usize, len: usize) -> io::Error {
     let text = format!("a read of {len} bytes to position {at} of a buffer of {}", buf.len());
     io::Error::new(io::ErrorKind::InvalidInput, text)
@@ -132,9 +135,9 @@ pub trait StreamWriter: 'static {
     /// Sends all of `bufs` in order, with as few system calls as possible (one gather write where
     /// they fit). Waits while the receiver is slow.
     async fn write_all(&mut self, bufs: &mut Vec<Bytes>) -> io::Result<()>;
-    /// Probes after `idle` without a word whether the other side is still there, and ends the stream if it is not. Without
-    /// effect where nobody vanishes.
+    /// Probes the peer after `idle` of silence, and closes the stream if the peer is gone. Has no
+    /// effect on transports whose peers cannot vanish silently.
     fn keep_alive(&mut self, _idle: Duration) {}
-    /// Ends the stream in both directions, so that a pending read of the other half returns.
+    /// Shuts down both directions of the stream, so that a pending read on the other half returns.
     fn shutdown(&mut self);
 }

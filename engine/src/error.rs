@@ -1,4 +1,4 @@
-//! What a proposal or a query can end with besides its result.
+//! Errors of proposals, queries and administrative requests.
 
 use thiserror::Error;
 
@@ -6,16 +6,16 @@ use crate::limits::MEMBERS_MAX;
 use crate::raft::{ReconfigureRefusal, TransferRefusal};
 use crate::{NodeId, ShardId};
 
-/// Why a proposal gave no result.
+/// An error from a proposal.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This replica does not lead the shard. The proposal is not in the log; it is safe to send it
-    /// to `leader`, or to try again when none is known.
+    /// This replica is not the shard's leader. The proposal is not in the log, so it is safe to
+    /// send it to `leader`, or to retry if no leader is known.
     #[error("not the leader of shard {shard}: {}", hint(.leader))]
     NotLeader {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// A limit was reached; the proposal was refused before it entered the log. Try again later.
@@ -24,9 +24,9 @@ pub enum ProposeError {
     /// The payload is larger than [`PAYLOAD_BYTES_MAX`](crate::limits::PAYLOAD_BYTES_MAX).
     #[error("the payload has {bytes} bytes, at most {max} are allowed")]
     TooLarge {
-        /// Bytes of the payload.
+        /// The payload size in bytes.
         bytes: usize,
-        /// Bytes allowed.
+        /// The limit in bytes.
         max: usize,
     },
     /// The proposal was in the log when leadership was lost: it may or may not be applied.
@@ -34,11 +34,11 @@ pub enum ProposeError {
         "outcome unknown: leadership of shard {shard} was lost while the proposal was in flight"
     )]
     OutcomeUnknown {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
     },
-    /// The disk has no room for more entries, or those of so many followers that no majority has any; nothing was written.
-    /// Reads go on.
+    /// The local disk is full, or no majority of the shard's nodes has space. Nothing was written.
+    /// Reads still work.
     #[error(
         "no space: the disk of this core's log is full, or too few of the shard's nodes have space; \
          writes are refused until space returns"
@@ -47,18 +47,19 @@ pub enum ProposeError {
     /// The core's log failed; the core acknowledges nothing more until it is restarted.
     #[error("the log of this core failed: {0}; restart the node after mending the disk")]
     StorageFailed(String),
-    /// The replica here takes no part any more, and no other leader is known: its state machine has panicked or refuses
-    /// its snapshot, or what it has stored can't be trusted.
+    /// The local replica has stopped, and no other leader is known. Its state machine panicked or
+    /// rejected its snapshot, or its stored data cannot be trusted.
     ///
-    /// Also reports that only this request failed, while the replica keeps serving: see [`ProposeError::rejection`].
+    /// Also returned if only this request failed and the replica keeps serving. See
+    /// [`ProposeError::rejection`].
     #[error("{}", stopped(.shard, .reason))]
     Stopped {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// What happened, and what to do.
+        /// The cause and the suggested remedy.
         reason: String,
-        /// The proposal was in the log when that happened: it may or may not be applied, as with
-        /// [`OutcomeUnknown`](Self::OutcomeUnknown). If not, it is safe to send it again.
+        /// Whether the proposal was already in the log. If so, it may or may not be applied, as
+        /// with [`OutcomeUnknown`](Self::OutcomeUnknown). Otherwise it is safe to resend.
         in_log: bool,
     },
     /// The node is stopping; the proposal was not accepted.
@@ -69,37 +70,38 @@ pub enum ProposeError {
     UnknownShard(ShardId),
 }
 
-/// Why a query gave no result. A query changes nothing, so it may always be asked again.
+/// An error from a query. Queries have no side effects, so retrying is always safe.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum QueryError {
-    /// This replica could not show in time that its state is as new as was asked for: it does not reach a leader, has
-    /// not applied enough, or is damaged.
+    /// This replica could not confirm in time that its state meets the staleness bound. It cannot
+    /// reach a leader, has not applied enough entries, or is damaged.
     #[error("the replica of shard {shard} here may be too old for this read: {}", hint(.leader))]
     TooStale {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows, if that is another one.
+        /// The current leader, if it is known and is another node.
         leader: Option<NodeId>,
     },
-    /// This replica does not lead the shard, or lost leadership before the answer was safe.
+    /// This replica is not the shard's leader, or lost leadership before the read was confirmed.
     #[error("not the leader of shard {shard}: {}", hint(.leader))]
     NotLeader {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// A limit was reached. Try again later.
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
-    /// The replica here takes no part any more, and no other leader is known.
+    /// The local replica has stopped, and no other leader is known.
     ///
-    /// Also reports that only this query failed, while the replica keeps serving: see [`QueryError::rejection`].
+    /// Also returned if only this query failed and the replica keeps serving. See
+    /// [`QueryError::rejection`].
     #[error("{}", stopped(.shard, .reason))]
     Stopped {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// What happened, and what to do.
+        /// The cause and the suggested remedy.
         reason: String,
     },
     /// The node is stopping.
@@ -110,18 +112,18 @@ pub enum QueryError {
     UnknownShard(ShardId),
 }
 
-/// Why a snapshot that was asked for was not taken. The state and the log are as before.
+/// An error from a snapshot request. The state and the log are unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum SnapshotRequestError {
-    /// The state machine of the shard takes no snapshots.
+    /// The shard's state machine does not support snapshots.
     #[error("the state machine of shard {0} takes no snapshots")]
     Unsupported(ShardId),
-    /// The snapshot was begun and given up; the reason says why. Try again later.
+    /// The snapshot was abandoned. Try again later.
     #[error("the snapshot of shard {shard} was given up: {reason}; try again later")]
     Abandoned {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// What went wrong.
+        /// The cause.
         reason: String,
     },
     /// A limit was reached. Try again later.
@@ -141,26 +143,26 @@ pub enum SnapshotRequestError {
     UnknownShard(ShardId),
 }
 
-/// Why a member was not added, or its addresses not changed. The address book is as before.
+/// An error from adding a member or changing its addresses. The member table is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AddMemberError {
-    /// There are [`MEMBERS_MAX`] members.
+    /// The cluster already has [`MEMBERS_MAX`] members.
     #[error("there are {MEMBERS_MAX} members already: remove one that is not needed")]
     Full,
-    /// The record can't be used.
+    /// The member record is invalid.
     #[error("member {id} was not added: {flaw}")]
     Flaw {
         /// The member.
         id: NodeId,
-        /// What is wrong with the record.
+        /// The problem with the record.
         flaw: &'static str,
     },
-    /// The book could not be stored.
+    /// The member table could not be stored.
     #[error("member {id} was not added: {reason}")]
     Storage {
         /// The member.
         id: NodeId,
-        /// Which file, and what the system said.
+        /// The file and the operating system's error.
         reason: String,
     },
     /// A limit was reached. Try again later.
@@ -171,13 +173,13 @@ pub enum AddMemberError {
     ShuttingDown,
 }
 
-/// Why a member was not removed. The address book is as before.
+/// An error from removing a member. The member table is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum RemoveMemberError {
     /// There is no such member.
     #[error("node {0} is not a member")]
     Unknown(NodeId),
-    /// The member still belongs to shards, as far as this node knows.
+    /// According to this node, the member still belongs to shards.
     #[error(
         "node {id} still belongs to {shards} shard(s), {example} among them: remove it from them first, or it can't be \
          reached for them any more"
@@ -185,17 +187,17 @@ pub enum RemoveMemberError {
     InUse {
         /// The member.
         id: NodeId,
-        /// How many.
+        /// The number of such shards.
         shards: usize,
-        /// One of them.
+        /// One of the shards.
         example: ShardId,
     },
-    /// The book could not be stored.
+    /// The member table could not be stored.
     #[error("member {id} was not removed: {reason}")]
     Storage {
         /// The member.
         id: NodeId,
-        /// Which file, and what the system said.
+        /// The file and the operating system's error.
         reason: String,
     },
     /// A limit was reached. Try again later.
@@ -206,32 +208,32 @@ pub enum RemoveMemberError {
     ShuttingDown,
 }
 
-/// Why a change of who belongs to a shard was not made, or is not known to be made.
+/// An error from changing a shard's membership. The change failed, or its outcome is unknown.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReconfigureError {
     /// This replica does not lead the shard; nothing was changed.
     #[error("shard {shard} is not led here; {}", hint(leader))]
     NotLeader {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The leader refuses the change; nothing was changed. The reason says what to do.
+    /// The leader refused the change, and nothing was changed. `refusal` says what to do.
     #[error("shard {shard} was not changed: {refusal}")]
     Refused {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Why.
+        /// The reason.
         refusal: ReconfigureRefusal,
     },
-    /// Leadership was lost with the change in flight: it is made or not. Look at the shard's status on its
-    /// present leader; the same change may be asked for again.
+    /// Leadership was lost while the change was in flight, so it may or may not take effect. Check
+    /// the shard's status on the current leader. The same change may be requested again.
     #[error(
         "shard {shard}: outcome of the configuration change unknown, leadership was lost meanwhile"
     )]
     OutcomeUnknown {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
     },
     /// A limit was reached. Try again later.
@@ -249,7 +251,7 @@ pub enum ReconfigureError {
 }
 
 impl From<ProposeError> for ReconfigureError {
-    /// What befalls any entry of the log.
+    /// Converts the errors that can affect any log entry.
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { shard, leader } => Self::NotLeader { shard, leader },
@@ -267,48 +269,48 @@ impl From<ProposeError> for ReconfigureError {
     }
 }
 
-/// Why leadership was not handed over.
+/// An error from a leadership transfer.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum TransferError {
-    /// This replica does not lead the shard: only the leader can hand over.
+    /// This replica is not the shard's leader. Only the leader can transfer leadership.
     #[error("not the leader of shard {shard}: {}", hint(.leader))]
     NotLeader {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// It can't be handed over now, or not to that node.
+    /// Leadership cannot be transferred now, or not to the chosen node.
     #[error("leadership of shard {shard} was not transferred: {reason}")]
     Refused {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Why.
+        /// The reason.
         reason: TransferRefusal,
     },
-    /// The chosen node did not take over within an election timeout. This node leads on.
+    /// The chosen node did not take over within an election timeout. This node remains leader.
     #[error(
         "node {to} did not take over shard {shard} within an election timeout; see whether it is up, \
          connected and not far behind, and try again"
     )]
     TimedOut {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who was to lead.
+        /// The chosen node.
         to: NodeId,
     },
-    /// This node does not lead any more, but neither does the chosen one, as far as is known.
+    /// This node is no longer leader, and the chosen node is not known to have taken over.
     #[error("leadership of shard {shard} was lost: {}", hint(.leader))]
     Lost {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Who leads it, as far as this replica knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// A limit was reached. Try again later.
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
-    /// The replica takes no part any more.
+    /// The replica has stopped.
     #[error("the replica of this shard has stopped: {0}")]
     Stopped(String),
     /// The node is stopping.
@@ -319,7 +321,8 @@ pub enum TransferError {
     UnknownShard(ShardId),
 }
 
-/// Starts the `reason` of a rejected request. Programs match the error enums exhaustively, so they cannot get a variant.
+/// The prefix of a rejected request's `reason`. A new variant would break programs that match the
+/// error enums exhaustively.
 const REJECTED: &str = "rejected: ";
 
 impl ProposeError {
@@ -327,22 +330,24 @@ impl ProposeError {
         Self::Stopped { shard, reason: format!("{REJECTED}{why}"), in_log: false }
     }
 
-    /// Returns the reason if the state machine rejected this request: a layer dropped the payload as malformed, or
-    /// [`read`](crate::StateMachine::read) panicked. The request had no effect, and repeating it does not help.
+    /// Returns the reason if the state machine rejected this request: a layer dropped the payload
+    /// as malformed, or [`read`](crate::StateMachine::read) panicked. The request had no effect,
+    /// and repeating it does not help.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
         let Self::Stopped { reason, .. } = self else { return None };
         reason.strip_prefix(REJECTED)
     }
 
-    /// The proposal adds data, and a replica of the shard has reached its [memory limit](crate::MemoryLimit). The proposal
-    /// is not in the log. This is a kind of [`Overloaded`](Self::Overloaded), and can be used as a pattern.
+    /// The proposal adds data, and a replica of the shard has reached its [memory
+    /// limit](crate::MemoryLimit). The proposal is not in the log. This is a kind of
+    /// [`Overloaded`](Self::Overloaded), and can be used as a pattern.
     pub const OUT_OF_MEMORY: Self = Self::Overloaded(
         "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit",
     );
 
-    /// Whether the proposal may be sent again without the risk that it is applied twice, and may succeed then: later, or at
-    /// another node.
+    /// Returns true if a retry, later or on another node, may succeed and cannot apply the proposal
+    /// twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -359,8 +364,8 @@ impl ProposeError {
         }
     }
 
-    /// Whether the proposal may have been applied, or still be applied: read before you send it again, or use
-    /// [sessions](crate::layers::session).
+    /// Returns true if the proposal may have been applied or may still be applied. Check with a
+    /// read before resending it, or use [sessions](crate::layers::session).
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown { .. } | Self::Stopped { in_log: true, .. })
@@ -372,14 +377,16 @@ impl QueryError {
         Self::Stopped { shard, reason: format!("{REJECTED}{why}") }
     }
 
-    /// Returns the reason if the state machine panicked on this query. The replica keeps serving other requests.
+    /// Returns the reason if the state machine panicked on this query. The replica keeps serving
+    /// other requests.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
         let Self::Stopped { reason, .. } = self else { return None };
         reason.strip_prefix(REJECTED)
     }
 
-    /// Whether the same query may succeed later, or at another node. It changes nothing, so it may always be repeated.
+    /// Returns true if the same query may succeed later or on another node. Repeating a query is
+    /// always safe.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         !matches!(self, Self::UnknownShard(_)) && self.rejection().is_none()
@@ -387,8 +394,8 @@ impl QueryError {
 }
 
 impl ReconfigureError {
-    /// Whether nothing was changed and the same request may succeed later, or at another node. A change that
-    /// the leader refused needs something else first: the reason names it.
+    /// Returns true if nothing was changed and the same request may succeed later or on another
+    /// node. A change that the leader refused first needs the action that its reason names.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -400,7 +407,7 @@ impl ReconfigureError {
         }
     }
 
-    /// Whether the change may have been made: ask for the status of the shard.
+    /// Returns true if the change may have taken effect. Check the shard's status to find out.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown { .. })
@@ -425,7 +432,7 @@ fn hint(leader: &Option<NodeId>) -> String {
 mod tests {
     use super::*;
 
-    /// What may be applied already must not look as if it could simply be sent again.
+    /// A proposal that may already be applied must not appear safe to resend.
     #[test]
     fn nothing_with_an_unknown_outcome_is_retryable() {
         let shard = ShardId(1);

@@ -1,34 +1,39 @@
-//! The hook of the leader: something that a state machine wants done now and then, on one replica.
+//! Leader hooks: periodic or scheduled work that a state machine runs on one replica.
 //!
-//! Expiring what is old, firing what is due, telling the time: somebody has to begin it, and if all replicas did, it
-//! would be done as often as there are replicas. A machine with a [`LeaderHook`] is called for it by the core that it
-//! lives on, at the times that it names, while its replica leads. What the hook returns is proposed like anybody's
-//! proposal; the machine meets it again in [`apply`](crate::StateMachine::apply), like every replica.
+//! Work such as expiring old data, firing timers or advancing a clock must be started by one
+//! replica, or it would run once per replica. If a state machine has a [`LeaderHook`], its core
+//! calls the hook at the requested times while the replica is leader. The payloads that the hook
+//! returns become ordinary proposals, and every replica receives them in
+//! [`apply`](crate::StateMachine::apply).
 //!
-//! # What is promised
-//! - The hook is called **only on a replica that leads**, as far as it knows, and that **has applied everything of
-//!   earlier terms**: what earlier leaders proposed is seen, or will never come.
-//! - For [`HookTimes::every`], a leader is called at most once per interval. The first call comes at once, so that a
-//!   task with a long interval is done although leaders change more often than that.
-//! - While something that a call returned is neither applied nor lost, there is no other call. So a hook never
-//!   sees a state that lacks what it has proposed itself.
-//! - What it returns goes **the way of all proposals**: each payload is committed at most once, and refused if this
-//!   replica does not lead after all. So two nodes may well call their hooks at the same time around a change of
-//!   leader, and nothing comes of the old one's call.
+//! # Guarantees
+//! - The hook is called **only on a replica that considers itself leader** and **has applied all
+//!   entries of earlier terms**. Every proposal of an earlier leader is either visible or will
+//!   never be applied.
+//! - With [`HookTimes::every`], each leader is called at most once per interval. The first call is
+//!   immediate, so a task with a long interval runs even if leaders change more often than that.
+//! - The hook is not called again until the payloads of its last call are applied or lost. It
+//!   therefore never sees a state that lacks its own proposals.
+//! - Returned payloads are **ordinary proposals**: each is committed at most once, and is refused
+//!   if the replica is no longer leader. Around a leader change, two nodes may call their hooks at
+//!   the same time, but the old leader's call has no effect.
 //!
-//! # What is not
-//! - **Not exactly once.** A leader may die between the call and the commit, and its successor is called again.
-//!   What must be done once has to be recognised when it is applied, as [`timers`](crate::layers::timers) do.
-//! - **Not in time.** Calls come with the ticks of a core, twice per heartbeat interval, a bounded number with each;
-//!   after a refusal (overloaded, disk full) not before [`HOOK_RETRY_PAUSE`](crate::limits::HOOK_RETRY_PAUSE);
-//!   and not while leadership is handed over, a snapshot is restored, or the core stops.
-//! - **No change of the state.** A hook gets `&self`: what it would change, no other replica would.
+//! # Limitations
+//! - **Calls are not exactly-once.** A leader may fail between the call and the commit, and its
+//!   successor's hook is then called again. Work that must happen once has to be deduplicated when
+//!   it is applied, as [`timers`](crate::layers::timers) do.
+//! - **Calls may be late.** They happen on the core's ticks, twice per heartbeat interval, with a
+//!   bounded number per tick. After a refusal (overload or a full disk), the next call waits for
+//!   [`HOOK_RETRY_PAUSE`](crate::limits::HOOK_RETRY_PAUSE). There are no calls during a leadership
+//!   transfer, a snapshot restore or shutdown.
+//! - **Hooks cannot change the state.** A hook gets `&self`, because a change would not reach the
+//!   other replicas.
 //!
-//! # What it costs
-//! A shard whose machine has no hook pays one look at an empty field per turn that has work for it. With a hook,
-//! [`LeaderHook::times`] is asked after each turn in which something happened to the leading replica. Otherwise
-//! nothing happens until the time that it has named, also to a shard that sleeps: it wakes for a call only if that
-//! returns something.
+//! # Cost
+//! Without a hook, a shard pays for one check of an empty field in each turn that has work for it.
+//! With a hook, [`LeaderHook::times`] is called after each turn that touched the leader. Nothing
+//! else happens until the requested time. A quiescent shard wakes only if the call returns a
+//! payload.
 //!
 //! # Example
 //! ```
@@ -74,33 +79,37 @@ use bytes::Bytes;
 
 use crate::{ShardId, Term};
 
-/// When a hook is to be called: whichever comes first.
+/// The schedule of a hook. The hook is called at whichever time comes first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HookTimes {
-    /// At this interval, by a clock that does not jump; at least a tick of the core.
+    /// The interval between calls, on the monotonic clock. The effective minimum is one tick of the
+    /// core.
     pub every: Option<Duration>,
-    /// As soon as the leader's wall clock shows this or more, milliseconds since 1970. It is for the machine to name
-    /// another time, or none, once it has applied what came of the call: one that is past is called with every tick.
+    /// A time on the leader's wall clock, in milliseconds since the Unix epoch, from which the hook
+    /// is due.
+    ///
+    /// After applying the result of the call, the state machine must return another time or `None`.
+    /// A time in the past causes a call on every tick.
     pub at_unix_ms: Option<u64>,
 }
 
 impl HookTimes {
-    /// Not at all.
+    /// A schedule that never calls the hook.
     pub const NEVER: Self = Self { every: None, at_unix_ms: None };
 
-    /// At an interval.
+    /// Creates a schedule with a fixed interval.
     #[must_use]
     pub fn every(interval: Duration) -> Self {
         Self { every: Some(interval), ..Self::NEVER }
     }
 
-    /// The times of a hook, if there is one. For machines around other ones.
+    /// Returns the schedule of an optional hook. Intended for state machines that wrap another.
     #[must_use]
     pub fn of(hook: Option<&dyn LeaderHook>) -> Self {
         hook.map_or(Self::NEVER, LeaderHook::times)
     }
 
-    /// Also at this time.
+    /// Adds a wall-clock time to the schedule, keeping the earlier one if it already has a time.
     #[must_use]
     pub fn or_at(self, unix_ms: Option<u64>) -> Self {
         let at_unix_ms = match (self.at_unix_ms, unix_ms) {
@@ -111,29 +120,33 @@ impl HookTimes {
     }
 }
 
-/// A call of a hook.
+/// The arguments of a hook call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HookCall {
     /// The shard.
     pub shard: ShardId,
-    /// The term that this replica leads.
+    /// The term in which this replica is leader.
     pub term: Term,
-    /// Its wall clock, milliseconds since 1970. It may jump, and differs from node to node.
+    /// The leader's wall clock, in milliseconds since the Unix epoch. It may jump, and differs
+    /// between nodes.
     pub unix_ms: u64,
-    /// Whether [`HookTimes::every`] is over; the next interval begins now.
+    /// Whether the interval of [`HookTimes::every`] has elapsed. If so, the next interval starts
+    /// now.
     pub interval: bool,
 }
 
 impl HookCall {
-    /// Whether a hook with these times is meant.
+    /// Returns true if a hook with this schedule is due.
     #[must_use]
     pub fn is_for(&self, times: HookTimes) -> bool {
         (self.interval && times.every.is_some())
             || times.at_unix_ms.is_some_and(|at| at <= self.unix_ms)
     }
 
-    /// Hands the call on to a hook if it is meant. For machines around other ones, which have no interval of their
-    /// own: what is returned has to go the way of all that is for the machine within.
+    /// Forwards the call to `hook` if it is due.
+    ///
+    /// Intended for wrapping state machines that have no interval of their own. The wrapper must
+    /// treat the returned payloads like any other payload for the inner machine.
     #[must_use]
     pub fn pass(self, hook: Option<&dyn LeaderHook>) -> Vec<Bytes> {
         let meant = hook.filter(|hook| self.is_for(hook.times()));
@@ -141,14 +154,17 @@ impl HookCall {
     }
 }
 
-/// What a state machine wants done on the replica that leads. See the [module](self).
+/// Scheduled work that a state machine runs on the leader. See the [module documentation](self).
 pub trait LeaderHook {
-    /// When it wants to be called next. Asked often: it must be cheap, and follow from the state.
+    /// Returns the schedule of the next call. This is called often, so it must be cheap, and it
+    /// must depend only on the state.
     fn times(&self) -> HookTimes;
 
-    /// Called at such a time. Returns what is to be proposed, in this order, at most
-    /// [`HOOK_PROPOSALS_MAX`](crate::limits::HOOK_PROPOSALS_MAX) payloads, none larger than a proposal may be; what
-    /// goes beyond is left out. As all calls on a core's thread it must not block, nor take long.
+    /// Runs the hook at a scheduled time, and returns the payloads to propose, in order.
+    ///
+    /// Payloads beyond [`HOOK_PROPOSALS_MAX`](crate::limits::HOOK_PROPOSALS_MAX), or larger than
+    /// the proposal size limit, are dropped. Like all code on a core's thread, this must not block
+    /// or run for long.
     fn call(&self, call: HookCall) -> Vec<Bytes>;
 }
 

@@ -1,46 +1,47 @@
-//! Which cluster a node belongs to: a number that nobody can guess or choose, and how far its agreement is.
+//! Cluster identity: a random UUID, and the state of the nodes' agreement on it.
 //!
-//! The *name* of a cluster (`--cluster-id`) is typed by people, and two clusters easily have the same one. The
-//! [`ClusterUuid`] is drawn at random when a cluster is founded and never changes. Nodes of different identities exchange
-//! no votes, entries, snapshots or address books.
+//! A cluster's *name* (`--cluster-id`) is chosen by people, so two clusters can easily share one.
+//! The [`ClusterUuid`] is generated at random when the cluster is bootstrapped, and never changes.
+//! Nodes with different identities exchange no votes, entries, snapshots or member tables.
 //!
 //! # Phases
 //! | phase | a blank replica on this node | peers without an identity |
 //! |---|---|---|
-//! | no identity: a blank node that has heard of no cluster | waits | other blank nodes are told so |
-//! | [`Founding`](Phase::Founding): drawn, and shards may be empty everywhere | may be one of a new cluster, if all other voters say so | blank nodes take it over |
-//! | [`Formed`](Phase::Formed): the shards of this node hold something | has lost its data, or joins | blank nodes take it over |
+//! | no identity: a blank node that has found no cluster | waits | learn that this node is blank too |
+//! | [`Founding`](Phase::Founding): the UUID exists, and shards may be empty on all nodes | may belong to a new cluster, if all other voters confirm it | blank nodes adopt the identity |
+//! | [`Formed`](Phase::Formed): this node's shards hold data | has lost its data, or is joining | blank nodes adopt the identity |
 //!
-//! Version 5 of the peer protocol knows no identities. A node whose data directory was written by that version draws a
-//! **provisional** one. When two provisional ones meet, the smaller is kept, so all nodes come to the same. It is
-//! **settled** when every member of the cluster has shown that it has it. Until then nodes of version 5 are let in by the
-//! cluster's name, as that version does; afterwards there are none. A provisional identity gives way to a settled one.
+//! Version 5 of the peer protocol has no identities. A node whose data directory was written by
+//! that version generates a **provisional** identity. When two provisional identities meet, the
+//! smaller wins, so all nodes converge. The identity is **settled** once every member has shown
+//! that it has it. Until then, version 5 nodes are admitted by cluster name, as in that version;
+//! afterwards none remain. A settled identity replaces a provisional one.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// First version of the peer protocol whose nodes say which cluster they belong to.
+/// The first peer protocol version in which nodes send their cluster identity.
 pub(crate) const IDENTITY_SINCE: u8 = 6;
 
-/// The number of a cluster; written like any UUID.
+/// The unique id of a cluster, formatted as a standard UUID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterUuid(u128);
 
 impl ClusterUuid {
-    /// The identity made of 128 random bits (RFC 9562, version 4).
+    /// Creates a version 4 UUID (RFC 9562) from 128 random bits.
     #[must_use]
     pub fn from_random(bits: u128) -> Self {
         let version = bits & !(0xF << 76) | 0x4 << 76;
         Self(version & !(0x3 << 62) | 0x2 << 62)
     }
 
-    /// The identity with exactly these bits, as they were stored or sent.
+    /// Creates a UUID with exactly these bits, as stored or sent.
     #[must_use]
     pub fn from_bits(bits: u128) -> Self {
         Self(bits)
     }
 
-    /// All of its bits.
+    /// Returns the bits of the UUID.
     #[must_use]
     pub fn to_bits(self) -> u128 {
         self.0
@@ -74,45 +75,48 @@ impl FromStr for ClusterUuid {
     }
 }
 
-/// How far a cluster is, as one of its nodes knows.
+/// The bootstrap phase of a cluster, as seen by one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It is being founded: replicas of this node may still be blank because nothing was ever written.
+    /// The cluster is being bootstrapped. This node's replicas may be blank because nothing was
+    /// ever written.
     Founding,
-    /// The replicas of this node have been part of it: a blank one has lost its data, or joins.
+    /// This node's replicas have participated in the cluster. A blank replica has lost its data, or
+    /// is joining.
     Formed,
 }
 
-/// The cluster that a node belongs to. A node that has found none has no such value.
+/// The identity of a node's cluster. A node that has not found a cluster has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterIdentity {
-    /// Its number.
+    /// The cluster's UUID.
     pub uuid: ClusterUuid,
-    /// Whether a blank replica may be one of a new cluster.
+    /// The bootstrap phase, which decides whether a blank replica may belong to a new cluster.
     pub phase: Phase,
-    /// Whether all members have this number. Until then it may change, and peers without one are let in.
+    /// Whether all members have this UUID. Until then it may change, and peers without one are
+    /// admitted.
     pub settled: bool,
 }
 
-/// What two nodes of the same cluster name make of each other's identities.
+/// The result of comparing the identities of two nodes with the same cluster name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// They belong together.
+    /// The nodes belong to the same cluster.
     Same,
-    /// At least one of them has to take over an identity first: they exchange address books and nothing else.
+    /// At least one node must adopt an identity first. Until then they exchange only member tables.
     Unsettled,
-    /// They belong to different clusters, for ever.
+    /// The nodes permanently belong to different clusters.
     Foreign,
 }
 
 impl ClusterIdentity {
-    /// A cluster that is founded now.
+    /// Creates the identity of a new cluster.
     #[must_use]
     pub fn founded(uuid: ClusterUuid) -> Self {
         Self { uuid, phase: Phase::Founding, settled: true }
     }
 
-    /// The identity that a node has after it has heard of `theirs` from a member of its cluster.
+    /// Returns a node's identity after it receives `theirs` from a member of its cluster.
     #[must_use]
     pub fn adopt(own: Option<Self>, theirs: Self) -> Self {
         match own {
@@ -129,7 +133,8 @@ impl ClusterIdentity {
     }
 }
 
-/// Compares the identities of two nodes whose clusters have the same name. A side that knows none is `None`.
+/// Compares the identities of two nodes with the same cluster name. `None` stands for a node
+/// without an identity.
 #[must_use]
 pub fn compare(own: Option<ClusterIdentity>, theirs: Option<ClusterIdentity>) -> Comparison {
     match (own, theirs) {
@@ -166,7 +171,7 @@ mod tests {
         }
     }
 
-    /// Whoever meets whom first, and however often: all come to the same identity.
+    /// All nodes converge on one identity, however often and in whatever order they meet.
     #[test]
     fn provisional_identities_converge_and_settled_ones_stay() {
         let all = [identity(3, false), identity(1, false), identity(2, false)];

@@ -47,12 +47,14 @@ impl Layer {
         }
     }
 
-    /// Returns true if the layer drops entries that are not in its format, instead of passing them on.
+    /// Returns true if the layer drops entries that are not in its format, instead of passing them
+    /// on.
     pub(crate) fn is_strict(self) -> bool {
         matches!(self, Self::Sessions | Self::Timers)
     }
 
-    /// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a version.
+    /// Returns the kind of layer whose snapshot starts with these bytes. The fourth byte is a
+    /// version.
     pub(crate) fn of_magic(bytes: &[u8]) -> Option<Self> {
         match bytes.first_chunk::<4>().filter(|magic| magic[3].is_ascii_digit())? {
             [b'C', b'S', b'E', _] => Some(Self::Sessions),

@@ -1,6 +1,7 @@
-//! Raft, the shard loop and the peer protocol of Coracle, over one I/O seam.
+//! Coracle's Raft implementation, shard loop and peer protocol.
 //!
-//! Nothing here names a runtime, a clock or a source of randomness: effects go through [`env::Env`].
+//! This crate does not depend on a specific runtime, clock or source of randomness. All effects go
+//! through [`env::Env`].
 
 #[macro_use]
 mod probe;
@@ -60,7 +61,7 @@ pub type WholeImage = BufferedSnapshot;
 #[deprecated = "renamed to SnapshotBuffer"]
 pub type ImageBuffer = SnapshotBuffer;
 
-/// Paths of earlier versions.
+/// Module paths kept for compatibility with earlier versions.
 #[doc(hidden)]
 mod former {
     pub use crate::layers::{session, timers};

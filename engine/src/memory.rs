@@ -1,12 +1,14 @@
 //! The memory limit of a node, and the rule by which a leader admits proposals under it.
 //!
-//! The limit applies to the sum of [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes) over all replicas of
-//! a node. Each node derives its *room* from that sum and sends it to its peers with every node heartbeat. A leader
-//! checks each proposal against the smallest room among the replicas of the shard. Committed entries are always applied,
-//! so replicas cannot diverge.
+//! The limit applies to the sum of
+//! [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes) over all replicas of a node.
+//! Each node derives its *headroom* (`room` in the code) from that sum and sends it to its peers
+//! with every node heartbeat. A leader checks each proposal against the smallest headroom among the
+//! shard's replicas. Committed entries are always applied, so replicas cannot diverge.
 //!
-//! The room lags behind the proposals in flight, and all cores of the cluster use it up at the same time. So each core
-//! may have only its share of the room outstanding. Further proposals wait until the effect of the earlier ones is known.
+//! The headroom lags behind the proposals in flight, and all cores of the cluster consume it
+//! concurrently. Each core may therefore have only its share of the headroom outstanding. Further
+//! proposals wait until the effect of the earlier ones is known.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +17,9 @@ use crate::limits::{MEMORY_GROWTH_BYTES_MIN, MEMORY_SLACK_BYTES_MIN, MEMORY_SLAC
 
 /// A limit on the memory of a node's state machines. Clones share the limit and the usage.
 ///
-/// While a node is at or above its limit, the leaders of its shards refuse proposals that
-/// [add data](crate::StateMachine::memory_growth) with [`ProposeError::OUT_OF_MEMORY`](crate::ProposeError::OUT_OF_MEMORY).
+/// While a node is at or above its limit, the leaders of its shards refuse proposals that [add
+/// data](crate::StateMachine::memory_growth) with
+/// [`ProposeError::OUT_OF_MEMORY`](crate::ProposeError::OUT_OF_MEMORY).
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLimit(Arc<Counters>);
 
@@ -26,7 +29,7 @@ struct Counters {
     used: AtomicU64,
     /// The highest usage since [`MemoryLimit::take_peak_bytes`] was last called.
     peak: AtomicU64,
-    /// An estimate of what the entries add that the node has not applied again since its start.
+    /// The estimated growth from entries that the node has not replayed since it started.
     unreplayed: AtomicU64,
 }
 
@@ -48,13 +51,14 @@ impl MemoryLimit {
         self.0.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that the state machines of the node use, by their own account.
+    /// Returns the memory usage that the node's state machines report, in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.0.used.load(Ordering::Relaxed)
     }
 
-    /// Returns the highest usage since the previous call on any clone, and starts a new measurement.
+    /// Returns the highest usage since the previous call on any clone, and starts a new
+    /// measurement.
     #[must_use]
     pub fn take_peak_bytes(&self) -> u64 {
         self.0.peak.swap(0, Ordering::Relaxed).max(self.used_bytes())
@@ -81,8 +85,9 @@ impl MemoryLimit {
         self.0.unreplayed.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Returns the bytes that may still be added, or `None` without a limit. Below the limit this includes some slack,
-    /// so that usage can reach the limit at full speed and with proposals of any usual size.
+    /// Returns the bytes that may still be added, or `None` without a limit. Below the limit this
+    /// includes some slack, so that usage can reach the limit at full speed and with proposals of
+    /// any usual size.
     pub(crate) fn room(&self) -> Option<u64> {
         let limit = Some(self.bytes()).filter(|limit| *limit > 0)?;
         let slack = (limit / MEMORY_SLACK_PARTS).max(limit.min(MEMORY_SLACK_BYTES_MIN));
@@ -93,7 +98,7 @@ impl MemoryLimit {
     }
 }
 
-/// The fate of a proposal.
+/// The admission decision for a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Admit,
@@ -102,14 +107,14 @@ pub(crate) enum Verdict {
     Refuse,
 }
 
-/// The memory that one core may still commit the replicas of a shard to.
+/// The memory growth that one core may still admit for a shard's replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    /// The smallest room among the replicas.
+    /// The smallest headroom among the replicas.
     room: u64,
-    /// This core's part of the room.
+    /// This core's share of the headroom.
     share: u64,
-    /// Growth that this core has admitted and that the room may not reflect yet.
+    /// Growth that this core has admitted and that the headroom may not reflect yet.
     outstanding: u64,
 }
 
@@ -134,7 +139,8 @@ impl Budget {
         if growth == 0 {
             Verdict::Admit
         } else if self.outstanding == u64::MAX {
-            // The state is not current, and the proposal may be a retry that turns out to add nothing.
+            // The state is not current, and the proposal may be a retry that turns out to add
+            // nothing.
             Verdict::Wait
         } else if growth > self.room.min(self.share.max(MEMORY_GROWTH_BYTES_MIN)) {
             Verdict::Refuse

@@ -1,26 +1,26 @@
-//! [`OnDemand`]: a part of a replica that takes memory only while the replica has a use for it.
+//! [`OnDemand`]: a lazily allocated part of a replica.
 //!
-//! A core has thousands of replicas, and most of them sleep. What a sleeping one does not need lies behind a pointer
-//! that is null: reading it then gives the empty value, which all of its kind share; the first change puts a value of
-//! its own there, and [`OnDemand::free`] takes it away again.
+//! A core has thousands of replicas, most of them quiescent. State that a quiescent replica does
+//! not need sits behind a null pointer, and reading it returns a shared empty value. The first
+//! mutation allocates a value, and [`OnDemand::free`] releases it.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
 use crate::limits::QUEUE_KEPT;
 
-/// A type with one value that says "nothing here".
+/// A type with a shared empty value.
 pub(crate) trait Empty: Default + 'static {
-    /// It, equal to the default.
+    /// Returns the shared empty value, which equals the default.
     fn empty() -> &'static Self;
 }
 
-/// A value that is usually the empty one.
+/// A value that is usually empty, and is allocated on first mutation.
 #[derive(Clone, Debug)]
 pub(crate) struct OnDemand<T>(Option<Box<T>>);
 
 impl<T> OnDemand<T> {
-    /// The empty value, and no memory.
+    /// Creates an empty value without allocating.
     pub(crate) const fn new() -> Self {
         Self(None)
     }
@@ -30,7 +30,7 @@ impl<T> OnDemand<T> {
         self.0.is_some()
     }
 
-    /// Becomes the empty value, and gives the memory back.
+    /// Resets the value to empty and frees its memory.
     pub(crate) fn free(&mut self) {
         self.0 = None;
     }
@@ -64,7 +64,7 @@ impl<T: Empty> DerefMut for OnDemand<T> {
     }
 }
 
-/// Gives back the memory of a queue that was long and is empty now, but for [`QUEUE_KEPT`] places.
+/// Shrinks an empty queue's capacity to [`QUEUE_KEPT`].
 pub(crate) fn give_back<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
         queue.shrink_to(QUEUE_KEPT);

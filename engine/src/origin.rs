@@ -1,7 +1,8 @@
 //! [`Origin`]: detects values that were inherited through `fork`.
 //!
-//! A forked process has a copy of the parent's memory but none of its other threads, so nothing answers a request to an
-//! inherited node or client. The root package reports each fork with [`note_fork`]; a check is one relaxed load.
+//! A forked process has a copy of the parent's memory but none of its other threads, so nothing
+//! answers a request to an inherited node or client. The root package reports each fork with
+//! [`note_fork`]; a check is one relaxed load.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,7 +14,8 @@ use futures_channel::oneshot;
 /// The number of forks between the first process and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// Marks every existing [`Origin`] as inherited. Call it in the child of a `fork`; it is async-signal-safe.
+/// Marks every existing [`Origin`] as inherited. Call it in the child of a `fork`; it is
+/// async-signal-safe.
 pub fn note_fork() {
     FORKS.fetch_add(1, Ordering::Relaxed);
 }
@@ -37,7 +39,8 @@ impl Origin {
         self.0 != Self::current().0
     }
 
-    /// Waits for `answer`. Returns `None` if its sender was dropped or belongs to a thread of the parent process.
+    /// Waits for `answer`. Returns `None` if its sender was dropped or belongs to a thread of the
+    /// parent process.
     pub(crate) async fn receive<T>(self, mut answer: oneshot::Receiver<T>) -> Option<T> {
         poll_fn(|cx| match Pin::new(&mut answer).poll(cx) {
             Poll::Pending if self.is_inherited() => Poll::Ready(None),

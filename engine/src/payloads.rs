@@ -1,8 +1,8 @@
 //! [`Payloads`]: a sequence of byte strings in one shared buffer.
 //!
-//! In the *packed* form, each payload follows its length as a little-endian `u32`. Batches, log records and frames all
-//! use this form, so a run of entries is copied and checksummed as a whole. A single payload is held without its length,
-//! which lets a proposal become a run without a copy.
+//! In the *packed* form, each payload follows its length as a little-endian `u32`. Batches, log
+//! records and frames all use this form, so a run of entries is copied and checksummed as a whole.
+//! A single payload is held without its length, which lets a proposal become a run without a copy.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -11,7 +11,8 @@ use crate::limits::ENTRY_COST_BYTES;
 /// Bytes in front of each packed payload.
 pub(crate) const LENGTH_BYTES: usize = 4;
 
-/// A sequence of byte strings in one shared buffer, such as the replies to a [`Batch`](crate::Batch). Cloning is cheap.
+/// A sequence of byte strings in one shared buffer, such as the replies to a
+/// [`Batch`](crate::Batch). Cloning is cheap.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Payloads {
     count: u32,
@@ -20,8 +21,8 @@ pub struct Payloads {
 }
 
 impl Payloads {
-    /// Reads `count` payloads in the packed form. Returns `None` unless they fill `packed` exactly and none is longer
-    /// than `payload_bytes_max`.
+    /// Reads `count` payloads in the packed form. Returns `None` unless they fill `packed` exactly
+    /// and none is longer than `payload_bytes_max`.
     #[doc(hidden)]
     #[must_use]
     pub fn from_packed(count: u32, packed: Bytes, payload_bytes_max: usize) -> Option<Self> {
@@ -80,7 +81,8 @@ impl Payloads {
         if self.count == 1 { pack(&self.bytes, out) } else { out.put_slice(&self.bytes) }
     }
 
-    /// Returns the sum of [`Entry::cost`](crate::raft::Entry::cost) over entries with these payloads.
+    /// Returns the sum of [`Entry::cost`](crate::raft::Entry::cost) over entries with these
+    /// payloads.
     #[inline]
     pub(crate) fn cost(&self) -> usize {
         cost(self.count, &self.bytes)
@@ -188,7 +190,8 @@ fn unpack<'a>(packed: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(payload)
 }
 
-/// Returns true if `packed` consists of exactly `count` payloads of at most `payload_bytes_max` bytes each.
+/// Returns true if `packed` consists of exactly `count` payloads of at most `payload_bytes_max`
+/// bytes each.
 pub(crate) fn is_packed(count: u32, mut packed: &[u8], payload_bytes_max: usize) -> bool {
     (0..count).all(|_| unpack(&mut packed).is_some_and(|it| it.len() <= payload_bytes_max))
         && packed.is_empty()

@@ -1,4 +1,4 @@
-//! [`Pending`] and [`CorePending`]: the answer to a request, as a future.
+//! [`Pending`] and [`CorePending`]: futures for the result of a request.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,9 +10,10 @@ use crate::ShardId;
 use crate::answer::Receiver;
 use crate::origin::Origin;
 
-/// An answer that will come. Dropping it loses interest; a proposal then goes on all the same.
+/// A future for the result of a request. Dropping it discards the result, but does not cancel a
+/// proposal.
 ///
-/// In the child of a `fork`, an answer that was still outstanding resolves to an error at once.
+/// In the child of a `fork`, an outstanding request immediately resolves to an error.
 #[must_use = "a request does nothing for you unless its answer is awaited"]
 pub struct Pending<T, E>(State<T, E>);
 
@@ -22,32 +23,34 @@ enum State<T, E> {
 }
 
 impl<T, E> Pending<T, E> {
-    /// An answer that is there already.
+    /// Creates a future that is immediately ready with `result`.
     pub fn ready(result: Result<T, E>) -> Self {
         Self(State::Ready(Some(result)))
     }
 
-    /// An answer, and its sender. It is `gone` if the sender is dropped.
+    /// Creates a sender and its future. The future fails with `gone` if the sender is dropped.
     #[doc(hidden)]
     pub fn channel(gone: E) -> (oneshot::Sender<Result<T, E>>, Self) {
         let (sender, answer) = oneshot::channel();
         (sender, Self::waiting(answer, gone))
     }
 
-    /// An answer that comes through `answer`, or `gone` when its sender is dropped.
+    /// Creates a future that waits for `answer`, and fails with `gone` if the sender is dropped.
     pub(crate) fn waiting(answer: oneshot::Receiver<Result<T, E>>, gone: E) -> Self {
         Self(State::Waiting { answer, gone: Some(gone), origin: Origin::current() })
     }
 }
 
 impl<T, E> Pending<T, E> {
-    /// Blocks the calling thread until the answer is there, for programs without an async runtime.
+    /// Blocks the calling thread until the result arrives. Intended for programs without an async
+    /// runtime.
     ///
     /// # Errors
-    /// As the request.
+    /// Returns the request's error.
     ///
     /// # Panics
-    /// On a thread that runs an executor of the `futures` crate. On the thread of a core it would wait for ever.
+    /// Panics on a thread that runs an executor of the `futures` crate. On a core's thread it would
+    /// block forever.
     pub fn wait(self) -> Result<T, E> {
         futures_executor::block_on(self)
     }
@@ -72,7 +75,7 @@ impl<T, E> Future for Pending<T, E> {
     }
 }
 
-/// A [`Pending`] that stays on its core: it costs no allocation.
+/// A core-local [`Pending`] that needs no allocation.
 #[must_use = "a request does nothing for you unless its answer is awaited"]
 pub struct CorePending<T, E>(CoreState<T, E>);
 
@@ -82,12 +85,13 @@ enum CoreState<T, E> {
 }
 
 impl<T, E> CorePending<T, E> {
-    /// An answer that is there already.
+    /// Creates a future that is immediately ready with `result`.
     pub(crate) fn ready(result: Result<T, E>) -> Self {
         Self(CoreState::Ready(Some(result)))
     }
 
-    /// An answer that comes to a place, or `gone` when there will be none.
+    /// Creates a future that waits for a reply slot, and fails with `gone` if the sender is
+    /// dropped.
     pub(crate) fn waiting(
         answer: Receiver<Result<T, E>>,
         shard: ShardId,

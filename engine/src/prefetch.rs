@@ -1,8 +1,9 @@
 //! Asks the processor to load memory that is about to be used.
 //!
-//! The state of thousands of replicas does not fit in the processor's caches. Visiting one replica after another would
-//! wait for each cache miss in turn, so the event loop requests the state of several replicas at once. A pointer can be
-//! followed only when the memory that holds it has arrived, so this takes one pass for each [`Depth`].
+//! The state of thousands of replicas does not fit in the processor's caches. Visiting one replica
+//! after another would wait for each cache miss in turn, so the event loop requests the state of
+//! several replicas at once. A pointer can be followed only when the memory that holds it has
+//! arrived, so this takes one pass for each [`Depth`].
 
 #![allow(unsafe_code, reason = "the prefetch instruction has no safe wrapper")]
 
@@ -46,7 +47,8 @@ pub(crate) fn prefetch_ends<T>(queue: &std::collections::VecDeque<T>) {
 #[inline]
 fn prefetch_line(address: *const i8) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-    // SAFETY: every x86-64 processor has SSE, and the instruction is a hint that accepts any address.
+    // SAFETY: every x86-64 processor has SSE, and the instruction is a hint that accepts any
+    // address.
     unsafe { _mm_prefetch::<_MM_HINT_T0>(address) }
 }
 

@@ -1,8 +1,8 @@
-//! Probes: counters of rare states of this crate. What they are and how they work: `probe.rs` of
-//! `coracle-wal`. The macros are repeated here because the compiler reports unused probes only of a
+//! Coverage probes: counters of rare states in this crate. See `probe.rs` in `coracle-wal` for
+//! details. The macros are duplicated here because the compiler reports unused probes only for a
 //! crate's own macros.
 
-/// Counts a visit of a rare state, always or if a condition holds.
+/// Counts a hit of a probe, optionally only if a condition holds.
 macro_rules! sometimes {
     ($name:ident) => {
         $crate::probe::$name::hit()
@@ -14,7 +14,8 @@ macro_rules! sometimes {
     };
 }
 
-/// Declares the probes of a crate: for each a module with its counter, and `probes()` over all of them.
+/// Declares a crate's probes: one module with a counter for each, and a `probes()` function that
+/// lists them.
 macro_rules! declare_probes {
     ($($(#[doc = $what:literal])* $name:ident,)*) => {
         $(
@@ -23,7 +24,7 @@ macro_rules! declare_probes {
                 pub(super) static COUNT: std::sync::atomic::AtomicU64 =
                     std::sync::atomic::AtomicU64::new(0);
 
-                /// Counts one visit.
+                /// Counts one hit.
                 #[cold]
                 pub(crate) fn hit() {
                     COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -31,7 +32,8 @@ macro_rules! declare_probes {
             }
         )*
 
-        /// Every probe of this crate by name, with how often it was met since the process began.
+        /// Returns the name of every probe in this crate, with its hit count since the process
+        /// started.
         pub fn probes() -> impl Iterator<Item = (&'static str, u64)> {
             let counts = [$((stringify!($name), &$name::COUNT),)*];
             let load = |count: &std::sync::atomic::AtomicU64| {
@@ -47,167 +49,168 @@ declare_probes! {
     foreign_cluster_refused,
     /// A snapshot of another cluster was refused.
     foreign_snapshot_refused,
-    /// The hook of a shard that slept was called.
+    /// The hook of a quiescent shard was called.
     hook_called_asleep,
-    /// A hook that was due was not called, because leadership was being handed over or a snapshot restored.
+    /// A due hook was not called because of a leadership transfer or a snapshot restore.
     hook_held,
-    /// Something that a hook returned was refused or lost.
+    /// A hook's proposal was refused or lost.
     hook_refused,
     /// A hook was due again in the same term after it had been paused.
     hook_retried,
-    /// A hook returned more, or something larger, than is proposed.
+    /// A hook returned too many payloads, or one that was too large.
     hook_went_too_far,
-    /// A timer that was to fire was gone: cancelled, or fired before.
+    /// A timer to be fired had been cancelled or had already fired.
     timer_gone,
-    /// A timer was to fire before its time.
+    /// A timer to be fired was not due yet.
     timer_not_due,
     /// A timer was refused because of a limit.
     timer_refused,
-    /// An entry was none of timers.
+    /// An entry was not in the format of the timers layer.
     timer_entry_malformed,
-    /// A replica that does not know a leader was to ask it for a read index.
+    /// A replica needed a read index but knew no leader.
     question_without_leader,
-    /// A replica's question was given up: another leader, or another term.
+    /// A read index request was abandoned because the leader or the term changed.
     question_lost,
-    /// An answer to a question that was given up, or comes twice.
+    /// A read index reply was a duplicate, or answered an abandoned request.
     answer_outdated,
-    /// A question was not answered for so long that another one is asked.
+    /// A read index request timed out and was repeated.
     question_asked_again,
-    /// Reads came after the question that was answered, and wait for the next.
+    /// Reads arrived after the answered read index request was sent, and wait for the next.
     question_served_not_all,
-    /// A follower answered a read with a bound on staleness that had waited.
+    /// A follower answered a bounded-staleness read that had waited.
     bounded_read_on_follower,
-    /// A read with a bound on staleness was refused: nothing could be shown in time.
+    /// A bounded-staleness read was refused because freshness could not be confirmed in time.
     bounded_read_given_up,
-    /// A leader fell asleep although a member was silent for long.
+    /// A leader quiesced without a member that had long been silent.
     asleep_without_absent,
-    /// A follower did not want to sleep: its log is not at rest.
+    /// A follower refused to quiesce because its log was not idle.
     quiesce_refused,
     /// A follower woke because its leader's node was suspected.
     follower_woken_by_suspicion,
-    /// A peer's core and this one did not agree for a while on which shards sleep.
+    /// This core and a peer disagreed for a while about which shards are quiescent.
     peer_doubted,
-    /// A process that had stood still gave its peers more time.
+    /// A process extended its peers' deadlines after it had been paused.
     detector_forgave,
-    /// A pulse was not sent because the link was full or at its end.
+    /// A node heartbeat was not sent because the connection was full or closing.
     pulse_withheld,
-    /// No snapshot was taken of a replica that joins, because its log does not say yet who belongs to its shard.
+    /// A joining replica took no snapshot because its log had no configuration yet.
     snapshot_without_configuration,
-    /// A segment got no summary because it has an entry that says who belongs to a shard.
+    /// A segment got no summary because it contains a configuration entry.
     summary_spoiled,
-    /// A change of the configuration was asked for before the leader had committed anything in its term.
+    /// A reconfiguration was requested before the leader had committed an entry in its term.
     reconfigured_too_early,
-    /// A change of the configuration was asked for while another one was not committed.
+    /// A reconfiguration was requested while another was uncommitted.
     reconfigured_while_under_way,
-    /// A change of the configuration was asked for while leadership was handed over.
+    /// A reconfiguration was requested during a leadership transfer.
     reconfigured_during_transfer,
-    /// An entry with a configuration was cut off again.
+    /// A configuration entry was truncated.
     configuration_undone,
-    /// A snapshot brought another configuration than the log had.
+    /// A snapshot's configuration differed from the log's.
     configuration_from_snapshot,
-    /// A leader ended a joint configuration by itself.
+    /// A leader left a joint configuration automatically.
     joint_left_by_leader,
-    /// A leader that is no voter any more stepped down.
+    /// A leader stepped down because it was no longer a voter.
     removed_leader_stepped_down,
-    /// It told another voter to take over.
+    /// A removed leader asked another voter to take over.
     removed_leader_handed_over,
-    /// A change would have brought a node into a shard that is no member of the cluster.
+    /// A reconfiguration was refused because it would add a node that is not a cluster member.
     stranger_refused,
-    /// A read that may be old came to a replica that is no part of its shard any more.
+    /// A stale or bounded read reached a replica that had left its shard.
     old_read_refused,
-    /// A node that was removed got to know it from its leader.
+    /// A leader notified a node of its removal.
     removed_node_told,
-    /// A node that is no member as far as was known asked for something and was answered.
+    /// A request from a node that was not a known member was answered.
     stranger_answered,
-    /// A candidate's time was over without a majority.
+    /// A candidate timed out without a majority.
     vote_split,
-    /// A pre-candidate's time was over without a majority.
+    /// A pre-candidate timed out without a majority.
     pre_vote_unanswered,
-    /// A pre-vote was refused because two asked at once, and this one goes first.
+    /// A pre-vote was refused because two replicas campaigned at once and this one won the
+    /// tie-break.
     pre_vote_asked_at_once,
-    /// A pre-vote was refused by so many that it was lost.
+    /// A pre-vote was lost through rejections.
     pre_vote_lost,
     /// A vote was refused because the candidate's log was behind.
     vote_log_behind,
-    /// A vote was asked for again by the candidate that has it.
+    /// A candidate repeated its request for a vote that it had already been granted.
     vote_repeated,
-    /// A vote was refused by so many that it was lost.
+    /// An election was lost through rejections.
     vote_lost,
-    /// A subscriber was too slow for an event.
+    /// A slow subscriber missed an event.
     event_missed,
-    /// A candidate that its leader had told to campaign asked for votes before its own was durable.
+    /// The target of a leadership transfer requested votes before its own vote was durable.
     vote_asked_at_once,
-    /// A vote was asked for again while the answer was under way.
+    /// A vote request was repeated while the reply was in flight.
     vote_under_way,
-    /// A vote did not count: it was given to an earlier candidacy in the same term.
+    /// A vote was ignored because it was for an earlier candidacy in the same term.
     vote_for_earlier_candidacy,
-    /// Others had made a majority before the own vote was durable.
+    /// Other voters formed a majority before the candidate's own vote was durable.
     own_vote_awaited,
-    /// A vote, or an answer to one, told of more that is committed.
+    /// A vote request or reply advanced the commit index.
     commit_learned_of_vote,
-    /// A candidate or pre-candidate heard of a leader of its term.
+    /// A candidate or pre-candidate discovered a leader in its term.
     candidate_found_leader,
-    /// A leader had not heard a majority for an election timeout.
+    /// A leader had no contact with a majority for an election timeout.
     check_quorum_failed,
     /// The term changed while entries were not durable yet.
     term_change_in_flight,
-    /// A follower's log was cut while some of it was not durable.
+    /// A follower's log was truncated while part of it was not durable.
     log_truncated_in_flight,
-    /// A log was cut more than once.
+    /// A log was truncated more than once.
     log_truncated_again,
-    /// A conflict cut the log inside a run.
+    /// A conflict truncated the log inside a run.
     run_truncated,
     /// A follower had the beginning of a run already.
     run_partly_known,
     /// A run was split to fit a message or a group of records.
     run_split_by_limit,
-    /// The beginning of a run left memory, and its end stayed.
+    /// The beginning of a run was evicted, and its end stayed in memory.
     run_partly_evicted,
-    /// A start found a run whose beginning is covered by a base.
+    /// Recovery found a run whose beginning is covered by a base.
     run_replayed_in_part,
     /// A read of evicted entries began inside a run.
     run_read_in_part,
     /// A batch ended with only its first commands known to be applied.
     batch_interrupted,
-    /// A busy core kept the proposals of a shard until its earlier ones were committed.
+    /// A busy core held a shard's proposals until its earlier ones were committed.
     proposals_collected,
     /// A turn stopped taking events because it had enough shards.
     turn_short,
     /// An acknowledgement changed nothing that needed a visit.
     visit_skipped,
-    /// A follower's log was cut below what it had in memory.
+    /// A follower's log was truncated below its first entry in memory.
     cold_entries_cut,
-    /// A follower was probed at a place whose entries are not in memory.
+    /// A follower was probed at an index whose entries had been evicted.
     probe_without_entries,
     /// Entries that had been read from disk were sent.
     cold_entries_sent,
-    /// Fetched entries came after the follower or the leader had moved on.
+    /// Fetched entries arrived after the follower or the leader had moved on.
     fetched_too_late,
-    /// Fetched entries were not sent, or not all of them.
+    /// Some or all fetched entries were not sent.
     fetched_in_vain,
     /// Entries could not be fetched.
     fetch_failed,
-    /// A follower had the snapshot offered, but the log had been compacted beyond it.
+    /// A follower installed the offered snapshot, but the log had been compacted beyond it.
     snapshot_outrun,
-    /// A follower that needs a snapshot acknowledged less than the log has.
+    /// A follower that needs a snapshot acknowledged an index below the log's base.
     snapshot_ack_below_base,
     /// A follower that needs a snapshot had to wait for a newer one to be taken.
     snapshot_offer_held,
-    /// A silent follower no longer kept the snapshot offered to it.
+    /// A silent follower stopped pinning the snapshot that it was offered.
     snapshot_unpinned,
-    /// A follower was offered a snapshot of what it has.
+    /// A follower was offered a snapshot that it did not need.
     snapshot_not_needed,
-    /// A snapshot was installed that was no news any more.
+    /// A snapshot was already obsolete when it was installed.
     snapshot_installed_late,
-    /// A snapshot was installed and the log went on.
+    /// A snapshot was installed and the log was kept.
     snapshot_kept_log,
     /// A snapshot replaced a log.
     snapshot_replaced_log,
-    /// A snapshot replaced a log that reached as far and contradicted it.
+    /// A snapshot replaced a log that had a conflicting entry at the snapshot's index.
     snapshot_replaced_conflict,
-    /// A replica without data heard of a leader before it knew whether the cluster is new.
+    /// A blank replica discovered a leader before it had determined whether the cluster is new.
     blank_found_leader,
-    /// A damaged replica heard of a leader.
+    /// A damaged replica discovered a leader.
     damaged_found_leader,
     /// A damaged snapshot was removed, so that one of the same index can take its place.
     snapshot_rotten_given_up,
@@ -217,77 +220,77 @@ declare_probes! {
     leader_learned_through_peer,
     /// A follower that got only heartbeats asked for its leader's commit index.
     commit_index_requested,
-    /// A replica could not read what it had to apply next.
+    /// A replica could not read the next entry to apply.
     damaged_while_running,
-    /// A damaged replica ignored its leader until what it had applied was in a snapshot.
+    /// A damaged replica ignored its leader until its applied state was in a snapshot.
     damaged_without_snapshot,
-    /// A start found what is of a later term than the stored one.
+    /// Recovery found data of a later term than the stored hard state.
     hard_state_lost,
     /// A snapshot had to wait for the term of its last entry to be durable.
     snapshot_before_term_durable,
     /// A snapshot was offered before the leader's term was durable here.
     offer_before_term_durable,
-    /// What was damaged in the log at a start, was needed no more.
+    /// Damage that recovery found in the log affected only obsolete records.
     replay_damage_outlived,
-    /// What was damaged in the log at a start, is in a snapshot.
+    /// Damage that recovery found in the log was covered by a snapshot.
     replay_damage_outlived_by_snapshot,
-    /// The newest snapshot could not be read at a start.
+    /// The newest snapshot could not be read at startup.
     snapshot_unreadable_at_start,
-    /// A new member gave up its vote in a term in which it may have voted before.
+    /// A new member abstained in a term in which it may have voted before.
     blank_gives_up_vote,
-    /// A message about votes was ignored by a replica that may not vote.
+    /// A replica that may not vote ignored an election message.
     vote_withheld,
     /// A leader noticed that a follower has lost its data.
     returning_noticed,
     /// A follower without data rejected what it had acknowledged.
     returning_lost_acknowledged,
-    /// A heartbeat told a follower without data of entries it does not have.
+    /// A heartbeat to a follower without data named a commit index beyond its log.
     commit_of_lost_log,
     /// A leader appended an entry that readmits a follower.
     readmission_appended,
-    /// Another one was appended because the first was not noticed.
+    /// A leader appended another readmission because the follower had not noticed the first.
     readmission_repeated,
     /// A replica was readmitted.
     readmitted,
-    /// A report of durability came after an overwriting and counted for less than it says.
+    /// A durability report arrived after an overwrite, and counted only in part.
     stale_durable_ignored,
-    /// A report of durability named entries that are not in the log any more.
+    /// A durability report named entries that were no longer in the log.
     durable_beyond_log,
-    /// An append ended before the end of the log, and nothing was cut.
+    /// An append ended before the end of the log, and nothing was truncated.
     append_kept_suffix,
     /// A rejection's hint jumped over entries of a later term.
     hint_jumped_term,
     /// A leader jumped over a term of its own log at a rejection.
     leader_jumped_term,
-    /// An acknowledgement had to wait for the term alone.
+    /// An acknowledgement waited only for the term to become durable.
     ack_waited_for_term,
-    /// A rejection was about nothing that was under way.
+    /// A rejection matched no append in flight.
     reject_ignored,
     /// A follower rejected what it had acknowledged.
     reject_of_acknowledged,
     /// A follower went from replicate back to probe.
     back_to_probe,
-    /// A probe was sent again because nothing was answered.
+    /// An unanswered probe was resent.
     probe_repeated,
-    /// A follower was asked where it is because it was quiet.
+    /// A leader asked a silent follower for its log position.
     quiet_follower_asked,
-    /// The window of a follower was full of bytes.
+    /// A follower's window reached its byte limit.
     window_full_bytes,
     /// A majority had an entry of an earlier term, which does not commit it.
     commit_waited_for_own_term,
-    /// A majority of others had an entry durable before the leader.
+    /// An entry became durable on a majority of followers before the leader.
     leader_durable_last,
     /// A read waited for the first commit of the term.
     read_waited_for_commit,
     /// A read waited for the next round.
     read_waited_for_round,
-    /// A read was refused: too many wait.
+    /// A read was refused because too many were pending.
     reads_full,
     /// Reads were lost with leadership.
     reads_lost,
     /// Queries were answered with an error because their round failed.
     queries_lost,
-    /// A query was refused: too many wait.
+    /// A query was refused because too many were pending.
     queries_full,
     /// A request was refused: the core's queue is full.
     requests_full,
@@ -299,248 +302,252 @@ declare_probes! {
     events_left_over,
     /// A shard left committed entries for the next turn.
     entries_left_over,
-    /// A proposal waited for an entry that another one has replaced.
+    /// A proposal's entry was replaced by another entry.
     proposal_replaced,
-    /// A read went with a proposal, and needed no entry.
+    /// A read was piggybacked on a proposal, and needed no entry.
     read_rode,
-    /// A proposal was cut from the log and its outcome is unknown.
+    /// A proposal was truncated from the log, and its outcome is unknown.
     proposal_cut,
-    /// Proposals of a lost leadership were given up.
+    /// Proposals were abandoned after leadership was lost.
     proposals_given_up,
     /// A proposal was larger than this core allows.
     proposal_too_large,
-    /// The log refused a group for now.
+    /// The log temporarily refused a group.
     group_refused,
     /// A group was appended in several pieces.
     group_split,
-    /// A group waited behind one that the log had refused.
+    /// A group was queued after one that the log had refused.
     group_queued,
     /// Proposals were refused because the log is behind.
     log_backlog_full,
-    /// A proposal that gives space back was taken on a full disk.
+    /// A space-freeing proposal was accepted on a full disk.
     relief_admitted,
-    /// A proposal was refused because a majority of its shard runs out of space.
+    /// A proposal was refused because no majority of its shard had disk space.
     majority_full,
     /// A state machine took so long that the rest of its entries waited for the next turn.
     apply_paused,
-    /// A group was appended ahead of older ones of other shards, which the log has no room for.
+    /// A group overtook older groups of other shards that did not fit in the log.
     group_overtakes,
-    /// A message of a peer was dropped because the log could not take what it brings.
+    /// A peer message was dropped because the log could not accept its entries.
     message_dropped_log_full,
-    /// A message was dropped because the core's log owes too much.
+    /// A message was dropped because too many refused groups were queued for the log.
     message_dropped_overdue,
-    /// A message was dropped because a link's buffer is full.
+    /// A message was dropped because a connection's buffer was full.
     link_buffer_full,
-    /// A message was dropped because there is no link.
+    /// A message was dropped because there was no connection.
     link_missing,
-    /// A link's end was heard of after a newer one had come up.
+    /// A disconnect was reported after a newer connection had been established.
     link_end_outdated,
-    /// Nothing was heard on a link for too long.
+    /// A connection was silent for too long.
     link_silent,
-    /// A connection broke off in the middle of a frame, or brought a bad one.
+    /// A connection closed in the middle of a frame, or delivered an invalid frame.
     frame_bad,
     /// A second process under one node id was refused.
     duplicate_node_refused,
-    /// A peer was refused because this core stops.
+    /// A peer was refused because this core was stopping.
     peer_refused_stopping,
-    /// A peer did not say HELLO in time.
+    /// A peer did not send HELLO in time.
     hello_timeout,
-    /// A connection was closed because too many are in HELLO.
+    /// A connection was closed because too many handshakes were in progress.
     handshakes_full,
-    /// A member that introduced itself ended a pause between attempts.
+    /// Contact from a member cut short the pause between attempts to dial it.
     dial_poked,
-    /// A transfer of a snapshot waited for the core's budget of bandwidth.
+    /// A snapshot transfer waited for the core's bandwidth budget.
     transfer_budget_waited,
-    /// A puller had more requests outstanding than its sender takes.
+    /// A puller had more outstanding requests than its sender accepts.
     transfer_requests_full,
-    /// A puller was told to come again because too many are served.
+    /// A puller was asked to retry later because too many pulls were being served.
     transfer_served_too_many,
-    /// A puller asked for nothing for too long.
+    /// A puller sent no request for too long.
     transfer_connection_idle,
-    /// A puller took nothing for too long.
+    /// A puller read no data for too long.
     transfer_puller_takes_nothing,
-    /// A chunk that was asked for could not be read as it was written.
+    /// A requested chunk was damaged on the sender's disk.
     transfer_chunk_damaged_at_source,
-    /// A puller gave up a sender that it could not reach, or that gave nothing.
+    /// A puller abandoned a sender that was unreachable or delivered nothing.
     transfer_unreachable,
-    /// A puller told its sender to come to an end.
+    /// A puller cancelled its transfer.
     transfer_cancelled,
-    /// A sender had not the snapshot that was asked for.
+    /// A sender did not have the requested snapshot.
     transfer_snapshot_unknown,
-    /// A sender had another snapshot under the same id than before.
+    /// A sender's snapshot changed while keeping the same id.
     transfer_manifest_changed,
-    /// A pull went on with what an earlier one had stored.
+    /// A pull resumed from the data that an earlier pull had stored.
     transfer_resumed_from_disk,
-    /// Nothing was heard of a sender for too long.
+    /// A sender was silent for too long.
     transfer_silent,
-    /// A chunk was asked for again.
+    /// A chunk was requested again.
     transfer_chunk_asked_again,
-    /// A chunk was asked for so often that the snapshot was given up.
+    /// A pull was abandoned after too many requests for one chunk.
     transfer_chunk_given_up,
-    /// News for a sibling core did not fit its mailbox.
+    /// An update for another core did not fit into its mailbox.
     other_core_missed_update,
     /// Several chunks of a snapshot were being written at once.
     snapshot_writes_overlap,
-    /// A snapshot's file met a full disk.
+    /// A snapshot write hit a full disk.
     snapshot_no_room,
     /// A snapshot had no room in the budget that it shares with the log.
     snapshot_over_quota,
-    /// A snapshot grew although log and snapshots were beyond their budget: see `log/disk_share.rs`.
+    /// A snapshot grew although the log and snapshots exceeded their budget. See
+    /// `log/disk_share.rs`.
     disk_over_budget,
-    /// A snapshot was beyond the budget, because the log had taken its room: see `log/disk_share.rs`.
+    /// A snapshot exceeded the budget because the log had used its share. See `log/disk_share.rs`.
     snapshot_beyond_budget,
-    /// What a follower was told to fetch was older than the newest, and there was no room to keep it.
+    /// An offer of a superseded snapshot was withdrawn for lack of disk space.
     old_offers_withdrawn,
-    /// Snapshots were written faster than at ease.
+    /// Snapshot writes used the higher rate limit.
     snapshots_in_a_hurry,
-    /// A snapshot was given up because the disk failed.
+    /// A snapshot was abandoned because the disk failed.
     snapshot_write_failed,
-    /// A snapshot was given up by its owner.
+    /// A snapshot was abandoned by its owner.
     snapshot_abandoned,
-    /// The names of snapshots could not be made durable.
+    /// The file names of snapshots could not be made durable.
     snapshot_store_latched,
     /// A file of a snapshot could not be removed.
     snapshot_not_removed,
-    /// An old snapshot was kept because somebody reads it.
+    /// An old snapshot was kept because a reader had pinned it.
     snapshot_pinned,
-    /// A snapshot was given up as damaged.
+    /// A damaged snapshot was discarded.
     snapshot_discarded,
-    /// An own snapshot took the place of one that was being received.
+    /// A local snapshot superseded one that was being received.
     snapshot_offer_overtaken,
-    /// Another snapshot was offered than the one that was being received.
+    /// A different snapshot was offered while one was being received.
     snapshot_offer_replaced,
-    /// A reception of a snapshot went on where an earlier one had ended.
+    /// A snapshot download resumed where an earlier one had ended.
     snapshot_reception_resumed,
-    /// Chunks of an earlier reception were found whole.
+    /// Chunks of an earlier download were found intact.
     snapshot_chunks_found,
-    /// An unfinished reception had no file of chunks.
+    /// An unfinished download had no chunk file.
     snapshot_offer_without_chunks,
-    /// A reception went on while writes of an earlier one were in flight, or had failed.
+    /// A download resumed while writes of an earlier one were in flight or had failed.
     snapshot_writes_left,
-    /// A received chunk was not what the manifest says.
+    /// A received chunk did not match the manifest.
     snapshot_chunk_refused,
     /// A chunk was received twice.
     snapshot_chunk_again,
-    /// A chunk that was read was beyond the end of its file.
+    /// A chunk extended beyond the end of its file.
     snapshot_chunk_short,
-    /// A chunk that was read was not what the manifest says.
+    /// A chunk read from disk did not match the manifest.
     snapshot_chunk_damaged,
     /// A chunk could not be read.
     snapshot_read_failed,
     /// A store was opened with files that a crash had left over.
     snapshot_leftover_removed,
-    /// A store was opened with an unfinished reception.
+    /// A store was opened with an unfinished download.
     snapshot_unfinished_kept,
-    /// Cold reads waited for others.
+    /// Log reads were queued behind other reads.
     cold_reads_queued,
-    /// A cold read waited for those that were further behind.
+    /// A log read waited for reads at earlier positions.
     cold_read_waits_for_sweep,
-    /// A cold reader's place in the log was forgotten for another's.
+    /// A log reader's cursor was evicted for another reader's.
     cold_cursor_dropped,
-    /// What was to be read from the log had been given up meanwhile.
+    /// Entries were trimmed from the log before they could be read.
     cold_read_gone,
     cold_read_met_end,
     cold_cursor_trimmed,
     cold_read_too_early,
     cold_read_moved,
-    /// A read of old entries for the state machine failed, which a snapshot had brought further meanwhile.
+    /// A log read for a state machine failed, but a snapshot had already advanced the machine past
+    /// it.
     cold_read_outdated,
     snapshot_offer_withdrawn,
-    /// What was to be read from the log was damaged.
+    /// A log read found damaged data.
     cold_read_damaged,
-    /// Such a transfer has failed.
+    /// A transfer started by the leader balancer failed.
     spread_failed,
-    /// Entries of a shard left memory because it sleeps.
+    /// A shard's entries were evicted because it was quiescent.
     entries_left_asleep,
-    /// A shard that an earlier start had marked as damaged was found whole.
+    /// A shard that an earlier start had marked as damaged was found intact.
     replay_mark_forgiven,
-    /// A state machine refused its snapshot at start.
+    /// A state machine rejected its snapshot at startup.
     snapshot_refused_at_start,
-    /// A state machine was given a snapshot again that it, or another one, had refused.
+    /// A restore was retried after a state machine had rejected a snapshot.
     snapshot_offered_again,
     snapshot_unreadable_when_restored,
-    /// A segment is free, but what replaces its records is not durable yet.
+    /// A segment was free, but the replacements of its records were not durable yet.
     trim_waits,
     /// A shard was asked for a snapshot because it pins the oldest segment.
     compaction_asks_snapshot,
-    /// The oldest segment cannot be emptied at the present level.
+    /// The oldest segment could not be emptied at the current pressure level.
     compaction_blocked,
-    /// What is alive in the oldest segment was written again.
+    /// Live records of the oldest segment were rewritten.
     compaction_rewrites,
-    /// Much of the oldest segment was written again, because the disk fills.
+    /// Much of the oldest segment was rewritten because the disk was filling up.
     compaction_rewrites_much,
-    /// Nothing more is written again until something new is.
+    /// Rewriting paused until new data is written.
     rewriting_paused,
-    /// What is alive in the oldest segment was not written again: too much of that was done already.
+    /// Live records of the oldest segment were not rewritten because too much had been rewritten
+    /// already.
     rewriting_too_dear,
-    /// The log had no room for what should have been written again.
+    /// The log had no room for a rewrite.
     rewriting_refused,
-    /// A follower was offered a snapshot although the log has what it lacks.
+    /// A follower was offered a snapshot although the log had the entries that it lacked.
     snapshot_preferred,
-    /// A leader's snapshot was there when the log had what it has.
+    /// A pulled snapshot arrived after the log had caught up with it.
     snapshot_pulled_in_vain,
-    /// An offer came while an earlier one was being taken up.
+    /// An offer arrived while an earlier one was being processed.
     offer_while_busy,
     /// An offer had to wait for the snapshots of other shards.
     offer_waits,
-    /// Memory is over its budget, but the oldest group in it is not durable yet.
+    /// Memory was over budget, but the oldest cached group was not durable yet.
     eviction_waits,
-    /// The oldest entries in memory are in use, so newer ones of another shard leave.
+    /// The oldest cached entries were in use, so newer entries of another shard were evicted.
     eviction_skips,
-    /// A restart found entries of a shard behind a hole, which entries written again filled.
+    /// Recovery found a gap in a shard's entries that rewritten entries filled.
     replay_hole_filled,
-    /// A restart took a snapshot for the base of a log that had not noted it.
+    /// Recovery took a log's base from a snapshot that the log had not recorded.
     replay_base_from_snapshot,
     /// A restart dropped a log that a snapshot contradicts or is ahead of.
     replay_reset_by_snapshot,
-    /// A shard could not be brought up from what the log holds of it.
+    /// A shard could not be started from its records in the log.
     replay_shard_unusable,
-    /// A segment's summary was not understood, and its records were read.
+    /// A segment's summary could not be parsed, so its records were read.
     summary_refused,
     /// A sealed segment got no summary because it would not fit.
     summary_too_large,
-    /// A request came for a session that is not there.
+    /// A request named an unknown session.
     session_unknown,
-    /// A request came that its client had acknowledged.
+    /// A request arrived that its client had already acknowledged.
     session_request_acknowledged,
     /// A request had been applied, but its reply was too large to be kept.
     session_reply_gone,
-    /// A request was too far from the first that its client had not acknowledged.
+    /// A request was too far ahead of its client's first unacknowledged request.
     session_window_full,
-    /// A session had as many bytes of replies as it may.
+    /// A session reached its limit of cached reply bytes.
     session_replies_full,
-    /// A session made room for a new one.
+    /// A session was evicted to make room for a new one.
     session_evicted,
-    /// A snapshot shows sessions with replies.
+    /// A snapshot contained sessions with replies.
     session_replies_in_snapshot,
-    /// An entry was none that sessions know.
+    /// An entry was not in the format of the sessions layer.
     session_entry_malformed,
-    /// A transfer was asked for while another one was under way.
+    /// A leadership transfer was requested while another was in progress.
     transfer_second,
-    /// A successor was told once more to campaign.
+    /// A transfer target was asked again to campaign.
     transfer_told_again,
-    /// A transfer took too long.
+    /// A leadership transfer timed out.
     transfer_given_up,
     /// Leadership was lost during a transfer, but not to the chosen replica.
     transfer_lost,
-    /// A replica was told to campaign by one that it does not follow.
+    /// A replica ignored a request to campaign from a node that was not its leader.
     timeout_now_ignored,
-    /// A proposal came to a leader that was handing over.
+    /// A proposal reached a leader during a leadership transfer.
     proposal_during_transfer,
-    /// A read needed a round although leases are on.
+    /// A read needed a heartbeat round although leases were enabled.
     read_without_lease,
-    /// More rounds of heartbeats are under way than a leader remembers.
+    /// More heartbeat rounds were in flight than a leader tracks.
     lease_rounds_full,
-    /// A voter kept quiet because it had heard a leader that may hold a lease, or had just started.
+    /// A voter withheld its vote because a recent leader might hold a lease, or because it had just
+    /// started.
     vote_withheld_for_lease,
-    /// A leader handed over to a replica of higher priority.
+    /// A leader transferred leadership to a replica of higher priority.
     priority_handed_over,
-    /// A proposal was kept until a transfer had ended.
+    /// A proposal was held until a transfer had ended.
     proposal_held,
-    /// Queries whose leader had gone were kept until a transfer had ended.
+    /// Queries that had lost their leader were held until a transfer had ended.
     queries_held,
-    /// More proposals came during a transfer than are kept.
+    /// More proposals arrived during a transfer than can be held.
     held_full,
-    /// A core could not hand over all that it led.
+    /// A draining core could not transfer all its leaderships.
     drain_kept,
 }

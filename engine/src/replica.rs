@@ -1,13 +1,14 @@
-//! One replica on its core: the Raft core, the state machine, and the clients that wait for either.
+//! One replica on its core: the Raft core, the state machine, and the client requests that wait for
+//! either.
 //!
-//! A proposal waits in `incoming` until the end of the turn ([`proposals`]), and then in `waiting` ([`waiting`]) until its
-//! entry is applied ([`apply`]).
+//! A proposal waits in `incoming` until the end of the turn ([`proposals`]), and then in `waiting`
+//! ([`waiting`]) until its entry is applied ([`apply`]).
 //!
-//! Reads gather in `reads_new` until the end of the turn, share one ReadIndex round, and are answered
-//! when what was committed at its start has been applied. Reads with a bound on staleness go another way, which leads to
-//! any replica: `replica/bounded.rs`.
+//! Reads collect in `reads_new` until the end of the turn and share one ReadIndex round. They are
+//! answered once the commit index from the start of that round is applied. Bounded-staleness reads
+//! take a separate path that works on any replica (`replica/bounded.rs`).
 //!
-//! While a snapshot of the leader takes the place of the state, nothing is applied or answered.
+//! While the state is being restored from the leader's snapshot, nothing is applied or answered.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -49,16 +50,16 @@ pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, SnapshotReques
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
 
-/// What waits for the leader to be confirmed.
+/// A read that waits for leadership to be confirmed.
 enum Query {
-    /// Of the state machine.
+    /// A query of the state machine.
     State(Bytes, QueryAnswer),
-    /// Of the shard itself.
+    /// A request for the shard's status.
     Status(StatusAnswer),
 }
 
 impl Query {
-    /// What the state machine is asked.
+    /// Returns the payload of a state machine query.
     fn payload(&self) -> Option<&Bytes> {
         match self {
             Self::State(payload, _) => Some(payload),
@@ -99,51 +100,52 @@ struct ReadBatch {
 pub(crate) struct Replica {
     pub(crate) id: ShardId,
     pub(crate) raft: Raft,
-    /// What the steps of this turn want done; the loop carries it out and clears it.
+    /// The work from this turn's steps. The loop performs it and clears it.
     pub(crate) ready: OnDemand<Ready>,
-    /// Whether this shard is in the loop's list of shards to look after this turn.
+    /// Whether this shard is scheduled for the current turn.
     pub(crate) touched: bool,
-    /// Whether it gets ticks.
+    /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
-    /// What it counts for in the digests of those that sleep.
+    /// This shard's contribution to the quiescence digests.
     pub(crate) sleepers: Sleepers,
-    /// The newest snapshot, 0 without one, and when it was taken, or seen first.
+    /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
     pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
-    /// `None` if its machine has no hook.
+    /// The hook's state, or `None` if the state machine has no hook.
     pub(crate) hook: Option<Box<HookState>>,
-    /// Why this replica takes no part any more, if it does not.
+    /// The reason why this replica halted, if it did.
     halted: Option<Rc<String>>,
-    /// Cost of the entries stored since the commit index was stored last.
+    /// Cost of the entries stored since the commit index was last stored.
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
     lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
     cold: OnDemand<VecDeque<EntryRun>>,
-    /// Such a read is under way.
+    /// Whether a read for `cold` is in progress.
     cold_reading: bool,
-    /// The state is being replaced by a snapshot.
+    /// Whether the state is being restored from a snapshot.
     restoring: bool,
-    /// The state machine has refused that snapshot. It is given one again later.
+    /// Whether the state machine rejected that snapshot. The restore is retried later.
     refuses: bool,
-    /// The cost of the proposals in `incoming`, not counting those that the memory limit has deferred.
+    /// The cost of the proposals in `incoming`, not counting those that the memory limit has
+    /// deferred.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
     pub(crate) transfers: Transfers,
-    /// That no leader is known is kept back, because one is about to be.
+    /// Whether a change to "no leader" is unpublished because a new leader is expected soon.
     pub(crate) unpublished: bool,
     waiting: VecDeque<Waiting>,
-    /// Since leadership was lost with proposals waiting: when to give up on them.
+    /// The deadline for proposals that were pending when leadership was lost.
     give_up_at: Option<Duration>,
     reads_new: Vec<Query>,
     reads: VecDeque<ReadBatch>,
-    /// All that wait, here and there.
+    /// The total number of pending reads, in all queues.
     reads_count: usize,
     read_id_last: u64,
-    /// `None` until the first read that bears a staleness: few replicas get any.
+    /// `None` until the first bounded-staleness read, because few replicas get any.
     freshness: Option<Box<BoundedReads<(Bytes, QueryAnswer)>>>,
     scratch: Scratch,
-    /// Those of the core.
+    /// The core's limits.
     limits: Rc<Limits>,
 }
 
@@ -191,12 +193,12 @@ impl Replica {
         }
     }
 
-    /// Takes a linearizable query; it is asked for at the end of the turn.
+    /// Queues a linearizable query, which is submitted at the end of the turn.
     pub(crate) fn query(&mut self, payload: Bytes, answer: QueryAnswer) {
         self.ask_leader(Query::State(payload, answer));
     }
 
-    /// Takes the question how the shard is, which is answered as a linearizable query.
+    /// Queues a status request, which is answered like a linearizable query.
     pub(crate) fn confirm_status(&mut self, answer: StatusAnswer) {
         self.ask_leader(Query::Status(answer));
     }
@@ -219,7 +221,7 @@ impl Replica {
         full.then_some(QueryError::Overloaded("too many queries are waiting on this shard"))
     }
 
-    /// Answers a query from whatever this replica has applied.
+    /// Answers a query from the currently applied state.
     pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
         if self.restoring || self.raft.is_damaged() {
             let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
@@ -228,12 +230,12 @@ impl Replica {
         let _ = answer.send(self.ask(payload));
     }
 
-    /// Hands Raft one event; its effects add to those of this turn.
+    /// Passes one event to Raft, and adds the resulting work to this turn's.
     pub(crate) fn step(&mut self, event: Event) {
         self.raft.handle(event, &mut self.ready);
     }
 
-    /// Hands Raft a message of a peer.
+    /// Passes a peer's message to Raft.
     pub(crate) fn message(&mut self, from: NodeId, message: Message) {
         self.receive(from, message.into());
     }
@@ -242,7 +244,7 @@ impl Replica {
     #[inline]
     pub(crate) fn receive(&mut self, from: NodeId, envelope: Envelope) {
         self.raft.receive(from, envelope, &mut self.ready);
-        // Several appends in one turn need one acknowledgement.
+        // Several appends in one turn need only one acknowledgement.
         if let [.., older, newer] = &self.ready.after_durable[..]
             && supersedes(newer, older)
         {
@@ -251,13 +253,13 @@ impl Replica {
         }
     }
 
-    /// Forgets what the steps of this turn want done.
+    /// Discards the work from this turn's steps.
     pub(crate) fn discard_ready(&mut self) {
         self.raft.discard(&mut self.ready);
     }
 
-    /// End of the turn, first half: what clients asked for goes to Raft, unless it is held. `now` was read after
-    /// all of it had come in.
+    /// Submits this turn's client requests to Raft, unless they are held. `now` must be read after
+    /// all of them arrived.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
         if !self.incoming.is_empty() && !self.raft.holds_clients() {
             self.incoming_bytes = 0;
@@ -282,8 +284,8 @@ impl Replica {
         self.ask_for_proof(now);
     }
 
-    /// Changes who belongs to the shard, if that is a safe step. The entry enters the log at once, before the
-    /// proposals of this turn.
+    /// Changes the shard's membership, if that is safe. The entry is appended immediately, before
+    /// this turn's proposals.
     pub(crate) fn reconfigure(&mut self, change: Reconfiguration, answer: ChangeAnswer) {
         self.step(Event::Reconfigure { change, only_if_ready: true });
         let shard = self.id;
@@ -303,13 +305,14 @@ impl Replica {
         }
     }
 
-    /// The state is about to be replaced by a snapshot; `None` if it is already.
+    /// Starts a restore and returns the state machine, or `None` if a restore is already in
+    /// progress.
     pub(crate) fn begin_restore(&mut self) -> Option<Machine> {
         let again = std::mem::take(&mut self.refuses);
         (!std::mem::replace(&mut self.restoring, true) || again).then(|| self.machine.clone())
     }
 
-    /// The state is that of a snapshot at `index`, which Raft knows as committed.
+    /// Finishes a restore from the snapshot at `index`, which is committed.
     pub(crate) fn end_restore(&mut self, index: LogIndex) {
         assert!(index >= self.applied, "restored {index}, applied {}", self.applied);
         self.restoring = false;
@@ -319,7 +322,7 @@ impl Replica {
         self.drop_restored(index);
     }
 
-    /// Takes over what Raft said about ReadIndex rounds.
+    /// Processes Raft's results for ReadIndex rounds.
     fn confirm_reads(&mut self) {
         for (id, index) in self.ready.read_states.drain(..) {
             if let Some(batch) = self.reads.iter_mut().find(|batch| batch.id == id) {
@@ -365,7 +368,7 @@ impl Replica {
                     Query::Status(answer) if self.raft.role() == Role::Leader => {
                         let _ = answer.send(Ok(self.status()));
                     }
-                    // It led when it was asked, and does not know any more how things are.
+                    // Leadership was lost since the request, so the status may be outdated.
                     status @ Query::Status(_) => {
                         let leader = self.raft.leader();
                         status.refuse(QueryError::NotLeader { shard: self.id, leader });
@@ -375,7 +378,7 @@ impl Replica {
         }
     }
 
-    /// Asks the state machine.
+    /// Runs a query on the state machine.
     fn ask(&mut self, payload: &Bytes) -> Result<Bytes, QueryError> {
         let scratch = &mut *self.scratch.replies.borrow_mut();
         let Err(error) = self.machine.query(payload, scratch) else {
@@ -390,28 +393,29 @@ impl Replica {
         })
     }
 
-    /// The state as it is now, for a snapshot.
+    /// Starts a snapshot of the current state.
     ///
     /// # Errors
-    /// What the state machine says.
+    /// Returns the state machine's error.
     pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
         self.machine.snapshot()
     }
 
-    /// The term in which the hook of the state machine may be called: that in which this replica leads, if all of
-    /// earlier terms is applied.
+    /// Returns the term in which the hook may be called: the current term, if this replica is
+    /// leader and has applied all entries of earlier terms.
     pub(crate) fn hook_term(&self) -> Option<Term> {
         let settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
         settled.then(|| self.raft.term())
     }
 
-    /// Whether nothing that is under way keeps the hook from being called now.
+    /// Returns true unless a halt, a restore or a leadership transfer prevents calling the hook.
     pub(crate) fn may_call_hook(&self) -> bool {
         self.halted.is_none() && !self.restoring && !self.raft.holds_clients()
     }
 
-    /// Until when the state as it is now answers linearizable reads: nobody else can lead before that, and all that is
-    /// committed is applied. `None` if it does not.
+    /// Returns the time until which the current state may serve linearizable reads, or `None` if it
+    /// may not. This requires that all committed entries are applied, and that no other leader can
+    /// exist before that time.
     pub(crate) fn answers_until(&self) -> Option<Duration> {
         let is_settled = self.raft.term_start().is_some_and(|start| start <= self.applied);
         if !is_settled || self.applied < self.raft.commit() || !self.has_state() {
@@ -420,39 +424,39 @@ impl Replica {
         if self.raft.is_only_voter() { Some(Duration::MAX) } else { self.raft.lease_until() }
     }
 
-    /// The state machine.
+    /// Returns the state machine.
     pub(crate) fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// The largest payload that is proposed.
+    /// Returns the size limit of a proposal's payload.
     pub(crate) fn payload_bytes_max(&self) -> usize {
         self.limits.payload_bytes_max
     }
 
-    /// What the state machine has applied.
+    /// Returns the index of the last applied entry.
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// How many queries wait.
+    /// Returns the number of pending queries.
     pub(crate) fn queries(&self) -> usize {
         self.reads_count
     }
 
-    /// How many proposals wait to be applied.
+    /// Returns the number of proposals waiting to be applied.
     pub(crate) fn proposals(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether anybody waits for an answer.
+    /// Returns true if any request is waiting for an answer.
     pub(crate) fn is_busy(&self) -> bool {
         let unanswered = self.reads_count > 0 || !self.incoming.is_empty();
         unanswered || !self.waiting.is_empty()
     }
 
-    /// Hands out the entries to store. Now and then the commit index is stored with them, so that a restart can apply
-    /// that much in one pass over the log, before it hears from a leader.
+    /// Hands out the entries to store. The commit index is periodically stored with them, so that a
+    /// restart can apply up to it in one pass over the log, before a leader makes contact.
     pub(crate) fn take_unstored(&mut self) -> Runs {
         let runs = self.raft.take_unstored();
         if runs.is_empty() {
@@ -468,15 +472,15 @@ impl Replica {
         runs
     }
 
-    /// Whether a follower, or this replica itself, can't go on without a new snapshot of its state.
+    /// Returns true if a follower or this replica needs a new snapshot of this state to continue.
     pub(crate) fn is_snapshot_awaited(&self) -> bool {
         self.raft.is_offer_awaited() || self.raft.awaits_snapshot()
     }
 
-    /// It gets no more ticks: gives back what its buffers hold for the next turn.
+    /// Frees the per-turn buffers of a replica that receives no more ticks.
     pub(crate) fn rest(&mut self) {
         self.raft.rest();
-        self.ready.committed = None; // of no use to the loop, which asks Raft itself
+        self.ready.committed = None; // unused: the loop reads the commit index from Raft
         if self.ready.is_empty() {
             self.ready.free();
         }
@@ -493,9 +497,9 @@ impl Replica {
         ProposeError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }
 
-    /// For operators.
+    /// Returns the shard's status for operators.
     pub(crate) fn status(&self) -> ShardStatus {
-        // One that has halted leads nothing, whatever its Raft core was when it did.
+        // A halted replica is never leader, whatever its Raft role was when it halted.
         let halted = self.halted().or(self.machine.stopped());
         let live = halted.is_none();
         let leader = self.raft.leader().filter(|leader| live || *leader != self.raft.config().id);
@@ -514,7 +518,7 @@ impl Replica {
         }
     }
 
-    /// Term and leader as of now.
+    /// Returns the current term and leader.
     pub(crate) fn leadership(&self) -> (Term, Option<NodeId>) {
         (self.raft.term(), self.raft.leader())
     }

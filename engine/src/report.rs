@@ -1,9 +1,9 @@
-//! [`Report`]: where a task beside the loop of a core puts what it has found.
+//! [`Report`]: delivers the results of background tasks to a core's loop.
 
 use std::fmt;
 use std::rc::Rc;
 
-/// Takes results of one kind. Clones are the same.
+/// A callback for results of one type. Clones share the callback.
 pub(crate) struct Report<T>(Rc<dyn Fn(T)>);
 
 impl<T> Report<T> {
@@ -11,7 +11,7 @@ impl<T> Report<T> {
         Self(Rc::new(take))
     }
 
-    /// Hands over a result. The loop looks at it in a later turn.
+    /// Delivers a result. The loop handles it in a later turn.
     pub(crate) fn send(&self, result: T) {
         (self.0)(result);
     }

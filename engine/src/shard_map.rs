@@ -1,4 +1,4 @@
-//! [`ShardMap`]: a value for each shard, found without a search.
+//! [`ShardMap`]: a map that is indexed by shard id.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use crate::prefetch::prefetch;
 
 const PAGE_SHARDS: u32 = 128;
 
-/// An ordered map for the shards of a core, whose ids are a range. It has pages and not one vector, because ids also come
-/// from the disk, and a large one must not size an allocation.
+/// An ordered map for the shards of a core, whose ids are contiguous. It uses pages rather than one
+/// vector, because ids also come from disk, and a large id must not cause a large allocation.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardMap<T> {
     pages: BTreeMap<u32, Vec<Option<T>>>,
@@ -41,7 +41,7 @@ impl<T> ShardMap<T> {
         self.pages.get_mut(&page)?.get_mut(at)?.as_mut()
     }
 
-    /// The place of a shard's value, to fill or to empty.
+    /// Returns a shard's slot, for inserting or removing its value.
     pub(crate) fn slot(&mut self, shard: ShardId) -> &mut Option<T> {
         let (page, at) = locate(shard);
         let page = self.pages.entry(page).or_default();
@@ -51,7 +51,7 @@ impl<T> ShardMap<T> {
         &mut page[at]
     }
 
-    /// In the order of the ids.
+    /// Iterates over the values in order of shard id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, &T)> {
         self.pages.iter().flat_map(|(page, slots)| {
             let ids = (page * PAGE_SHARDS..=u32::MAX).map(ShardId);

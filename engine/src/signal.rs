@@ -1,10 +1,10 @@
-//! A wake-up between tasks of one core: set it, and every task that waits runs on.
+//! A wakeup signal between the tasks of one core.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-/// A flag with waiters. Setting it twice before anybody looked counts once.
+/// A flag that tasks can wait for. Setting it twice before it is taken counts once.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     set: Cell<bool>,
@@ -12,7 +12,7 @@ pub(crate) struct Signal {
 }
 
 impl Signal {
-    /// Sets the flag and wakes who waits.
+    /// Sets the flag and wakes all waiters.
     pub(crate) fn set(&self) {
         self.set.set(true);
         self.waiting.borrow_mut().drain(..).for_each(Waker::wake);

@@ -1,17 +1,19 @@
-//! What an embedder supplies: a deterministic state machine for each shard.
+//! The deterministic state machine that an application supplies for each shard.
 //!
 //! # Snapshots
-//! A log is given up from its beginning once a **snapshot** holds what its entries made of the state. A
-//! machine gives one as a stream of chunks ([`SnapshotStream`]), which become files, travel to other nodes,
-//! and come back, one by one and as they were filled, through [`StateMachine::restore`]. Two ways:
+//! The start of a log is deleted once a **snapshot** holds the state that its entries produced. A
+//! state machine provides a snapshot as a stream of chunks ([`SnapshotStream`]). The chunks are
+//! stored in files, sent to other nodes, and passed back one by one, unchanged, to
+//! [`StateMachine::restore`]. There are two approaches:
 //!
-//! 1. A small state is written to memory as a whole: [`SnapshotBuffer`] cuts it into chunks, and puts them together
-//!    again.
-//! 2. A large state gives a stream that walks over it while `apply` goes on. Whatever changes before the
-//!    stream has passed is put aside for it. The server's key-value store does so.
+//! 1. Serialize a small state into memory in one step. [`SnapshotBuffer`] splits it into chunks and
+//!    reassembles them.
+//! 2. For a large state, return a stream that walks the state while `apply` continues. Save the old
+//!    value of anything that changes before the stream reaches it. The server's key-value store
+//!    works this way.
 //!
-//! A machine that does neither works, too; its log then grows for ever and is read from the beginning
-//! at each start.
+//! A state machine without snapshots also works, but its log grows without bound and is replayed
+//! from the beginning at each start.
 
 mod buffered;
 pub(crate) mod machine;
@@ -31,13 +33,13 @@ pub use sink::{ChunkFull, ChunkSink};
 /// One committed entry, as it is given to [`StateMachine::apply`].
 #[derive(Clone, Copy, Debug)]
 pub struct Apply<'a> {
-    /// The shard it belongs to.
+    /// The entry's shard.
     pub shard: ShardId,
-    /// Its place in the shard's log; strictly increasing from call to call.
+    /// The entry's index in the shard's log. It strictly increases from call to call.
     pub index: LogIndex,
     /// The term of the leader that proposed it.
     pub term: Term,
-    /// What was proposed.
+    /// The proposed data.
     pub payload: &'a Bytes,
 }
 
@@ -47,99 +49,103 @@ pub enum SnapshotError {
     /// The state machine does not implement snapshots.
     #[error("this state machine does not take snapshots")]
     Unsupported,
-    /// The stream gave up, or was replaced by another; the state is as it should be. A later snapshot may
+    /// The stream failed or was replaced by another. The state is intact, and a later snapshot may
     /// succeed.
     #[error("the snapshot was given up: {0}")]
     Abandoned(String),
-    /// Something that can't be split is larger than a chunk.
+    /// An item that cannot be split is larger than a chunk.
     #[error("a part of the state does not fit a chunk: {0}")]
     TooLarge(#[from] ChunkFull),
-    /// The snapshot is not one that this state machine can restore. What is stored of it stays as it is: another
-    /// version of the machine may take it.
+    /// This state machine cannot restore the snapshot. The stored snapshot is left unchanged,
+    /// because another version of the state machine may accept it.
     #[error("the snapshot can't be restored: {0}")]
     Damaged(String),
 }
 
-/// One step of a restoration; see [`StateMachine::restore`].
+/// One step of a restore. See [`StateMachine::restore`].
 #[derive(Clone, Copy, Debug)]
 pub enum Restore<'a> {
-    /// A snapshot follows: what state there is, and what came of a restoration that did not get to its end,
-    /// is obsolete.
+    /// A snapshot follows. Discard the current state and any unfinished restore.
     Begin,
-    /// The next chunk, as [`SnapshotStream::fill`] left it. Chunks that it left empty do not come.
+    /// The next chunk, exactly as [`SnapshotStream::fill`] wrote it. Empty chunks are skipped.
     Chunk(&'a [u8]),
-    /// That was all. The machine checks that the state is whole.
+    /// The snapshot has ended. The state machine checks that the state is complete.
     End,
 }
 
-/// A snapshot on its way out of a state machine, chunk by chunk.
+/// A snapshot that a state machine produces chunk by chunk.
 ///
-/// It shows the state **exactly as it was when it was made**, whatever was applied since. It may be dropped
-/// half way, and then must cost nothing any more. A state machine has at most one at a time.
+/// The stream must show the state **exactly as it was when the stream was created**, regardless of
+/// later entries. It may be dropped at any point, and must then stop using resources. A state
+/// machine has at most one stream at a time.
 pub trait SnapshotStream {
-    /// Writes the next chunk into `chunk`, which is empty at the call, and returns whether more is to come.
+    /// Writes the next chunk into the empty `chunk`, and returns true if more chunks follow.
     ///
-    /// It does a **bounded amount of work**, about a millisecond at most, for the shards of a core wait
-    /// meanwhile: it ends the chunk when [`ChunkSink::is_full`] says so, and earlier if finding what to
-    /// write takes long, even with an empty chunk. What lies in memory for the stream alone is bounded, too.
+    /// Each call must do a **bounded amount of work**, at most about a millisecond, because it
+    /// blocks all shards of the core. End the chunk when [`ChunkSink::is_full`] returns true, or
+    /// earlier if finding data takes long, even if the chunk is empty. The memory held only for the
+    /// stream must also be bounded.
     ///
     /// # Errors
-    /// Any [`SnapshotError`] ends the snapshot; the stream is then dropped.
+    /// Any [`SnapshotError`] ends the snapshot, and the stream is dropped.
     fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError>;
 
     /// Returns whether the stream holds so much old state that writes should wait for it.
     ///
-    /// While this is `true`, the replica applies no entries, and the snapshot is written without a rate limit. This
-    /// lets a snapshot finish in bounded memory under any write load. It is called before each entry, so it must be
-    /// cheap. A stream that wraps another one should forward the call. The default is `false`.
+    /// While this is `true`, the replica applies no entries, and the snapshot is written without a
+    /// rate limit. This lets a snapshot finish in bounded memory under any write load. It is called
+    /// before each entry, so it must be cheap. A stream that wraps another one should forward the
+    /// call. The default is `false`.
     fn is_behind(&self) -> bool {
         false
     }
 }
 
-/// Nothing uses this: see [`StateMachine::fold`].
+/// Unused. See [`StateMachine::fold`].
 #[deprecated = "nothing calls it: take snapshots with StateMachine::snapshot"]
 pub trait Fold: SnapshotStream {
     /// Never called.
     ///
     /// # Errors
-    /// As the implementation has it.
+    /// Defined by the implementation.
     fn old(&mut self, chunk: &[u8]) -> Result<(), SnapshotError>;
 
     /// Never called.
     ///
     /// # Errors
-    /// As the implementation has it.
+    /// Defined by the implementation.
     fn entry(&mut self, entry: Apply<'_>) -> Result<(), SnapshotError>;
 }
 
 /// The application's state for one shard.
 ///
 /// It lives on one core's thread, so it needs no locks and need not be `Send`. `apply` must be
-/// **deterministic**: the same entries in the same order give the same state and replies on every
-/// replica; time, randomness and configuration come in through the payload. It must not block. It should not panic
-/// either, whatever the payload.
+/// **deterministic**: the same entries in the same order must produce the same state and replies on
+/// every replica. Pass time, randomness and configuration in the payload. `apply` must not block,
+/// and should not panic on any payload.
 ///
 /// # Panics while serving a request
 /// A panic in [`query`](Self::query) or [`read`](Self::read) fails that request only, with a
-/// [rejection](crate::QueryError::rejection). A panic in [`frees_space`](Self::frees_space) counts as `false`, and one in
-/// [`prefetch`](Self::prefetch) is ignored. The replica keeps serving, so these methods must not change replicated state
-/// through a `Cell` or `RefCell`.
+/// [rejection](crate::QueryError::rejection). A panic in [`frees_space`](Self::frees_space) counts
+/// as `false`, and one in [`prefetch`](Self::prefetch) is ignored. The replica keeps serving, so
+/// these methods must not change replicated state through a `Cell` or `RefCell`.
 ///
-/// # When a machine refuses a snapshot or panics elsewhere
-/// Its shard stops on that node, and nothing else: other shards, other nodes and the process go on. The log of the
-/// program, [`ShardStatus::halted`](crate::core::ShardStatus::halted) and the errors of requests tell why, with the
-/// entry's index and term. Nothing is removed or marked on the disk, so a program with a mended machine goes on from
-/// where it was.
+/// # Other panics and rejected snapshots
+/// Only the affected shard stops, and only on that node. Other shards, other nodes and the process
+/// continue. The program's log, [`ShardStatus::halted`](crate::core::ShardStatus::halted) and
+/// request errors report the cause, with the entry's index and term. Nothing on disk is deleted or
+/// marked, so a program with a fixed state machine resumes where it stopped.
 ///
-/// A **panic** stops the replica at once: it leads, votes, stores and answers nothing any more. The same entry panics
-/// again after a restart, and on every other replica that comes to it. All replicas must make the same of every entry,
-/// so the way past it is a mended program **on all nodes**, whose machine does something defined with that entry, such
-/// as to refuse it. There is no switch to leave an entry out: it would be a difference between replicas. Panics are
-/// caught where they unwind: a program with `panic = "abort"` in its profile ends instead.
+/// A **panic** stops the replica immediately: it no longer leads, votes, stores or answers. The
+/// same entry panics again after a restart, and on every other replica that reaches it. All
+/// replicas must apply every entry identically, so the remedy is to deploy a fix **on all nodes**
+/// that handles the entry in a defined way, for example by rejecting it. There is no option to skip
+/// an entry, because replicas could then diverge. Only unwinding panics are caught: a program built
+/// with `panic = "abort"` exits instead.
 ///
-/// A **snapshot that is refused** at the start stops the replica, too. One that came from the leader while the node
-/// runs is tried again every half a minute; until then the replica stores and votes, and answers nothing.
+/// A **snapshot that is rejected** at startup also stops the replica. A rejected snapshot that came
+/// from the leader at runtime is retried every 30 seconds. In the meantime the replica stores
+/// entries and votes, but answers no requests.
 ///
 /// # Example
 /// ```
@@ -203,12 +209,13 @@ pub trait Fold: SnapshotStream {
 /// # }
 /// ```
 pub trait StateMachine: 'static {
-    /// Applies one committed entry and appends the reply for whoever proposed it to `reply` (empty
-    /// at the call). On replicas that have nobody to answer, the reply is dropped.
+    /// Applies one committed entry, and writes the proposer's reply into the empty `reply`.
+    /// Replicas without a waiting client drop the reply.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut);
 
-    /// Applies an entry whose reply is dropped, as on a follower or during replay. It must change the state exactly as
-    /// [`StateMachine::apply`] does, but may skip building the reply. The default calls `apply`.
+    /// Applies an entry whose reply is dropped, as on a follower or during replay. It must change
+    /// the state exactly as [`StateMachine::apply`] does, but may skip building the reply. The
+    /// default calls `apply`.
     fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
         self.apply(entry, scratch);
     }
@@ -216,10 +223,11 @@ pub trait StateMachine: 'static {
     /// Applies consecutive entries whose replies are dropped. The default passes each one to
     /// [`apply_unanswered`](Self::apply_unanswered).
     ///
-    /// Implement it to save the cost of a call and a [`Bytes`] handle per entry, or to work on many entries at once. It
-    /// must change the state exactly as `apply` would, because replicas split the log into runs differently, and any
-    /// entry may go to `apply` instead. Every entry that `run` has returned must be applied when the call returns.
-    /// Entries that were not taken come again. A panic is reported for the last entry that was taken.
+    /// Implement it to save the cost of a call and a [`Bytes`] handle per entry, or to work on many
+    /// entries at once. It must change the state exactly as `apply` would, because replicas split
+    /// the log into runs differently, and any entry may go to `apply` instead. Every entry that
+    /// `run` has returned must be applied when the call returns. Entries that were not taken come
+    /// again. A panic is reported for the last entry that was taken.
     ///
     /// ```
     /// # use bytes::{Bytes, BytesMut};
@@ -243,93 +251,106 @@ pub trait StateMachine: 'static {
         run.apply_each(self, scratch);
     }
 
-    /// Answers a read and appends the answer to `reply` (empty at the call). Changes nothing.
+    /// Answers a read by writing into the empty `reply`. It must not change the state.
     fn query(&self, request: &Bytes, reply: &mut BytesMut);
 
-    /// Answers an entry that would change nothing as `apply` would if it came next, without the entry. Asked for reads
-    /// [in order](crate::core::CoreHandle::read_in_order_here) only. As a [query](StateMachine::query) unless
-    /// implemented. A read in order that has no proposal to go with becomes an entry, and goes to `apply` instead.
+    /// Evaluates a read-only command in log order without appending it. The reply must equal what
+    /// `apply` would return if the command were the next entry.
+    ///
+    /// Called only for [in-order reads](crate::core::CoreHandle::read_in_order_here) that are
+    /// piggybacked on a proposal. Without a proposal, the read becomes an entry and goes to `apply`
+    /// instead. The default calls [`query`](StateMachine::query).
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
         self.query(payload, reply);
     }
 
-    /// Whether applying `payload` leaves a smaller state, as deleting does. When the disk of a core is full, it refuses
-    /// proposals with [`NoSpace`](crate::ProposeError::NoSpace), but for these: they are taken from a reserve, the next
-    /// snapshots are smaller, and then there is room again. So a machine that never says so can only be helped by more
-    /// room on the disk.
+    /// Returns true if applying `payload` shrinks the state, as a delete does. The default is
+    /// `false`.
     ///
-    /// Asked where a payload is proposed, and only then: the answer may rest on the state and need not be the same on
-    /// all replicas. A payload should be small beside what it frees. `false` unless implemented.
+    /// A core with a full disk refuses all other proposals with
+    /// [`NoSpace`](crate::ProposeError::NoSpace). Space-freeing proposals are written to a reserve,
+    /// and the smaller snapshots that follow free the space. If this method never returns true,
+    /// only adding disk space helps.
+    ///
+    /// It is called only on the node where the payload is proposed, so the result may depend on the
+    /// state and may differ between replicas. The payload should be small compared with the space
+    /// that it frees.
     fn frees_space(&self, payload: &Bytes) -> bool {
         let _ = payload;
         false
     }
 
     /// Returns the approximate memory of the state in bytes, which counts towards the node's
-    /// [memory limit](crate::MemoryLimit). Called after each batch of entries, so keep a running total. The default is 0.
+    /// [memory limit](crate::MemoryLimit). Called after each batch of entries, so keep a running
+    /// total. The default is 0.
     fn memory_bytes(&self) -> u64 {
         0
     }
 
-    /// Returns an upper bound on the bytes that applying `payload` adds to [`memory_bytes`](Self::memory_bytes). A proposal
-    /// with a growth of 0 is accepted even above the memory limit.
+    /// Returns an upper bound on the bytes that applying `payload` adds to
+    /// [`memory_bytes`](Self::memory_bytes). A proposal with a growth of 0 is accepted even above
+    /// the memory limit.
     ///
-    /// Called on the leader before the payload enters the log, possibly more than once, and only if a node has a limit.
-    /// Earlier proposals may not be applied yet. The default is 0 if the payload [frees space](Self::frees_space), and
-    /// otherwise its length, but at least 1.
+    /// Called on the leader before the payload enters the log, possibly more than once, and only if
+    /// a node has a limit. Earlier proposals may not be applied yet. The default is 0 if the
+    /// payload [frees space](Self::frees_space), and otherwise its length, but at least 1.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.frees_space(payload) { 0 } else { payload.len().max(1) as u64 }
     }
 
-    /// These entries are applied next, or these queries answered. A machine whose state is larger than the caches of a
-    /// processor may touch what they are about, so that the processor fetches all of it at once instead of one after the
-    /// other. Changes nothing. Does nothing unless implemented.
+    /// Announces the next entries to apply or queries to answer. The default does nothing.
+    ///
+    /// A state machine that is larger than the CPU caches can touch the relevant data here, so that
+    /// the cache misses overlap. It must not change the state.
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         let _ = payloads;
     }
 
-    /// Begins a snapshot of the state as it is now, with everything applied and nothing else: it is called
-    /// between two entries, and `apply` goes on while the stream is filled. The call itself does a bounded
-    /// amount of work.
+    /// Starts a snapshot of the current state. It is called between two entries, and `apply`
+    /// continues while the stream is filled. The call itself must do a bounded amount of work.
     ///
-    /// The stream of an earlier call has been dropped. A machine that is asked again all the same may end
-    /// the earlier one: its `fill` then returns [`SnapshotError::Abandoned`].
+    /// Any earlier stream has been dropped. If one is still alive, the state machine may end it by
+    /// returning [`SnapshotError::Abandoned`] from its `fill`.
     ///
-    /// Machines with the same state should give the same chunks: that makes replicas comparable.
+    /// Equal states should produce equal chunks, so that replicas can be compared.
     ///
     /// # Errors
-    /// [`SnapshotError::Unsupported`] unless implemented; [`SnapshotError::Abandoned`] if it is not possible
-    /// now.
+    /// The default returns [`SnapshotError::Unsupported`]. Return [`SnapshotError::Abandoned`] if a
+    /// snapshot is not possible now.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Err(SnapshotError::Unsupported)
     }
 
-    /// Replaces the whole state by that of a snapshot, one step at a time: [`Restore::Begin`], its chunks in
-    /// their order, [`Restore::End`]. The work of a step should be bounded like that of
+    /// Replaces the whole state with a snapshot, in steps: [`Restore::Begin`], the chunks in order,
+    /// and [`Restore::End`]. The work of each step should be bounded as in
     /// [`SnapshotStream::fill`].
     ///
-    /// After `Begin` the state is unspecified, a stream that was alive has failed, and nothing but `restore` is called,
-    /// until an `End` has succeeded. A new `Begin` may come at any time. The chunks are undamaged as far as checksums
-    /// tell; they may still come from another version of the machine, or from another machine.
+    /// From `Begin` until a successful `End`, the state is unspecified, any live stream has failed,
+    /// and only `restore` is called. A new `Begin` may come at any time. The chunks have passed
+    /// their checksums, but may come from another version of the state machine, or from a different
+    /// one.
     ///
     /// # Errors
-    /// [`SnapshotError`] when it is not supported or the chunks are not a whole snapshot that this machine can take. The
-    /// state is then unspecified, and the replica does not serve; what is on its disk stays as it is.
+    /// Returns [`SnapshotError`] if restoring is unsupported, or the chunks are not a complete
+    /// snapshot that this state machine accepts. The state is then unspecified and the replica does
+    /// not serve. Its data on disk is unchanged.
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let _ = part;
         Err(SnapshotError::Unsupported)
     }
 
-    /// Never called. Implement [`StateMachine::snapshot`], whose stream may do the same work: it is filled chunk by
-    /// chunk while `apply` goes on.
+    /// Never called. Implement [`StateMachine::snapshot`], whose stream may do the same work: it is
+    /// filled chunk by chunk while `apply` goes on.
     #[deprecated = "nothing calls it: take snapshots with StateMachine::snapshot"]
     #[allow(deprecated)]
     fn fold(&self) -> Option<Box<dyn Fold>> {
         None
     }
 
-    /// What is called now and then on the replica that leads, and there only; see [`hook`](crate::hook). Whether a
-    /// machine has one does not change in its life. `None`, as unless implemented: it costs nothing.
+    /// Returns the hook that is called on the leader only. See [`hook`](crate::hook).
+    ///
+    /// Whether a state machine has a hook must not change during its lifetime. The default is
+    /// `None`, which costs nothing.
     fn hook(&self) -> Option<&dyn LeaderHook> {
         None
     }

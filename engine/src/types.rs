@@ -1,4 +1,4 @@
-//! Newtypes for every id and position of the consensus side, so that none can be swapped for another.
+//! Newtypes for ids and log positions, so that they cannot be confused.
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ macro_rules! id {
 }
 
 id!(
-    /// A process of the cluster; chosen by the operator, at least 1, unique in the cluster.
+    /// The id of a node, which is one process of the cluster. It is chosen by the operator, and
+    /// must be at least 1 and unique in the cluster.
     NodeId(u64), ""
 );
 id!(
@@ -38,13 +39,13 @@ id!(
 );
 
 impl LogIndex {
-    /// The position after this one.
+    /// Returns the next index.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The position before this one; 0 stays 0.
+    /// Returns the previous index, saturating at 0.
     #[must_use]
     pub fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -52,10 +53,11 @@ impl LogIndex {
 }
 
 impl CoreId {
-    /// The core that hosts `shard` on a node with `cores` cores, in a cluster of `shards` shards.
+    /// Returns the core that hosts `shard` on a node with `cores` cores, in a cluster of `shards`
+    /// shards.
     ///
-    /// Ranges, not modulo: with different core counts on two nodes, a core then shares shards with
-    /// few cores of the other node.
+    /// Shards are assigned in ranges rather than by modulo. If two nodes have different core
+    /// counts, each core then shares shards with only a few cores of the other node.
     ///
     /// ```
     /// use coracle_engine::{CoreId, ShardId};

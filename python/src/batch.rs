@@ -29,13 +29,15 @@ impl Commands {
 }
 
 impl Commands {
-    /// Returns true if the commands are meant for sessions, or if sessions would take one for an entry of their own.
+    /// Returns true if the commands are meant for sessions, or if sessions would take one for an
+    /// entry of their own.
     pub(crate) fn involve_sessions(&self) -> bool {
         let mut first_bytes = self.payloads.iter().filter_map(|payload| payload.first());
         self.sessions || first_bytes.any(|byte| SESSION_BYTES.contains(byte))
     }
 
-    /// Passes the commands to `submit` as a batch. The call returns the replies, without the status byte of sessions.
+    /// Passes the commands to `submit` as a batch. The call returns the replies, without the status
+    /// byte of sessions.
     pub(crate) fn propose<E: std::error::Error + 'static, F>(
         &self,
         raise: fn(E) -> PyErr,

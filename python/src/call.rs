@@ -1,7 +1,7 @@
-//! Rust futures for Python: a thread waits for one, or an event loop polls it.
+//! Exposes Rust futures to Python, either as blocking calls or polled by an event loop.
 //!
-//! The thread that completes a future never enters the interpreter. It unparks the waiting thread, or makes a socket
-//! readable that the event loop watches.
+//! The thread that completes a future never enters the interpreter. It unparks the waiting thread,
+//! or signals a socket that the event loop watches.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 
-/// Interval at which a waiting thread looks for signals such as Ctrl-C.
+/// Interval at which a waiting thread checks for signals such as Ctrl-C.
 const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a call.
@@ -26,7 +26,7 @@ pub(crate) enum Value {
     Client(crate::Client),
 }
 
-/// A request in flight. It gives its result once.
+/// A request in flight. Its result can be taken only once.
 #[pyclass(frozen)]
 pub(crate) struct Call(Mutex<Pin<Box<dyn Future<Output = PyResult<Value>> + Send>>>);
 
@@ -56,7 +56,8 @@ impl Call {
         }
     }
 
-    /// The result, or `None`; then `notifier` gives `token` when another poll is due.
+    /// Returns the result, or `None` if it is pending. In that case `notifier` yields `token` when
+    /// the call should be polled again.
     fn poll(&self, notifier: &Notifier, token: u64) -> PyResult<Option<Value>> {
         self.poll_with(&Arc::new(Notify(notifier.0.clone(), token)).into())
     }
@@ -70,12 +71,12 @@ impl Wake for Unpark {
     }
 }
 
-/// A file descriptor that is readable while calls are due.
+/// A file descriptor that is readable while any call is ready to be polled.
 #[pyclass(frozen)]
 pub(crate) struct Notifier(Arc<Due>);
 
 struct Due {
-    /// The socket holds one byte while this is not empty.
+    /// Tokens of the woken calls. The socket holds one byte while this list is not empty.
     tokens: Mutex<Vec<u64>>,
     reader: UnixStream,
     writer: UnixStream,

@@ -1,4 +1,4 @@
-//! The native module `coracle._native`. The classes that users see are in `coracle/`, on top of it.
+//! The native module `coracle._native`. The public Python classes in `coracle/` are built on it.
 
 mod batch;
 mod call;
@@ -26,7 +26,7 @@ pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Rejected);
 pyo3::import_exception!(coracle.errors, Unavailable);
 
-/// The first bytes of session entries.
+/// Values of the first byte that identify a session entry.
 const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
 
 fn raise(error: ClientError) -> PyErr {
@@ -70,7 +70,7 @@ fn connect(builder: ClientBuilder, timeout: f64) -> PyResult<Call> {
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
 }
 
-/// Proposes a plain payload that sessions would mistake for an entry of their own.
+/// Proposes a plain payload that looks like a session entry. Fails if the shard uses sessions.
 async fn propose_unless_sessions(
     client: coracle::Client,
     shard: ShardId,
@@ -158,7 +158,8 @@ impl Client {
     }
 }
 
-/// The cores need the interpreter, so nothing here waits for them while it is attached to it.
+/// An embedded node. Its cores need the interpreter, so methods must detach from the interpreter
+/// before waiting for them.
 #[pyclass(frozen)]
 struct Node {
     node: Mutex<Option<coracle::Node>>,
@@ -184,7 +185,7 @@ impl Node {
         let config =
             Config::from_toml(config).and_then(|config| config.validate().map(|()| config));
         let config = config.map_err(|error| PyValueError::new_err(error.to_string()))?;
-        // Made here, so that an exception of the factory reaches the caller.
+        // Create the state machines here so that an exception from the factory reaches the caller.
         let machines = (0..config.shards).map(|shard| Ok(factory.call1((shard,))?.unbind()));
         let machines = machines.collect::<PyResult<Vec<_>>>()?;
         let address = config.own_member().map(|own| format!("{}:{}", own.peer_host, own.peer_port));
@@ -205,7 +206,7 @@ impl Node {
             builder = builder.admin(admin);
         }
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
-        // It fails if an earlier node has set the log up.
+        // Fails if an earlier node has already set up logging.
         let _ = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_ansi(false)
@@ -253,7 +254,7 @@ impl Node {
     }
 
     fn stop(&self, py: Python<'_>) {
-        // After a fork the lock may be held by a thread that exists only in the parent process.
+        // After a fork, the lock may be held by a thread that exists only in the parent process.
         if self.process != std::process::id() {
             return;
         }

@@ -1,4 +1,4 @@
-//! A Python object as the state machine of a shard.
+//! Adapts a Python object to a shard's state machine.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,7 +8,7 @@ use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
-/// Counts an exception that does not stop a replica. Returns true for the 1st, 2nd, 4th ... of this process.
+/// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
 fn is_worth_printing() -> bool {
     static EXCEPTIONS: AtomicU64 = AtomicU64::new(0);
     (EXCEPTIONS.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
@@ -31,8 +31,9 @@ impl PythonMachine {
         Self { object, buffer: SnapshotBuffer::default() }
     }
 
-    /// An exception becomes a panic, which stops the replica in `apply` and fails one request in `query`. Its traceback is
-    /// printed if `prints` returns true.
+    /// Calls `method` and appends its result to `reply`. An exception becomes a panic, which halts
+    /// the replica in `apply` and fails one request in `query`. The traceback is printed if
+    /// `prints` returns true.
     fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut, prints: fn() -> bool) {
         Python::attach(|py| {
             match self.object.bind(py).call_method1(method, (argument,)).and_then(bytes) {
@@ -69,7 +70,7 @@ impl StateMachine for PythonMachine {
         })
     }
 
-    /// After an exception the state counts as empty.
+    /// Returns 0 if the Python method raises an exception.
     fn memory_bytes(&self) -> u64 {
         Python::attach(|py| {
             let answer = self.object.bind(py).call_method0("memory_bytes");

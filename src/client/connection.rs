@@ -1,4 +1,5 @@
-//! The connection of a client to one core: many requests in flight, and a heartbeat that notices a silent node.
+//! A client's connection to one core. It multiplexes requests and uses heartbeats to detect an
+//! unresponsive node.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -24,22 +25,23 @@ use futures_util::task::AtomicWaker;
 use super::env::{ClientEnv, before};
 use crate::limits::CLIENT_UNSENT_BYTES_MAX;
 
-/// The id of greetings and heartbeats.
+/// The request ID used for the handshake and for heartbeats.
 const DESCRIBE: u64 = 0;
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
-    /// The core, as it described itself first.
+    /// The core's description from the handshake.
     pub(super) peer: Box<Description>,
-    /// Until [`Connection::run`] takes it.
+    /// The socket, until [`Connection::run`] takes it.
     stream: Cell<Option<(E::Reader, E::Writer)>>,
     unsent: RefCell<BytesMut>,
     sender: AtomicWaker,
     last_id: Cell<u64>,
     waiting: RefCell<HashMap<u64, oneshot::Sender<AnyResponse>>>,
-    /// Heartbeats since the core last sent a byte. Unlike a clock, this does not run on while the process is paused.
+    /// Heartbeats sent since the last byte was received. Unlike a clock, this does not advance
+    /// while the process is paused.
     unanswered: Cell<u32>,
-    /// The reason why it has ended.
+    /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
 }
 
@@ -48,7 +50,8 @@ impl<E: ClientEnv> Connection<E> {
         let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in env.resolve(host, port).await? {
             stream = env.connect(&address, CONNECT_TIMEOUT).await;
-            // A refusal of TLS says more than the silence at another address would.
+            // Stop at a TLS rejection, which is more informative than a timeout at the next
+            // address.
             if stream
                 .as_ref()
                 .err()
@@ -90,7 +93,8 @@ impl<E: ClientEnv> Connection<E> {
         self.ended.borrow().is_none()
     }
 
-    /// Sends a request and waits for its response. Failures of the connection come as responses, too.
+    /// Sends a request and waits for its response. Connection failures are also returned as
+    /// responses.
     pub(super) async fn call(&self, request: &AnyRequest, deadline: Instant) -> AnyResponse {
         let mut call = self.start(request);
         if let Call::Refused(response) = call {
@@ -117,7 +121,7 @@ impl<E: ClientEnv> Connection<E> {
         Call::Sent(id, response)
     }
 
-    /// Stops waiting for a response, and returns the failure that stands in for it.
+    /// Stops waiting for a response and returns a failure in its place.
     pub(super) fn abandon(&self, call: &Call) -> AnyResponse {
         if let Call::Sent(id, _) = call {
             self.waiting.borrow_mut().remove(id);
@@ -133,14 +137,15 @@ impl<E: ClientEnv> Connection<E> {
         self.sender.wake();
     }
 
-    /// Moves bytes until the connection fails. `learn` gets each new description, and may refuse it.
+    /// Sends and receives until the connection fails. Passes each new description to `learn`, which
+    /// may reject it.
     pub(super) async fn run(&self, learn: impl Fn(&Description) -> Result<(), String>) {
         let (reader, writer) = self.stream.take().expect("a connection runs once");
         let Err(error) =
             try_join3(self.receive(reader, learn), self.send(writer), self.watch()).await;
         self.ended.replace(Some(format!("connection lost: {error}")));
         self.unsent.take();
-        // The callers wake up in the order of their requests, so that a simulation is repeatable.
+        // Wake the callers in request order, to keep simulations deterministic.
         drop(BTreeMap::from_iter(self.waiting.take()));
     }
 
@@ -186,7 +191,8 @@ impl<E: ClientEnv> Connection<E> {
     }
 }
 
-/// A request on a connection. It resolves to the response, or to `None` if the connection ends first.
+/// A request on a connection. It resolves to the response, or to `None` if the connection ends
+/// first.
 pub(super) enum Call {
     Sent(u64, oneshot::Receiver<AnyResponse>),
     Refused(Option<AnyResponse>),
@@ -209,7 +215,7 @@ impl Future for Call {
     }
 }
 
-/// Returns a failure that the client has noticed itself, in the form of a response.
+/// Wraps a failure detected by the client in a response.
 pub(super) fn failed(cause: Cause, text: &str) -> AnyResponse {
     AnyResponse::Basic(Response::Failed { cause, leader: None, text: text.to_owned() })
 }

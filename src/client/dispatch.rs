@@ -1,4 +1,5 @@
-//! Runs the jobs of a client. Each shard has a queue of its own, so one without a leader delays no other.
+//! Runs a client's jobs. Each shard has its own queue, so a leaderless shard does not delay the
+//! others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +19,7 @@ use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
-    /// Requests that have no order, with their deadlines.
+    /// Unordered requests and their deadlines.
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
 }
@@ -30,7 +31,7 @@ pub(super) async fn run<E: ClientEnv>(
 ) {
     let mut shards: BTreeMap<ShardId, Rc<Shard<E>>> = BTreeMap::new();
     let mut ordered: BTreeMap<ShardId, mpsc::UnboundedSender<Proposal>> = BTreeMap::new();
-    // Each task holds a sender, and sends nothing: the channel ends with the last of them.
+    // Each task holds a sender but never sends, so the channel closes when the last task ends.
     let (working, mut finished) = mpsc::channel::<()>(0);
     while let Some(Job { shard: id, payload, deadline, kind, permit }) = jobs.next().await {
         let shard = shards.entry(id).or_insert_with(|| {
@@ -76,7 +77,7 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
     let Shard { route, queue, workers } = &*shard;
     let next = || queue.borrow_mut().pop_front();
     while let Some((request, payload, deadline, _permit)) = next() {
-        // The caller may have lost interest in the answer.
+        // Ignore send errors: the caller may have dropped the receiver.
         match request {
             Request::Propose(answer) => drop(answer.send(route.propose(payload, deadline).await)),
             Request::Batch(batch, answer) => {

@@ -14,10 +14,10 @@ use crate::runtime::{self, GlommioEnv};
 /// An [`Env`] that also has a clock for deadlines and resolves names.
 #[allow(async_fn_in_trait)] // the futures stay on the thread of the client
 pub trait ClientEnv: Env {
-    /// The current time. It advances at the rate of [`Env::now`].
+    /// Returns the current time, which advances at the rate of [`Env::now`].
     fn instant(&self) -> Instant;
 
-    /// The addresses of a host, in the form that [`Env::connect`] takes.
+    /// Resolves a host to addresses in the form that [`Env::connect`] takes.
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>>;
 }
 
@@ -34,7 +34,7 @@ impl ClientEnv for GlommioEnv {
     }
 }
 
-/// Runs `work` until the deadline. From the deadline on it is not started.
+/// Runs `work` until the deadline. Does not start it if the deadline has already been reached.
 pub(super) async fn before<T>(
     env: &impl ClientEnv,
     deadline: Instant,
@@ -47,7 +47,8 @@ pub(super) async fn before<T>(
     }
 }
 
-/// A timer for a deadline that keeps moving back. It is set again only when it has run out.
+/// A timer for a deadline that is often postponed. After a postponement, it is rearmed only when it
+/// expires.
 pub(super) struct Alarm<E> {
     env: E,
     timer: Option<(Instant, LocalBoxFuture<'static, ()>)>,

@@ -1,4 +1,4 @@
-//! [`ClientError`]: the ways in which a call of a client fails.
+//! [`ClientError`], the error type of client calls.
 
 use std::borrow::Cow;
 
@@ -6,32 +6,34 @@ use coracle_engine::ShardId;
 use coracle_engine::limits::REMOTE_REPLY_BYTES_MAX;
 use thiserror::Error;
 
-/// A call of a [`Client`](crate::Client) gave no result. A proposal was not applied unless the variant says otherwise.
+/// An error from a [`Client`](crate::Client) call. Unless the variant says otherwise, the proposal
+/// was not applied.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// An address is malformed, or there is none.
+    /// An address is malformed, or no address was given.
     #[error("{0:?} is not an address: give the peer address of at least one node, as HOST:PORT")]
     Address(String),
-    /// The system has no thread or file descriptor for the client.
+    /// The client could not obtain a thread or file descriptor.
     #[error("cannot start the client: {0}")]
     Start(String),
     /// The client was inherited through `fork`, and its thread exists only in the parent process.
     #[error("this client belongs to the parent process: connect only after forking")]
     Inherited,
-    /// No node served the request within the timeout. The text is the last failure.
+    /// No node served the request within the timeout. The text describes the last failure.
     #[error("the cluster was unavailable until the timeout: {0}")]
     Unavailable(String),
     /// The proposal **may or may not** be applied.
     #[error("outcome unknown, read before you repeat the proposal: {0}")]
     OutcomeUnknown(Cow<'static, str>),
-    /// The queue of this client is full.
+    /// The client's request queue is full.
     #[error("too many requests of this client are in flight: wait for some, then try again")]
     Overloaded,
-    /// The disk of the leader is full, or those of a majority are.
+    /// The disk is full on the leader or on a majority of the replicas.
     #[error("no space: the shard refuses writes until its disks have room again")]
     NoSpace,
-    /// The proposal adds data, and a replica of the shard has reached its [memory limit](crate::MemoryLimit).
+    /// The proposal adds data, and a replica of the shard has reached its [memory
+    /// limit](crate::MemoryLimit).
     #[error(
         "out of memory: a replica of the shard has reached its memory limit; delete data or raise the limit"
     )]
@@ -39,31 +41,32 @@ pub enum ClientError {
     /// The payload is too large.
     #[error("the payload has {bytes} bytes, at most {max} are allowed")]
     TooLarge {
-        /// Bytes of the payload.
+        /// The payload size in bytes.
         bytes: usize,
-        /// Bytes allowed.
+        /// The maximum size in bytes.
         max: usize,
     },
-    /// The request **was** carried out, but its reply is too large to be sent.
+    /// The request **was** executed, but its reply is too large to send.
     #[error("the request was carried out, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
     ReplyTooLarge,
     /// There is no such shard.
     #[error("there is no shard {shard}: the cluster has {shards}, numbered from 0")]
     UnknownShard {
-        /// The shard asked for.
+        /// The requested shard.
         shard: ShardId,
-        /// Number of shards of the cluster.
+        /// Number of shards in the cluster.
         shards: u32,
     },
-    /// The state machine has no sessions. On a node of an older version, it has received the opening of a session as an
-    /// ordinary payload.
+    /// The state machine does not use sessions. If the node runs an older version, the state
+    /// machine has received the request to open a session as an ordinary payload.
     #[error("shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose`")]
     NoSessions(ShardId),
-    /// The state machine panicked on this query, or the payload is not in the format of the shard's sessions or timers.
-    /// The shard keeps serving, and repeating the request does not help.
+    /// The state machine panicked on this query, or the payload is not in the format of the shard's
+    /// sessions or timers. The shard keeps serving, and retrying does not help.
     #[error("{0}")]
     Rejected(String),
-    /// Batches and producers need a cluster in which no node runs an older release. Nothing was proposed.
+    /// Batches and producers are unavailable while any node runs an older release. Nothing was
+    /// proposed.
     #[error(
         "batches and producers need all nodes to run this release: finish the upgrade of the cluster, or use \
          `propose` and `propose_once` until then"
@@ -72,13 +75,13 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// True if the same call may succeed later and cannot apply a proposal twice.
+    /// Returns true if a retry may succeed and cannot apply a proposal twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Overloaded | Self::NoSpace | Self::OutOfMemory)
     }
 
-    /// True if the proposal may have been applied, or may still be.
+    /// Returns true if the proposal may have been applied, or may still be.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown(_))

@@ -10,7 +10,7 @@ use coracle_engine::{Batch, BatchError, CommittedBatch, ShardId};
 use super::env::ClientEnv;
 use super::{Client, ClientError, Kind, Producer, THREAD_ENDED, run};
 
-/// A [`Client`] whose tasks, clock and network are those of `E`.
+/// A [`Client`] that uses `E` for its tasks, clock and network.
 pub struct LocalClient<E> {
     env: E,
     client: Client,
@@ -18,7 +18,7 @@ pub struct LocalClient<E> {
 
 #[allow(clippy::missing_errors_doc)] // as the methods of `Client`
 impl<E: ClientEnv> LocalClient<E> {
-    /// As [`Client::connect`]; `seeds` are hosts and peer ports.
+    /// Connects like [`Client::connect`]. `seeds` lists hosts and peer ports.
     pub async fn connect(
         env: E,
         seeds: Vec<(String, u16)>,
@@ -29,17 +29,17 @@ impl<E: ClientEnv> LocalClient<E> {
         Ok(Self { env, client: pending.await? })
     }
 
-    /// As [`Client::propose`].
+    /// See [`Client::propose`].
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ClientError> {
         self.client.submit_at(self.env.instant(), shard, payload, Kind::propose)
     }
 
-    /// As [`Client::propose_once`].
+    /// See [`Client::propose_once`].
     pub fn propose_once(&self, shard: ShardId, payload: Bytes) -> Pending<Answer, ClientError> {
         self.client.submit_at(self.env.instant(), shard, payload, Kind::ProposeOnce)
     }
 
-    /// As [`Client::propose_batch`].
+    /// See [`Client::propose_batch`].
     pub fn propose_batch(
         &self,
         shard: ShardId,
@@ -48,12 +48,12 @@ impl<E: ClientEnv> LocalClient<E> {
         self.client.propose_batch_at(self.env.instant(), shard, batch)
     }
 
-    /// As [`Client::producer`].
+    /// See [`Client::producer`].
     pub fn producer(&self, shard: ShardId) -> Producer {
         self.client.producer(shard)
     }
 
-    /// As [`Client::query`].
+    /// See [`Client::query`].
     pub fn query(
         &self,
         shard: ShardId,

@@ -1,8 +1,9 @@
-//! [`Client`]: proposals and queries from any process, carried to the core that leads the shard.
+//! [`Client`] routes proposals and queries from any process to the core that leads the shard.
 //!
-//! A client has one thread. Callers reach it through a bounded queue, and get a [`Pending`] back. On the thread,
-//! `dispatch` runs the requests of each shard, `router` chooses nodes and retries, and each `connection` talks to one
-//! core. `once` and `producer` send ordered proposals through a `pipeline`, each in a `session`.
+//! A client has one background thread. Callers submit requests through a bounded queue and receive
+//! a [`Pending`]. On that thread, `dispatch` runs the requests of each shard, `router` chooses
+//! nodes and retries, and each `connection` talks to one core. `once` and `producer` send ordered
+//! proposals through a `pipeline`, each within a `session`.
 
 mod connection;
 mod dispatch;
@@ -42,12 +43,14 @@ use crate::limits::{
 use crate::tls::Connector;
 use crate::{runtime, slots};
 
-/// A client of a cluster, for any process, thread and async runtime. Clones share their connections.
+/// A cluster client that works from any process, thread or async runtime. Clones share their
+/// connections.
 ///
-/// It learns members and leaders from the nodes, follows their changes, and retries a request for as long as that is safe
-/// and the [timeout](ClientBuilder::timeout) allows. Each call starts at once and returns a [`Pending`]: await it, or
-/// [`wait`](Pending::wait) on a plain thread. Calls of [`propose_once`](Self::propose_once) to one shard keep their order,
-/// and so do the commands of a batch or a [`Producer`]. Other requests that are in flight together may take effect in any
+/// The client discovers members and leaders from the nodes, tracks changes, and retries a request
+/// as long as that is safe and the [timeout](ClientBuilder::timeout) allows. Each call starts
+/// immediately and returns a [`Pending`]: await it, or call [`wait`](Pending::wait) on a plain
+/// thread. Calls of [`propose_once`](Self::propose_once) to one shard are applied in order, as are
+/// the commands of a batch or a [`Producer`]. Other concurrent requests may take effect in any
 /// order.
 ///
 /// ```no_run
@@ -71,7 +74,7 @@ pub struct Client {
     timeout: Duration,
 }
 
-/// The settings of a [`Client`]. Made by [`Client::builder`].
+/// A builder for a [`Client`], created by [`Client::builder`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct ClientBuilder {
@@ -81,22 +84,24 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Sets the time for connecting and for each request, retries included: 10 s by default, a day at most.
+    /// Sets the timeout for connecting and for each request, including retries. The default is 10 s
+    /// and the maximum is one day.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(CLIENT_TIMEOUT_MAX);
         self
     }
 
-    /// Connects with TLS. The nodes demand a certificate from the authority of their cluster.
+    /// Enables TLS. The nodes require a client certificate issued by the cluster's CA.
     pub fn tls(mut self, connector: impl Into<Option<Connector>>) -> Self {
         self.tls = connector.into();
         self
     }
 
-    /// Resolves when one node has answered.
+    /// Connects to the cluster. Resolves once any node has responded.
     ///
     /// # Errors
-    /// [`ClientError::Address`], [`ClientError::Start`], or [`ClientError::Unavailable`] after the timeout.
+    /// [`ClientError::Address`], [`ClientError::Start`], or [`ClientError::Unavailable`] after the
+    /// timeout.
     pub fn connect(self) -> Pending<Client, ClientError> {
         self.start().unwrap_or_else(|error| Pending::ready(Err(error)))
     }
@@ -142,38 +147,39 @@ impl Client {
     /// Connects with the default settings; see [`Client::builder`].
     ///
     /// # Errors
-    /// As [`ClientBuilder::connect`].
+    /// Same as [`ClientBuilder::connect`].
     pub fn connect(
         addresses: impl IntoIterator<Item = impl ToString>,
     ) -> Pending<Self, ClientError> {
         Self::builder(addresses).connect()
     }
 
-    /// Describes a client of the cluster that has nodes at these **peer** addresses, each `HOST:PORT`. One that answers
-    /// is enough.
+    /// Returns a builder for the cluster with nodes at these **peer** addresses, each `HOST:PORT`.
+    /// One reachable address is enough.
     pub fn builder(addresses: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
         let addresses = addresses.into_iter().map(|address| address.to_string()).collect();
         ClientBuilder { addresses, tls: None, timeout: CLIENT_TIMEOUT }
     }
 
-    /// Number of shards of the cluster.
+    /// Returns the number of shards in the cluster.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.shards
     }
 
-    /// The shard of a key, as [`NodeHandle::shard_of`](crate::NodeHandle::shard_of).
+    /// Returns the shard that owns `key`, like
+    /// [`NodeHandle::shard_of`](crate::NodeHandle::shard_of).
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
         slots::shard_of_slot(slots::key_hash_slot(key), self.shards)
     }
 
-    /// Proposes `payload` to `shard`, where it is applied **at most once**. Resolves when it is durable on a majority and
-    /// applied on the leader.
+    /// Proposes `payload` to `shard`, where it is applied **at most once**. Resolves when it is
+    /// durable on a majority and applied on the leader.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost with the proposal
-    /// in flight.
+    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] as soon as a leader or a connection is lost
+    /// with the proposal in flight.
     pub fn propose(
         &self,
         shard: ShardId,
@@ -182,10 +188,10 @@ impl Client {
         self.submit(shard, payload.into(), Kind::propose)
     }
 
-    /// Calls [`Client::propose`] for each payload. They share messages and durable writes.
+    /// Calls [`Client::propose`] for each payload. The proposals share messages and durable writes.
     ///
     /// # Errors
-    /// As [`Client::propose`], for each of them.
+    /// Each proposal can fail like [`Client::propose`].
     pub fn propose_many(
         &self,
         shard: ShardId,
@@ -194,14 +200,17 @@ impl Client {
         payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
     }
 
-    /// Proposes a [`Batch`] to `shard` as one request. Its commands get consecutive log indexes, and each is applied **at
-    /// most once**. Resolves when all are durable on a majority and applied on the leader.
+    /// Proposes a [`Batch`] to `shard` as one request. Its commands get consecutive log indexes,
+    /// and each is applied **at most once**. Resolves when all are durable on a majority and
+    /// applied on the leader.
     ///
-    /// The batch is sent again only while none of it can be in the log. If the leader fails after a part of it, the rest
-    /// is not continued. Use a [`producer`](Self::producer) for that.
+    /// The batch is retried only if none of it can be in the log. If the leader fails partway
+    /// through, the remaining commands are not resent. Use a [`producer`](Self::producer) if you
+    /// need that.
     ///
     /// # Errors
-    /// [`BatchError`], with the causes of [`Client::propose`] and [`ClientError::UpgradeUnfinished`].
+    /// [`BatchError`], caused by the errors of [`Client::propose`] or by
+    /// [`ClientError::UpgradeUnfinished`].
     pub fn propose_batch(
         &self,
         shard: ShardId,
@@ -232,8 +241,9 @@ impl Client {
         pending
     }
 
-    /// Creates a [`Producer`] for a shard whose state machine is wrapped in [`Sessions`](crate::Sessions). It opens its
-    /// session with the first command, and reports all errors from its own methods. It may outlive the client.
+    /// Creates a [`Producer`] for a shard whose state machine is wrapped in
+    /// [`Sessions`](crate::Sessions). The producer opens its session with the first command and
+    /// reports all errors through its own methods. It may outlive the client.
     #[must_use]
     pub fn producer(&self, shard: ShardId) -> Producer {
         let (producer, outlet) = Producer::new();
@@ -247,16 +257,18 @@ impl Client {
         producer
     }
 
-    /// Proposes `payload` to a shard whose state machine is wrapped in [`Sessions`](crate::Sessions), and repeats it
-    /// across failures until it is applied, **exactly once**. The client opens and renews sessions by itself.
+    /// Proposes `payload` to a shard whose state machine is wrapped in
+    /// [`Sessions`](crate::Sessions), and retries across failures until it is applied **exactly
+    /// once**. The client opens and renews sessions automatically.
     ///
-    /// Calls to one shard are applied **in the order in which they were made**, through this client and its clones. A call
-    /// that fails does not hold later ones back, and is never applied after them. While the cluster has nodes of an
-    /// older release, the order holds only as long as no proposal has to be repeated.
+    /// Calls to one shard through this client and its clones are applied **in the order in which
+    /// they were made**. A failed call does not block later calls and is never applied after them.
+    /// While any node runs an older release, the order holds only as long as no proposal has to be
+    /// retried.
     ///
     /// # Errors
-    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] only after the timeout, or if the shard has evicted the session
-    /// between two attempts.
+    /// [`ClientError`]; [`ClientError::OutcomeUnknown`] only after the timeout, or if the shard has
+    /// evicted the session between two attempts.
     pub fn propose_once(
         &self,
         shard: ShardId,
@@ -265,8 +277,9 @@ impl Client {
         self.submit(shard, payload.into(), Kind::ProposeOnce)
     }
 
-    /// Queries the state machine of `shard`. Linearizable queries go to the leader, others to the node that answered
-    /// first when the client connected, for as long as it can serve them.
+    /// Queries the state machine of `shard`. Linearizable queries go to the leader. Other queries
+    /// go to the node that responded first when the client connected, as long as that node can
+    /// serve them.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -279,8 +292,8 @@ impl Client {
         self.submit(shard, request.into(), |answer| Kind::query(consistency, answer))
     }
 
-    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the node that answers is too old
-    /// to report them.
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if the
+    /// responding node's version is too old to report them.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -319,7 +332,7 @@ impl Client {
 
     fn enqueue(&self, now: Instant, shard: ShardId, payload: Bytes, kind: Kind, permit: Permit) {
         let deadline = now + self.timeout;
-        // If the thread has ended, the job is dropped, and that reports the failure to the caller.
+        // If the thread has exited, the job is dropped, which reports the failure to the caller.
         drop(self.jobs.unbounded_send(Job { shard, payload, deadline, kind, permit }));
     }
 
@@ -339,7 +352,7 @@ impl Client {
 
 type Reply<T> = oneshot::Sender<Result<T, ClientError>>;
 
-/// A request on its way to the thread of the client.
+/// A request queued for the client's thread.
 #[derive(Debug)]
 struct Job {
     shard: ShardId,
@@ -376,7 +389,7 @@ enum Request {
     Layers(Reply<Option<Vec<crate::Layer>>>),
 }
 
-/// Room in the queue, held until the request is finished.
+/// Reserved queue capacity, held until the request finishes.
 #[derive(Debug)]
 struct Permit {
     queued_bytes: Arc<AtomicUsize>,

@@ -1,8 +1,9 @@
-//! Exactly-once proposals to one shard, applied in the order of their calls.
+//! Exactly-once proposals to one shard, applied in call order.
 //!
-//! They share one session and one [`Pipeline`]. Each is a request of its own on the wire, so that it has its own reply
-//! and can be refused alone; the leader merges them into runs. Until all nodes know ordered entries, plain session
-//! requests are sent instead. Those keep their order only as long as none has to be repeated.
+//! The proposals share one session and one [`Pipeline`]. Each is a separate request on the wire, so
+//! that it has its own reply and can be rejected individually. The leader merges them into runs.
+//! Until all nodes support ordered entries, plain session requests are sent instead, which keep
+//! their order only as long as none has to be retried.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -29,7 +30,7 @@ pub(super) struct Proposal {
     deadline: Instant,
     /// `None` once the caller has its result.
     answer: Option<Reply<Answer>>,
-    /// A copy may be applied, now or later.
+    /// Whether an earlier attempt may have been applied, or may still be.
     is_in_doubt: bool,
     _permit: Permit,
 }
@@ -49,11 +50,12 @@ impl Proposal {
     }
 
     fn finish(&mut self, result: Result<Answer, ClientError>) {
-        // The caller may have lost interest.
+        // The caller may have dropped the receiver.
         drop(self.answer.take().map(|answer| answer.send(result)));
     }
 
-    /// Gives up after `error`, which says nothing about earlier copies.
+    /// Fails the proposal with `error`, or with an unknown outcome if an earlier attempt may be
+    /// applied.
     fn fail(&mut self, error: ClientError) {
         self.finish(Err(if self.is_in_doubt { in_doubt(error) } else { error }));
     }
@@ -84,21 +86,22 @@ pub(super) async fn run(
 
 struct Once<'a, E: ClientEnv> {
     route: &'a Route<E>,
-    /// The tags are the number and the length of a proposal.
+    /// Each proposal is tagged with its number and payload length.
     pipeline: Pipeline<'a, E, (u64, usize)>,
     bytes_in_flight: usize,
     session: Option<Session>,
-    /// The shard has answered that it does not know the session.
+    /// Whether the shard has reported the session as unknown.
     is_expired: bool,
-    /// Proposals from the oldest unfinished one on.
+    /// Proposals, starting at the oldest unfinished one.
     queue: VecDeque<Proposal>,
-    /// The number of `queue[0]`. Numbers serve as request ids, and go on in a new session.
+    /// The number of `queue[0]`. Numbers serve as request IDs and continue across sessions.
     first: u64,
     /// The number of the proposal to send next.
     next: u64,
-    /// `None` while ordered entries are used. Otherwise the time to check again whether they can be.
+    /// `None` while ordered entries are in use. Otherwise, when to check again whether they are
+    /// available.
     unordered_until: Option<Instant>,
-    /// A moving average of what a reply counts for in the session.
+    /// Moving average of the bytes that a reply is charged in the session.
     reply_cost: u64,
 }
 
@@ -131,7 +134,8 @@ impl<'a, E: ClientEnv> Once<'a, E> {
         self.next = self.next.max(self.first);
     }
 
-    /// Makes the pipeline ready to send from the oldest proposal on, unless the session turns out to be gone.
+    /// Prepares the pipeline to resend from the oldest proposal, unless the session turns out to
+    /// have expired.
     async fn resume(&mut self, deadline: Instant) -> Result<(), ClientError> {
         let route = self.route;
         if self.session.is_none() {
@@ -139,7 +143,8 @@ impl<'a, E: ClientEnv> Once<'a, E> {
             self.unordered_until = Some(route.env().instant());
         }
         if self.unordered_until.is_some() {
-            // An ordered entry would take a gap that unordered ones have left for a duplicate.
+            // Unordered entries can leave gaps, and an ordered entry in such a gap would be
+            // mistaken for a duplicate.
             let is_clean = self.queue.iter().all(|it| it.answer.is_some() && !it.is_in_doubt);
             let is_ordered = is_clean && route.has_batches(deadline).await? == Some(true);
             self.unordered_until =
@@ -155,7 +160,7 @@ impl<'a, E: ClientEnv> Once<'a, E> {
         Ok(())
     }
 
-    /// Sends what the window allows, and takes the outcomes that have arrived.
+    /// Sends as many proposals as the window allows and processes the outcomes that have arrived.
     fn poll_exchange(
         &mut self,
         cx: &mut Context<'_>,
@@ -195,7 +200,7 @@ impl<'a, E: ClientEnv> Once<'a, E> {
         {
             let (request, first) = (RequestId(self.next), RequestId(self.first));
             if proposal.answer.is_none() && self.unordered_until.is_none() {
-                break; // it may have left a gap, so its successors wait until they can acknowledge it
+                break; // it may have left a gap, so later ones wait until they can acknowledge it
             }
             self.next += 1;
             if proposal.answer.is_none() {
@@ -238,7 +243,7 @@ impl<'a, E: ClientEnv> Once<'a, E> {
             Ok(Some(_)) => mismatch,
             Ok(None) => return,
             Err(ClientError::OutcomeUnknown(_)) => return proposal.is_in_doubt = true,
-            // This copy was refused, which says nothing about the earlier one.
+            // This attempt was rejected, but the earlier one may still be applied.
             Err(ClientError::NoSpace | ClientError::OutOfMemory) if proposal.is_in_doubt => {
                 return self.pipeline.halt();
             }

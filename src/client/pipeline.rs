@@ -1,8 +1,8 @@
-//! [`Pipeline`]: proposals that are sent to the leader of a shard in order, many at a time.
+//! [`Pipeline`] sends proposals to a shard's leader in order, with many in flight.
 //!
-//! All proposals in flight share one connection. After a failure the pipeline *halts*: it sends nothing until it has
-//! every outstanding response. Its user then resumes it, and sends all that is unacknowledged again, in order. The
-//! session on the shard recognises duplicates and refuses gaps.
+//! All proposals in flight share one connection. After a failure the pipeline *halts*: it sends
+//! nothing until all outstanding responses have arrived. The caller then resumes it and resends all
+//! unacknowledged proposals in order. The session on the shard detects duplicates and rejects gaps.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use super::connection::{Call, Connection};
 use super::env::{Alarm, ClientEnv};
 use super::router::{Backoff, Route};
 
-/// `T` tells the user which proposal a response belongs to.
+/// An ordered stream of proposals. `T` is the tag that matches a response to its proposal.
 pub(super) struct Pipeline<'a, E: ClientEnv, T> {
     route: &'a Route<E>,
     connection: Option<Rc<Connection<E>>>,
@@ -52,12 +52,12 @@ impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
         self.is_halted = true;
     }
 
-    /// Reports that a proposal is finished, so that the next retry starts without a pause.
+    /// Resets the backoff after a proposal finishes, so that the next retry starts without a delay.
     pub(super) fn note_progress(&mut self) {
         self.backoff = Backoff::default();
     }
 
-    /// Pauses, and connects to the presumed leader. Nothing may be in flight.
+    /// Backs off, then connects to the presumed leader. No proposal may be in flight.
     pub(super) async fn resume(&mut self, deadline: Instant) -> Result<(), ClientError> {
         self.backoff.pause(self.route.env(), deadline).await;
         self.connection = Some(self.route.connect_to_leader(deadline).await?);
@@ -72,8 +72,9 @@ impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
         self.in_flight.push_back((tag, call));
     }
 
-    /// Polls for the outcome of the oldest proposal in flight, which is unknown from `deadline` on. `Ok(None)` means that
-    /// this copy was not applied and should be sent again. That and an unknown outcome halt the pipeline.
+    /// Polls for the outcome of the oldest proposal in flight, reporting it as unknown once
+    /// `deadline` passes. `Ok(None)` means that this attempt was not applied and should be retried.
+    /// Both cases halt the pipeline.
     pub(super) fn poll_outcome(
         &mut self,
         cx: &mut Context<'_>,

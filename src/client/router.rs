@@ -1,11 +1,11 @@
-//! Finds the core that serves a shard, and retries what certainly was not done.
+//! Finds the core that serves a shard, and retries requests that are known to have had no effect.
 //!
-//! | an attempt ends with | proposal | query |
+//! | attempt fails with | proposal | query |
 //! |---|---|---|
-//! | no connection, or a refusal | the leader that was named, else the next member | the same |
-//! | overload | the same node, later | the same |
-//! | a lost connection or leadership | outcome unknown | the next member |
-//! | the deadline, after it was sent | outcome unknown | unavailable |
+//! | no connection, or a rejection | try the hinted leader, else the next member | same |
+//! | overload | retry the same node later | same |
+//! | lost connection or leadership | outcome unknown | try the next member |
+//! | timeout after sending | outcome unknown | unavailable |
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use crate::limits::{CLIENT_PAUSE_MAX, CLIENT_PAUSE_MIN, SHARDS_MAX};
 
 /// Host and port.
 type Address = (String, u16);
-/// One attempt to connect, shared by all requests that need it.
+/// A connection attempt, shared by all requests that need it.
 type Dial<E> = Shared<LocalBoxFuture<'static, Result<Rc<Connection<E>>, String>>>;
 
 /// The members of the cluster, and the connections to their cores.
@@ -39,10 +39,10 @@ pub(super) struct Router<E: ClientEnv> {
     seeds: Vec<Address>,
     identity: Cell<Option<ClusterIdentity>>,
     members: RefCell<MemberTable>,
-    /// The node that answered first; each route begins there.
+    /// The node that responded first. Every route starts there.
     nearest: Cell<NodeId>,
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
-    /// The cluster that is known to take batches.
+    /// UUID of the cluster, once it is known to support batches.
     has_batches: Cell<Option<ClusterUuid>>,
 }
 
@@ -97,7 +97,8 @@ impl<E: ClientEnv> Router<E> {
         self: &Rc<Self>,
         (host, port): Address,
     ) -> impl Future<Output = Result<Rc<Connection<E>>, String>> + use<E> {
-        // The router owns this future, so a strong reference would keep both, and their sockets, for ever.
+        // The router owns this future, so a strong reference would form a cycle and leak both,
+        // along with their sockets.
         let (env, router) = (self.env.clone(), Rc::downgrade(self));
         async move {
             let failed = |text| format!("{host}:{port}: {text}");
@@ -112,12 +113,13 @@ impl<E: ClientEnv> Router<E> {
         }
     }
 
-    /// Runs a connection, and forgets it when it has ended.
+    /// Runs a connection and removes it after it closes.
     async fn maintain(self: Rc<Self>, address: Address, dial: Dial<E>) {
         if let Ok(connection) = dial.await {
             connection.run(|description| self.learn(description)).await;
         }
-        // Requests see the failure meanwhile, and do not each dial a node that is down.
+        // Keep the failure cached for a while, so that requests do not each redial a node that is
+        // down.
         self.env.sleep(CLIENT_PAUSE_MAX).await;
         self.dials.borrow_mut().remove(&address);
     }
@@ -135,7 +137,8 @@ impl<E: ClientEnv> Router<E> {
         Ok(())
     }
 
-    /// The connection to the core of `node` that hosts `shard`. Core 0 knows the number of cores.
+    /// Returns the connection to the core of `node` that hosts `shard`. Contacts core 0 first to
+    /// get the number of cores.
     async fn reach(
         self: &Rc<Self>,
         node: NodeId,
@@ -148,7 +151,8 @@ impl<E: ClientEnv> Router<E> {
             self.dial((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
         };
         let first = dial(CoreId(0)).await.inspect_err(|_| {
-            // All members may have moved, and a name among the seeds may lead to them.
+            // All members may have changed address, and a seed's host name may resolve to the new
+            // one.
             self.seeds.iter().for_each(|seed| drop(self.dial(seed.clone())));
         })?;
         if shard.0 >= first.peer.shards {
@@ -164,19 +168,19 @@ impl<E: ClientEnv> Router<E> {
     }
 }
 
-/// The node to which a kind of request goes next.
+/// The node to try next for one kind of request.
 struct Target<E: ClientEnv> {
     node: Cell<NodeId>,
     connection: RefCell<Option<Rc<Connection<E>>>>,
 }
 
-/// The way to one shard.
+/// Routing state for one shard.
 pub(super) struct Route<E: ClientEnv> {
     router: Rc<Router<E>>,
     shard: ShardId,
     leader: Target<E>,
     replica: Target<E>,
-    /// The latest failure since the last success, for requests that time out.
+    /// The latest failure since the last success, reported by requests that time out.
     failure: RefCell<Option<String>>,
 }
 
@@ -194,12 +198,13 @@ impl<E: ClientEnv> Route<E> {
         self.shard
     }
 
-    /// True if no member runs the first release any more.
+    /// Returns true if no member still runs the first release.
     pub(super) fn is_upgraded(&self) -> bool {
         self.router.identity.get().is_some_and(|identity| identity.settled)
     }
 
-    /// The cluster that the client talks to. It can change as long as it is provisional.
+    /// Returns the UUID of the connected cluster. It can change while the cluster's identity is
+    /// provisional.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
         self.router.identity.get().map(|identity| identity.uuid)
     }
@@ -227,7 +232,7 @@ impl<E: ClientEnv> Route<E> {
         self.propose_to(None, payload, deadline).await
     }
 
-    /// Proposes a payload that must not reach another cluster than `cluster`, if one is given.
+    /// Proposes a payload. If `cluster` is given, the payload is never sent to any other cluster.
     pub(super) async fn propose_to(
         &self,
         cluster: Option<ClusterUuid>,
@@ -260,7 +265,7 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Proposes a batch. It is sent again only if no part of it can be in the log.
+    /// Proposes a batch, retrying only if no part of it can be in the log.
     pub(super) async fn propose_batch(
         &self,
         batch: SealedBatch,
@@ -285,8 +290,9 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Returns whether all nodes take batches and ordered session entries, or `None` if the node that answers is too old
-    /// to know. Once true, it stays true for the cluster.
+    /// Returns whether all nodes support batches and ordered session entries, or `None` if the
+    /// responding node's version is too old to report it. Once true, it stays true for that
+    /// cluster.
     pub(super) async fn has_batches(&self, deadline: Instant) -> Result<Option<bool>, ClientError> {
         if self.cluster().is_some() && self.router.has_batches.get() == self.cluster() {
             return Ok(Some(true));
@@ -298,7 +304,8 @@ impl<E: ClientEnv> Route<E> {
         Ok(response.is_upgraded())
     }
 
-    /// Waits until [`has_batches`](Self::has_batches). The nodes need a moment to agree after the last one is upgraded.
+    /// Waits until [`has_batches`](Self::has_batches) is true. The nodes need a moment to agree
+    /// after the last one is upgraded.
     pub(super) async fn wait_for_batches(&self, deadline: Instant) -> Result<(), ClientError> {
         let (mut answer, mut backoff) = (self.has_batches(deadline).await?, Backoff::default());
         while answer == Some(false) {
@@ -377,8 +384,8 @@ impl<E: ClientEnv> Route<E> {
         }
     }
 
-    /// Turns a failure at `node` into an error, or into `None` if the request should be sent again. Moves the target on
-    /// if another node has to be tried.
+    /// Converts a failure at `node` into an error, or into `None` if the request should be retried.
+    /// Updates the target if another node has to be tried.
     fn review(
         &self,
         target: &Target<E>,
@@ -398,7 +405,7 @@ impl<E: ClientEnv> Route<E> {
         let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
         let text = format!("node {node}: {text}");
         self.failure.replace(Some(text.clone()));
-        // Many requests fail together, and only the first one moves the target on.
+        // Many requests fail together, and only the first should advance the target.
         if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
             target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
         }
@@ -428,7 +435,8 @@ impl<E: ClientEnv> Route<E> {
 
 pub(super) const MISMATCH: &str = "the response of the node does not fit the request";
 
-/// Growing pauses between the attempts of one request. The first retry, usually a redirection, has none.
+/// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
+/// immediate.
 #[derive(Default)]
 pub(super) struct Backoff(Duration);
 

@@ -1,4 +1,4 @@
-//! [`Session`]: a session of a client with one shard.
+//! [`Session`], a client's session with one shard.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::limits::CLIENT_CLOSE_TIMEOUT;
 /// The largest payload in a session, which leaves room for a tag and three numbers.
 const SESSION_PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
-/// Checks that a payload of this length fits into an entry of a session.
+/// Checks that a payload of this length fits in a session entry.
 #[inline]
 pub(super) fn check_size(bytes: usize) -> Result<(), ClientError> {
     match bytes {
@@ -23,7 +23,7 @@ pub(super) fn check_size(bytes: usize) -> Result<(), ClientError> {
     }
 }
 
-/// Returns the error for a proposal of which a copy may be applied, when a later attempt has failed with `error`.
+/// Converts `error` to an unknown outcome, for a proposal whose earlier attempt may be applied.
 pub(super) fn in_doubt(error: ClientError) -> ClientError {
     match error {
         ClientError::OutcomeUnknown(_) => error,
@@ -31,7 +31,8 @@ pub(super) fn in_doubt(error: ClientError) -> ClientError {
     }
 }
 
-/// Only the session that a proposal was sent in can recognise its duplicate.
+/// The error for an in-doubt proposal whose session is gone. Only the original session can detect a
+/// duplicate.
 pub(super) const EXPIRED: ClientError = ClientError::OutcomeUnknown(std::borrow::Cow::Borrowed(
     "the session has expired between two attempts, or the cluster has a new identity",
 ));
@@ -39,9 +40,9 @@ pub(super) const EXPIRED: ClientError = ClientError::OutcomeUnknown(std::borrow:
 #[derive(Clone, Copy)]
 pub(super) struct Session {
     pub(super) id: SessionId,
-    /// The limits when it was opened.
+    /// The limits at the time the session was opened.
     pub(super) limits: SessionLimits,
-    /// Another cluster may give the same id to another client.
+    /// The cluster that issued `id`. Another cluster may give the same ID to a different client.
     cluster: Option<ClusterUuid>,
 }
 
@@ -58,7 +59,7 @@ impl Session {
             let cluster = route.cluster();
             let reply = match route.propose_to(cluster, Entry::Open.encode(), deadline).await {
                 Err(_) if cluster != route.cluster() => continue,
-                // If a session was opened all the same, it expires.
+                // Retry. If the attempt did open a session, that session will expire.
                 Err(error) if error.outcome_is_unknown() => continue,
                 opened => opened?.reply,
             };
@@ -71,12 +72,12 @@ impl Session {
         }
     }
 
-    /// Returns true if the session belongs to the cluster that `route` leads to now.
+    /// Returns true if the session belongs to the cluster that `route` currently reaches.
     pub(super) fn is_valid(&self, route: &Route<impl ClientEnv>) -> bool {
         self.cluster == route.cluster()
     }
 
-    /// Frees the session on the shard. If that fails, it expires.
+    /// Closes the session on the shard. If that fails, the session is left to expire.
     pub(super) async fn close(self, route: &Route<impl ClientEnv>) {
         let deadline = route.env().instant() + CLIENT_CLOSE_TIMEOUT;
         let entry = Entry::Close { session: self.id }.encode();

@@ -1,6 +1,7 @@
-//! Threads that make blocking calls for a core.
+//! A thread pool that runs blocking calls for a core.
 //!
-//! Each core has a pool of its own, which ends with the core. A process-wide pool would not survive `fork`.
+//! Each core has its own pool, which ends with the core. A process-wide pool would not survive
+//! `fork`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -13,9 +14,11 @@ use futures_channel::oneshot;
 
 use crate::affinity;
 
-/// Threads of one pool: twice the operations that a disk has in flight. Further jobs wait in the queue.
+/// Maximum number of threads per pool: twice the operations that a disk has in flight. Further jobs
+/// wait in the queue.
 const THREADS_MAX: usize = 64;
-/// Idle time after which a thread exits. The first thread stays, so a queued job always has one.
+/// Idle time after which a thread exits. The first thread never times out, so queued jobs always
+/// make progress.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -30,7 +33,7 @@ struct Pool {
 
 struct Shared {
     queue: Receiver<Job>,
-    /// Threads minus unfinished jobs.
+    /// Number of threads minus number of unfinished jobs.
     spare: AtomicIsize,
 }
 
@@ -49,10 +52,11 @@ pub(crate) async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 
     result.await.expect("a blocking job has panicked")
 }
 
-/// Starts `job` on another thread. Runs it on this thread if the pool has no thread and cannot start one.
+/// Starts `job` on another thread. Runs it on this thread if the pool has no thread and cannot
+/// start one.
 pub(crate) fn spawn_blocking(job: impl FnOnce() + Send + 'static) {
     let mut job: Option<Job> = Some(Box::new(job));
-    // The pool is gone while this thread exits.
+    // The pool may already be destroyed if this thread is exiting.
     let _ = POOL.try_with(|pool| job = job.take().and_then(|job| pool.submit(job).err()));
     if let Some(job) = job {
         job();

@@ -1,11 +1,14 @@
-//! Runs the loop of a core inside a glommio executor, so that an embedder can run glommio tasks on the same thread.
+//! Runs a core's event loop inside a glommio executor, so that an embedder can run glommio tasks on
+//! the same thread.
 //!
-//! Coracle's own I/O does not use glommio, which made 24 system calls for one request, most of them to sleep and wake up.
-//! The loop has two modes:
+//! Coracle's own I/O does not use glommio, which needs 24 system calls per request, mostly to sleep
+//! and wake up. The loop has two modes:
 //!
-//! - **Exclusive**, at first. The loop sleeps in its own poller, and glommio runs once per [`PROBE_EVERY`].
-//! - **Shared**, after [`enable`] or after a probe finds that glommio is in use. Glommio runs after every turn, and the
-//!   thread sleeps in glommio's reactor, which watches the core's events through a [`Waiter`].
+//! - **Exclusive**, the initial mode. The loop sleeps in its own poller, and glommio runs once per
+//!   [`PROBE_EVERY`].
+//! - **Shared**, after [`enable`] or after a probe finds that glommio is in use. Glommio runs after
+//!   every turn, and the thread sleeps in glommio's reactor, which watches the core's events
+//!   through a [`Waiter`].
 
 use std::cell::{Cell, OnceCell};
 use std::future::poll_fn;
@@ -26,28 +29,30 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use super::waiter::Waiter;
 use super::{Core, with_core};
 
-/// The interval at which glommio runs in exclusive mode. It exceeds glommio's time slice of 100 ms, so glommio polls its
-/// reactor in each probe.
+/// The interval at which glommio runs in exclusive mode. It exceeds glommio's time slice of 100 ms,
+/// so glommio polls its reactor in each probe.
 const PROBE_EVERY: Duration = Duration::from_millis(120);
 /// The interval at which a busy core in shared mode lets glommio poll for I/O and timers.
 const POLL_EVERY: Duration = Duration::from_micros(500);
-/// The delays of the [`backstop`] timers. The loop replaces the timers before the first one expires.
+/// The delays of the [`backstop`] timers. The loop replaces the timers before the first one
+/// expires.
 const BACKSTOPS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_secs(2), Duration::from_secs(60)];
 
 thread_local! {
-    /// Whether this thread has a glommio executor, or why not.
+    /// `Ok` if this thread has a glommio executor, otherwise the reason that it has none.
     static STARTED: OnceCell<Result<(), String>> = const { OnceCell::new() };
     /// Set in shared mode.
     static WAITER: OnceCell<Rc<Waiter>> = const { OnceCell::new() };
-    /// True while the loop is suspended and nothing has given it new work.
+    /// True while the loop is suspended and has received no new work.
     static IS_SUSPENDED: Cell<bool> = const { Cell::new(false) };
     static WAKER: Cell<Option<Waker>> = const { Cell::new(None) };
 }
 
 /// Creates the glommio executor of this thread, or returns `None` if glommio cannot run here.
 ///
-/// Call this before pinning the thread: glommio starts a helper thread, which would inherit the CPU.
+/// Call this before pinning the thread: glommio starts a helper thread, which would inherit the
+/// CPU.
 pub(crate) fn start(name: &str, io_memory_bytes: usize, uses_uring: bool) -> Option<LocalExecutor> {
     // Any other placement makes glommio read `/sys`, and panic without it.
     let builder =
@@ -81,7 +86,8 @@ pub(crate) fn is_shared() -> bool {
     WAITER.with(|waiter| waiter.get().is_some())
 }
 
-/// Resumes the loop if it is suspended. Called whenever code on this thread may have given the loop work.
+/// Resumes the loop if it is suspended. Called whenever code on this thread may have given the loop
+/// work.
 #[inline]
 pub(super) fn resume() {
     #[cold]
@@ -134,8 +140,8 @@ pub(crate) fn run<T: 'static>(
 
 /// Returns timers that bound glommio's sleep. They cost no system call in exclusive mode.
 ///
-/// If the thread is descheduled for a whole time slice just as the slice begins, glommio goes to sleep although tasks are
-/// runnable. For the same reason, the time slice must not be shortened.
+/// If the thread is descheduled for a whole time slice just as the slice begins, glommio goes to
+/// sleep although tasks are runnable. For the same reason, the time slice must not be shortened.
 fn backstop() -> [Timer; 3] {
     BACKSTOPS.map(|delay| {
         let mut timer = Timer::new(delay);
@@ -144,7 +150,8 @@ fn backstop() -> [Timer; 3] {
     })
 }
 
-/// Makes glommio poll its reactor, which it otherwise does only when it is idle or a time slice ends.
+/// Makes glommio poll its reactor, which it otherwise does only when it is idle or a time slice
+/// ends.
 async fn poll_reactor(always_writable: &OwnedFd) {
     if let Ok(file) = PollableFd::new(always_writable.as_fd()) {
         let _ = file.writable().await; // only the wait matters
@@ -153,8 +160,8 @@ async fn poll_reactor(always_writable: &OwnedFd) {
 
 /// Lets glommio run. Returns true if it ran another task, or woke one of the core's.
 async fn probe() -> bool {
-    // After the first yield glommio polls its reactor, after the second it runs the woken tasks, and after the third it
-    // has counted them.
+    // After the first yield glommio polls its reactor, after the second it runs the woken tasks,
+    // and after the third it has counted them.
     const YIELDS: u64 = 3;
     IS_SUSPENDED.set(true);
     for _ in 0..YIELDS {

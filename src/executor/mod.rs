@@ -1,14 +1,17 @@
-//! The loop of a core: its tasks, its timers, and the places where the outside reports.
+//! The event loop of a core: tasks, timers and I/O.
 //!
-//! A core goes round and round. It runs the tasks that are runnable, in the order in which they were woken, and those that
-//! have given way to others, then looks at its timers, at the completion queues of its rings (in user space) and at its sockets (one system call). So everything
-//! that has arrived is taken in before anything of it is worked on, and becomes one turn of the core. Without work the
-//! core sleeps in that same system call, which a socket, a completed operation or another thread ends.
+//! Each turn runs the runnable tasks in the order in which they were woken, then the tasks that
+//! have yielded. It then polls the timers, the completion queues of the rings (in user space) and
+//! the sockets (one system call). All input that has arrived is therefore collected before any of
+//! it is processed, and is handled in one turn. An idle core sleeps in that same system call until
+//! a socket, a completed operation or another thread wakes it.
 //!
-//! A core with a [backlog](BACKLOG_TASKS) only sends, and leaves new bytes in the kernel for a moment. Otherwise it would
-//! read from all connections before it answers any, and their requests would have left the processor's cache by then.
+//! A core with a [backlog](BACKLOG_TASKS) only sends, and briefly leaves incoming bytes in the
+//! kernel. Otherwise it would read from all connections before replying to any, and the requests
+//! would have left the CPU cache by then.
 //!
-//! With the feature `glommio`, the loop runs inside a glommio executor where one can start; see `host.rs`.
+//! With the `glommio` feature, the loop runs inside a glommio executor if one can be started; see
+//! `host.rs`.
 
 mod blocking;
 #[cfg(feature = "glommio")]
@@ -41,79 +44,84 @@ use futures_util::FutureExt as _;
 use shared::Shared;
 use timers::Timers;
 
-/// Tasks that run before the next look at the outside.
+/// Maximum number of tasks to run between two I/O polls.
 const TASKS_PER_LOOK: usize = 128;
-/// A look is due after this, however few tasks have run.
+/// Time after which I/O is polled, regardless of how many tasks have run.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
-/// Runnable tasks from which on nothing new is taken in. 4 and 24 measured the same on one node; three did worse with 4.
+/// Number of runnable tasks at which the core stops receiving. Values of 4 and 24 performed the
+/// same on one node, but 4 was worse on three nodes.
 const BACKLOG_TASKS: usize = 24;
-/// Longest time for which a backlog keeps new bytes waiting.
+/// Maximum time for which a backlog delays receiving.
 const INTAKE_PAUSE_MAX: Duration = Duration::from_millis(2);
-/// The longest sleep of an idle core.
+/// Maximum time that an idle core sleeps.
 const SLEEP_MAX: Duration = Duration::from_millis(40);
-/// How long a busy core lets those wait who want a lull. A durable write takes as much processor time as several requests,
-/// so a core that has none to spare serves more with fewer writes. Longer waits gained nothing.
+/// Maximum time that a task waits for an idle moment on a busy core. A durable write costs as much
+/// CPU time as several requests, so a saturated core serves more requests if it makes fewer writes.
+/// Longer waits gained nothing.
 const LULL_MAX: Duration = Duration::from_millis(1);
-/// Pause before the kernel is asked again to take what it has refused for now.
+/// Delay before resubmitting requests that the kernel has temporarily refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
-/// Something that completes operations without a system call of ours.
+/// A source of completions that can be polled without a system call.
 pub(crate) trait Completions {
-    /// Wakes those whose operations are complete.
+    /// Wakes the tasks whose operations have completed.
     fn look(&self) -> Found;
 }
 
-/// What a look at completions has found.
+/// The result of polling for completions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Operations that are complete.
+    /// Some operations completed.
     Some,
-    /// None, and the wait for them ends by a signal. Until then it is worth to look for so long.
+    /// No operation completed. The source signals the next completion, but busy-polling for `spin`
+    /// is worthwhile.
     None { spin: Duration },
-    /// None; the kernel refuses requests for now, and has to be asked again.
+    /// No operation completed. The kernel is temporarily refusing requests, so they must be
+    /// resubmitted.
     Refused,
-    /// Nothing will complete any more.
+    /// The source is closed and will produce no more completions.
     Over,
 }
 
-/// How a core learns of its sockets, and moves their bytes.
+/// The mechanism that a core uses for socket I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Sockets {
-    /// By epoll, with a system call for each transfer.
+    /// Uses epoll, with one system call per transfer.
     #[default]
     Epoll,
-    /// By io_uring if the kernel is new enough; see [`ring`].
+    /// Uses io_uring if the kernel is new enough; see [`ring`].
     Uring,
 }
 
-/// The loop of one thread.
+/// The event loop of one thread.
 struct Core {
     shared: Arc<Shared>,
     runnable: RefCell<VecDeque<Runnable>>,
-    /// Tasks that have given way to others: each turn comes to them once.
+    /// Tasks that have yielded. Each turn runs them at most once.
     yielded: RefCell<VecDeque<Waker>>,
     tasks: RefCell<Tasks>,
     timers: RefCell<Timers>,
-    /// Each with the file that signals them.
+    /// Completion sources, each with the descriptor that signals it.
     completions: RefCell<Vec<(Box<dyn Completions>, RawFd)>>,
     poller: Poller,
-    /// How long an idle core looks for work before it sleeps.
+    /// Time that an idle core busy-polls before it sleeps.
     spin: Duration,
     idle_since: Cell<Option<Instant>>,
     last_intake: Cell<Instant>,
-    /// Who waits for a lull, and since when the first of them does.
+    /// Tasks waiting for an idle moment. `lull_wanted` is when the first of them started waiting.
     waiting_for_lull: RefCell<Vec<Waker>>,
     lull_wanted: Cell<Option<Instant>>,
-    /// The main task is over.
+    /// Whether the main task has finished.
     is_over: Cell<bool>,
 }
 
-/// What runs, so that it ends with the core.
+/// The spawned tasks, tracked so that they end with the core.
 #[derive(Default)]
 struct Tasks {
     next: u64,
     running: BTreeMap<u64, Task<()>>,
-    /// Over, but still in `running`: a task must not drop its own handle.
+    /// Tasks that have finished but are still in `running`, because a task must not drop its own
+    /// handle.
     finished: Vec<u64>,
 }
 
@@ -133,10 +141,10 @@ fn resume() {
     host::resume();
 }
 
-/// Makes this thread a core.
+/// Initializes the current thread as a core.
 ///
 /// # Errors
-/// The system has no descriptors for it.
+/// Fails if the required file descriptors cannot be created.
 pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
     crate::fork::watch();
     let poller = Poller::new(sockets)?;
@@ -159,14 +167,14 @@ pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs this core until `main` is over, and ends all its tasks then.
+/// Runs this core until `main` completes, then cancels all remaining tasks.
 pub(crate) fn run<T: 'static>(main: impl Future<Output = T> + 'static) -> T {
     let run = drive(main, async |_: &Core, _, sleep_max| sleep_max);
     run.now_or_never().expect("the loop waits within its turns")
 }
 
-/// Like [`run`], but calls `host` in each turn, with the time and with how long the core may sleep. `host` returns how
-/// long the core may still sleep.
+/// Like [`run`], but calls `host` in each turn with the current time and the maximum sleep
+/// duration. `host` returns the remaining sleep duration.
 async fn drive<T: 'static>(
     main: impl Future<Output = T> + 'static,
     mut host: impl AsyncFnMut(&Core, Instant, Duration) -> Duration,
@@ -191,7 +199,8 @@ async fn drive<T: 'static>(
 }
 
 impl Core {
-    /// Runs tasks, timers and completions. Returns the time, and how long the core may sleep.
+    /// Runs tasks, timers and completions. Returns the current time and how long the core may
+    /// sleep.
     fn work(&self) -> (Instant, Duration) {
         let mut now = Instant::now();
         let look_at = now + LOOK_EVERY;
@@ -209,11 +218,11 @@ impl Core {
             next.run();
             now = Instant::now();
             if now >= look_at {
-                break; // some tasks take long
+                break; // some tasks are slow
             }
         }
         if yielded > 0 && !self.runnable.borrow().is_empty() {
-            wake_yielded(); // others are never done
+            wake_yielded(); // avoid starving yielded tasks
         }
         while let Some(next) = self.shared.pop() {
             self.runnable.borrow_mut().push_back(next);
@@ -262,8 +271,8 @@ impl Core {
         self.shared.woke();
     }
 
-    /// Nobody is woken: those have their turn who wait for that, unless something has arrived. Returns whether there is
-    /// something to run now.
+    /// Called when no task is runnable. Wakes the tasks waiting for an idle moment, unless new
+    /// input has arrived. Returns true if a task is now runnable.
     fn give_lull(&self) -> bool {
         if self.lull_wanted.get().is_none() {
             return false;
@@ -285,7 +294,7 @@ impl Core {
         runs || self.lull_wanted.get().is_some()
     }
 
-    /// Cancels all tasks, the newest first, and drops what they hold.
+    /// Cancels all tasks, newest first, and drops their resources.
     fn end(&self) {
         loop {
             let running = std::mem::take(&mut self.tasks.borrow_mut().running);
@@ -293,23 +302,23 @@ impl Core {
                 break;
             }
             running.into_values().rev().for_each(drop);
-            // A cancelled task drops its future when it runs for the last time, which may start others.
+            // A cancelled task drops its future on its final run, which may spawn more tasks.
             while let Some(next) = { self.runnable.borrow_mut().pop_front() } {
                 next.run();
             }
         }
         let (yielded, completions) = (self.yielded.take(), self.completions.take());
-        drop((yielded, completions)); // outside of the borrows, for they may wake
+        drop((yielded, completions)); // outside the borrows, since dropping may wake tasks
     }
 }
 
-/// Runs `task` on this core until it ends, or the core does. It starts later, never inside this call: the caller may
-/// hold borrows.
+/// Spawns `task` on this core, where it runs until it completes or the core stops. The task never
+/// starts inside this call, so the caller may hold borrows.
 pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
     spawn_as(task, false);
 }
 
-/// As [`spawn`], and whenever the task is woken on this core, it runs before others.
+/// Like [`spawn`], but the task runs ahead of other tasks whenever it is woken from this core.
 pub(crate) fn spawn_first(task: impl Future<Output = ()> + 'static) {
     spawn_as(task, true);
 }
@@ -324,7 +333,7 @@ fn spawn_as(task: impl Future<Output = ()> + 'static, is_first: bool) {
                 finished.iter().filter_map(|id| tasks.running.remove(id)).collect();
             (tasks.next, finished)
         };
-        drop(finished); // outside of the borrow
+        drop(finished); // outside the borrow
         let tracked = async move {
             task.await;
             with_core(|core| core.tasks.borrow_mut().finished.push(id));
@@ -337,10 +346,10 @@ fn spawn_as(task: impl Future<Output = ()> + 'static, is_first: bool) {
     });
 }
 
-/// Called by whoever wakes a task, on any thread.
+/// Queues a woken task. May be called from any thread.
 fn schedule(shared: &Arc<Shared>, next: Runnable, is_first: bool) {
     let mut next = Some(next);
-    // While the thread ends, its place is gone.
+    // The thread-local may already be destroyed if the thread is exiting.
     let _ = CORE.try_with(|core| {
         if let Some(core) = core.get().filter(|core| Arc::ptr_eq(&core.shared, shared)) {
             resume();
@@ -356,7 +365,7 @@ fn schedule(shared: &Arc<Shared>, next: Runnable, is_first: bool) {
     }
 }
 
-/// Lets the other tasks of this core run that are woken, and the core look outside if that is due.
+/// Yields to the other runnable tasks of this core, and lets the core poll I/O if that is due.
 pub(crate) async fn yield_now() {
     let mut yielded = false;
     poll_fn(|cx| {
@@ -369,7 +378,8 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
-/// Waits until this core has nothing else to do, but for tasks that give way to others, and no longer than [`LULL_MAX`].
+/// Waits for at most [`LULL_MAX`] until this core is idle. Tasks that have yielded do not count as
+/// work.
 pub(crate) async fn lull() {
     let mut asked = false;
     poll_fn(|cx| {
@@ -390,10 +400,11 @@ pub(crate) async fn lull() {
     .await;
 }
 
-/// Has this core look for completions, until they are [over](Found::Over). `signal` becomes readable with each.
+/// Registers a completion source, which the core polls until it is [closed](Found::Over). `signal`
+/// must become readable with each completion.
 ///
 /// # Errors
-/// The system can't watch it.
+/// Fails if `signal` cannot be registered with the poller.
 pub(crate) fn look_for(completions: Box<dyn Completions>, signal: RawFd) -> io::Result<()> {
     with_core(|core| {
         core.poller.watch_signal(signal)?;
@@ -402,7 +413,7 @@ pub(crate) fn look_for(completions: Box<dyn Completions>, signal: RawFd) -> io::
     })
 }
 
-/// The sockets of this core.
+/// Returns this core's socket poller.
 pub(crate) fn poller() -> Poller {
     with_core(|core| core.poller.clone())
 }

@@ -1,7 +1,7 @@
-//! Which sockets of a core are ready: one epoll for all of them.
+//! Tracks the readiness of all sockets of a core with one epoll instance.
 //!
-//! A socket is registered once. Its readiness is remembered until a transfer shows that it is used up, so that most
-//! transfers are one system call.
+//! Each socket is registered once. Its readiness is cached until a transfer exhausts it, so most
+//! transfers take a single system call.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -17,31 +17,32 @@ use mio::{Events, Interest, Token};
 use super::Sockets;
 use super::ring::Ring;
 
-/// Sockets of which one look tells. The others follow with the next.
+/// Maximum number of events per poll. The rest are returned by the next poll.
 const EVENTS_PER_LOOK: usize = 1024;
-/// The token of everything that only ends the core's sleep.
+/// The token shared by all sources that only wake the core.
 const SIGNAL: Token = Token(usize::MAX);
 
-/// A direction of a socket.
+/// A direction of socket I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Something can be received, or accepted.
+    /// Ready to receive or accept.
     In,
-    /// Something can be sent; the socket is connected.
+    /// Connected and ready to send.
     Out,
 }
 
 #[derive(Debug, Default)]
 struct Readiness {
     ready: Cell<bool>,
-    /// This direction has ended: whoever tries is told, without waiting.
+    /// Whether this direction is closed, so that transfers return without waiting.
     ended: Cell<bool>,
     waiting: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl Readiness {
-    /// Wakes who waits. The waker stays, for it is mostly the same the next time.
+    /// Marks this direction as ready and wakes the waiting task. Keeps the waker, since it is
+    /// usually the same next time.
     fn set(&self, ended: bool) {
         self.ready.set(true);
         self.ended.set(self.ended.get() || ended);
@@ -68,7 +69,7 @@ impl Ready {
     }
 }
 
-/// The sockets of one core. Clones are the same.
+/// The socket poller of one core. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Poller(Rc<Inner>);
 
@@ -76,10 +77,10 @@ struct Inner {
     poll: RefCell<mio::Poll>,
     registry: mio::Registry,
     events: RefCell<Events>,
-    /// By token.
+    /// Readiness of each socket, indexed by token.
     sockets: RefCell<Vec<Option<Rc<Ready>>>>,
     vacant: RefCell<Vec<usize>>,
-    /// Moves the bytes of streams instead.
+    /// If set, stream I/O uses this ring instead of epoll.
     ring: Option<Ring>,
 }
 
@@ -103,12 +104,12 @@ impl Poller {
         })))
     }
 
-    /// The ring that moves the bytes of streams, if there is one.
+    /// Returns the ring used for stream I/O, if any.
     pub(crate) fn ring(&self) -> Option<&Ring> {
         self.0.ring.as_ref()
     }
 
-    /// Watches a socket, which must stay open as long as what is returned.
+    /// Registers a socket, which must stay open as long as the returned value lives.
     pub(crate) fn watch(&self, fd: RawFd) -> io::Result<Watched> {
         let inner = &self.0;
         let at = inner.vacant.borrow_mut().pop().unwrap_or_else(|| {
@@ -122,7 +123,7 @@ impl Poller {
         Ok(watched)
     }
 
-    /// Has the core's sleep end when `signal` becomes readable. It is never read: each new signal counts.
+    /// Wakes the core whenever `signal` becomes readable. It is edge-triggered and never read.
     pub(super) fn watch_signal(&self, signal: RawFd) -> io::Result<()> {
         if let Some(ring) = self.ring() {
             ring.watch_signal(signal);
@@ -131,14 +132,15 @@ impl Poller {
         self.0.registry.register(&mut SourceFd(&signal), SIGNAL, Interest::READABLE)
     }
 
-    /// Must be called before a watched signal is closed. Only the ring needs it: epoll drops closed files by itself.
+    /// Must be called before a watched signal is closed. Only the ring needs this, since epoll
+    /// removes closed files itself.
     pub(super) fn forget_signal(&self, signal: RawFd) {
         if let Some(ring) = self.ring() {
             ring.forget_signal(signal);
         }
     }
 
-    /// Wakes those whose sockets are ready. Waits for one, but no longer than `sleep_max`.
+    /// Wakes the tasks whose sockets are ready, waiting up to `sleep_max` for an event.
     pub(super) fn look(&self, mut sleep_max: Duration) {
         let inner = &self.0;
         if let Some(ring) = &inner.ring {
@@ -164,7 +166,7 @@ impl Poller {
         }
     }
 
-    /// Starts the sends that wait, and takes nothing in. With epoll none wait.
+    /// Submits queued sends without receiving. Does nothing with epoll, which never queues sends.
     pub(super) fn send(&self) {
         self.0.ring.iter().for_each(Ring::send);
     }
@@ -176,7 +178,7 @@ impl AsRawFd for Poller {
     }
 }
 
-/// A socket that is watched.
+/// A socket registered with the poller.
 pub(crate) struct Watched {
     poller: Poller,
     at: usize,
@@ -185,7 +187,7 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// Ready when a transfer is worth a try.
+    /// Returns `Ready` when a transfer may succeed.
     fn poll_ready(&self, way: Way, cx: &Context<'_>) -> Poll<()> {
         let readiness = self.ready.of(way);
         if readiness.ready.get() {
@@ -199,13 +201,14 @@ impl Watched {
         Poll::Pending
     }
 
-    /// Nothing more can be transferred for now.
+    /// Clears the cached readiness, unless this direction is closed.
     pub(crate) fn used_up(&self, way: Way) {
         let readiness = self.ready.of(way);
         readiness.ready.set(readiness.ended.get());
     }
 
-    /// Tries `transfer` whenever it may succeed, until it does not have to wait.
+    /// Calls `transfer` whenever the socket is ready, until it returns something other than
+    /// `WouldBlock`.
     pub(crate) fn poll_until<T>(
         &self,
         way: Way,
@@ -225,7 +228,7 @@ impl Watched {
         }
     }
 
-    /// The same as a future.
+    /// Async version of `poll_until`.
     pub(crate) async fn until<T>(
         &self,
         way: Way,
@@ -237,7 +240,7 @@ impl Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        // It can't fail for a socket that is registered and open.
+        // This cannot fail for a socket that is registered and open.
         let _ = self.poller.0.registry.deregister(&mut SourceFd(&self.fd));
         self.poller.0.sockets.borrow_mut()[self.at] = None;
         self.poller.0.vacant.borrow_mut().push(self.at);

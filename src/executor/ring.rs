@@ -1,11 +1,11 @@
-//! The sockets of a core by io_uring: receives that stay armed and take buffers from a pool, and sends that are handed
-//! over together, once in a turn, with the same system call in which the core sleeps.
+//! Socket I/O through io_uring. Multishot receives take buffers from a pool. Sends are submitted
+//! together once per turn, by the same system call in which the core sleeps.
 //!
-//! Connections are accepted and made by the [poller](super::Poller), which also moves their bytes where the kernel is too
-//! old for this, or the environment says so; `docs/performance.md` compares the two.
+//! The [poller](super::Poller) accepts and opens connections. It also handles their I/O if the
+//! kernel is too old or the environment selects epoll; `docs/performance.md` compares the two.
 //!
-//! Streams that nobody reads hold a few buffers each, and can leave the pool empty. A stream that is read then receives
-//! into a buffer of its own, and waits for no other.
+//! Streams that are not being read hold a few buffers each and can exhaust the pool. A stream that
+//! is being read then receives into a private buffer, so it never waits for other streams.
 
 #![allow(unsafe_code, reason = "the kernel reads and writes memory that streams and the pool own")]
 
@@ -31,30 +31,32 @@ use memmap2::MmapMut;
 
 use crate::fork::CloseOnFork;
 
-/// Requests of one turn; more of them take another system call.
+/// Size of the submission queue. More requests in one turn take an extra system call.
 const ENTRIES: u32 = 1024;
-/// Buffers of the pool. The kernel wants a power of two.
+/// Number of buffers in the pool. The kernel requires a power of two.
 const BUFFERS: u16 = 512;
-/// No power of two: most requests fill only the first lines of a buffer, and those would share a few sets of the cache.
+/// Size of each buffer. Deliberately not a power of two: most requests fill only a buffer's first
+/// cache lines, which would all map to a few cache sets.
 const BUFFER_BYTES: usize = (8 << 10) - 192;
-/// The pool's number on its ring.
+/// The pool's buffer group ID.
 const GROUP: u16 = 0;
-/// Buffers that one stream may hold before it receives no more, until they are read.
+/// Number of unread buffers at which a stream stops receiving.
 const HELD_MAX: usize = 8;
-/// Slices in one gather write, as the kernel limits them.
+/// The kernel's limit on the number of slices in one gather write.
 const GATHER_MAX: usize = 1024;
 
-/// What a request is for: the lowest bits of its `user_data`. The others are the place of its stream.
+/// The kind of request, stored in the low bits of `user_data`. The remaining bits are the stream's
+/// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Op {
     Receive,
     Send,
     Cancel,
-    /// The poller has something.
+    /// The epoll instance has events.
     Poller,
-    /// A descriptor is readable that only ends the sleep of the core.
+    /// A descriptor that only wakes the core is readable.
     Signal,
-    /// Into memory that is not of the pool.
+    /// A receive into a buffer outside the pool.
     ReceiveOwn,
 }
 
@@ -78,10 +80,10 @@ impl Op {
     }
 }
 
-/// Memory into which the kernel receives.
+/// The buffers that the kernel receives into.
 struct Pool {
-    /// The buffers that the kernel may take, in a ring that it reads. The ring must start at a page boundary, and pages
-    /// have 16 or 64 KiB on some systems.
+    /// The ring of buffers available to the kernel. It must be page-aligned, and pages are 16 or 64
+    /// KiB on some systems.
     offered: MmapMut,
     data: AlignedBuf,
     tail: u16,
@@ -96,12 +98,13 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Lets the kernel fill a buffer.
+    /// Makes a buffer available to the kernel.
     fn offer(&mut self, buffer: u16) {
         let first = self.offered.as_mut_ptr().cast::<BufRingEntry>();
         let data = self.data[usize::from(buffer) * BUFFER_BYTES..].as_ptr();
-        // SAFETY: the ring has `BUFFERS` entries, and the kernel reads none of them beyond the tail, which is published
-        // after the entry is written. The tail lies in a part of the first entry that no other field shares.
+        // SAFETY: the ring has `BUFFERS` entries, and the kernel reads none of them beyond the
+        // tail, which is published after the entry is written. The tail lies in a part of the first
+        // entry that no other field shares.
         unsafe {
             let entry = &mut *first.add(usize::from(self.tail % BUFFERS));
             entry.set_addr(data as u64);
@@ -114,7 +117,7 @@ impl Pool {
     }
 }
 
-/// What was received and not read yet: a part of a buffer.
+/// A range of a buffer that has been received but not yet read.
 struct Chunk {
     buffer: Buffer,
     from: usize,
@@ -126,15 +129,15 @@ enum Buffer {
     Own(AlignedBuf),
 }
 
-/// A receive into memory that is not of the pool, under way or done.
+/// A pending or completed receive into a buffer outside the pool.
 struct OwnReceive {
     buf: AlignedBuf,
-    /// The stream's user wants the buffer back, with the result.
+    /// Whether the buffer is returned to the caller along with the result.
     is_wanted: bool,
     result: Option<i32>,
 }
 
-/// A gather write under way: the kernel reads all of it until it is done.
+/// A gather write in progress. The kernel may read any of its memory until it completes.
 struct Sending {
     parts: VecDeque<Bytes>,
     slices: Vec<libc::iovec>,
@@ -144,7 +147,8 @@ struct Sending {
     waker: Option<Waker>,
 }
 
-/// A stream, as the ring sees it. It stays until the kernel has nothing to do with it any more.
+/// The ring's state for one stream. It is kept until the kernel has completed all of the stream's
+/// requests.
 struct State {
     /// Keeps `fd` open.
     _stream: Rc<TcpStream>,
@@ -152,17 +156,17 @@ struct State {
     is_receiving: Cell<bool>,
     is_stopping: Cell<bool>,
     received: RefCell<VecDeque<Chunk>>,
-    /// The pool was empty.
+    /// Whether the last receive found the pool empty.
     is_starved: Cell<bool>,
     own: RefCell<Option<OwnReceive>>,
-    /// How receiving has ended: 0, or a negated error number.
+    /// The result that ended receiving: 0 or a negated error number.
     end: Cell<Option<i32>>,
     reader: RefCell<Option<Waker>>,
     sending: RefCell<Sending>,
     is_dropped: Cell<bool>,
 }
 
-/// The ring of a core's sockets. Clones are the same.
+/// The io_uring instance for a core's sockets. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Ring(Rc<Inner>);
 
@@ -172,17 +176,17 @@ struct Inner {
     pool: ManuallyDrop<RefCell<Pool>>,
     streams: RefCell<Vec<Option<Rc<State>>>>,
     vacant: RefCell<Vec<usize>>,
-    /// What ends the core's sleep: a file for other threads, and one for each disk that was opened on this core. Places
-    /// are not used again, for a poll may end late.
+    /// Descriptors that wake the core: one for other threads, and one for each disk opened on this
+    /// core. Slots are never reused, because a poll request may complete late.
     signals: RefCell<Vec<Option<RawFd>>>,
-    /// Requests that will still complete.
+    /// Number of requests that have not completed.
     in_flight: Cell<usize>,
     poller: RawFd,
     completed: RefCell<Vec<(u64, i32, u32)>>,
 }
 
 impl Ring {
-    /// A ring for the thread that calls this, which also hears of what `poller` has.
+    /// Creates a ring for the calling thread. The ring also watches the epoll descriptor `poller`.
     pub(super) fn new(poller: RawFd) -> io::Result<Self> {
         let uring = IoUring::builder()
             .dontfork()
@@ -191,7 +195,8 @@ impl Ring {
             .setup_taskrun_flag()
             .build(ENTRIES)?;
         let mut pool = Pool::new()?;
-        // SAFETY: the ring of buffers stays where it is until this ring is dropped, which ends its requests first.
+        // SAFETY: the buffer ring does not move until this ring is dropped, which ends its requests
+        // first.
         unsafe {
             let offered = pool.offered.as_mut_ptr() as u64;
             uring.submitter().register_buf_ring_with_flags(offered, BUFFERS, GROUP, 0)?;
@@ -210,8 +215,8 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Hands over what is to be done, and takes in what is. Waits for something, but no longer than `sleep_max`. Returns
-    /// whether the poller has something.
+    /// Submits queued requests and processes completions, waiting up to `sleep_max` for one.
+    /// Returns true if the poller has events.
     pub(super) fn look(&self, sleep_max: Duration) -> bool {
         let inner = &self.0;
         if let Err(error) = inner.enter(sleep_max) {
@@ -222,27 +227,28 @@ impl Ring {
         inner.take_completed()
     }
 
-    /// Hands over what is to be done, without letting the kernel finish the receives that it has deferred.
+    /// Submits queued requests without letting the kernel run its deferred receives.
     pub(super) fn send(&self) {
         let count = self.0.uring.borrow_mut().submission().len() as u32;
         if count > 0 {
-            // SAFETY: the requests are in the queue as `push` has put them. Those that the kernel refuses stay there for
-            // the next look.
+            // SAFETY: the queue holds only requests added by `push`. Any that the kernel refuses
+            // stay queued for the next poll.
             let _ = unsafe { self.0.uring.borrow().submitter().enter::<()>(count, 0, 0, None) };
-            // If the poller has something, it still has at the next look, and is watched again by then.
+            // Poller events are not lost: the poller is rearmed and reports them again at the next
+            // poll.
             self.0.take_completed();
         }
     }
 
-    /// Has the core's sleep end whenever `signal` is signalled. It is never read.
+    /// Wakes the core whenever `signal` fires. It is never read.
     pub(super) fn watch_signal(&self, signal: RawFd) {
         let mut signals = self.0.signals.borrow_mut();
         signals.push(Some(signal));
         self.0.watch_signal(signals.len() - 1, signal);
     }
 
-    /// Must be called before `signal` is closed. Afterwards another file can have the same number, and polling that file
-    /// would keep it open and locked.
+    /// Must be called before `signal` is closed. Another file may reuse the descriptor number, and
+    /// polling that file would keep it open and locked.
     pub(super) fn forget_signal(&self, signal: RawFd) {
         let mut signals = self.0.signals.borrow_mut();
         if let Some(at) = signals.iter().position(|known| *known == Some(signal)) {
@@ -251,14 +257,14 @@ impl Ring {
         }
     }
 
-    /// A stream that is connected.
+    /// Registers a connected stream.
     pub(crate) fn stream(&self, stream: Rc<TcpStream>) -> RingStream {
         let inner = &self.0;
         let at = inner.vacant.borrow_mut().pop().unwrap_or_else(|| {
             inner.streams.borrow_mut().push(None);
             inner.streams.borrow().len() - 1
         });
-        // SAFETY: a message header is numbers and pointers, for which all zeros is a value.
+        // SAFETY: a message header holds only integers and raw pointers, so all zeros is valid.
         let head = Box::new(unsafe { std::mem::zeroed() });
         let sending = Sending {
             parts: VecDeque::new(),
@@ -299,11 +305,12 @@ impl Ring {
         self.0.signals.borrow()
     }
 
-    /// Submits the queued requests and runs deferred work. Returns true if the ring needs to be polled.
+    /// Submits the queued requests and runs deferred work. Returns true if the ring needs to be
+    /// polled.
     pub(super) fn flush(&self) -> bool {
         let mut uring = self.0.uring.borrow_mut();
         let (count, flags) = (uring.submission().len() as u32, io_uring::EnterFlags::GETEVENTS);
-        // SAFETY: the requests are in the queue as `push` has put them.
+        // SAFETY: the queue holds only requests added by `push`.
         let entered = unsafe { uring.submitter().enter::<()>(count, 0, flags.bits(), None) };
         entered.is_err() || !uring.submission().is_empty() || !uring.completion().is_empty()
     }
@@ -324,17 +331,19 @@ impl Inner {
         uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&sleep)).map(drop)
     }
 
-    /// Puts a request into the queue, which is handed over with the next look.
+    /// Queues a request, to be submitted at the next poll.
     fn push(&self, request: Entry, user_data: u64) {
         super::resume();
         let mut uring = self.uring.borrow_mut();
         let request = request.user_data(user_data);
         loop {
-            // SAFETY: what a request points at belongs to the pool, or to a stream that stays until it is done.
+            // SAFETY: the request points into the pool, or into a stream's state, which outlives
+            // the request.
             if unsafe { uring.submission().push(&request) }.is_ok() {
                 break;
             }
-            // The queue is full, and empty after this; the kernel may have no memory for a moment.
+            // The queue is full, and submitting empties it. Submitting can fail if the kernel is
+            // briefly out of memory.
             if uring.submit().is_err() {
                 std::thread::yield_now();
             }
@@ -356,7 +365,7 @@ impl Inner {
         self.push(opcode::AsyncCancel::new(op.of(at)).build(), Op::Cancel.of(at));
     }
 
-    /// Returns whether the poller has something.
+    /// Processes completions. Returns true if the poller has events.
     fn take_completed(&self) -> bool {
         let mut completed = self.completed.take();
         {
@@ -448,7 +457,7 @@ impl Inner {
         }
     }
 
-    /// Forgets a stream that nobody has any more, unless the kernel still does.
+    /// Frees a dropped stream once the kernel no longer uses it.
     fn release(&self, at: usize, state: &State) {
         let is_used = state.is_receiving.get()
             || state.sending.borrow().is_under_way
@@ -465,7 +474,8 @@ impl Inner {
 }
 
 impl Drop for Inner {
-    /// Waits for the kernel to finish with the memory of streams and pool before it is freed.
+    /// Waits until the kernel is done with the memory of the streams and the pool before freeing
+    /// it.
     fn drop(&mut self) {
         let uring = self.uring.get_mut();
         let cancelled = uring
@@ -533,7 +543,8 @@ pub(crate) struct RingStream {
 }
 
 impl RingStream {
-    /// Copies what has been received to the start of `room`. 0 is the end of the stream.
+    /// Copies received bytes to the start of `room` and returns their number. Returns 0 at the end
+    /// of the stream.
     pub(crate) fn poll_receive(
         &self,
         cx: &Context<'_>,
@@ -551,7 +562,7 @@ impl RingStream {
         })
     }
 
-    /// Ready when something has been received, or the stream has ended.
+    /// Returns `Ready` when data has been received or the stream has ended.
     pub(crate) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
         let state = &self.state;
         if !state.received.borrow().is_empty() || state.end.get().is_some() {
@@ -571,7 +582,8 @@ impl RingStream {
         Poll::Pending
     }
 
-    /// Takes up to `len` bytes of what has been received: `put` gets each part and its place. Returns how many there were.
+    /// Consumes up to `len` received bytes, calling `put` with each part and its offset. Returns
+    /// the number of bytes consumed.
     fn take(&self, len: usize, mut put: impl FnMut(usize, &[u8])) -> usize {
         let (inner, mut taken) = (&self.ring.0, 0);
         let mut received = self.state.received.borrow_mut();
@@ -595,12 +607,12 @@ impl RingStream {
             }
         }
         if received.is_empty() {
-            received.clear(); // back to the start of its memory, which is in the cache
+            received.clear(); // rewind to the start of its memory, which is cached
         }
         taken
     }
 
-    /// Has the kernel receive to a place in `buf`, which it then owns.
+    /// Starts a receive into `buf[place]`. The kernel owns `buf` until the receive completes.
     fn receive_own(&self, mut buf: AlignedBuf, place: Range<usize>, is_wanted: bool) {
         let start = buf[place.clone()].as_mut_ptr();
         let flags = if is_wanted { libc::MSG_WAITALL } else { 0 };
@@ -610,7 +622,7 @@ impl RingStream {
         self.ring.0.push(request, Op::ReceiveOwn.of(self.at));
     }
 
-    /// Receives until a place in `buf` is full; without a copy, but for what has arrived before.
+    /// Receives until `buf[place]` is full. Only bytes that had already arrived are copied.
     pub(crate) async fn fill(
         &self,
         mut buf: AlignedBuf,
@@ -646,7 +658,7 @@ impl RingStream {
             })
             .await;
             if has_waited {
-                continue; // something may have arrived meanwhile
+                continue; // more data may have arrived
             }
             self.receive_own(buf, place.clone(), true);
             let result;
@@ -676,7 +688,7 @@ impl RingStream {
         {
             let mut sending = self.state.sending.borrow_mut();
             if sending.is_under_way {
-                return Err(io::ErrorKind::BrokenPipe.into()); // a write was given up half way
+                return Err(io::ErrorKind::BrokenPipe.into()); // an earlier send was cancelled midway
             }
             sending.parts.clear();
             sending.parts.extend(bufs.drain(..).filter(|buf| !buf.is_empty()));
@@ -708,7 +720,7 @@ impl RingStream {
         Ok(())
     }
 
-    /// False if nothing is left to send.
+    /// Queues a send of the remaining parts. Returns false if none are left.
     fn begin_send(&self) -> bool {
         let sending = &mut *self.state.sending.borrow_mut();
         if sending.parts.is_empty() {

@@ -1,4 +1,4 @@
-//! How other threads wake the tasks of a core.
+//! Cross-thread wakeups for a core's tasks.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,18 +11,18 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::Poller;
 
-/// The part of a core that other threads reach.
+/// The part of a core that is shared with other threads.
 pub(super) struct Shared {
-    /// Each task is in it once at most.
+    /// Tasks woken by other threads. Each appears at most once.
     woken: SegQueue<Runnable>,
-    /// The core sleeps, or is about to.
+    /// Whether the core is sleeping or about to sleep.
     sleeps: AtomicBool,
     wakeup: OwnedFd,
     origin: Origin,
 }
 
 impl Shared {
-    /// Must live as long as the core looks at `poller`.
+    /// Creates the shared state, which must live as long as the core polls `poller`.
     pub(super) fn new(poller: &Poller) -> io::Result<Self> {
         let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         poller.watch_signal(wakeup.as_raw_fd())?;
@@ -34,14 +34,16 @@ impl Shared {
         })
     }
 
-    /// Another thread has woken a task.
+    /// Queues a task woken by another thread, and wakes the core if it is sleeping.
     pub(super) fn push(&self, next: Runnable) {
         if self.origin.is_inherited() {
-            // The core's thread exists only in the parent process, and only that thread may drop the task.
+            // The core's thread exists only in the parent process, and only that thread may drop
+            // the task.
             return std::mem::forget(next);
         }
         self.woken.push(next);
-        // This thread sees that the core sleeps, or the core sees the task: both write before they read.
+        // Both threads write before they read, so either this thread sees that the core is
+        // sleeping, or the core sees the task.
         fence(Ordering::SeqCst);
         if self.sleeps.swap(false, Ordering::SeqCst)
             && let Err(error) = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes())
@@ -50,19 +52,20 @@ impl Shared {
         }
     }
 
-    /// A task that another thread has woken.
+    /// Takes the next task woken by another thread.
     pub(super) fn pop(&self) -> Option<Runnable> {
         self.woken.pop()
     }
 
-    /// Whether the core may sleep now. From here on it is woken.
+    /// Marks the core as sleeping, so that other threads wake it from now on. Returns true if no
+    /// task is queued.
     pub(super) fn may_sleep(&self) -> bool {
         self.sleeps.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         self.woken.is_empty()
     }
 
-    /// The core is awake.
+    /// Marks the core as awake.
     pub(super) fn woke(&self) {
         self.sleeps.store(false, Ordering::SeqCst);
     }

@@ -1,4 +1,4 @@
-//! Waiting for a time to pass.
+//! Timers.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::with_core;
 
-/// Who waits until when. Two that wait for the same moment differ by their number.
+/// Wakers ordered by deadline. A sequence number distinguishes equal deadlines.
 #[derive(Default)]
 pub(super) struct Timers {
     waiting: BTreeMap<(Instant, u64), Waker>,
@@ -15,7 +15,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Wakes whose time has come; returns when the next one comes.
+    /// Wakes all expired timers and returns the next deadline.
     pub(super) fn wake_due(&mut self, now: Instant) -> Option<Instant> {
         while let Some(first) = self.waiting.first_entry() {
             if first.key().0 > now {
@@ -27,17 +27,17 @@ impl Timers {
     }
 }
 
-/// Takes a timer out that nobody waits for any more.
+/// A guard that removes its timer when dropped.
 struct Timer((Instant, u64));
 
 impl Drop for Timer {
     fn drop(&mut self) {
         let waker = with_core(|core| core.timers.borrow_mut().waiting.remove(&self.0));
-        drop(waker); // outside of the borrow
+        drop(waker); // outside the borrow
     }
 }
 
-/// Waits for `duration` at least, and up to a millisecond longer.
+/// Waits for at least `duration`, and up to a millisecond longer.
 pub(crate) async fn sleep(duration: Duration) {
     let until = Instant::now() + duration;
     let timer = Timer(with_core(|core| {

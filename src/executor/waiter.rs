@@ -1,4 +1,5 @@
-//! [`Waiter`]: one descriptor that becomes readable when a core's sleep should end, for another reactor to watch.
+//! [`Waiter`] provides one descriptor that becomes readable when a core should wake up, for another
+//! reactor to watch.
 
 #![allow(unsafe_code, reason = "the poller keeps its descriptors as numbers")]
 
@@ -25,7 +26,7 @@ pub(super) struct Waiter {
     timer: OwnedFd,
     /// Signalled by the ring. The ring's own descriptor does not report deferred completions.
     ring_signal: OwnedFd,
-    /// How many of the ring's signals are watched.
+    /// Number of the ring's signals that are already watched.
     signals: Cell<usize>,
 }
 
@@ -44,13 +45,13 @@ impl Waiter {
         Ok(Self { epoll, timer, ring_signal, signals: Cell::new(0) })
     }
 
-    /// Returns a descriptor for a wait that ends at once.
+    /// Returns a descriptor that is always writable, so that waiting on it completes immediately.
     pub(super) fn always_writable(&self) -> &OwnedFd {
         &self.ring_signal
     }
 
-    /// Returns a descriptor that becomes readable when `poller` has events, or after `sleep_max`. Returns `None` if the
-    /// core should not sleep.
+    /// Returns a descriptor that becomes readable when `poller` has events, or after `sleep_max`.
+    /// Returns `None` if the core should not sleep.
     pub(super) fn arm(&self, poller: &Poller, sleep_max: Duration) -> Option<&OwnedFd> {
         if sleep_max.is_zero() {
             return None;
@@ -58,7 +59,8 @@ impl Waiter {
         let timeout = Itimerspec { it_interval: ZERO, it_value: sleep_max.try_into().ok()? };
         timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &timeout).ok()?;
         let Some(ring) = poller.ring() else { return Some(&self.epoll) };
-        // The ring reports its signals too, but late: the kernel defers signalling one eventfd from within another.
+        // The ring reports its signals too, but late: the kernel defers signalling one eventfd from
+        // within another.
         let signals = ring.signals();
         for signal in signals[self.signals.replace(signals.len())..].iter().flatten() {
             // SAFETY: a signal is removed from the list before it is closed.
@@ -67,7 +69,7 @@ impl Waiter {
                 tracing::warn!(%error, "this core may wake up late");
             }
         }
-        // Clears earlier edges. The ring still holds the events behind them, and `flush` finds those.
+        // Clear earlier edges. The ring still holds the underlying events, and `flush` finds them.
         epoll::wait(&self.epoll, &mut [MaybeUninit::uninit(); 16], Some(&ZERO)).ok()?;
         (!ring.flush()).then_some(&self.epoll)
     }

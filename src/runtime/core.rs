@@ -1,4 +1,4 @@
-//! Starts one executor per core, each on a thread of its own.
+//! Starts one executor per core, each on its own thread.
 
 use std::any::Any;
 use std::future::Future;
@@ -14,31 +14,31 @@ use super::preflight::{self, PreflightError};
 use crate::executor;
 use crate::fork::ProcessLocal;
 
-/// Locked memory that glommio registers per core, three times, for its own file I/O. Coracle's files go through
-/// [`crate::uring`] instead, so this is glommio's minimum.
+/// Locked memory that glommio registers per core, three times, for its own file I/O. Coracle's
+/// files go through [`crate::uring`] instead, so this is glommio's minimum.
 pub const IO_MEMORY_BYTES: usize = 64 << 10;
 
-/// What one core is to be.
+/// Settings for one core.
 #[derive(Clone, Debug)]
 pub struct CoreSpec {
-    /// Name of its thread; the kernel keeps the first 15 bytes.
+    /// The thread name. The kernel keeps the first 15 bytes.
     pub name: String,
-    /// The CPU it is pinned to; `None` leaves it to the scheduler.
+    /// The CPU to pin the core to. `None` leaves placement to the scheduler.
     pub cpu: Option<usize>,
-    /// Locked memory for glommio's own file I/O in bytes, rounded up to 64 KiB at least.
+    /// Locked memory for glommio's own file I/O in bytes, rounded up to at least 64 KiB.
     pub io_memory_bytes: usize,
-    /// How long an idle core looks for work before it sleeps. Only where it has its CPU for itself:
-    /// ignored, with a warning, on a core that is not pinned.
+    /// Time that an idle core busy-polls before it sleeps. This needs a dedicated CPU, so an
+    /// unpinned core ignores it with a warning.
     pub spin: Option<Duration>,
 }
 
 impl CoreSpec {
-    /// An unpinned core that never spins.
+    /// Creates settings for an unpinned core that never busy-polls.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), cpu: None, io_memory_bytes: IO_MEMORY_BYTES, spin: None }
     }
 
-    /// The same core, pinned to `cpu` if there is one.
+    /// Pins the core to `cpu`, if one is given.
     #[must_use]
     pub fn pinned_to(mut self, cpu: Option<usize>) -> Self {
         self.cpu = cpu;
@@ -46,29 +46,29 @@ impl CoreSpec {
     }
 }
 
-/// Why a core did not start, or how it ended.
+/// An error from starting or running a core.
 #[derive(Debug, Error)]
 pub enum RuntimeError {
     /// The host cannot run cores.
     #[error(transparent)]
     Preflight(#[from] PreflightError),
-    /// The system gave no thread.
+    /// The thread could not be spawned.
     #[error("cannot start a thread for core {name}: {source}")]
     Thread {
         /// The core's name.
         name: String,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The runtime refused to start on that thread.
+    /// The runtime failed to start on the core's thread.
     #[error("cannot start core {name}: {reason}")]
     Start {
         /// The core's name.
         name: String,
-        /// The runtime's reason.
+        /// A description of the failure.
         reason: String,
     },
-    /// The core's task panicked: a bug of this program.
+    /// The core's task panicked, which indicates a bug.
     #[error("core {name} panicked: {message}")]
     Panicked {
         /// The core's name.
@@ -82,7 +82,7 @@ pub enum RuntimeError {
 #[derive(Debug)]
 pub struct CoreHandle<T> {
     name: String,
-    /// Gives nothing only when the executor did not start, of which `spawn_core` has told.
+    /// Yields `None` only if the executor failed to start, which `spawn_core` has already reported.
     thread: ProcessLocal<JoinHandle<Option<T>>>,
 }
 
@@ -90,7 +90,8 @@ impl<T> CoreHandle<T> {
     /// Waits until the core's task ends. Blocking.
     ///
     /// # Errors
-    /// [`RuntimeError::Panicked`], in builds whose panics unwind. [`RuntimeError::Start`] in the child of a `fork`.
+    /// [`RuntimeError::Panicked`], in builds whose panics unwind. [`RuntimeError::Start`] in the
+    /// child of a `fork`.
     pub fn join(self) -> Result<T, RuntimeError> {
         let name = self.name;
         let Some(thread) = self.thread.into_inner() else {
@@ -104,7 +105,7 @@ impl<T> CoreHandle<T> {
         }
     }
 
-    /// Whether the core's task has ended.
+    /// Returns true if the core's task has ended.
     pub fn is_finished(&self) -> bool {
         self.thread.get().is_none_or(JoinHandle::is_finished)
     }
@@ -115,10 +116,10 @@ impl<T> CoreHandle<T> {
     }
 }
 
-/// Starts a core and runs `task` on it; the core ends with that task. Returns when the core runs.
+/// Starts a core that runs until `task` completes. Returns once the core is running.
 ///
 /// # Errors
-/// The host or the runtime refuses; nothing is left behind then.
+/// Fails if the host is unsuitable or the runtime cannot start. Nothing is left running.
 pub fn spawn_core<T, F, Fut>(spec: CoreSpec, task: F) -> Result<CoreHandle<T>, RuntimeError>
 where
     F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
@@ -139,7 +140,7 @@ where
             );
             let result = become_core(&spec);
             let runs = result.is_ok();
-            let _ = started.send(result); // the other side waits for it
+            let _ = started.send(result); // the caller is waiting for this
             let main = runs.then_some(async { task(GlommioEnv::of_this_core()).await })?;
             #[cfg(feature = "glommio")]
             if let Some(host) = host {
@@ -155,7 +156,8 @@ where
     }
 }
 
-/// Runs `task` on a thread that has sockets and timers, but no disk. It needs neither io_uring nor locked memory.
+/// Runs `task` on a thread that has sockets and timers, but no disk. It needs neither io_uring nor
+/// locked memory.
 pub(crate) fn spawn_network_thread<F, Fut>(name: &str, task: F) -> io::Result<()>
 where
     F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
@@ -165,7 +167,7 @@ where
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         let result = executor::start(Duration::ZERO, executor::Sockets::Epoll);
         let runs = result.is_ok();
-        let _ = started.send(result); // the other side waits for it
+        let _ = started.send(result); // the caller is waiting for this
         if runs {
             executor::run(async { task(GlommioEnv::of_this_core()).await });
         }
@@ -173,7 +175,7 @@ where
     outcome.recv().map_err(io::Error::other)?
 }
 
-/// Pins the current thread and prepares its loop.
+/// Pins the current thread and initializes its event loop.
 fn become_core(spec: &CoreSpec) -> Result<(), RuntimeError> {
     let refused = |reason| RuntimeError::Start { name: spec.name.clone(), reason };
     match spec.cpu {

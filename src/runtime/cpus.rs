@@ -1,9 +1,9 @@
-//! Which CPUs the cores of the nodes on this machine have, whatever their clusters: two nodes that are pinned to one CPU
-//! would share it while others are idle.
+//! Machine-wide CPU reservations, shared by the nodes of all clusters. Without them, two nodes
+//! could be pinned to the same CPU while other CPUs are idle.
 //!
-//! A reservation is a name in the abstract namespace of Unix sockets. It belongs to one process, goes when that ends,
-//! however it ends, and leaves no file behind. These names exist per network namespace, so a node in a container cannot
-//! see the reservations of other containers.
+//! A reservation is a name in the abstract Unix socket namespace. It belongs to one process, is
+//! released however that process exits, and leaves no file behind. These names exist per network
+//! namespace, so a node in a container cannot see the reservations of other containers.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -17,12 +17,14 @@ pub(crate) type Reservation = CloseOnFork<UnixListener>;
 /// A setting that the kernel shows only in the host's network namespace.
 const HOST_ONLY_SYSCTL: &str = "/proc/sys/net/core/netdev_max_backlog";
 
-/// Reserves `count` of `cpus` and returns them with their reservations, or returns why the node should not be pinned.
+/// Reserves `count` of `cpus` and returns them with their reservations, or returns why the node
+/// should not be pinned.
 pub(crate) fn reserve(
     cpus: &[usize],
     count: usize,
 ) -> Result<(Vec<usize>, Vec<Reservation>), &'static str> {
-    // Every container would choose the same first CPUs. A node that uses all of its CPUs has no choice to make.
+    // Every container would choose the same first CPUs. A node that uses all of its CPUs has no
+    // choice to make.
     if count < cpus.len() && !Path::new(HOST_ONLY_SYSCTL).exists() {
         return Err("other containers on this machine may use the same CPUs");
     }

@@ -1,4 +1,4 @@
-//! [`GlommioEnv`]: the engine's seam to the outside, for one core.
+//! [`GlommioEnv`], the engine's interface to the outside world on one core.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -19,13 +19,14 @@ use crate::executor::{self, Poller};
 use crate::tls::{Connector, Port};
 use crate::uring::UringDisk;
 
-/// How long a port in use is waited for. The kernel takes down the rings of a killed process in the
-/// background, and its listening sockets with them, after the process itself is gone: a node that is
-/// started again at once would find its own ports taken.
+/// Maximum time to wait for a port that is in use. The kernel tears down a killed process's rings,
+/// and with them its listening sockets, in the background after the process is gone. A node that
+/// restarts immediately would otherwise find its own ports taken.
 const PORT_RELEASE_MAX: Duration = Duration::from_secs(2);
-/// Pause before a port in use is tried again.
+/// Retry interval for a port that is in use.
 const PORT_RETRY: Duration = Duration::from_millis(10);
-/// The answer of a peer port to plain text: the fatal TLS alert "unexpected message", which nodes and clients recognise.
+/// The reply to plain text on a TLS peer port: the fatal TLS alert "unexpected message", which
+/// nodes and clients recognize.
 const PEER_REFUSAL: &[u8] = &[0x15, 3, 3, 0, 2, 2, 10];
 
 /// The clock, tasks, randomness and network of one core. Clones belong to the same core.
@@ -36,13 +37,13 @@ struct Inner {
     start: Instant,
     random: RefCell<fastrand::Rng>,
     poller: Poller,
-    /// TLS of the connections that it accepts and opens.
+    /// TLS settings for accepted connections. `connector` applies to outgoing ones.
     port: Option<Port>,
     connector: Option<Connector>,
 }
 
 impl GlommioEnv {
-    /// The environment of the core whose task calls this.
+    /// Creates the environment of the calling task's core.
     pub(super) fn of_this_core() -> Self {
         let (start, random) = (Instant::now(), RefCell::new(fastrand::Rng::new()));
         Self(Rc::new(Inner {
@@ -54,28 +55,33 @@ impl GlommioEnv {
         }))
     }
 
-    /// Prepares this core for your own [`glommio`] tasks, timers and I/O. Call it before `glommio::spawn_local`.
+    /// Prepares this core for your own [`glommio`] tasks, timers and I/O. Call it before
+    /// `glommio::spawn_local`.
     ///
-    /// From then on the core sleeps in glommio's reactor, which costs some system calls per wake-up. Other cores are not
-    /// affected. A core that uses glommio without this call switches by itself, but its first glommio event can be a
-    /// quarter of a second late. `examples/glommio_tasks.rs` is a complete program.
+    /// From then on the core sleeps in glommio's reactor, which costs a few extra system calls per
+    /// wakeup. Other cores are not affected. A core that uses glommio without this call switches
+    /// automatically, but its first glommio event can be a quarter of a second late. See
+    /// `examples/glommio_tasks.rs` for a complete program.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] if glommio could not start on this core, for example because io_uring is denied.
-    /// Glommio's functions panic on such a core; [`Env::spawn`] works on every core.
+    /// [`io::ErrorKind::Unsupported`] if glommio could not start on this core, for example because
+    /// io_uring is denied. Glommio's functions panic on such a core; [`Env::spawn`] works on every
+    /// core.
     #[cfg(feature = "glommio")]
     pub fn enable_glommio(&self) -> io::Result<()> {
         executor::host::enable()
     }
 
-    /// The same core, for connections between peers. Services keep the original, whose connections are their own affair.
+    /// Returns an environment for the same core that uses TLS for peer connections. Services keep
+    /// the original, so their connections are unaffected.
     pub(crate) fn with_tls(&self, port: Option<Port>, connector: Option<Connector>) -> Self {
         let (start, poller) = (self.0.start, self.0.poller.clone());
         let random = self.0.random.borrow_mut().fork().into();
         Self(Rc::new(Inner { start, random, poller, port, connector }))
     }
 
-    /// Listens with the TLS of `port`; `refusal` is the answer to plain text that it does not take.
+    /// Listens with the TLS settings of `port`. Sends `refusal` to plain-text connections if they
+    /// are not allowed.
     pub(crate) async fn listen_as(
         &self,
         address: &str,
@@ -116,7 +122,7 @@ impl Env for GlommioEnv {
         self.0.random.borrow_mut().u64(..)
     }
 
-    /// The task starts later, never inside this call: the caller may hold borrows.
+    /// The task never starts inside this call, so the caller may hold borrows.
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         executor::spawn(task);
     }

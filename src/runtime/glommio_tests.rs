@@ -1,4 +1,4 @@
-//! An embedder's glommio tasks on a core.
+//! Tests that run an embedder's glommio tasks on a core.
 
 #![allow(clippy::unwrap_used)]
 
@@ -26,8 +26,8 @@ fn on_core<Fut: Future<Output = ()> + 'static>(test: fn(GlommioEnv) -> Fut) {
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
 }
 
-/// Repeats `step` until it has been fast ten times. A busy machine delays some steps; a missed wake-up delays every step by
-/// 40 ms or more.
+/// Repeats `step` until it has been fast ten times. A busy machine delays some steps; a missed
+/// wake-up delays every step by 40 ms or more.
 async fn assert_prompt(what: &str, mut step: impl AsyncFnMut()) {
     let (deadline, mut fast) = (Instant::now() + Duration::from_secs(60), 0);
     while fast < 10 {

@@ -1,13 +1,14 @@
-//! A listener that hands out connections when their TLS handshake, if any, is done.
+//! A listener that yields connections once their TLS handshake, if any, is complete.
 //!
-//! | the other side begins with | TLS is required | plain text is taken, too |
+//! | client starts with | TLS required | plain text also allowed |
 //! |---|---|---|
-//! | a handshake | accepted if that succeeds in time | the same |
-//! | other bytes | told and closed | accepted |
-//! | silence | closed in time | accepted as plain text in time |
+//! | a handshake | accept if it succeeds in time | same |
+//! | other bytes | send an error and close | accept |
+//! | no data | close after the timeout | accept as plain text after the timeout |
 //!
-//! Handshakes run as tasks, so a slow one delays no other. While all places are taken they get less time, and new
-//! connections wait in the kernel.
+//! Each handshake runs as its own task, so a slow one does not delay the others. While all
+//! handshake slots are in use, the timeout is shorter and new connections wait in the kernel's
+//! backlog.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -36,7 +37,7 @@ use crate::tls::{HANDSHAKE, Port};
 
 type Accepted = (TcpReader, TcpWriter, String);
 
-/// Receives TCP connections at one address.
+/// Accepts TCP connections on one address.
 pub struct TcpListener {
     socket: SocketListener,
     tls: Option<Rc<Handshakes>>,
@@ -45,7 +46,7 @@ pub struct TcpListener {
 struct Handshakes {
     port: Port,
     address: SocketAddr,
-    /// The answer to plain text that is not taken.
+    /// The reply to plain text when TLS is required.
     refusal: &'static [u8],
     running: RefCell<FuturesUnordered<oneshot::Receiver<Accepted>>>,
     reported: Cell<Option<Instant>>,
@@ -60,7 +61,7 @@ impl TcpListener {
         }
     }
 
-    /// The address listened at, with the port that was taken.
+    /// Returns the bound address, including the assigned port.
     pub fn address(&self) -> SocketAddr {
         self.socket.address()
     }
@@ -70,7 +71,8 @@ impl Listener for TcpListener {
     type Reader = TcpReader;
     type Writer = TcpWriter;
 
-    /// Never fails for a want of descriptors or memory, or because of one connection.
+    /// Never fails for lack of descriptors or memory, or because of an error on a single
+    /// connection.
     async fn accept(&self) -> io::Result<Accepted> {
         let Some(tls) = &self.tls else {
             let (reader, writer, from) = self.socket.accept().await?;
@@ -114,7 +116,7 @@ impl Handshakes {
     ) {
         let (mut incoming, began) = (BytesMut::new(), Instant::now());
         let tls = match self.in_time(began, receive(&mut reader, &mut incoming, 0)).await {
-            // Load balancers probe like this.
+            // Load balancer health checks connect and close without sending.
             Some(Ok(false) | Err(_)) => return,
             _ if incoming.first() == Some(&HANDSHAKE) => {
                 let handshake = async {
@@ -141,7 +143,8 @@ impl Handshakes {
             }
             Err(error) => {
                 self.report(&from, &error);
-                // Closing with bytes unread would reset the connection, and the refusal might be lost.
+                // Closing with unread bytes would reset the connection, and the error reply might
+                // be lost.
                 writer.finish();
                 let discard = async {
                     while let Ok(true) = receive(&mut reader, &mut incoming, 0).await {

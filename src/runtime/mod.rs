@@ -1,8 +1,8 @@
-//! The outside world of a core: a pinned executor, sockets, clock and randomness.
+//! The runtime of a core: a pinned executor, sockets, a clock and randomness.
 //!
-//! [`preflight::prepare`] runs once at start and says in words why a host cannot run cores.
-//! `resolve` turns host names into addresses before any core runs. [`spawn_core`] starts one
-//! executor on a thread of its own and hands its task a [`GlommioEnv`].
+//! [`preflight::prepare`] runs once at startup and explains any reason why the host cannot run
+//! cores. `resolve` turns host names into addresses before any core runs. [`spawn_core`] starts an
+//! executor on its own thread and passes a [`GlommioEnv`] to its task.
 
 mod core;
 pub(crate) mod cpus;

@@ -1,7 +1,8 @@
 //! The TCP sockets of a core.
 //!
-//! Every transfer is a direct system call, tried when the [poller](Poller) says that it may succeed: the standard
-//! library has neither a gather write without a signal nor a read into uninitialised memory.
+//! Unless the core uses a ring, every transfer is a direct system call, attempted when the
+//! [poller](Poller) reports readiness. The standard library offers neither a gather write that
+//! suppresses `SIGPIPE` nor a read into uninitialized memory.
 
 #![allow(
     unsafe_code,
@@ -27,11 +28,12 @@ use super::resolve::parse;
 use crate::executor::{self, Poller, RingStream, Watched, Way};
 use crate::fork::CloseOnFork;
 
-/// Connections that wait to be accepted. The kernel caps it at `net.core.somaxconn`.
+/// The listen backlog. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 1024;
-/// Slices in one gather write; the kernel's limit is 1,024, and the array lives on the stack.
+/// Maximum number of slices per gather write. The kernel allows 1,024, but the array lives on the
+/// stack.
 const GATHER_MAX: usize = 64;
-/// Pauses after an accept that failed for want of descriptors or memory: first and longest.
+/// Initial and maximum backoff after an accept fails for lack of descriptors or memory.
 const ACCEPT_PAUSE_MIN: Duration = Duration::from_millis(5);
 const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -42,9 +44,9 @@ struct Socket {
     stream: CloseOnFork<Rc<TcpStream>>,
 }
 
-/// How bytes get in and out.
+/// The I/O mechanism of a socket.
 enum Transfers {
-    /// By system calls, when the poller says that they may succeed.
+    /// Direct system calls, made when the poller reports readiness.
     Direct(Watched),
     Ring(RingStream),
 }
@@ -62,7 +64,7 @@ impl Socket {
     }
 
     fn shutdown(&self) {
-        // An error means that the peer was first.
+        // An error means that the peer closed the connection first.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 }
@@ -71,7 +73,8 @@ impl Socket {
 pub(super) struct SocketReader(Rc<Socket>);
 
 impl SocketReader {
-    /// Receives to the start of `room`, which is not empty. 0 is the end of the stream.
+    /// Receives into the start of `room`, which must not be empty. Returns 0 at the end of the
+    /// stream.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -105,8 +108,8 @@ impl SocketReader {
         while !place.is_empty() {
             let count = poll_fn(|cx| {
                 let len = place.len();
-                // SAFETY: the same bytes, seen as ones that may be written and need not be read; only
-                // whole bytes are written to them.
+                // SAFETY: this views the same bytes as `MaybeUninit`, and only initialized bytes
+                // are written to them.
                 let room = unsafe {
                     std::slice::from_raw_parts_mut(
                         place.as_mut_ptr().cast::<MaybeUninit<u8>>(),
@@ -140,7 +143,8 @@ impl StreamReader for SocketReader {
         }
     }
 
-    /// Without a copy: the kernel writes to the buffer, but for what has arrived before.
+    /// Lets the kernel write directly into the buffer. Only bytes that had already arrived are
+    /// copied.
     async fn read_aligned(
         &mut self,
         mut buf: AlignedBuf,
@@ -163,14 +167,14 @@ impl StreamReader for SocketReader {
 pub(super) struct SocketWriter(Rc<Socket>);
 
 impl SocketWriter {
-    /// Sends a few last bytes if the socket has room for them. No other write may be under way.
+    /// Sends a few final bytes if the socket has room for them. No other write may be in progress.
     pub(super) fn try_send(&self, bytes: Bytes) {
         let _ = send(self.0.stream.as_raw_fd(), &[bytes]);
     }
 
-    /// Ends the stream in this direction only.
+    /// Shuts down only the sending direction.
     pub(super) fn finish(&self) {
-        let _ = self.0.stream.shutdown(Shutdown::Write); // the peer may have been first
+        let _ = self.0.stream.shutdown(Shutdown::Write); // the peer may have closed first
     }
 }
 
@@ -206,8 +210,9 @@ impl StreamWriter for SocketWriter {
         ];
         for (level, name, value) in options {
             let length = size_of::<libc::c_int>() as libc::socklen_t;
-            // SAFETY: `fd` is open as long as the socket, and `value` is an int that outlives the call. An error means
-            // that the peer has gone, or that the kernel keeps to its own times.
+            // SAFETY: `fd` stays open as long as the socket, and `value` is an int that outlives
+            // the call. An error only means that the peer is gone or that the kernel keeps its own
+            // timings.
             unsafe {
                 libc::setsockopt(fd, level, name, (&raw const value).cast(), length);
             }
@@ -219,7 +224,8 @@ impl StreamWriter for SocketWriter {
     }
 }
 
-/// Drops `sent` bytes from the front of `bufs`; returns how many of them are now empty.
+/// Removes `sent` bytes from the front of `bufs`, and returns the number of buffers that are now
+/// empty.
 fn advance(bufs: &mut [Bytes], mut sent: usize) -> usize {
     let mut done = 0;
     for buf in bufs {
@@ -234,7 +240,7 @@ fn advance(bufs: &mut [Bytes], mut sent: usize) -> usize {
     done
 }
 
-/// Receives TCP connections at one address.
+/// Accepts TCP connections on one address.
 pub(super) struct SocketListener {
     /// Dropped before the listener is closed.
     watched: Watched,
@@ -244,7 +250,7 @@ pub(super) struct SocketListener {
 }
 
 impl SocketListener {
-    /// Listens at `ip:port`; port 0 takes a free one, see [`SocketListener::address`].
+    /// Listens on `ip:port`. Port 0 selects a free port; see [`SocketListener::address`].
     pub(super) fn bind(poller: &Poller, address: &str) -> io::Result<Self> {
         let wanted = parse(address)?;
         let explain = |error: io::Error| {
@@ -258,8 +264,8 @@ impl SocketListener {
             };
             io::Error::new(error.kind(), format!("cannot listen at {wanted}: {error}{hint}"))
         };
-        // The standard library sets SO_REUSEADDR, so that a restart need not wait for old
-        // connections; and not SO_REUSEPORT, so that a second server is refused.
+        // The standard library sets SO_REUSEADDR, so a restart need not wait for old connections.
+        // It does not set SO_REUSEPORT, so a second server fails to bind.
         let listener = CloseOnFork::new(std::net::TcpListener::bind(wanted).map_err(explain)?);
         let address = listener.local_addr().map_err(explain)?;
         // SAFETY: an open listening socket; listening again only sets the backlog.
@@ -271,7 +277,7 @@ impl SocketListener {
         Ok(Self { watched, poller: poller.clone(), listener, address })
     }
 
-    /// The address listened at, with the port that was taken.
+    /// Returns the bound address, including the assigned port.
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -281,14 +287,14 @@ impl Listener for SocketListener {
     type Reader = SocketReader;
     type Writer = SocketWriter;
 
-    /// Never fails for a want of descriptors or memory: it waits until there are some.
+    /// Waits instead of failing when descriptors or memory run out.
     async fn accept(&self) -> io::Result<(SocketReader, SocketWriter, String)> {
         let mut pause = ACCEPT_PAUSE_MIN;
         loop {
             let error = match self.watched.until(Way::In, || self.listener.accept()).await {
                 Ok((stream, peer)) => match Socket::halves(&self.poller, stream) {
                     Ok((reader, writer)) => return Ok((reader, writer, peer.to_string())),
-                    Err(_) => continue, // gone before we looked at it
+                    Err(_) => continue, // already closed by the peer
                 },
                 Err(error) => error,
             };
@@ -331,14 +337,15 @@ pub(super) async fn connect(
         Either::Right(_) => return Err(explain(io::ErrorKind::TimedOut.into())),
     };
     drop(watched);
-    // SAFETY: a connected socket, handed over.
+    // SAFETY: the descriptor is a connected socket whose ownership is transferred here.
     let stream = unsafe { TcpStream::from_raw_fd(stream.into_raw_fd()) };
     Socket::halves(poller, stream).map_err(explain)
 }
 
 fn receive(fd: RawFd, spare: &mut [MaybeUninit<u8>]) -> io::Result<usize> {
     loop {
-        // SAFETY: the kernel writes at most `len` bytes into `spare`, which is ours.
+        // SAFETY: the kernel writes at most `len` bytes into `spare`, which is exclusively
+        // borrowed.
         let count =
             unsafe { libc::recv(fd, spare.as_mut_ptr().cast(), spare.len(), libc::MSG_DONTWAIT) };
         match usize::try_from(count) {
@@ -357,12 +364,12 @@ fn send(fd: RawFd, bufs: &[Bytes]) -> io::Result<usize> {
     for (slice, buf) in slices.iter_mut().zip(bufs) {
         *slice = libc::iovec { iov_base: buf.as_ptr().cast_mut().cast(), iov_len: buf.len() };
     }
-    // SAFETY: a message header is numbers and pointers, for which all zeros is a value.
+    // SAFETY: a message header holds only integers and raw pointers, so all zeros is valid.
     let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
     message.msg_iov = slices.as_mut_ptr();
     message.msg_iovlen = count as _;
     loop {
-        // SAFETY: the header names `count` slices of bytes that are borrowed for this call.
+        // SAFETY: the header points to `count` byte slices that are borrowed for this call.
         let sent = unsafe { libc::sendmsg(fd, &message, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
         match usize::try_from(sent) {
             Ok(sent) => return Ok(sent),
@@ -374,14 +381,14 @@ fn send(fd: RawFd, bufs: &[Bytes]) -> io::Result<usize> {
     }
 }
 
-/// What an error of `accept` is about.
+/// The category of an `accept` error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
-    /// Descriptors or memory are used up. Try again later.
+    /// Descriptors or memory are exhausted. Retry later.
     Lack,
-    /// The connection. accept(2) says to continue with the next one.
+    /// The error affects one connection. accept(2) says to continue with the next.
     Connection,
-    /// The listener.
+    /// The listener itself has failed.
     Listener,
 }
 
@@ -416,7 +423,7 @@ impl Refusal {
 mod tests {
     use super::*;
 
-    /// All errors that accept(2) names, except those of a wrong call.
+    /// Covers all errors listed in accept(2), except those caused by an invalid call.
     #[test]
     fn no_error_that_may_pass_ends_a_listener() {
         let of = |code| Refusal::of(&io::Error::from_raw_os_error(code));

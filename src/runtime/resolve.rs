@@ -1,31 +1,31 @@
-//! Host names become addresses here, at start-up: a core's thread never waits for a name server.
+//! Host name resolution. It happens at startup, so that a core's thread never waits for DNS.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use thiserror::Error;
 
-/// Why an address is of no use.
+/// An error from resolving an address.
 #[derive(Debug, Error)]
 pub enum ResolveError {
-    /// The text is not `host:port`, or the name server did not answer for the host.
+    /// The text is not `host:port`, or the lookup failed.
     #[error("cannot resolve {address:?}: {source}; give HOST:PORT or IP:PORT")]
     Failed {
-        /// What was asked for.
+        /// The address to resolve.
         address: String,
-        /// What the system's resolver said.
+        /// The error from the system's resolver.
         source: io::Error,
     },
-    /// The name exists and has no address.
+    /// The name exists but has no address.
     #[error("{address:?} has no address")]
     Nothing {
-        /// What was asked for.
+        /// The address to resolve.
         address: String,
     },
 }
 
-/// All addresses of `host:port`, in the resolver's order; never empty. Blocking: may wait for a name
-/// server, so it is for start-up only.
+/// Resolves `host:port` to a non-empty list of addresses, in the resolver's order. May block on
+/// DNS, so use it only at startup.
 ///
 /// # Errors
 /// See [`ResolveError`].
@@ -41,7 +41,7 @@ pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     Ok(found)
 }
 
-/// The address in `ip:port` or `localhost:port`, without asking anybody.
+/// Parses `ip:port` or `localhost:port` without a DNS lookup.
 pub(super) fn parse(address: &str) -> io::Result<SocketAddr> {
     let local = address.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     local.as_deref().unwrap_or(address).parse().map_err(|_| {

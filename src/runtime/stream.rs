@@ -1,4 +1,4 @@
-//! The two halves of a connection as the engine and services see them, with TLS or without.
+//! The two halves of a connection, with or without TLS, as used by the engine and services.
 
 use std::io;
 use std::rc::Rc;
@@ -14,7 +14,8 @@ use super::tls::Session;
 /// The receiving half of a TCP connection.
 pub struct TcpReader {
     socket: SocketReader,
-    /// Received and not used yet: records, or the first bytes of plain text on a port that takes both.
+    /// Bytes received but not yet consumed: TLS records, or the first plain-text bytes on a port
+    /// that accepts both.
     incoming: BytesMut,
     tls: Option<Rc<Session>>,
 }
@@ -35,7 +36,8 @@ pub(super) fn halves(
 }
 
 impl TcpReader {
-    /// Whether the next bytes can go from the socket straight to their place.
+    /// Returns true if the next bytes can be read from the socket directly into the caller's
+    /// buffer.
     fn is_direct(&self) -> bool {
         self.tls.is_none() && self.incoming.is_empty()
     }

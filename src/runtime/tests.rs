@@ -1,4 +1,4 @@
-//! Cores, streams and listeners, on loopback.
+//! Tests of cores, streams and listeners over loopback.
 
 #![allow(unsafe_code, reason = "a socket with a full backlog, and the CPU of a thread")]
 #![allow(clippy::unwrap_used)]
@@ -149,7 +149,7 @@ fn a_writer_waits_for_a_slow_reader_and_loses_nothing() {
     });
 }
 
-/// What they have received lies in buffers of a pool, which is empty then.
+/// The unread streams hold on to pool buffers until the pool is exhausted.
 #[test]
 fn streams_that_nobody_reads_hold_up_no_others() {
     const STREAMS: usize = 200;
@@ -265,7 +265,7 @@ fn nobody_listening_and_nobody_answering_are_told_apart() {
         let error = env.connect(&address, TIMEOUT).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{error}");
         assert!(error.to_string().contains(&address), "{error}");
-        // A full backlog answers nobody: fill one of the least length.
+        // A listener with a full backlog does not respond, so fill the smallest possible one.
         let mute = std::net::TcpListener::bind(ANY_PORT).unwrap();
         // SAFETY: an open listening socket; listening again only sets the backlog.
         unsafe { libc::listen(std::os::fd::AsRawFd::as_raw_fd(&mute), 0) };
@@ -324,7 +324,7 @@ fn tasks_are_woken_by_other_threads_while_the_core_sleeps_and_while_it_works() {
     });
 }
 
-/// Beside a task that computes and gives way without end, a round trip took a hundred of its steps.
+/// A task that computes and yields in a loop must delay a round trip by only a few of its steps.
 #[test]
 fn io_is_not_forgotten_beside_a_task_that_computes() {
     on_core(|env| async move {
@@ -401,14 +401,14 @@ fn a_panic_on_a_core_is_an_error_of_join_with_its_message() {
 #[test]
 fn a_pinned_core_runs_where_it_was_told() {
     let core = spawn_core(CoreSpec::new("pinned").pinned_to(Some(0)), |_| async {
-        // SAFETY: no arguments; tells the CPU of this thread.
+        // SAFETY: takes no arguments, and returns the CPU of this thread.
         unsafe { libc::sched_getcpu() }
     });
     assert_eq!(core.unwrap().join().unwrap(), 0);
 }
 
-/// A listener waited for beside something busy in the same task piled up one waker for each turn, and
-/// the runtime panics at the 32,768th.
+/// Polling a pending accept repeatedly, as a busy task does, must not accumulate wakers. The
+/// runtime panics at 32,768 of them.
 #[test]
 fn waiting_for_a_connection_beside_something_busy_costs_nothing() {
     on_core(|env| async move {

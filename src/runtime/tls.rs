@@ -1,7 +1,7 @@
-//! TLS over a socket of a core.
+//! TLS over a core's socket.
 //!
-//! The handshake is over before a stream is split. From then on only the sending half writes to the socket, so a read
-//! stays safe to cancel.
+//! The handshake completes before a stream is split. From then on only the sending half writes to
+//! the socket, so reads are cancel-safe.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, BufRead as _, IoSlice, Write as _};
@@ -19,12 +19,14 @@ use crate::tls::{closed_in_handshake, explain, is_valid_for};
 pub(super) struct Session {
     connection: RefCell<Connection>,
     socket: SocketWriter,
-    /// Stays set if a write is given up: the stream may then end within a record.
+    /// Stays set if a write is cancelled, because the stream may then have stopped in the middle of
+    /// a record.
     is_writing: Cell<bool>,
 }
 
 impl Session {
-    /// Does the handshake. `incoming` has the bytes that were received and not used, before and after.
+    /// Performs the handshake. On entry and on return, `incoming` holds the bytes received but not
+    /// yet consumed.
     pub(super) async fn establish(
         mut connection: Connection,
         (reader, writer): (&mut SocketReader, &SocketWriter),
@@ -41,7 +43,7 @@ impl Session {
             if !receive(reader, incoming, 0).await? {
                 return Err(closed_in_handshake());
             }
-            // After a failure there is an alert to send.
+            // Flush even after a failure, to send the alert.
             let processed = session.decrypt(incoming);
             processed.and(session.flush(0).await)?;
         }
@@ -56,8 +58,9 @@ impl Session {
             .is_some_and(|theirs| is_valid_for(theirs, host))
     }
 
-    /// Fills `room` with as much as has arrived, at least a byte. 0 is the end of the stream, with close_notify or without:
-    /// our protocols notice a message that is cut off.
+    /// Fills `room` with the available plain text, waiting for at least one byte. Returns 0 at the
+    /// end of the stream, with or without close_notify, since our protocols detect truncated
+    /// messages.
     pub(super) async fn read(
         &self,
         reader: &mut SocketReader,
@@ -75,7 +78,7 @@ impl Session {
         Ok(wanted - room.remaining_mut())
     }
 
-    /// True if there is room left, and more may come.
+    /// Copies decrypted bytes into `room`. Returns true if room is left and more data may arrive.
     fn take_plain_text(&self, room: &mut impl BufMut) -> bool {
         let mut connection = self.connection.borrow_mut();
         let mut plain = connection.reader();
@@ -92,7 +95,7 @@ impl Session {
         false
     }
 
-    /// Hands the next part of `incoming`, which is not empty, to rustls.
+    /// Passes the next part of `incoming`, which must not be empty, to rustls.
     fn decrypt(&self, incoming: &mut BytesMut) -> io::Result<()> {
         let mut connection = self.connection.borrow_mut();
         if connection.read_tls(&mut incoming.reader())? == 0 {
@@ -134,7 +137,7 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// OpenSSL reports an error for a stream that ends without close_notify.
+    /// Sends close_notify, because OpenSSL reports an error for a stream that ends without it.
     fn drop(&mut self) {
         if !self.is_writing.get() {
             self.connection.get_mut().send_close_notify();
@@ -143,7 +146,7 @@ impl Drop for Session {
     }
 }
 
-/// Waits until `incoming` is not empty. False at the end of the stream.
+/// Waits until `incoming` is not empty. Returns false at the end of the stream.
 pub(super) async fn receive(
     reader: &mut SocketReader,
     incoming: &mut BytesMut,

@@ -1,4 +1,4 @@
-//! `CLIENT`: the connections of a core, as clients see them and end them.
+//! The `CLIENT` command: inspecting and closing a core's connections.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use super::state::{Client, Mute};
 
 const KINDS: [&[u8]; 5] = [b"normal", b"master", b"replica", b"slave", b"pubsub"];
 
-/// Which clients `CLIENT KILL` ends: those that fit all that is given.
+/// Filter of `CLIENT KILL`. A client must match every given criterion.
 #[derive(Default)]
 struct Filter {
     id: Option<u64>,
@@ -71,7 +71,7 @@ fn client_kind(text: &[u8]) -> Result<Vec<u8>, CommandError> {
 }
 
 impl<E: Env> Session<E> {
-    /// `CLIENT KILL address`, or with filters.
+    /// Handles `CLIENT KILL`, with an address or with filters.
     pub(super) fn client_kill(&mut self, args: Args<'_>) -> Answered {
         let (filter, by_address) = match args.len() {
             3 => {
@@ -99,11 +99,11 @@ impl<E: Env> Session<E> {
             return Err(CommandError::NoSuchClient);
         }
         self.reply(|out| if by_address { out.ok() } else { out.count(killed.len()) });
-        // The sender gets its reply first.
+        // Send the reply before closing the sender's own connection.
         Ok(if killed.iter().any(is_sender) { Step::Close } else { Step::Next })
     }
 
-    /// `CLIENT REPLY`.
+    /// Handles `CLIENT REPLY`.
     pub(super) fn client_reply(&mut self, mode: &[u8]) -> Answered {
         let now = self.client.mute.get();
         let next = match &mode.to_ascii_lowercase()[..] {

@@ -1,8 +1,9 @@
-//! The time that a core tells its shards.
+//! The time that a core passes to its shards.
 //!
-//! Keys expire by the log time of their shard, the largest clock in any entry. After a leader whose clock was ahead, the
-//! clocks of the others say nothing new for as long, and no key would expire. So whoever leads such a shard goes on from
-//! its log time, a little more slowly than time passes, until its own clock has caught up.
+//! Keys expire by their shard's log time, which is the largest timestamp in any entry. After a
+//! leader whose clock was ahead, log time would stand still until the other clocks caught up, and
+//! no key would expire. The leader of such a shard therefore advances from the log time, slightly
+//! slower than real time, until its own clock catches up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -26,18 +27,19 @@ impl Ahead {
     }
 }
 
-/// The clocks of the shards whose log time is ahead.
+/// Clocks for the shards whose log time is ahead of the wall clock.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
     ahead: RefCell<HashMap<ShardId, Ahead>>,
-    /// Whether there is any: mostly there is none, and nothing is looked up.
+    /// Whether `ahead` has any entries. It is usually empty, and this flag avoids the lookup.
     any: Cell<bool>,
-    /// The wall clock and the one that does not jump, when they were compared last.
+    /// Wall clock and monotonic clock at the last comparison.
     compared: Cell<Option<(u64, Duration)>>,
 }
 
 impl Clocks {
-    /// What entries and reads of `shard` say the time is, by a wall clock and one that does not jump.
+    /// Returns the time for entries and reads of `shard`, given the wall clock and the monotonic
+    /// clock.
     pub(super) fn now_ms(&self, shard: ShardId, unix_ms: u64, now: Duration) -> u64 {
         if !self.any.get() {
             return unix_ms;
@@ -46,7 +48,8 @@ impl Clocks {
         ahead.map_or(unix_ms, |ahead| ahead.now_ms(now).max(unix_ms))
     }
 
-    /// By how many milliseconds the wall clock has jumped since the last call, if that is more than a second.
+    /// Returns how many milliseconds the wall clock has jumped since the last call, if more than a
+    /// second.
     pub(super) fn jump_ms(&self, unix_ms: u64, now: Duration) -> Option<i64> {
         let (then_ms, then) = self.compared.replace(Some((unix_ms, now)))?;
         let passed_ms = now.saturating_sub(then).as_millis() as i64;
@@ -54,7 +57,7 @@ impl Clocks {
         (jump_ms.unsigned_abs() > CLOCK_JUMP_MIN_MS).then_some(jump_ms)
     }
 
-    /// Takes note of the log time of a shard that is led here.
+    /// Records the log time of a shard that this core leads.
     pub(super) fn note(&self, shard: ShardId, log_time_ms: u64, unix_ms: u64, now: Duration) {
         let mut ahead = self.ahead.borrow_mut();
         if log_time_ms <= unix_ms + LOG_TIME_AHEAD_MIN_MS {

@@ -1,15 +1,17 @@
-//! One client connection: a task with two halves, one that reads and submits, and one that replies in order.
+//! A client connection: one task with a reading half that submits requests and a writing half that
+//! replies in order.
 //!
-//! The reading half decodes as many requests as have arrived and submits each at once, so that a
-//! pipeline becomes one group commit. It stops taking requests in while too many wait for replies or
-//! the client does not take its replies: the client then feels it through TCP. The writing half is in
+//! The reading half decodes all requests that have arrived and submits each immediately, so a
+//! pipeline becomes one group commit. It pauses while too many requests await replies or the client
+//! is not reading its replies, which applies backpressure through TCP. The writing half is in
 //! `replies.rs`.
 //!
 //! # Clients that send everything before they read
-//! Such a client waits for the server to read, and the server for the client. So while a client takes nothing of its
-//! replies, what it sends is kept ([`Source`]), up to
-//! [`REQUESTS_AHEAD_BYTES_MAX`](super::limits::REQUESTS_AHEAD_BYTES_MAX), and taken in when the replies have gone.
-//! What is sent beyond that is dropped, and an error behind the last reply says so.
+//! Such a client would deadlock with the server, each waiting for the other to read. While a client
+//! reads no replies, its input is therefore buffered in [`Source`], up to
+//! [`REQUESTS_AHEAD_BYTES_MAX`](super::limits::REQUESTS_AHEAD_BYTES_MAX), and processed once the
+//! replies have been sent. Input beyond that limit is dropped, and an error after the last reply
+//! reports this.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -34,7 +36,7 @@ use super::session::{Session, Step};
 use super::state::{Client, Shared, Slot, add};
 use super::watch::Watching;
 
-/// Takes a client off the list when its connection has ended.
+/// Guard that unregisters a client when its connection ends.
 pub(super) struct Registration<E: Env> {
     pub(super) server: Rc<Shared<E>>,
     pub(super) client: Rc<Client>,
@@ -59,7 +61,8 @@ pub(super) async fn run<E: Env>(
 ) {
     let Registration { server, client } = &registration;
     let mut reading = pin!(read(server.clone(), client.clone(), reader));
-    // The writing half is always polled after the reading half, and need not be woken by it.
+    // The writing half is always polled after the reading half, so the reading half need not wake
+    // it.
     let reading = poll_fn(|cx| {
         client.is_reading.set(true);
         let polled = reading.as_mut().poll(cx);
@@ -68,13 +71,13 @@ pub(super) async fn run<E: Env>(
     });
     let writing = async {
         write_replies(server, client, writer).await;
-        // Nothing can be answered any more, so nothing needs to be read.
+        // No more replies can be sent, so stop reading.
         client.kill();
     };
     join(reading, writing).await;
 }
 
-/// The reading half.
+/// Runs the reading half.
 async fn read<E: Env>(server: Rc<Shared<E>>, client: Rc<Client>, reader: E::Reader) {
     let mut input = Input { server: server.clone(), buffer: BytesMut::new(), extra_bytes: 0 };
     let mut source = Source::new(server.clone(), client.clone(), reader);
@@ -91,31 +94,31 @@ async fn read<E: Env>(server: Rc<Shared<E>>, client: Rc<Client>, reader: E::Read
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Closed,
-    /// An error was queued behind which nothing can be taken in.
+    /// An error was queued after which no more requests can be processed.
     Refused,
 }
 
-/// What a client sends. While it takes no replies, this is kept here.
+/// A client's input stream. Buffers input while the client is not reading replies.
 struct Source<E: Env> {
     server: Rc<Shared<E>>,
     client: Rc<Client>,
     reader: E::Reader,
     ahead: BytesMut,
-    /// What `ahead` counts for among the receive buffers of the core.
+    /// Bytes that `ahead` contributes to the core's receive buffer total.
     counted_bytes: usize,
-    /// Reads that were begun ahead since the last one ended.
+    /// Number of read-aheads started since the last read completed.
     begun: u32,
-    /// The stream has ended, behind what is in `ahead`.
+    /// Whether the stream has ended after the data in `ahead`.
     ended: bool,
-    /// More was sent than is kept; so many bytes of the rest were dropped.
+    /// Number of bytes dropped, once the client has sent more than can be buffered.
     dropped_bytes: Option<usize>,
 }
 
-/// What comes of a read.
+/// Result of a read.
 enum Received {
     Bytes(usize),
     Closed,
-    /// The client has sent more than is kept for it.
+    /// The client sent more than can be buffered.
     Overflow,
 }
 
@@ -133,14 +136,14 @@ impl<E: Env> Source<E> {
         }
     }
 
-    /// Waits until a read is worth a buffer.
+    /// Waits until the stream is readable, so that an idle connection needs no buffer.
     async fn readable(&mut self) {
         if self.ahead.is_empty() && self.dropped_bytes.is_none() && !self.ended {
             self.client.reader.unless(|| self.client.stops_reading(), self.reader.readable()).await;
         }
     }
 
-    /// Appends what comes next.
+    /// Appends the next input to `buffer`.
     async fn read(&mut self, buffer: &mut BytesMut) -> Received {
         if !self.ahead.is_empty() {
             let bytes = self.ahead.len();
@@ -170,14 +173,15 @@ impl<E: Env> Source<E> {
         }
     }
 
-    /// Brings the core's sum of receive buffers up to date.
+    /// Updates the core's receive buffer total.
     fn count(&mut self) {
         let others = self.server.read_bytes.get() - self.counted_bytes;
         self.counted_bytes = self.ahead.capacity();
         self.server.read_bytes.set(others + self.counted_bytes);
     }
 
-    /// Waits for something that replies bring about. What a client sends that takes none is read meanwhile.
+    /// Waits for a condition that depends on replies. If the client is not reading replies, reads
+    /// ahead in the meantime.
     async fn until(&mut self, condition: impl Fn(&Client) -> bool) {
         let client = self.client.clone();
         let done = || condition(&client) || client.is_killed();
@@ -193,7 +197,8 @@ impl<E: Env> Source<E> {
             self.ahead.reserve(READ_BYTES_MAX);
             self.count();
             self.begun += 1;
-            // The runtime notes whoever polls a read: one that was not woken for it must not.
+            // The runtime tracks each poll of a read, so poll the read only when its own waker has
+            // fired.
             let mut reading = FuturesUnordered::from_iter([self.reader.read(&mut self.ahead)]);
             let read = client.room.unless(done, reading.next()).await;
             drop(reading);
@@ -212,7 +217,7 @@ impl<E: Env> Source<E> {
         }
     }
 
-    /// Whether the client takes nothing, and what it sends is to be read.
+    /// Returns whether the client has stopped reading replies and its input should be read ahead.
     fn reads_ahead(&self) -> bool {
         let now = self.server.env.now();
         let stalled = self.client.writing_since.get().map(|since| now.saturating_sub(since));
@@ -224,7 +229,7 @@ impl<E: Env> Source<E> {
         goes_on && !self.client.login.is_missing() && !self.ended && self.begun < READS_AHEAD_MAX
     }
 
-    /// Whether nothing more is kept.
+    /// Returns whether no more input can be buffered.
     fn is_full(&self) -> bool {
         self.ahead.len() >= REQUESTS_AHEAD_BYTES_MAX
             || self.server.read_bytes.get() >= READ_BYTES_PER_CORE_MAX
@@ -237,7 +242,7 @@ impl<E: Env> Drop for Source<E> {
     }
 }
 
-/// The receive buffer; what it holds beyond its first size counts against the core's limit.
+/// The receive buffer. Capacity beyond the initial size counts against the core's limit.
 struct Input<E: Env> {
     server: Rc<Shared<E>>,
     buffer: BytesMut,
@@ -245,7 +250,8 @@ struct Input<E: Env> {
 }
 
 impl<E: Env> Input<E> {
-    /// Makes room for at least `bytes` in all. `false` if the core's limit forbids it.
+    /// Grows the buffer to hold at least `bytes` in total. Returns `false` if this exceeds the
+    /// core's limit.
     fn make_room(&mut self, bytes: usize) -> bool {
         let missing = bytes.saturating_sub(self.buffer.len()).max(1);
         if self.buffer.capacity() - self.buffer.len() < missing {
@@ -258,7 +264,7 @@ impl<E: Env> Input<E> {
         extra == 0 || others + extra <= READ_BYTES_PER_CORE_MAX
     }
 
-    /// Leaves the empty buffer to the next connection that needs one, unless it is large.
+    /// Releases the empty buffer for reuse by the next connection, unless the buffer is large.
     fn give_back(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
         if buffer.capacity() <= READ_BYTES_MAX {
@@ -268,8 +274,8 @@ impl<E: Env> Input<E> {
         self.server.read_bytes.set(self.server.read_bytes.get() - counted);
     }
 
-    /// Takes the buffer that was used last, which is still in the processor's cache. A core that is short of memory for
-    /// buffers must not refuse a small request because this one is large.
+    /// Takes the most recently used buffer, which is still in the CPU cache. Skipped when buffer
+    /// memory is low, so that a large spare buffer cannot cause a small request to be rejected.
     fn take_spare(&mut self) {
         if self.server.read_bytes.get() + READ_BYTES_MAX <= READ_BYTES_PER_CORE_MAX / 2 {
             self.buffer = self.server.spare_input.take();
@@ -327,7 +333,7 @@ async fn read_requests<E: Env>(
     }
 }
 
-/// Takes all complete requests out of the buffer.
+/// Processes all complete requests in the buffer.
 async fn take_requests<E: Env>(
     session: &mut Session<E>,
     decoder: &mut Decoder,
@@ -377,7 +383,7 @@ async fn take_requests<E: Env>(
     end
 }
 
-/// Takes one request; whether it was the last.
+/// Processes one request. Returns `true` if the connection should close.
 async fn take_one<E: Env>(
     session: &mut Session<E>,
     decoder: &Decoder,
@@ -430,7 +436,7 @@ async fn take_one<E: Env>(
     }
 }
 
-/// Drops what still arrives after an error that ends the connection, so that the error itself can be read.
+/// Discards input that arrives after a fatal error, so that the client can still read the error.
 async fn discard<E: Env>(session: &mut Session<E>, input: &mut Input<E>, reader: &mut E::Reader) {
     let client = session.client.clone();
     let (mut replied, mut dropped_bytes) = (session.server.env.now(), 0);

@@ -1,4 +1,4 @@
-//! Reads the keys and users out of a snapshot of the server, a chunk at a time, for backups.
+//! Reads the keys and users from a server snapshot, one chunk at a time, for backups.
 
 use std::cell::RefCell;
 
@@ -14,7 +14,7 @@ use super::machine::{Layered, layered};
 pub struct Dump(Layered<Keys>);
 
 impl Dump {
-    /// Begins before the first chunk.
+    /// Creates a reader positioned before the first chunk.
     ///
     /// # Errors
     /// [`SnapshotError`].
@@ -23,26 +23,27 @@ impl Dump {
         machine.restore(Restore::Begin).map(|()| Self(machine))
     }
 
-    /// The keys that are complete with this chunk, without expired ones.
+    /// Reads a chunk and returns the keys that it completes, excluding expired ones.
     ///
     /// # Errors
-    /// The snapshot is damaged, or not one of the server.
+    /// Returns an error if the snapshot is damaged or was not written by the server.
     pub fn chunk(&mut self, chunk: &Bytes) -> Result<Vec<Item>, SnapshotError> {
         self.0.restore(Restore::Chunk(chunk))?;
         Ok(self.0.machine().machine().machine().0.borrow_mut().take_passed())
     }
 
-    /// Checks that the snapshot was whole, and returns its users as lines of an ACL file.
+    /// Checks that the snapshot was complete, and returns its users as ACL file lines.
     ///
     /// # Errors
-    /// As [`Dump::chunk`].
+    /// Same as [`Dump::chunk`].
     pub fn end(mut self) -> Result<Vec<String>, SnapshotError> {
         self.0.restore(Restore::End)?;
         Ok(Table::decode(&self.0.content().value).map_err(SnapshotError::Damaged)?.lines())
     }
 }
 
-/// Stands where the key-value machine would, so that the layers around it take their parts of the snapshot.
+/// Stand-in for the key-value state machine, so that the surrounding layers consume their parts of
+/// the snapshot.
 struct Keys(RefCell<Loading>);
 
 impl StateMachine for Keys {

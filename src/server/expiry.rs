@@ -1,9 +1,9 @@
-//! Active expiry: keys that nobody looks at go away, too.
+//! Active expiry, which removes expired keys even if they are never accessed.
 //!
-//! The leader's core knows of each shard when its next key is due: it asks once when it becomes the
-//! leader, again after a command that may set a deadline, and after each `Tick`. When the time has come
-//! it proposes a `Tick`, and all replicas remove the same keys. A shard where nothing expires costs
-//! one look at a table per period.
+//! The leader's core tracks when each shard's next key is due. It queries the shard on becoming
+//! leader, after a command that may set a deadline, and after each `Tick`. When a key is due, the
+//! core proposes a `Tick`, so all replicas remove the same keys. A shard without expiring keys
+//! costs one table lookup per period.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ use super::kv::op::Read;
 use super::limits::{EXPIRY_REFRESH_MS, TICKS_PER_PERIOD_MAX};
 use super::state::Shared;
 
-/// When the next key of each led shard is due.
+/// The next expiry time of each shard that this core leads.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryPlan {
     known: RefCell<HashMap<ShardId, Known>>,
@@ -32,8 +32,8 @@ struct Known {
 }
 
 impl ExpiryPlan {
-    /// A command has set a deadline, or may have: ask again. To be called when it is applied; if its
-    /// connection is gone by then, the regular refresh finds it.
+    /// Schedules a new query because a command may have set a deadline. Call this once the command
+    /// is applied. If its connection has closed by then, the periodic refresh finds the deadline.
     pub(super) fn note_write(&self, shard: ShardId) {
         self.known.borrow_mut().remove(&shard);
     }
@@ -71,7 +71,7 @@ pub(super) async fn remove_due<E: Env>(server: &Shared<E>) {
 
 async fn remove_due_of<E: Env>(server: &Shared<E>, shard: ShardId, term: Term) {
     for _ in 0..TICKS_PER_PERIOD_MAX {
-        // Noted before the question, so that a write in between is not forgotten.
+        // Insert before querying, so that an invalidation by a concurrent write is not lost.
         let asked_ms = server.now_ms(shard);
         server.expiry.known.borrow_mut().insert(shard, Known { term, next_ms: None, asked_ms });
         let question = server.encode(Default::default(), true, |out| out.read(&Read::Expiring));
@@ -88,7 +88,7 @@ async fn remove_due_of<E: Env>(server: &Shared<E>, shard: ShardId, term: Term) {
         }
         let tick = server.tick(shard);
         if server.core.propose(shard, tick).await.is_err() {
-            // Asked again in the next period: the leader may have changed, or space may return.
+            // Retry in the next period: the leader may have changed, or space may become available.
             return server.expiry.note_write(shard);
         }
     }

@@ -1,4 +1,4 @@
-//! Asking shards from the server itself: reads that must be asked again, and commands about all keys.
+//! Queries that the server itself sends to shards: read retries and fan-out commands over all keys.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -33,7 +33,8 @@ pub(super) async fn ask<E: Env>(
     settle(server, (shard, slot), payload, consistency, first).await
 }
 
-/// Like [`ask`], given the first outcome. Advances the log time and repeats the query if the answer requires that.
+/// Like [`ask`], but takes the result of the first attempt. Advances the log time and repeats the
+/// query if the answer requires it.
 pub(super) async fn settle<E: Env>(
     server: &Shared<E>,
     (shard, slot): (ShardId, u16),
@@ -95,7 +96,7 @@ impl FanRequest {
                 }
                 Self::Wait
             }
-            // It has a place, and is made there.
+            // `WATCH` targets a single slot, so its request is built during routing.
             Fan::Watch => return Err(CommandError::WatchInMulti),
             Fan::Flush => match args.get(1) {
                 None => Self::Flush,
@@ -112,7 +113,7 @@ impl FanRequest {
     }
 }
 
-/// Runs a command about all keys; gives its reply, which may be an error.
+/// Runs a fan-out command and returns its reply, which may be an error.
 pub(super) async fn run<E: Env>(server: &Shared<E>, client: &Client, request: FanRequest) -> Bytes {
     let asking = Asking { server, client, stale: client.readonly.get() };
     let reply = match request {
@@ -135,23 +136,23 @@ pub(super) async fn run<E: Env>(server: &Shared<E>, client: &Client, request: Fa
     reply.unwrap_or_else(|refusal| refusal)
 }
 
-/// The sums of what the shards on this core report.
+/// Statistics summed over the shards on this core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) replicas: u64,
     pub(super) led: u64,
-    /// Of the shards that this core leads.
+    /// Summed over the shards that this core leads.
     pub(super) keys: u64,
     pub(super) expiring: u64,
     pub(super) sessions: u64,
-    /// Of all replicas.
+    /// Summed over all replicas.
     pub(super) bytes: u64,
     pub(super) expired: u64,
     pub(super) hits: u64,
     pub(super) misses: u64,
 }
 
-/// What a reply that is put together takes meanwhile, as a part of what all replies of the core may take.
+/// Memory reserved against the core's reply limit while a reply is assembled.
 struct Held<'a> {
     of_core: &'a Cell<usize>,
     bytes: usize,
@@ -181,7 +182,7 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Asks the shards of this core for a client.
+/// Context for querying this core's shards on behalf of a client.
 pub(super) struct Asking<'a, E: Env> {
     pub(super) server: &'a Shared<E>,
     pub(super) client: &'a Client,
@@ -193,7 +194,7 @@ impl<E: Env> Asking<'_, E> {
         self.server.encode(self.client.protocol.get(), self.stale, |out| out.read(read))
     }
 
-    /// A query whose reply is built only if it is short.
+    /// Encodes a query whose reply is only built if it is short.
     fn short_payload(&self, read: &Read<'_>) -> Bytes {
         self.server.encode(self.client.protocol.get(), self.stale, |out| {
             out.set_short(true);
@@ -205,7 +206,8 @@ impl<E: Env> Asking<'_, E> {
         self.server.consistency(self.stale)
     }
 
-    /// Shards that a command about all keys looks at: those led here, or all copies for `READONLY`.
+    /// Returns the shards to fan out to: the shards that this core leads, or all local replicas
+    /// under `READONLY`.
     fn shards(&self) -> Vec<ShardId> {
         self.server.shards(self.stale)
     }
@@ -227,17 +229,18 @@ impl<E: Env> Asking<'_, E> {
         settle(self.server, (shard, slot), payload, self.consistency(), first).await
     }
 
-    /// The answers of all shards, many asked at the same time.
+    /// Queries all shards, many of them concurrently.
     async fn all(&self, read: &Read<'_>) -> Result<Vec<Bytes>, Bytes> {
         let shards = self.shards();
         self.all_in(shards.chunks(SHARDS_ASKED_MAX), Duration::ZERO, read).await
     }
 
-    /// The answers of all shards to a question for which each looks at all of its keys. A core answers all that it is
-    /// asked before it serves others: so shards with many keys are asked one after the other, with pauses.
+    /// Queries all shards with a read that scans every key. A core answers all pending queries
+    /// before it serves other work, so large shards are queried one at a time, with pauses.
     async fn all_slowly(&self, read: &Read<'_>) -> Result<Vec<Bytes>, Bytes> {
         let (shards, sizes) = (self.shards(), self.all(&Read::Size).await?);
-        // If leaders change in between, the sizes belong to other shards, and the groups are only less even.
+        // If leadership changes in between, the sizes belong to other shards, which only makes the
+        // groups less even.
         let sizes = sizes.iter().map(|size| integer_reply(size)).chain(std::iter::repeat(0));
         let (mut groups, mut begin, mut keys) = (Vec::new(), 0, 0);
         for (at, size) in sizes.take(shards.len()).enumerate() {
@@ -251,8 +254,8 @@ impl<E: Env> Asking<'_, E> {
         self.all_in(groups.into_iter(), LONG_ANSWER_PAUSE, read).await
     }
 
-    /// The answers of groups of shards, with a pause between them. Those that are long are built one by one, once it is known that there is room for
-    /// all of them.
+    /// Queries groups of shards, pausing between groups. Long answers are built one at a time,
+    /// after memory has been reserved for all of them.
     async fn all_in<'s>(
         &self,
         groups: impl Iterator<Item = &'s [ShardId]>,
@@ -314,7 +317,7 @@ impl<E: Env> Asking<'_, E> {
             reply.extend_from_slice(keys);
             copied += keys.len();
             if copied >= COPIED_AT_ONCE_MAX {
-                self.server.env.yield_now().await; // Others are served meanwhile.
+                self.server.env.yield_now().await; // Let other tasks run.
                 copied = 0;
             }
         }
@@ -353,7 +356,8 @@ impl<E: Env> Asking<'_, E> {
         refused.map_or_else(|| Ok(self.reply(|out| out.ok())), Err)
     }
 
-    /// Other nodes that have all writes that were answered: those of a majority, at least.
+    /// Replies to `WAIT` with the number of other nodes that must hold all acknowledged writes to
+    /// form a majority.
     fn replicas_reached(&self) -> Bytes {
         let view = self.server.core.view();
         let led =
@@ -363,7 +367,7 @@ impl<E: Env> Asking<'_, E> {
         self.reply(|out| out.count(reached))
     }
 
-    /// Asks the shard of a slot as far as this core has a copy of it.
+    /// Queries the shard of `slot`, or returns an empty result if this core does not host it.
     async fn slot(&self, slot: u16, read: &Read<'_>) -> Result<Bytes, Bytes> {
         let (shard, led) = {
             let view = self.server.core.view();
@@ -387,7 +391,7 @@ impl<E: Env> Asking<'_, E> {
     }
 }
 
-/// Sums up what the replicas on this core report now.
+/// Sums the current statistics of the replicas on this core.
 pub(super) async fn totals<E: Env>(server: &Shared<E>) -> Totals {
     let payload = server.encode(Default::default(), true, |out| out.read(&Read::Expiring));
     let led = server.shards(false);
@@ -415,7 +419,7 @@ pub(super) async fn totals<E: Env>(server: &Shared<E>) -> Totals {
     totals
 }
 
-/// The number in `:number\r\n`.
+/// Parses the number in `:number\r\n`.
 fn integer_reply(reply: &[u8]) -> i64 {
     reply
         .strip_prefix(b":")
@@ -424,7 +428,7 @@ fn integer_reply(reply: &[u8]) -> i64 {
         .unwrap_or(0)
 }
 
-/// The count and the elements of `*count\r\n...`.
+/// Splits `*count\r\n...` into the count and the elements.
 fn array_reply(reply: &[u8]) -> (usize, &[u8]) {
     let end = reply.windows(2).position(|pair| pair == b"\r\n").unwrap_or(0);
     let count = reply.get(1..end).and_then(parse_i64).and_then(|count| usize::try_from(count).ok());

@@ -1,9 +1,10 @@
-//! Which shards a core answers for when all keys are asked for, although leaders move.
+//! Tracks leader changes to decide which shards a core covers in commands over all keys.
 //!
-//! A client that scans the cluster asks one node after the other, each for the shards that it leads. A shard that moves
-//! meanwhile from a node that was not asked yet to one that was would be left out. So a core also covers the shards whose
-//! leadership has changed lately, as far as it has a copy of them: whoever led such a shard when the scan began still
-//! answers for it, and some keys come twice. A scan that takes longer than that is told so.
+//! A client scans the cluster by asking each node in turn for the shards that it leads. If a
+//! shard's leadership moved from an unvisited node to a visited one, the scan would miss that
+//! shard. A core therefore also covers each of its replicas whose leader changed recently. The node
+//! that led the shard when the scan began still reports it, at the cost of some duplicate keys. A
+//! scan that outlasts this period gets an error.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -13,16 +14,17 @@ use coracle_engine::{ShardId, Term};
 
 use super::limits::{LEADER_WAIT_MAX, SCAN_MOVED_MAX};
 
-/// What is known of one shard.
+/// Leadership state of one shard.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
     /// The last term that had a leader.
     term: Term,
-    /// When another one was first seen.
+    /// When the latest leader change was first observed.
     changed: Option<Duration>,
-    /// When the first of the latest changes was seen, and its number. Since then all nodes with a copy cover the shard.
+    /// Time and number of the first change in the current run of changes. All replicas have covered
+    /// the shard since then.
     covered: Option<(Duration, u64)>,
-    /// Since when it has no leader, as far as somebody has asked.
+    /// When a request first found the shard without a leader.
     missed: Option<Duration>,
 }
 
@@ -32,17 +34,17 @@ impl Known {
     }
 }
 
-/// The leaderships of all shards, as a core has seen them change.
+/// The leader changes of all shards, as observed by one core.
 #[derive(Debug, Default)]
 pub(super) struct Leaderships {
     shards: RefCell<Vec<Known>>,
-    /// Changes of shards that had none for a while. Each has a number, from 1.
+    /// Count of leader changes in shards that had no recent change. Changes are numbered from 1.
     changes: Cell<u64>,
 }
 
 impl Leaderships {
-    /// Takes note of who leads now. A core that has just started does not know who led before: it takes any term but the
-    /// first for a change.
+    /// Records the current leaders. A core that has just started does not know the previous
+    /// leaders, so it treats any term but the first as a change.
     pub(super) fn note(&self, view: &ClusterView, now: Duration) {
         let mut known = self.shards.borrow_mut();
         known.resize(view.leaders.len(), Known::default());
@@ -64,13 +66,14 @@ impl Leaderships {
         }
     }
 
-    /// The number of the last change.
+    /// Returns the number of the latest change.
     pub(super) fn changes(&self) -> u64 {
         self.changes.get()
     }
 
-    /// The shards that all nodes with a copy cover, by the number of the change that began it, if `wanted` takes its time and
-    /// its number. Later changes do not matter to a scan: it reads the same copy before and after them.
+    /// Returns the shards that all replicas cover, sorted by the number of the change that started
+    /// the coverage. `wanted` filters by that change's time and number. Later changes do not matter
+    /// to a scan, which reads the same replica before and after them.
     pub(super) fn covered(&self, wanted: impl Fn(Duration, u64) -> bool) -> Vec<(u64, ShardId)> {
         let shards = self.shards.borrow();
         let changes = shards.iter().zip(0..).filter_map(|(known, shard)| {
@@ -82,8 +85,9 @@ impl Leaderships {
         changes
     }
 
-    /// Whether a request may wait for `shard` to have a leader: for a short time after it was first missed. So a planned
-    /// change of leaders is a pause, and a shard that has lost its majority holds nobody up for long.
+    /// Returns whether a request may wait for `shard` to get a leader, which is allowed for a short
+    /// time after the leader was first found missing. A planned leader change thus causes only a
+    /// pause, and a shard without a quorum does not block requests for long.
     pub(super) fn may_wait_for(&self, shard: ShardId, now: Duration) -> bool {
         let mut known = self.shards.borrow_mut();
         let (at, count) = (shard.0 as usize, known.len());
@@ -92,7 +96,7 @@ impl Leaderships {
         now.saturating_sub(*known.missed.get_or_insert(now)) < LEADER_WAIT_MAX
     }
 
-    /// Whether somebody else may have led `shard` a short time ago.
+    /// Returns whether another node may have led `shard` recently.
     pub(super) fn changed_lately(&self, shard: ShardId, now: Duration) -> bool {
         let shards = self.shards.borrow();
         shards.get(shard.0 as usize).is_some_and(|known| known.changed_lately(now))

@@ -1,4 +1,4 @@
-//! Every bound of the client server, in one place, with its reason.
+//! All limits of the client server, with their rationale.
 
 use std::time::Duration;
 
@@ -7,242 +7,270 @@ use coracle_engine::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 /// Hash slots of a Redis Cluster; fixed by its specification.
 pub const SLOTS: u16 = crate::slots::SLOTS;
 
-/// Largest single argument (`proto-max-bulk-len`) and largest stored value, unless configured otherwise; and largest key
-/// in any case. The engine's payload limit is of the same size.
+/// Default maximum size of an argument (`proto-max-bulk-len`) and of a stored value, and the fixed
+/// maximum size of a key. The engine's payload limit is the same.
 pub const BULK_BYTES_MAX: usize = 1 << 20;
 
-/// Largest value that can be configured. It is copied several times while its core serves nobody else: some 50 ms.
+/// Largest configurable value size. Such a value is copied several times, which blocks its core for
+/// about 50 ms.
 pub const LONG_VALUE_BYTES_MAX: usize = 16 << 20;
 
-/// What a request may take besides its largest value, if that is a long one.
+/// Bytes that a request with a long value may use in addition to that value.
 pub const BESIDE_LONG_VALUE_BYTES: usize = 1 << 20;
 
-/// Most arguments of one request, as Redis' protocol has it.
+/// Maximum number of arguments in a request, as in the Redis protocol.
 pub const ARGS_MAX: usize = 1024 * 1024;
 
-/// Largest request, framing included. Above [`BULK_BYTES_MAX`], so that a request with several large
-/// arguments gets an answer that says what is wrong instead of a closed connection.
+/// Maximum request size, including framing. It exceeds [`BULK_BYTES_MAX`] so that a request with
+/// several large arguments gets a descriptive error instead of a closed connection.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Longest inline request and longest length line, as Redis has it.
+/// Maximum length of an inline request or a length line, as in Redis.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Largest answer of one command. Bounds what `MGET` and `KEYS` may build at once.
+/// Maximum reply size of one command. Bounds the replies that `MGET` and `KEYS` build.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// First receive buffer of a connection: most requests fit, and 10,000 idle clients cost 40 MB.
+/// Initial size of a connection's receive buffer. Most requests fit, and 10,000 idle clients cost
+/// 40 MB.
 pub const READ_BYTES_MIN: usize = 4 << 10;
 
-/// Largest receive buffer unless one request needs more: 64 KiB per read saturates a loopback.
+/// Maximum size of a receive buffer, unless a single request needs more. Reads of 64 KiB saturate a
+/// loopback interface.
 pub const READ_BYTES_MAX: usize = 64 << 10;
 
-/// Receive memory of all connections of a core beyond their first buffers. A connection that would
-/// exceed it is closed with an error.
+/// Maximum receive memory of all connections of a core, excluding their initial buffers. A
+/// connection that would exceed it is closed with an error.
 pub const READ_BYTES_PER_CORE_MAX: usize = 256 << 20;
 
-/// How long after the log has refused a read none goes into it that could be a query.
+/// After the log rejects a read, how long reads that could run as queries bypass the log.
 pub const READ_REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
-/// Most commands of one connection whose replies are not written yet.
+/// Maximum number of commands per connection whose replies have not been written yet.
 pub const PIPELINE_MAX: usize = 1024;
 
-/// Slots whose queries are repeated together after an earlier read was repeated. Each further repetition wastes them.
+/// Number of reply slots whose queries are retried together after an earlier read was retried. Each
+/// further retry wastes that work.
 pub(super) const REPEATED_AT_ONCE_MAX: usize = 32;
 
-/// A query for one of many replies gets at most so much at once; a longer reply is announced, and asked for when its
-/// turn to be written has come. So the replies of a full pipeline fit [`REPLIES_WAITING_BYTES_MAX`].
+/// Maximum reply size that a pipelined query builds immediately. For a longer reply, the query
+/// returns only the length and is repeated when the reply is next to be written. This keeps the
+/// replies of a full pipeline within [`REPLIES_WAITING_BYTES_MAX`].
 pub const REPLY_SHORT_BYTES_MAX: usize = 16 << 10;
 
-/// Reply bytes of one connection that may wait in memory: what is there, and the most that the commands under way can
-/// answer. One more command is taken in below it, and one long reply is built on top when its turn has come.
+/// Maximum reply memory of one connection, counting buffered replies and the worst case for
+/// commands in flight. Another command is accepted while usage is below the limit, and one long
+/// reply may exceed it when that reply is next to be written.
 pub const REPLIES_WAITING_BYTES_MAX: usize = 16 << 20;
 
-/// Replies of one transaction. Entries in logs rely on this number, so it never changes.
+/// Maximum reply size of one transaction. Log entries depend on this number, so it must never
+/// change.
 pub const TRANSACTION_REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of values that one transaction may copy or fill with zeros: four of the longest values. It never changes.
+/// Bytes of values that one transaction may copy or zero-fill: four maximum-size values. It must
+/// never change.
 pub const TRANSACTION_COPIED_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of values that the steps of a legacy transaction may edit before the rest is skipped. It never changes.
+/// Bytes of values that a legacy transaction may edit before its remaining steps are skipped. It
+/// must never change.
 pub const TRANSACTION_MOVED_BYTES_MAX: usize = 256 << 20;
 
-/// Bytes that the commands of a transaction take while they are queued; no more fit a log entry.
+/// Maximum size of a transaction's queued commands, which must fit in one log entry.
 pub const TRANSACTION_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 
-/// Memory of the queued commands of all transactions of a core.
+/// Maximum memory of the queued commands of all transactions on a core.
 pub(super) const QUEUED_BYTES_PER_CORE_MAX: usize = 256 << 20;
 
-/// Commands in one transaction that list clients, commands, nodes or slow commands. Their replies can take megabytes,
-/// and `EXEC` builds all of them at once.
+/// Maximum number of commands per transaction that list clients, commands, nodes or slow commands.
+/// Their replies can take megabytes, and `EXEC` builds all of them at once.
 pub(super) const TRANSACTION_LISTINGS_MAX: usize = 8;
 
-/// What all watched keys of a core take.
+/// Maximum memory of all watched keys on a core.
 pub const WATCHED_BYTES_PER_CORE_MAX: usize = 64 << 20;
 
-/// Reply bytes of all connections of a core that may wait in memory. Beyond it, each connection has one command under
-/// way, and a long reply is refused.
+/// Maximum reply memory of all connections of a core. Above it, each connection is limited to one
+/// command in flight, and long replies are rejected.
 pub const REPLIES_PER_CORE_BYTES_MAX: usize = 512 << 20;
 
-/// Request bytes that are read ahead from a client that takes no replies: it sends all of a large pipeline before it
-/// reads. A longer one ends with an error behind the replies to what was read.
+/// Maximum request bytes read ahead from a client that sends a whole pipeline before it reads any
+/// reply. A longer pipeline gets an error after the replies to the requests that were read.
 pub const REQUESTS_AHEAD_BYTES_MAX: usize = 64 << 20;
 
-/// A client that takes nothing of a write for so long may wait for the server to read: it is read ahead from then on.
+/// Read-ahead starts once a write to the client has stalled for this long, because the client may
+/// be waiting for the server to read.
 pub const STALL_MIN: Duration = Duration::from_millis(100);
 
-/// A client that takes nothing for so long although nothing more is read ahead will not: what it sends is dropped.
+/// Once a write has stalled for this long and the read-ahead buffer is full, the client's further
+/// input is dropped.
 pub const STALLED_MAX: Duration = Duration::from_secs(5);
 
-/// Reads that may be begun ahead without one of them ending: each leaves a trace in the runtime until the client
-/// sends something.
+/// Maximum number of read-aheads started without one completing. Each leaves state in the runtime
+/// until the client sends data.
 pub const READS_AHEAD_MAX: u32 = 1024;
 
-/// Bytes of a reply that are sent at once: a client that takes a long one slowly is seen to take some of it.
+/// Maximum reply bytes per write, so that the progress of a client that reads a long reply slowly
+/// is detected.
 pub const WRITE_PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// Request bytes of one connection that may be under way in the engine.
+/// Maximum request bytes that one connection may have in flight in the engine.
 pub const PAYLOADS_WAITING_BYTES_MAX: usize = 8 << 20;
 
-/// Request bytes of all connections of a core that may be under way in the engine; more are refused.
+/// Maximum request bytes that all connections of a core may have in flight in the engine. Further
+/// requests are rejected.
 pub const PAYLOADS_PER_CORE_BYTES_MAX: usize = 256 << 20;
 
 /// Gathered replies are written when they exceed this, even if more are ready.
 pub const WRITE_BYTES_MAX: usize = 256 << 10;
 
-/// Replies of at least this size are sent from their own memory instead of being copied together.
+/// Replies of at least this size are sent from their own buffer instead of being copied into a
+/// shared one.
 pub const REPLY_OWN_CHUNK_BYTES_MIN: usize = 8 << 10;
 
-/// Files and connections that clients leave to the log, the snapshots and the peers of each core, unless the process may
-/// open only twice as many.
+/// File descriptors reserved per core for the log, snapshots and peers, up to half of the process's
+/// limit.
 pub const FILES_KEPT_PER_CORE: u64 = 512;
 
-/// Clients of one core unless configured otherwise, as Redis has it.
+/// Default maximum number of clients per core, as in Redis.
 pub const CLIENTS_PER_CORE_MAX: usize = 10_000;
 
-/// Most clients of one core that `CONFIG SET maxclients` takes.
+/// Largest value that `CONFIG SET maxclients` accepts.
 pub const CLIENTS_PER_CORE_LIMIT: i64 = 1_000_000;
 
-/// Time without a word after which it is probed whether a client is still there, as Redis has it. One that has vanished
-/// keeps its place for twice as long.
+/// Idle time before TCP keepalive probes start, as in Redis. A client that has vanished stays
+/// connected for twice this long.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(300);
 
-/// Commands that take so long are in `SLOWLOG`, as Redis has it.
+/// Default threshold for recording a command in `SLOWLOG`, as in Redis.
 pub const SLOW_MIN: Duration = Duration::from_millis(10);
 
-/// Commands that `SLOWLOG` remembers, as Redis has it.
+/// Default number of `SLOWLOG` entries, as in Redis.
 pub const SLOW_ENTRIES: u64 = 128;
 
-/// Most commands that `SLOWLOG` can be made to remember.
+/// Largest configurable number of `SLOWLOG` entries.
 pub const SLOW_ENTRIES_MAX: i64 = 100_000;
 
-/// How long after its start a node does not show the slots unless it knows who leads all shards. Some may have no leader.
+/// Maximum time after startup that a node waits to learn all leaders before it reports the slots.
+/// Some shards may have no leader.
 pub const FIND_LEADERS_MAX: Duration = Duration::from_secs(5);
 
-/// Pause before it is looked again whether a leader is known.
+/// Polling interval while waiting for a leader.
 pub const LEADERS_PAUSE: Duration = Duration::from_millis(5);
 
-/// How long after a shard was first seen without a leader requests wait for one. A planned change takes some 10 ms; while
-/// one request waits, those behind it on the same connection do, whatever their shard.
+/// How long requests wait for a leader after a shard is first seen without one. A planned change
+/// takes about 10 ms. A waiting request also blocks later requests on its connection, whatever
+/// their shard.
 pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// Jumps of the wall clock that are worth a warning. Corrections by slewing are far smaller.
+/// Threshold above which a wall clock jump is logged as a warning. Corrections by slewing are far
+/// smaller.
 pub const CLOCK_JUMP_MIN_MS: u64 = 1000;
 
-/// A log time that is ahead of the leader's clock by less is the leader's own, or nobody notices.
+/// Log time that is ahead of the leader's clock by at most this much is ignored: it is either the
+/// leader's own or too small to notice.
 pub const LOG_TIME_AHEAD_MIN_MS: u64 = 100;
 
-/// A client that takes nothing of a write for so long is disconnected.
+/// A client is disconnected once a write to it has stalled for this long.
 pub const SLOW_READER_MAX: Duration = Duration::from_secs(60);
 
-/// A connection that ends with a protocol error goes on dropping what arrives until it is quiet for so
-/// long: closing it earlier would reset it, and the client might never read the error.
+/// After a protocol error, a connection discards input until it has been idle for this long.
+/// Closing earlier would reset the connection, and the client might never read the error.
 pub const LINGER_MAX: Duration = Duration::from_millis(250);
 
-/// Longest time for that, for clients that never stop.
+/// Maximum time spent discarding input, for clients that never stop sending.
 pub const LINGER_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Most bytes that are dropped in that way.
+/// Maximum number of input bytes to discard before closing.
 pub const LINGER_BYTES_MAX: usize = 64 << 20;
 
 /// Pause after a connection could not be accepted.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// How long stopping waits for clients to take their last replies. Below what a node gives its services.
+/// How long shutdown waits for clients to read their last replies. Shorter than the time that a
+/// node allows its services to stop.
 pub const DRAIN_MAX: Duration = Duration::from_millis(2500);
 
-/// Period of the core's housekeeping: due keys, slow readers.
+/// Period of a core's housekeeping, which handles expired keys and slow readers.
 pub const HOUSEKEEPING_PERIOD: Duration = Duration::from_millis(100);
 
-/// Due keys that one write or read entry removes beside its own work: 64 removals cost about 20 us.
+/// Maximum number of expired keys that a write or read entry removes in addition to its own work.
+/// 64 removals take about 20 us.
 pub const EXPIRED_PER_ENTRY_MAX: usize = 64;
 
-/// Due keys that one `Tick` entry removes: about 1 ms, so that other shards are not held up.
+/// Maximum number of expired keys that a `Tick` entry removes. This takes about 1 ms, so other
+/// shards are not stalled.
 ///
-/// This number and the one above are part of what an entry means, and never change: the cursors of `SCAN` are positions,
-/// which are only the same on all replicas, whatever their versions, if each entry removes the same keys.
+/// This limit and the previous one are part of the semantics of log entries and must never change.
+/// `SCAN` cursors are positions, which only agree across replicas and versions if each entry
+/// removes the same keys.
 pub const EXPIRED_PER_TICK_MAX: usize = 2048;
 
-/// Largest `COUNT` of one `SCAN` step that is honoured; larger ones take several steps.
+/// Largest `COUNT` that one `SCAN` step honors. Larger counts take several steps.
 pub const SCAN_COUNT_MAX: usize = 10_000;
 
-/// Bytes of keys after which a `SCAN` step leaves a shard, whatever its `COUNT`.
+/// Maximum key bytes that a `SCAN` step examines in one shard, regardless of `COUNT`.
 pub const SCAN_BYTES_MAX: usize = 1 << 20;
 
-/// Longest glob pattern in a command. Matching takes one step per byte of a key for every 64 bytes of the pattern.
+/// Longest glob pattern in a command. Matching takes one step per byte of a key for every 64 bytes
+/// of the pattern.
 pub const PATTERN_BYTES_MAX: usize = 1024;
 
-/// Names or patterns in one `COMMAND INFO`, `COMMAND DOCS` or `CONFIG GET`: more than Redis has commands or settings.
+/// Maximum number of names or patterns in one `COMMAND INFO`, `COMMAND DOCS` or `CONFIG GET`. Redis
+/// has fewer commands or settings than this.
 pub const NAMES_MAX: usize = 512;
 
-/// Bytes of those names together.
+/// Maximum total size of those names.
 pub const NAMES_BYTES_MAX: usize = 16 << 10;
 
-/// Shards that a command about all keys asks at the same time, each for a short reply.
+/// Maximum number of shards that a fan-out command queries concurrently, each for a short reply.
 pub const SHARDS_ASKED_MAX: usize = 256;
 
-/// `KEYS` asks shards together as long as they have no more keys than this. A single shard may have more.
+/// Maximum total number of keys in a group of shards that `KEYS` queries together. A single shard
+/// may have more.
 pub const KEYS_AT_ONCE_MAX: i64 = 20_000;
 
-/// Pause between such groups of shards: a write of another client needs several turns of the core.
+/// Pause between such groups of shards, because another client's write needs several turns of the
+/// core.
 pub const LONG_ANSWER_PAUSE: Duration = Duration::from_millis(2);
 
-/// Bytes of answers that are put together into one reply before others are served.
+/// Bytes copied into a combined reply before yielding to other tasks.
 pub const COPIED_AT_ONCE_MAX: usize = 1 << 20;
 
-/// Shards that one `SCAN` step looks at when they have few keys.
+/// Maximum number of shards that one `SCAN` step visits when they have few keys.
 pub const SCAN_SHARDS_MAX: usize = 16;
 
-/// For so long after a change of leaders `SCAN` covers a shard on every node that has a copy: a scan of the whole
-/// cluster that takes longer may be told to begin again.
+/// How long after a leader change `SCAN` covers a shard on all of its replicas. A cluster-wide scan
+/// that takes longer may have to restart.
 pub const SCAN_MOVED_MAX: Duration = Duration::from_secs(600);
 
-/// How often a read moves the log time before it gives up: once is enough unless keys expire while it
-/// asks.
+/// Maximum number of times that a read advances the log time before it fails. Once is enough unless
+/// more keys expire in the meantime.
 pub const TIME_ADVANCES_MAX: usize = 8;
 
-/// Ticks for one shard in one housekeeping period: about 650,000 expiries per second.
+/// Maximum ticks per shard in one housekeeping period: about 650,000 expiries per second.
 pub const TICKS_PER_PERIOD_MAX: usize = 32;
 
-/// A shard is asked for its next deadline at least so often, milliseconds: for deadlines set by
-/// commands whose connection was lost before they were applied.
+/// Maximum interval in milliseconds between queries for a shard's next deadline. Catches deadlines
+/// set by commands whose connection closed before they were applied.
 pub const EXPIRY_REFRESH_MS: u64 = 30_000;
 
 /// Longest client or library name.
 pub const CLIENT_NAME_BYTES_MAX: usize = 1024;
 
-/// Keys that one chunk of a snapshot looks at, written or not: about 1 ms of work when
-/// none of them is in a cache, so that other shards are not held up. It is what ends the chunks of small values.
+/// Maximum number of keys examined per snapshot chunk, whether written or not. This takes about 1
+/// ms if every key misses the CPU cache, so other shards are not stalled. With small values, this
+/// limit is what ends a chunk.
 pub const SNAPSHOT_ITEMS_PER_CHUNK_MAX: usize = 2048;
 
-/// What changes during a snapshot is shown out of turn when it takes more than this part of the state: half
-/// of what it may take.
+/// A snapshot writes its saved records out of order once they exceed the state size divided by this
+/// number, which is half of the hard limit.
 pub const SNAPSHOT_ASIDE_SOFT_PARTS: u64 = 20;
 
-/// Writes wait for a snapshot when the old values that it holds take more than this part of the state.
+/// Writes wait for a snapshot once its saved records exceed the state size divided by this number.
 pub const SNAPSHOT_ASIDE_HARD_PARTS: u64 = 10;
 
-/// What changes during a snapshot may take at least this much before it is shown out of turn, and twice that
-/// before writes wait: a few of the largest values, however small the state.
+/// Minimum size that a snapshot's saved records may reach before they are written out of order.
+/// Writes wait at twice this size. This leaves room for a few maximum-size values, however small
+/// the state.
 pub const SNAPSHOT_ASIDE_BYTES_MIN: usize = 4 << 20;
 
 const _: () = assert!(SCAN_SHARDS_MAX * (SCAN_BYTES_MAX + 2 * BULK_BYTES_MAX) <= REPLY_BYTES_MAX);
@@ -267,26 +295,30 @@ const _: () = assert!(EXPIRED_PER_ENTRY_MAX <= EXPIRED_PER_TICK_MAX);
 /// Longest request of a connection that has not logged in.
 pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Silence after which such a connection is closed: enough to look a password up.
+/// Idle time after which a connection that has not logged in is closed. Long enough to look up a
+/// password.
 pub const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(120);
 
-/// Bytes of the rules of one user. It bounds the patterns that each key is matched against.
+/// Maximum size of one user's rules. It bounds the patterns that each key is matched against.
 pub const USER_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes of all stored users, some thousand usual ones: each change writes them as one entry.
+/// Maximum size of all stored users, enough for a few thousand typical ones. Each change writes all
+/// users as one entry.
 pub const USERS_BYTES_MAX: usize = 512 << 10;
 
-/// Logins and changes of stored users that may wait on one node.
+/// Maximum number of queued logins and changes of stored users on one node.
 pub const USER_JOBS_MAX: usize = 4096;
 
-/// Interval at which a node looks for changes of stored users, while there are any.
+/// Interval at which a node polls for changes while stored users exist.
 pub const USERS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time after which a login goes by the users that were read last: about one election.
+/// Timeout after which a login falls back to the most recently read users. About the duration of
+/// one election.
 pub const USERS_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Time for a change of stored users.
+/// Timeout for a change of stored users.
 pub const USERS_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time after its arrival for which the reply to a request waits for those that arrived with it.
+/// How long after a request arrives its reply may be delayed to batch it with replies to requests
+/// that arrived at the same time.
 pub(super) const REPLY_DELAY_MAX: Duration = Duration::from_millis(5);

@@ -1,4 +1,4 @@
-//! The listening socket of a core, its housekeeping, and its end.
+//! A core's listening socket, housekeeping and shutdown.
 
 use std::io;
 use std::pin::pin;
@@ -24,12 +24,12 @@ use super::refusal;
 use super::state::{Client, Shared, add};
 use crate::Config;
 
-/// How a core serves its clients.
+/// Options for a core's server.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// Host to listen at; the member's own client host unless given.
+    /// Host to listen on. Defaults to the member's client host.
     pub bind_host: Option<String>,
-    /// Clients at the same time; further ones are refused with an error.
+    /// Maximum number of concurrent clients. Further clients are rejected with an error.
     pub clients_max: usize,
 }
 
@@ -42,10 +42,10 @@ impl Default for ServerOptions {
 /// The server could not start.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The core does not know its own address.
+    /// The node is missing from its own member list, so its address is unknown.
     #[error("node {0} is not in its own list of members; add it with --member")]
     NotAMember(coracle_engine::NodeId),
-    /// The port of this core does not exist.
+    /// This core's port number is out of range.
     #[error("client port {port} + core {core} is above 65535; choose a lower client port")]
     NoSuchPort {
         /// Client port of core 0.
@@ -53,27 +53,27 @@ pub enum ServeError {
         /// This core.
         core: coracle_engine::CoreId,
     },
-    /// The address can't be listened at.
+    /// Listening on the address failed.
     #[error("cannot listen for clients at {address}: {source}; is another server using the port?")]
     Listen {
         /// The address.
         address: String,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// A core's server that listens already but takes no connection yet.
+/// A core's server that is bound but does not accept connections yet.
 pub struct Server<E: Env> {
     shared: Rc<Shared<E>>,
     listener: E::Listener,
 }
 
 impl<E: Env> Server<E> {
-    /// Listens at the core's client port: that of core 0 plus the number of the core.
+    /// Binds the core's client port, which is the port of core 0 plus the core number.
     ///
     /// # Errors
-    /// [`ServeError`] if it can't.
+    /// Returns [`ServeError`] if the port cannot be determined or bound.
     pub async fn bind(
         env: E,
         core: CoreHandle,
@@ -86,7 +86,7 @@ impl<E: Env> Server<E> {
         }
     }
 
-    /// Serves on a listener that is bound already.
+    /// Creates a server from a listener that is already bound.
     pub fn on_listener(
         env: E,
         core: CoreHandle,
@@ -107,7 +107,7 @@ impl<E: Env> Server<E> {
         Self { shared: Rc::new(Shared::new(env, core, options, address, directory)), listener }
     }
 
-    /// Takes the settings for clients from a valid configuration.
+    /// Applies the client settings from a validated configuration.
     pub(super) fn configured(self, config: &Config) -> Self {
         let settings = &self.shared.settings;
         settings.value_bytes_max.set((config.value_mib as usize) << 20);
@@ -116,8 +116,8 @@ impl<E: Env> Server<E> {
         self
     }
 
-    /// Serves until `stopping` resolves, then answers what it has taken in, for a bounded time, and
-    /// ends.
+    /// Serves clients until `stopping` resolves, then spends a bounded time answering the requests
+    /// already accepted.
     pub async fn run(self, stopping: impl Future<Output = ()>) {
         let Self { shared, listener } = self;
         let mut stopping = pin!(stopping);
@@ -131,7 +131,8 @@ impl<E: Env> Server<E> {
             match accepted {
                 Ok((reader, writer, address)) => accept(&shared, reader, writer, address),
                 Err(error) => {
-                    // Such as no file descriptor left: clients that leave will free one.
+                    // For example, no file descriptors are left. A disconnecting client will free
+                    // one.
                     warn!(%error, "cannot accept a client, trying again");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
@@ -165,7 +166,7 @@ fn accept<E: Env>(
         add(&shared.stats.rejected, 1);
         shared.env.spawn(async move {
             let mut reply: Vec<Bytes> = vec![refusal::error("ERR max number of clients reached")];
-            // It was to be closed in any case.
+            // Ignore errors: the connection is closed anyway.
             let _ = writer.write_all(&mut reply).await;
             drop(reader);
         });
@@ -194,12 +195,12 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
         let left = shared.clients.borrow().len();
         warn!(left, "clients did not take their last replies in time, closing them");
     }
-    // Also those whose tasks wait for an answer that never comes.
+    // This also ends tasks that are waiting for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();
     left.iter().for_each(|client| client.kill());
 }
 
-/// Removes due keys and disconnects clients that take nothing, until the server stops.
+/// Removes expired keys and disconnects stalled clients until the server stops.
 async fn keep_house<E: Env>(shared: Rc<Shared<E>>) {
     while !shared.stopping.get() {
         shared.env.sleep(HOUSEKEEPING_PERIOD).await;
@@ -209,10 +210,10 @@ async fn keep_house<E: Env>(shared: Rc<Shared<E>>) {
         shared.leaderships.note(&shared.core.view(), shared.env.now());
         expiry::remove_due(&shared).await;
     }
-    // Draining goes on for a while; slow and lingering clients are closed by its own deadline.
+    // Draining continues, and its own deadline closes slow and lingering clients.
 }
 
-/// On one core: all have the same clock.
+/// Warns about wall clock jumps. Only core 0 checks, because all cores share the clock.
 fn check_clock<E: Env>(shared: &Shared<E>) {
     if shared.core.view().core != CoreId(0) {
         return;
@@ -226,7 +227,7 @@ fn check_clients<E: Env>(shared: &Shared<E>) {
     let now = shared.env.now();
     for client in shared.clients.borrow().values() {
         if client.writing_since.get().is_some_and(|since| now.saturating_sub(since) >= STALL_MIN) {
-            client.room.notify(); // It may have to be read ahead.
+            client.room.notify(); // Read-ahead may need to start.
         }
     }
     let overdue: Vec<_> = shared

@@ -16,10 +16,10 @@ use super::resp::{Args, Protocol, Writer, parse_i64};
 use super::session::{Session, Step};
 use super::watch::Watching;
 
-/// What becomes of a command that is answered here.
+/// Result of a locally answered command.
 pub(super) type Answered = Result<Step, CommandError>;
 
-/// The version of Redis whose behaviour is offered; clients decide by it what they may use.
+/// The Redis version whose behavior this server emulates. Clients use it to detect features.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
 
 impl<E: Env> Session<E> {
@@ -143,11 +143,12 @@ impl<E: Env> Session<E> {
         })
     }
 
-    /// Asks for snapshots of all shards here, led or not. Nobody waits for them: `INFO` and `LASTSAVE` tell.
+    /// Requests snapshots of all replicas on this core without waiting for them. `INFO` and
+    /// `LASTSAVE` report their progress.
     fn background_save(&mut self, args: Args<'_>) -> Answered {
         match args.get(1) {
             None => {}
-            // One that is under way is never in the way here.
+            // `SCHEDULE` has no effect, because a running snapshot never blocks the request.
             Some(option) if args.len() == 2 && option.eq_ignore_ascii_case(b"schedule") => {}
             Some(_) => return Err(CommandError::Syntax),
         }
@@ -261,7 +262,7 @@ impl<E: Env> Session<E> {
             Sub::ObjectIdletime => Ok(self.inspect(Inspect::IdleTime, &args[2])),
             Sub::MemoryUsage => match (args.len(), args.get(3)) {
                 (3, _) => Ok(self.inspect(Inspect::Memory, &args[2])),
-                // Values have no elements to take samples of.
+                // `SAMPLES` has no effect, because values have no elements to sample.
                 (5, Some(option)) if option.eq_ignore_ascii_case(b"samples") => {
                     let samples = parse_i64(&args[4]).ok_or(CommandError::NotAnInteger)?;
                     if samples < 0 {
@@ -344,7 +345,8 @@ impl<E: Env> Session<E> {
     }
 }
 
-/// Who leads, or is led, and where the others are. Logs of shards have no offset in common: it is 0.
+/// Writes the `ROLE` reply: this core's role and its master or replicas. The offset is always 0
+/// because shard logs have no common offset.
 fn role_reply(topology: &Topology, out: &mut Writer<'_>) {
     let node = topology.myself.map(|place| &topology.nodes[place]);
     if let Some(master) = node.and_then(|node| node.replicates) {
@@ -373,7 +375,7 @@ fn valid_slot(slot: i64) -> Option<u16> {
     u16::try_from(slot).ok().filter(|slot| *slot < SLOTS)
 }
 
-/// Text without spaces and control characters.
+/// Returns `text` as a string if it is short enough and has no spaces or control characters.
 pub(super) fn printable(text: &[u8]) -> Option<String> {
     let fits = text.len() <= CLIENT_NAME_BYTES_MAX && text.iter().all(u8::is_ascii_graphic);
     fits.then(|| String::from_utf8_lossy(text).into_owned())

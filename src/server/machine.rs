@@ -1,10 +1,11 @@
-//! [`KvSessions`]: the key-value state machine of a shard in client sessions, as the server runs it.
+//! [`KvSessions`]: a shard's key-value state machine, wrapped in the layers that the server uses.
 //!
-//! Sessions stand over the log as it was before there were any: entries, snapshots and queries of the key-value machine
-//! go to it as they are, and a shard without sessions writes nothing else. What is theirs begins with a byte from `0xE0`
-//! to `0xEF`; payloads of the key-value machine begin with its version and flags, `0x10` to `0x13`. Around both, payloads
-//! that are too long for an entry come in parts, which begin with `0xC0`. Outermost is the register, `0xC1`, in which
-//! shard 0 has the users.
+//! The session layer is compatible with logs written without it: entries, snapshots and queries of
+//! the key-value machine pass through unchanged, and a shard without sessions writes nothing extra.
+//! The first byte of a payload selects the layer. From the inside out, key-value payloads begin
+//! with their version and flags, `0x10` to `0x13`, and session payloads with `0xE0` to `0xEF`.
+//! Payloads too long for one entry are split into parts that begin with `0xC0`. The outermost layer
+//! is the register, `0xC1`, in which shard 0 stores the users.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,11 +21,12 @@ use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, Sta
 use super::kv::{Kv, Replies, op};
 use super::limits::PAYLOADS_PER_CORE_BYTES_MAX;
 
-/// A query of its own: how many sessions there are, and how many keys reads have found and not found, as three `u64`.
+/// Query that returns the numbers of sessions, read hits and read misses as three `u64`.
 pub(super) const COUNTS: &[u8] = &[0xe0];
 
 thread_local! {
-    /// The memory that this core's latest long payloads add, by id. A part alone does not show whether it adds or deletes.
+    /// Memory growth of this core's latest long payloads, by ID. A single part does not show
+    /// whether the payload adds or deletes data.
     static LONG_GROWTH: RefCell<BTreeMap<u64, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -56,7 +58,7 @@ impl Default for KvSessions {
 }
 
 impl KvSessions {
-    /// The state of a shard that the connections of this thread serve.
+    /// Creates the state of a shard that this thread's connections serve.
     pub(super) fn of(shard: ShardId) -> Self {
         let keys = Kv::new();
         keys.register_as(shard);

@@ -1,31 +1,32 @@
 //! The key-value server: RESP2 and RESP3 clients, one Redis Cluster node per core.
 //!
-//! A core's connections live on the core's thread and reach its shards through
+//! A core's connections run on the core's thread and reach its shards through
 //! [`CoreHandle`](coracle_engine::core::CoreHandle):
 //!
 //! ```text
 //! bytes -> resp::Decoder -> commands (table, arity, slot, arguments) -> cluster::route
 //!       -> query or proposal of the shard -> kv::Kv -> reply, in the order of the requests
 //! ```
-//! [`Kv`] is the state machine of each shard and can be used without the rest; the server has it in client sessions
-//! ([`KvSessions`]), which `SESSION` and `ONCE` use (`once.rs`). [`Server`] listens;
-//! [`start`] runs a node with both.
+//! [`Kv`] is the state machine of each shard and can be used on its own. The server wraps it in
+//! client sessions ([`KvSessions`]), which `SESSION` and `ONCE` use (`once.rs`). [`Server`] accepts
+//! connections, and [`start`] runs a node with both.
 //!
-//! # What clients are told
-//! | reply | meaning | do |
+//! # Error replies
+//! | reply | meaning | action |
 //! |---|---|---|
-//! | `MOVED slot host:port` | another core leads the shard | go there |
-//! | `CLUSTERDOWN ...` | no leader is known, or the node stops | try again, elsewhere too |
-//! | `TRYAGAIN ...` | a limit was reached; nothing was done | try again later |
-//! | `UNKNOWN ...` | the write was under way when leadership was lost | look before repeating it; under `ONCE`: repeat it |
+//! | `MOVED slot host:port` | another core leads the shard | send the command there |
+//! | `CLUSTERDOWN ...` | no leader is known, or the node is stopping | retry, also on other nodes |
+//! | `TRYAGAIN ...` | a limit was reached; nothing was done | retry later |
+//! | `UNKNOWN ...` | the write was in flight when leadership was lost | check before retrying; with `ONCE`, just retry |
 //! | `UPGRADE ...` | a member could not apply the entry; nothing was done | upgrade all nodes |
-//! | `NOSPACE ...` | the disk is full; nothing was written | delete keys or make room; reads go on |
-//! | `OOM ...` | a replica has reached `maxmemory`; nothing was written | delete keys or raise the limit; reads go on |
-//! | `IOERR ...` | the core's log failed | mend the disk, restart the node |
+//! | `NOSPACE ...` | the disk is full; nothing was written | delete keys or free disk space; reads still work |
+//! | `OOM ...` | a replica has reached `maxmemory`; nothing was written | delete keys or raise the limit; reads still work |
+//! | `IOERR ...` | the core's log failed | repair the disk, then restart the node |
 //!
 //! # Order
-//! Commands of one connection to one shard take effect in the order in which they were sent, reads included, also
-//! when they are pipelined. Commands to different shards are not ordered. `order.rs` has the rule that ensures this.
+//! Commands from one connection to one shard take effect in the order in which they were sent,
+//! including reads and pipelined commands. Commands to different shards are not ordered. `order.rs`
+//! describes the rule that ensures this.
 
 mod acl;
 mod clients;

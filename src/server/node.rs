@@ -1,4 +1,5 @@
-//! The server as a node: the key-value state machine on every shard, clients on every core.
+//! Runs the server as a node, with the key-value state machine on every shard and clients on every
+//! core.
 
 use std::net::SocketAddr;
 
@@ -11,9 +12,11 @@ use crate::runtime::preflight::open_files_max;
 use crate::tls::TlsMode;
 use crate::{Config, CoreId, Node, StartError};
 
-/// Describes a node that serves Redis clients and has the admin port of its configuration; more can be asked of it before it is started.
+/// Returns a builder for a node that serves Redis clients and the configured admin port. The
+/// builder can be customized further before it is started.
 ///
-/// The node has the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`] sets another.
+/// The node uses the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`]
+/// sets another.
 pub fn builder(config: Config) -> NodeBuilder {
     let admin = config.admin_address();
     let limit = MemoryLimit::new(default_limit(&config));
@@ -73,7 +76,8 @@ fn warn_if_exposed(address: SocketAddr, config: &Config, needs_login: bool) {
     }
 }
 
-/// Clients that each core can have if the process may open so many files: the log, snapshots and peers keep theirs.
+/// Returns how many clients each core can serve within a limit of `files` open files, after
+/// reserving descriptors for the log, snapshots and peers.
 fn clients_of_files(files: u64, cores: u64) -> usize {
     let for_clients = files.saturating_sub(FILES_KEPT_PER_CORE * cores).max(files / 2);
     usize::try_from(for_clients / cores).unwrap_or(usize::MAX)

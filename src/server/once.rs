@@ -1,4 +1,5 @@
-//! `SESSION` and `ONCE`: client sessions in RESP, by which a write is done once however often it is sent.
+//! `SESSION` and `ONCE`: client sessions over RESP, which apply a write once no matter how often it
+//! is sent.
 //!
 //! ```text
 //! SESSION OPEN key                         an id, and what holds for it, as names and values
@@ -6,13 +7,14 @@
 //! SESSION KEEPALIVE key id [first]         OK
 //! SESSION CLOSE key id                     OK
 //! ```
-//! A session belongs to a shard, that of the key it was opened with, and serves all keys of that shard. Its id names
-//! both, `shard-number`. The number is random, so that a restored cluster does not issue it again, and only the user
-//! who opened the session can use it. The client counts its requests from 1, and says with each which is the `first` whose reply it still
-//! waits for. What a request meets is told in [`session`](coracle_engine::session).
+//! A session belongs to the shard of the key that it was opened with, and serves all keys of that
+//! shard. Its ID has the form `shard-number`. The number is random, so that a restored cluster does
+//! not issue it again. Only the user who opened the session can use it. The client numbers its
+//! requests from 1, and sends with each the `first` request whose reply it is still waiting for.
+//! See [`session`](coracle_engine::session) for the possible outcomes of a request.
 //!
-//! The reply to a copy is what the first one was answered, byte for byte, in the protocol (RESP2 or RESP3) that its
-//! connection spoke.
+//! A duplicate request gets the original reply, byte for byte, in the protocol (RESP2 or RESP3) of
+//! the original connection.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::ShardId;
@@ -29,7 +31,7 @@ use super::session::{Kind, Session, Step};
 /// Version of the peer protocol that introduced sessions with owners.
 const OWNERS_SINCE: u8 = 7;
 
-/// A session, as clients name it.
+/// A session ID in the form that clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Name {
     shard: ShardId,
@@ -47,7 +49,7 @@ impl Name {
         named.ok_or(CommandError::InvalidSession)
     }
 
-    /// The session, if it is one of this shard.
+    /// Returns the session if it belongs to `shard`.
     fn of(self, shard: ShardId) -> Result<SessionId, CommandError> {
         let here = self.shard == shard;
         here.then_some(self.session).ok_or(CommandError::OtherShard)
@@ -59,7 +61,7 @@ fn request_id(text: &[u8]) -> Result<RequestId, CommandError> {
     id.map(RequestId).ok_or(CommandError::InvalidRequest)
 }
 
-/// A write that is to be done once.
+/// A write to be applied at most once.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Once {
     name: Name,
@@ -68,9 +70,10 @@ pub(super) struct Once {
 }
 
 impl Once {
-    /// What is proposed to `shard` instead of the payload of the write.
+    /// Wraps the write's payload in the session entry to propose to `shard`.
     ///
-    /// `in_turn`: all members know requests that are always admitted when they are the oldest.
+    /// `in_turn` means that all members support the request type that is always admitted when it is
+    /// the oldest.
     pub(super) fn entry(
         self,
         shard: ShardId,
@@ -89,7 +92,7 @@ impl Once {
 }
 
 impl<E: Env> Session<E> {
-    /// `ONCE`.
+    /// Handles `ONCE`.
     pub(super) fn once(&mut self, args: Args<'_>) -> Result<Step, CommandError> {
         let name = Name::parse(&args[1])?;
         let (request, first) = (request_id(&args[2])?, request_id(&args[3])?);
@@ -107,7 +110,7 @@ impl<E: Env> Session<E> {
         self.keyed(spec, parse, wrapped, Some(Once { name, request, first }))
     }
 
-    /// `SESSION OPEN`, `KEEPALIVE` and `CLOSE`.
+    /// Handles `SESSION OPEN`, `KEEPALIVE` and `CLOSE`.
     pub(super) fn client_session(
         &mut self,
         sub: Sub,
@@ -141,7 +144,7 @@ impl<E: Env> Session<E> {
     }
 }
 
-/// The reply to an entry of sessions that `shard` has applied.
+/// Converts the result of a session entry that `shard` has applied to a RESP reply.
 pub(super) fn reply(shard: ShardId, applied: &Bytes) -> Bytes {
     let Ok(answer) = SessionReply::decode(applied) else {
         return refusal::error("ERR this node does not know sessions");

@@ -1,20 +1,22 @@
 //! Keeps the commands of one connection to one shard in the order in which they were sent.
 //!
-//! A request reaches its shard on one of several [paths](Path). The core serves each path first in, first out, but it
-//! does not order requests on different paths. Hence the rule:
+//! A request reaches its shard on one of several [paths](Path). The core serves each path first in,
+//! first out, but it does not order requests on different paths. Hence the rule:
 //!
 //! > **All unfinished requests of a connection to a shard are on the same path.** A request that needs another path
 //! > waits until they have finished.
 //!
 //! The unfinished requests to one shard form a *lane*. Two cases follow from the rule:
 //!
-//! - A read that the connection answers without a turn of the core is on no path, so it needs an empty lane.
-//! - A read that has to be repeated (its reply is long, a key is about to expire, or the log refused it) goes to the
-//!   back of the core's queue. It starts a new *round*: the reads after it are repeated too, and the lane admits nothing
-//!   until it is empty. A write cannot be repeated, so a read that is followed by one fails instead.
+//! - A read that the connection answers without a turn of the core is on no path, so it needs an
+//!   empty lane.
+//! - A read that has to be repeated (its reply is long, a key is about to expire, or the log
+//!   refused it) goes to the back of the core's queue. It starts a new *round*: the reads after it
+//!   are repeated too, and the lane admits nothing until it is empty. A write cannot be repeated,
+//!   so a read that is followed by one fails instead.
 //!
-//! Commands about all keys, and `WATCH`, wait until all lanes are empty and finish before the next command is taken.
-//! Requests to different shards are not ordered.
+//! Commands about all keys, and `WATCH`, wait until all lanes are empty and finish before the next
+//! command is taken. Requests to different shards are not ordered.
 
 use std::cell::RefCell;
 
@@ -37,7 +39,7 @@ pub(super) struct Lane {
     pub(super) path: Path,
     requests: u32,
     pub(super) writes: u32,
-    /// How often a read was repeated. Answers from earlier rounds are outdated.
+    /// Number of times that a read was repeated. Answers from earlier rounds are outdated.
     pub(super) round: u32,
 }
 
@@ -82,7 +84,8 @@ impl Lanes {
         }
     }
 
-    /// Starts a new round so that the oldest request, a read, can be repeated. Returns `false` if a write follows it.
+    /// Starts a new round so that the oldest request, a read, can be repeated. Returns `false` if a
+    /// write follows it.
     pub(super) fn start_round(&self, shard: ShardId) -> bool {
         let mut lanes = self.0.borrow_mut();
         let lane = lanes.iter_mut().find(|lane| lane.shard == shard && lane.writes == 0);

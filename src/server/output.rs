@@ -1,4 +1,5 @@
-//! Replies on their way out: small ones are copied together, large ones go from their own memory.
+//! Output buffering. Small replies are copied into a shared buffer, and large ones are sent from
+//! their own memory.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -9,36 +10,38 @@ use super::limits::{
     REPLY_DELAY_MAX, REPLY_OWN_CHUNK_BYTES_MIN, WRITE_BYTES_MAX, WRITE_PIECE_BYTES_MAX,
 };
 
-/// Bytes that are allocated at a time for the small replies of all connections.
+/// Size of the chunks that hold the small replies of all connections.
 const CHUNK_BYTES: usize = 32 << 10;
 
 thread_local! {
-    /// The rest of the newest chunk. A buffer for each connection would have left the processor's cache between two replies.
+    /// Unused remainder of the newest chunk. Per-connection buffers would drop out of the CPU cache
+    /// between replies.
     static CHUNK: Cell<BytesMut> = Cell::default();
 }
 
-/// What the next gather write sends.
+/// Replies queued for the next gather write.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     chunks: Vec<Bytes>,
-    /// The part that is being written, of what does not go at once.
+    /// The piece being written, when the output is too large for one write.
     piece: Vec<Bytes>,
     tail: BytesMut,
     bytes: usize,
-    /// The time, asked for once for all replies that are ready together.
+    /// Cached time, read once for all replies that are ready together.
     now: Option<Duration>,
-    /// When the requests arrived whose replies are here or come next, if all of them did together.
+    /// Arrival time of the requests whose replies are buffered or come next, if they all arrived
+    /// together.
     arrived: Option<Duration>,
 }
 
 impl Output {
-    /// The next reply is to a request that arrived at this time.
+    /// Records the arrival time of the request that is answered next.
     pub(super) fn expect(&mut self, arrived: Duration) {
         self.arrived = (self.is_empty() || self.arrived == Some(arrived)).then_some(arrived);
     }
 
-    /// How long the replies may wait for the next one. A pipelining client usually waits for all its replies, and an
-    /// extra send costs more than several requests.
+    /// Returns how long the buffered replies may wait for the next one. A pipelining client usually
+    /// waits for all its replies, and an extra send costs more than several requests.
     pub(super) fn patience(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
         let arrived = self.arrived.filter(|_| !self.is_empty())?;
         (arrived + REPLY_DELAY_MAX).checked_sub(now())
@@ -65,12 +68,12 @@ impl Output {
         }
     }
 
-    /// The time, as of the first reply since the last wait.
+    /// Returns the time, cached since the first reply after the last wait.
     pub(super) fn now(&mut self, clock: impl FnOnce() -> Duration) -> Duration {
         *self.now.get_or_insert_with(clock)
     }
 
-    /// Something was waited for.
+    /// Invalidates the cached time after a wait.
     pub(super) fn has_waited(&mut self) {
         self.now = None;
     }
@@ -86,13 +89,13 @@ impl Output {
         self.bytes == 0
     }
 
-    /// Whether it should be written although more replies are ready.
+    /// Returns whether the output should be written even if more replies are ready.
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= WRITE_BYTES_MAX
     }
 
-    /// What is to be written next, in order, and its length; all of it, unless a long reply is among it. The caller
-    /// takes it out.
+    /// Returns the length and buffers of the next write, which covers all output unless it contains
+    /// a long reply. The caller must drain the buffers.
     pub(super) fn next(&mut self) -> Option<(usize, &mut Vec<Bytes>)> {
         self.close_tail();
         let all = self.bytes;

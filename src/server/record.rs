@@ -1,4 +1,4 @@
-//! What a core remembers of the commands it has done: numbers for `INFO commandstats`, and the slow ones for `SLOWLOG`.
+//! Per-core command statistics: counters for `INFO commandstats` and entries for `SLOWLOG`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,26 +8,26 @@ use super::commands;
 use super::resp::Writer;
 use super::settings::Settings;
 
-/// A command that a connection has taken in.
+/// Metadata of a command that a connection has accepted.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Taken {
-    /// Its place in the table; `None` for what is no command.
+    /// Index in the command table, or `None` if the request is not a known command.
     pub(super) command: Option<u8>,
     pub(super) since: Duration,
-    /// The client wants no reply to it.
+    /// Whether the client has suppressed the reply.
     pub(super) is_silent: bool,
-    /// The reply goes back to the reading half, which completes it.
+    /// Whether the reply goes back to the reading half, which completes it.
     pub(super) is_held: bool,
 }
 
-/// How often a command was done, and how.
+/// Call statistics of one command.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Calls {
     pub(super) calls: u64,
     pub(super) us: u64,
-    /// Refused before anything was asked of a shard.
+    /// Calls rejected before they reached a shard.
     pub(super) rejected: u64,
-    /// Answered with an error by a shard.
+    /// Calls that a shard answered with an error.
     pub(super) failed: u64,
 }
 
@@ -55,14 +55,14 @@ impl Default for Record {
     }
 }
 
-/// Who has sent a command.
+/// The client that sent a command.
 pub(super) struct Sender<'a> {
     pub(super) address: &'a str,
     pub(super) name: &'a RefCell<String>,
 }
 
 impl Record {
-    /// A command has its reply.
+    /// Records a completed command.
     pub(super) fn note(
         &self,
         taken: Taken,
@@ -101,14 +101,14 @@ impl Record {
         slow.truncate(usize::try_from(settings.slow_entries_max.get()).unwrap_or(usize::MAX));
     }
 
-    /// Names of the commands that were done, with their numbers.
+    /// Returns the name and statistics of each command that has been called.
     pub(super) fn calls(&self) -> impl Iterator<Item = (&'static str, Calls)> {
         let names = commands::all().iter().map(|spec| spec.name);
         let calls = names.zip(&self.by_command).map(|(name, calls)| (name, calls.get()));
         calls.filter(|(_, calls)| calls.calls + calls.rejected > 0)
     }
 
-    /// `CONFIG RESETSTAT`.
+    /// Resets the counters, for `CONFIG RESETSTAT`.
     pub(super) fn reset(&self) {
         self.by_command.iter().for_each(|calls| calls.set(Calls::default()));
     }
@@ -121,7 +121,7 @@ impl Record {
         self.slow.borrow_mut().clear();
     }
 
-    /// The latest of them, newest first. Arguments are not remembered.
+    /// Writes the latest `count` slow log entries, newest first. Arguments are not recorded.
     pub(super) fn slow_entries(&self, count: usize, out: &mut Writer<'_>) {
         let slow = self.slow.borrow();
         out.array(count.min(slow.len()));

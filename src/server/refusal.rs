@@ -1,4 +1,4 @@
-//! Error replies for what the engine refuses, and redirections.
+//! Redirections, and error replies for requests that the engine rejects.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::core::ClusterView;
@@ -10,22 +10,23 @@ use super::resp::{Protocol, ProtocolError, Writer};
 use super::settings::Settings;
 
 const SLOT_DOWN: &str = "CLUSTERDOWN Hash slot not served";
-/// Why is told to operators: the text of a panic may have what was stored.
+/// The cause is only logged, because a panic message may contain stored data.
 const STOPPED: &str = "CLUSTERDOWN The replica of this slot has stopped, see the log of the node";
 const REJECTED: &str = "ERR internal error: the command failed, see the log of the node";
-/// Clients ask another node then. An empty list would make them believe that nobody serves any slot.
+/// This error makes clients ask another node. An empty slot list would suggest that no slot is
+/// served.
 pub(super) const FINDING_LEADERS: &str =
     "CLUSTERDOWN The node has just started and does not know yet who serves the slots";
 const STOPPING: &str = "CLUSTERDOWN The node is shutting down";
 
-/// An error reply; `text` starts with its code.
+/// Encodes an error reply. `text` starts with the error code.
 pub(super) fn error(text: &str) -> Bytes {
     let mut reply = BytesMut::with_capacity(text.len() + 3);
     Writer::new(&mut reply, Protocol::Resp2).error(text);
     reply.freeze()
 }
 
-/// The reply to a stream that can't be understood, or goes beyond a limit.
+/// Returns the error reply for input that is malformed or exceeds a limit.
 pub(super) fn of_stream(why: &ProtocolError, settings: &Settings) -> Bytes {
     let (value, request) = (settings.value_bytes_max.get(), settings.request_bytes_max());
     error(&match why {
@@ -41,7 +42,7 @@ pub(super) fn of_stream(why: &ProtocolError, settings: &Settings) -> Bytes {
     })
 }
 
-/// The reply for a slot that this core does not serve; `None` if it does.
+/// Returns the reply for a slot that this core does not serve, or `None` if it serves the slot.
 pub(super) fn redirection(route: &Route, slot: u16) -> Option<Bytes> {
     match route {
         Route::Here(_) => None,
@@ -54,11 +55,12 @@ fn not_leader(view: &ClusterView, slot: u16, shard: ShardId, leader: Option<Node
     let hinted = leader
         .filter(|leader| *leader != view.node)
         .map_or_else(|| route(view, slot), |leader| moved(view, shard, leader));
-    // The view may still name this core: it is about to change, so there is no leader now.
+    // The view may be outdated and still name this core. In that case, report that there is no
+    // leader.
     redirection(&hinted, slot).unwrap_or_else(|| error(SLOT_DOWN))
 }
 
-/// The reply to a write that has no result.
+/// Returns the error reply for a failed proposal.
 pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> Bytes {
     match why {
         ProposeError::NotLeader { shard, leader } => not_leader(view, slot, *shard, *leader),
@@ -90,7 +92,8 @@ pub(super) fn of_proposal(view: &ClusterView, slot: u16, why: &ProposeError) -> 
     }
 }
 
-/// The reply to a read that should have gone through the log, between two writes of its connection.
+/// Returns the error reply for a read that had to go through the log, between two writes of its
+/// connection.
 pub(super) fn of_logged_read(view: &ClusterView, slot: u16, why: &ProposeError) -> Bytes {
     match why {
         ProposeError::NotLeader { .. }
@@ -102,10 +105,11 @@ pub(super) fn of_logged_read(view: &ClusterView, slot: u16, why: &ProposeError) 
     }
 }
 
-/// The reply to a read that has no result.
+/// Returns the error reply for a failed query.
 pub(super) fn of_query(view: &ClusterView, slot: u16, why: &QueryError) -> Bytes {
     match why {
-        // Who may be asked instead is the same: the leader can show how new its state is, if anybody can.
+        // Redirect to the leader in both cases: no other replica is more likely to prove that its
+        // state is recent.
         QueryError::NotLeader { shard, leader } | QueryError::TooStale { shard, leader } => {
             not_leader(view, slot, *shard, *leader)
         }
@@ -117,7 +121,7 @@ pub(super) fn of_query(view: &ClusterView, slot: u16, why: &QueryError) -> Bytes
     }
 }
 
-/// The reply when a limit was reached before anything was done.
+/// Returns the error reply for a request that hit a limit before it had any effect.
 pub(super) fn overloaded(limit: &str) -> Bytes {
     error(&format!("TRYAGAIN overloaded: {limit}; try again later"))
 }

@@ -1,5 +1,5 @@
-//! The writing half of a connection: turns outcomes into replies in the order of the requests, and sends the replies
-//! that are ready with one gather write.
+//! The writing half of a connection. It turns outcomes into replies in request order, and sends all
+//! ready replies with one gather write.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -73,13 +73,14 @@ pub(super) async fn write_replies<E: Env>(
             return;
         }
     }
-    // While the reading half drops what is still under way, the connection must not be reset. From now on it may
-    // be quiet.
+    // Keep the connection open while the reading half discards remaining input, to avoid a reset.
+    // Restart the linger timer now that all replies are sent.
     client.lingering_since.set(client.lingering_since.get().map(|_| server.env.now()));
     client.writer.until(|| client.is_killed() || client.lingering_since.get().is_none()).await;
 }
 
-/// Waits for the reply of a slot, delaying earlier replies by at most [`Output::patience`]. `None` ends the connection.
+/// Waits for the reply of a slot, delaying earlier replies by at most [`Output::patience`]. `None`
+/// ends the connection.
 async fn resolve<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -131,7 +132,8 @@ async fn resolve<E: Env>(
     }
 }
 
-/// Sends `oldest` again in the current round, and the queries after it too, so that they share a round trip.
+/// Sends `oldest` again in the current round, and the queries after it too, so that they share a
+/// round trip.
 fn repeat_queries<E: Env>(server: &Shared<E>, client: &Client, oldest: &mut Query) {
     let round = client.lanes.round(oldest.shard);
     let repeat = |query: &mut Query| {
@@ -146,7 +148,8 @@ fn repeat_queries<E: Env>(server: &Shared<E>, client: &Client, oldest: &mut Quer
     client.next_queries(oldest.shard, REPEATED_AT_ONCE_MAX, repeat);
 }
 
-/// Returns the reply to a query that has failed or was postponed. A long reply is built only now that it can be sent.
+/// Returns the reply to a query that failed or was postponed. A long reply is not built until this
+/// point, when it can be sent.
 async fn retry<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -187,7 +190,8 @@ async fn ask_again<E: Env, P>(
     Some(reply.unwrap_or_else(|refusal| refusal))
 }
 
-/// Returns the reply of the state machine to a proposal, or an error reply. `None` ends the connection.
+/// Returns the reply of the state machine to a proposal, or an error reply. `None` ends the
+/// connection.
 async fn written<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -243,7 +247,7 @@ async fn outcome<E: Env, F: Future + Unpin>(
     client.writer.unless(|| client.is_killed(), pending).await
 }
 
-/// Sends what has been gathered. `false` ends the connection.
+/// Sends the buffered replies. Returns `false` if the connection must end.
 async fn flush<E: Env>(
     server: &Shared<E>,
     client: &Client,

@@ -1,17 +1,18 @@
-//! `SCAN` over the shards of a core, while their leaders move.
+//! `SCAN` over the shards of a core, tolerating leader changes.
 //!
-//! A client that scans the cluster asks each node for itself, and each covers the shards that it leads, in their order. When
-//! a node dies, the others take over its shards, perhaps behind cursors that they have given out. So a scan has a **second
-//! part**: the shards that have begun to change their leaders since the scan began, in the order of the changes. A shard that
-//! begins during the second part is added to its end. A scan may find the keys of such shards twice;
-//! [`leadership`](super::leadership) has the rest of the rules.
+//! A client scans the cluster one node at a time, and each node covers the shards that it leads, in
+//! shard order. When a node dies, the others take over its shards, which their cursors may have
+//! already passed. A scan therefore has a **second part**, which covers the shards whose leader
+//! changes began after the scan did, in the order of those changes. A shard whose changes begin
+//! during the second part is appended to it. A scan may return the keys of such shards twice. See
+//! [`leadership`](super::leadership) for the remaining rules.
 //!
 //! ```text
 //! cursor = position, 32 bits | shard, 14 | period, 6 | 0             0 begins and ends a scan; the lowest bits first
 //!        | position, 32 bits | number of the change, 20 | 1          in the second part
 //! ```
-//! Cursors stay below 2^53, because some clients keep them in floating-point numbers. Those of earlier versions have no
-//! period, and no second part follows them.
+//! Cursors stay below 2^53, because some clients store them as floating-point numbers. Cursors from
+//! earlier versions have no period, and their scans have no second part.
 
 use std::time::Duration;
 
@@ -27,9 +28,10 @@ use super::kv::{ScanPage, check_pattern};
 use super::limits::{LEADERS_PAUSE, SCAN_MOVED_MAX, SCAN_SHARDS_MAX};
 use super::refusal;
 
-/// Cursors have the time at which a scan began in steps of this length. The second part begins with the whole step.
+/// Granularity of the scan start time in a cursor. The second part covers changes from the start of
+/// that period.
 const PERIOD: Duration = Duration::from_secs(20);
-/// Periods that are told from each other. 0 is none of them.
+/// Number of distinguishable periods. They are numbered from 1, and 0 means no period.
 const PERIODS: u64 = 63;
 
 const _: () = assert!(PERIODS * PERIOD.as_secs() > 2 * SCAN_MOVED_MAX.as_secs());
@@ -46,7 +48,7 @@ impl Period {
         Self(1 + time.as_secs() / PERIOD.as_secs() % PERIODS)
     }
 
-    /// When it began, if it is one of the latest.
+    /// Returns the start of the most recent period with this number, or `None` for period 0.
     fn began(self, now: Duration) -> Option<Duration> {
         let age = (Self::at(now).0 + PERIODS - self.0) % PERIODS;
         let began = (now.as_secs() / PERIOD.as_secs()).saturating_sub(age) * PERIOD.as_secs();
@@ -57,16 +59,16 @@ impl Period {
 /// A shard's place in a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
-    /// In the order of the shards, in a scan that began in this period.
+    /// First part, in shard order, of a scan that began in the given period.
     First(ShardId, Period),
-    /// In the order of the changes: the number of one, as far as cursors have it.
+    /// Second part, in change order. Holds the change number, truncated to fit in a cursor.
     Second(u64),
 }
 
-/// Numbers of changes that cursors tell from each other.
+/// Number of change numbers that a cursor can distinguish.
 const NUMBERS: u64 = 1 << 20;
 
-/// Where a scan goes on: with the keys of a shard that lie below a position.
+/// The point at which a scan resumes: the keys of a shard below a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cursor {
     below: u32,
@@ -95,10 +97,10 @@ impl Cursor {
 }
 
 impl<E: Env> Asking<'_, E> {
-    /// `SCAN`.
+    /// Handles `SCAN`.
     pub(super) async fn scan(&self, request: &ScanRequest) -> Result<Bytes, Bytes> {
         check_pattern(&request.pattern).map_err(refusal::error)?;
-        // A core that has just started could not say which shards are its own.
+        // A core that has just started does not know yet which shards it leads.
         while self.server.is_finding_leaders() {
             self.server.env.sleep(LEADERS_PAUSE).await;
         }
@@ -114,7 +116,7 @@ impl<E: Env> Asking<'_, E> {
                     "ERR the keys of this cursor have moved to another node, and too long ago: begin the scan again",
                 ));
             }
-            below = ALL; // The shard was at rest for long, has changed again, and comes later as a whole.
+            below = ALL; // The shard's leader changed again after a long stable period, so all of it is scanned later.
         }
         ahead.retain(|_| request.strings);
         let (mut found, mut keys, mut next) = (BytesMut::new(), 0, 0);
@@ -149,7 +151,7 @@ impl<E: Env> Asking<'_, E> {
         }))
     }
 
-    /// The shards that a scan covers from here on, and their places.
+    /// Returns the shards that remain to be scanned from `cursor`, with their places.
     fn ahead(&self, cursor: Cursor) -> Vec<(Place, ShardId)> {
         let (view, now) = (self.server.core.view(), self.server.env.now());
         let leaderships = &self.server.leaderships;
@@ -158,7 +160,8 @@ impl<E: Env> Asking<'_, E> {
         let covered = |shard: &ShardId| match view.leader(*shard) {
             _ if self.stale => true,
             Some(leader) if leader == view.node => true,
-            // Without a leader it may have been this one; the client is told if the shard can't be read.
+            // This node may have been the last leader. The client gets an error if the shard cannot
+            // be read.
             None => is_here(shard),
             // Clients drop a dead master from their list before its shards have another leader.
             Some(leader) if view.member(leader).is_some_and(|member| !member.up) => is_here(shard),
@@ -169,7 +172,7 @@ impl<E: Env> Asking<'_, E> {
                 let shards = (first.0..view.shards).map(ShardId);
                 let shards = shards.filter(|shard| view.is_local(*shard)).filter(covered);
                 let ahead = shards.map(|shard| (Place::First(shard, period), shard)).collect();
-                // All copies are covered anyway if they may be stale.
+                // A stale scan covers all local replicas anyway.
                 let since = period.began(now).filter(|_| !self.stale);
                 let is_later = |time| since.is_some_and(|since| time >= since);
                 (ahead, leaderships.covered(|time, _| is_later(time)))
@@ -185,9 +188,10 @@ impl<E: Env> Asking<'_, E> {
         ahead
     }
 
-    /// A step of a scan, from this node's copy whoever leads: the cursor is of no use elsewhere.
+    /// Scans one page of the local replica, even if it is not the leader, because the cursor is
+    /// useless elsewhere.
     async fn scan_one(&self, shard: ShardId, read: &Read<'_>) -> Result<Bytes, Bytes> {
-        // Keys that are due by this clock are left out; no time has to pass in the log for that.
+        // Mark the read as stale, so that expired keys are omitted without advancing the log time.
         let payload = self.server.encode(self.client.protocol.get(), true, |out| out.read(read));
         let leads = {
             let view = self.server.core.view();
@@ -208,7 +212,7 @@ impl<E: Env> Asking<'_, E> {
             }
         }
         if matches!(refused, Some(QueryError::ShuttingDown)) {
-            // Clients know what to do when a connection ends.
+            // Clients already know how to handle a closed connection.
             self.client.kill();
         }
         let why = refused.map_or_else(String::new, |why| why.to_string());
@@ -216,7 +220,7 @@ impl<E: Env> Asking<'_, E> {
     }
 }
 
-/// As state machines have it: all keys lie below the largest number.
+/// Converts a cursor position for the state machine, where `u64::MAX` selects all keys.
 fn page_below(below: u32) -> u64 {
     if below == ALL { u64::MAX } else { below.into() }
 }

@@ -1,4 +1,4 @@
-//! From a decoded request to what becomes of it: a reply, a query, a proposal.
+//! Request dispatch: turns a decoded request into a reply, a query or a proposal.
 
 use std::rc::Rc;
 
@@ -32,25 +32,25 @@ use super::upgrade::new_entries_allowed;
 use super::watch::Watching;
 use crate::slots::shard_of_slot;
 
-/// What the reading half does after a request.
+/// The reading half's next action after a request.
 pub(super) enum Step {
-    /// Takes the next request.
+    /// Processes the next request.
     Next,
-    /// Reads no more; the connection ends after the replies.
+    /// Stops reading, and closes the connection after the pending replies.
     Close,
-    /// Waits until all earlier requests to the shard have finished, then takes the same request again.
+    /// Waits until all earlier requests to the shard have finished, then retries the request.
     AfterLane(ShardId),
     /// Waits for all replies, then [completes](Session::finish_exec) the held reply to `EXEC`.
     FinishExec(Box<Transaction>),
-    /// Waits a moment for the shard to have a leader, then takes the same request again.
+    /// Waits briefly for the shard to get a leader, then retries the request.
     AfterElection,
-    /// Waits for all replies, then asks the shards of the core.
+    /// Waits for all replies, then queries the core's shards.
     Fan(FanRequest),
     /// Waits for a job on the stored users, then [resumes](Session::resume) the request.
     Users(Job),
 }
 
-/// Where a command with keys is served.
+/// The shard and slot that serve a command with keys.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     pub(super) shard: ShardId,
@@ -58,16 +58,16 @@ pub(super) struct Place {
     pub(super) stale: bool,
 }
 
-/// What is asked of a shard.
+/// The kind of request sent to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A query.
     Read,
-    /// A read that goes through the log behind the connection's own writes.
+    /// A read that goes through the log after the connection's own writes.
     LoggedRead,
     /// A proposal that is answered by the key-value machine.
     Write { sets_expiry: bool },
-    /// A proposal that is answered by the sessions.
+    /// A proposal that is answered by the session layer.
     InSession { sets_expiry: bool },
 }
 
@@ -78,24 +78,24 @@ pub(super) struct Session<E: Env> {
     pub(super) encoder: Encoder,
     scratch: BytesMut,
     pub(super) now_ms: u64,
-    /// The commands since `MULTI`.
+    /// The commands queued since `MULTI`.
     pub(super) transaction: Option<Box<Transaction>>,
-    /// Replies go here instead of to the client.
+    /// If set, replies are collected here instead of being sent to the client.
     captured: Option<BytesMut>,
     pub(super) mixture: Mixture,
-    /// The last request was a read that needed no turn of the core.
+    /// Whether the last request was a read that was answered without a turn of the core.
     has_answered: bool,
 }
 
-/// Whether a client sends reads and writes together.
+/// Heuristic that detects whether a client pipelines reads and writes together.
 #[derive(Debug, Default)]
 pub(super) struct Mixture {
-    /// A write came behind a read that was not answered: the next read that has company may go into the log at once, so
-    /// that nothing behind it waits.
+    /// Whether a write has followed an unanswered read. If so, the next pipelined read may go
+    /// straight into the log, so that later requests need not wait.
     is_likely: bool,
-    /// More has arrived behind the request that is being taken.
+    /// Whether more input follows the current request.
     pub(super) more_follows: bool,
-    /// A write was among what has arrived together.
+    /// Whether the current batch of input contained a write.
     has_write: bool,
 }
 
@@ -104,7 +104,7 @@ impl Mixture {
         self.is_likely && self.more_follows
     }
 
-    /// All that has arrived together is taken.
+    /// Marks the end of a batch of input.
     pub(super) fn end(&mut self) {
         self.is_likely &= std::mem::take(&mut self.has_write);
     }
@@ -126,7 +126,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Takes one request.
+    /// Processes one request.
     pub(super) fn take(&mut self, args: Args<'_>) -> Step {
         self.has_answered = false;
         if args.is_empty() {
@@ -141,7 +141,7 @@ impl<E: Env> Session<E> {
         self.take_again(args)
     }
 
-    /// Takes a request that had to wait.
+    /// Retries a request that had to wait.
     pub(super) fn take_again(&mut self, args: Args<'_>) -> Step {
         match self.dispatch(args) {
             Ok(step) => step,
@@ -166,7 +166,7 @@ impl<E: Env> Session<E> {
             .taken
             .set(Taken { command: commands::place_of(spec), ..self.client.taken.get() });
         let step = self.check_and_run(spec, args);
-        // A `WATCH` that succeeds goes on with `Step::Fan`.
+        // A successful `WATCH` continues with `Step::Fan`.
         if matches!((spec.handler, &step), (Handler::Fan(Fan::Watch), Err(_) | Ok(Step::Next))) {
             self.server.watches.reset(&self.client, Watching::Failed);
         }
@@ -206,7 +206,8 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Returns the slot that a command is routed by. With a single shard, its keys may have different slots.
+    /// Returns the slot that a command is routed by. With a single shard, its keys may have
+    /// different slots.
     pub(super) fn slot_of(&self, spec: &Spec, args: Args<'_>) -> Result<u16, CommandError> {
         let slot = match spec.slot_of(args) {
             Err(CommandError::CrossSlot) if self.has_one_shard() => {
@@ -221,7 +222,7 @@ impl<E: Env> Session<E> {
         self.server.core.view().shards == 1
     }
 
-    /// `WATCH`.
+    /// Handles `WATCH`.
     fn watch(&mut self, spec: &Spec, args: Args<'_>) -> Result<Step, CommandError> {
         if self.transaction.is_some() {
             return Err(CommandError::WatchInMulti);
@@ -235,7 +236,7 @@ impl<E: Env> Session<E> {
         Ok(Step::Fan(FanRequest::Watch { shard: place.shard, slot, keys }))
     }
 
-    /// The reply to a command that the connection answers by itself.
+    /// Runs a locally answered command and returns its reply instead of sending it.
     pub(super) fn capture(&mut self, args: Args<'_>) -> Bytes {
         self.captured = Some(BytesMut::new());
         self.resume(args);
@@ -246,7 +247,7 @@ impl<E: Env> Session<E> {
         self.captured.is_some()
     }
 
-    /// Runs a request whose arity and rights were checked before.
+    /// Runs a request whose arity and permissions have already been checked.
     pub(super) fn resume(&mut self, args: Args<'_>) -> Step {
         let done = match commands::find(&args[0]) {
             Some(spec) => self.execute(spec, args),
@@ -255,7 +256,7 @@ impl<E: Env> Session<E> {
         done.inspect_err(|refused| self.refuse(refused)).unwrap_or(Step::Next)
     }
 
-    /// The most bytes of an argument and of a request.
+    /// Returns the maximum sizes of an argument and of a request.
     pub(super) fn limits(&self) -> (usize, usize) {
         let settings = &self.server.settings;
         match self.client.login.is_missing() {
@@ -264,8 +265,9 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// The refusal of what is no command, unless a browser sends it: a page may have it post to any address, and the
-    /// body would be taken for commands. Such a connection ends, and nothing more of it is read.
+    /// Returns the error `refused`, or closes the connection without reading further if the request
+    /// looks like HTTP. A web page can make a browser post to any address, and the body would
+    /// otherwise be run as commands.
     fn unless_http(&self, args: Args<'_>, refused: CommandError) -> Result<Step, CommandError> {
         let name = &args[0];
         let is_http = name.eq_ignore_ascii_case(b"post")
@@ -278,7 +280,7 @@ impl<E: Env> Session<E> {
         Ok(Step::Close)
     }
 
-    /// A command with keys, perhaps one that is to be done once.
+    /// Handles a command with keys, optionally wrapped in `ONCE`.
     pub(super) fn keyed(
         &mut self,
         spec: &Spec,
@@ -314,7 +316,8 @@ impl<E: Env> Session<E> {
         if in_order
             && (payload.len() > PAYLOAD_BYTES_MAX || reply_bytes_max > REPLIES_WAITING_BYTES_MAX)
         {
-            // The log would refuse it, or its reply could not wait for its turn. When it comes again, it is a query.
+            // The log would reject the read, or its reply is too large to buffer. Retry it as a
+            // query.
             self.mixture.is_likely = false;
             return Ok(Step::AfterLane(place.shard));
         }
@@ -338,8 +341,8 @@ impl<E: Env> Session<E> {
         Ok(Step::Next)
     }
 
-    /// Returns whether a read should go through the log. That saves it from waiting for the writes before it, and the
-    /// writes after it from waiting for the read.
+    /// Returns whether a read should go through the log. That saves it from waiting for the writes
+    /// before it, and the writes after it from waiting for the read.
     fn prefers_log(&self, place: Place) -> bool {
         let lanes = &self.client.lanes;
         let expects_write = match lanes.get(place.shard) {
@@ -351,12 +354,13 @@ impl<E: Env> Session<E> {
         expects_write && self.server.log_takes_reads()
     }
 
-    /// Returns whether a query may be sent now without overtaking an earlier request, or being overtaken by one.
+    /// Returns whether a query may be sent now without overtaking an earlier request, or being
+    /// overtaken by one.
     pub(super) fn admits_query(&self, place: Place) -> bool {
         self.client.lanes.admits(place.shard, Path::Query(self.server.consistency(place.stale)))
     }
 
-    /// Sets what payloads for a place start with; gives the time in it.
+    /// Sets the payload header for `place` and returns the time in that header.
     pub(super) fn set_head(&mut self, place: Place) -> u64 {
         let protocol = self.client.protocol.get();
         let now = self.client.last_active.get();
@@ -365,7 +369,7 @@ impl<E: Env> Session<E> {
         now_ms
     }
 
-    /// Asks a shard for something that logs do not have.
+    /// Sends a read that must not go through the log.
     fn query(&mut self, payload: Bytes, place: Place) -> Step {
         if !self.admits_query(place) {
             return Step::AfterLane(place.shard);
@@ -374,7 +378,7 @@ impl<E: Env> Session<E> {
         Step::Next
     }
 
-    /// `OBJECT` and `MEMORY USAGE`: about the key of a subcommand.
+    /// Handles `OBJECT` and `MEMORY USAGE` for the subcommand's key.
     pub(super) fn inspect(&mut self, what: Inspect, key: &[u8]) -> Step {
         let place = match self.find_place(slot_of(key), false) {
             Ok(place) => place,
@@ -385,7 +389,7 @@ impl<E: Env> Session<E> {
         self.query(payload, place)
     }
 
-    /// Where a command about a slot goes, or what is done instead.
+    /// Returns where to send a command for `slot`, or the step to take instead.
     pub(super) fn find_place(&mut self, slot: u16, writes: bool) -> Result<Place, Step> {
         let place = match self.place(slot, writes) {
             Ok(place) => place,
@@ -404,7 +408,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Asks a shard, unless too much is under way.
+    /// Submits a request to a shard, unless too much data is in flight.
     pub(super) fn accept(
         &mut self,
         payload: Bytes,
@@ -427,7 +431,8 @@ impl<E: Env> Session<E> {
         self.submit(payload, place, kind, reply_bytes_max);
     }
 
-    /// Bytes to which values may grow. Members of earlier versions make none longer than they always did.
+    /// Returns the maximum size of a value. The default limit applies until all members support
+    /// long values.
     pub(super) fn value_bytes_max(&self) -> usize {
         let settings = &self.server.settings;
         match settings.takes_long_values() {
@@ -450,18 +455,18 @@ impl<E: Env> Session<E> {
         }
         let id = self.server.long_entries.replace(self.server.long_entries.get() + 1);
         note_long_payload(id, &payload);
-        // What becomes of the last part tells what becomes of all.
+        // The result of the last part is the result of the whole payload.
         let parts = long::parts(&payload, id).map(|part| core.propose_here(shard, part));
         parts.last().expect("a long payload has parts")
     }
 
-    /// Whether the shard of a slot has no leader, and may have one in a moment.
+    /// Returns whether the slot's shard has no leader but may get one shortly.
     pub(super) fn awaits_leader(&self, slot: u16) -> bool {
         let Route::Down(shard) = route(&self.server.core.view(), slot) else { return false };
         self.server.leaderships.may_wait_for(shard, self.server.env.now())
     }
 
-    /// Where a slot is served on this core, or the redirection.
+    /// Returns where `slot` is served on this core, or the redirection.
     pub(super) fn place(&self, slot: u16, writes: bool) -> Result<Place, Bytes> {
         let view = self.server.core.view();
         let route = route(&view, slot);
@@ -530,8 +535,8 @@ impl<E: Env> Session<E> {
         self.server.core.can_answer_now(shard, self.client.last_active.get())
     }
 
-    /// Prefetches for the first reads among `requests`, if the last request was a read that was answered at once. Returns
-    /// the bytes that it has looked at.
+    /// Prefetches the keys of the first reads in `requests`, if the last request was a read that
+    /// was answered immediately. Returns the number of bytes examined.
     pub(super) fn prefetch(&self, requests: &[u8]) -> usize {
         if !self.has_answered {
             return 0;
@@ -542,8 +547,8 @@ impl<E: Env> Session<E> {
         requests.len() - rest.len()
     }
 
-    /// The reply to a read that needs no turn of the core. Not before what this connection has asked earlier, and not a
-    /// long one, which has to wait until there is room for it.
+    /// Answers a read without a turn of the core, if possible. Returns `None` if earlier requests
+    /// to the shard are unfinished, or if the reply is long and must wait for buffer space.
     fn answer_now(&self, payload: &Bytes, place: Place, kind: Kind) -> Option<Bytes> {
         let may_be_now = kind == Kind::Read && !place.stale;
         if !may_be_now || self.client.lanes.get(place.shard).is_some() {
@@ -554,7 +559,7 @@ impl<E: Env> Session<E> {
         (!is_postponed(&reply)).then_some(reply)
     }
 
-    /// Queues a reply that `write` makes.
+    /// Queues the reply that `write` produces.
     pub(super) fn reply(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
         write(&mut Writer::new(&mut self.scratch, self.client.protocol.get()));
         let reply = self.scratch.split().freeze();
@@ -569,13 +574,13 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Queues an error that is no [`CommandError`].
+    /// Queues an error reply that is not a [`CommandError`].
     pub(super) fn push_refusal(&mut self, refusal: Bytes) {
         add(&self.server.stats.errors, 1);
         self.push_reply(refusal);
     }
 
-    /// Queues the refusal of a command.
+    /// Queues the error reply for a rejected command.
     pub(super) fn refuse(&mut self, refused: &CommandError) {
         add(&self.server.stats.errors, 1);
         let text = refused.to_string();

@@ -1,4 +1,5 @@
-//! Settings of a core's server that change while it runs, by `CONFIG SET`. They hold for this core until it ends.
+//! Server settings that `CONFIG SET` can change at runtime. A change applies to one core and lasts
+//! until it stops.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,19 +14,20 @@ use super::limits::{
 /// The settings of one core.
 #[derive(Debug)]
 pub(super) struct Settings {
-    /// Clients at the same time.
+    /// Maximum number of concurrent clients.
     pub(super) clients_max: Cell<u64>,
-    /// Seconds after which a client that asks for nothing is disconnected; 0: never.
+    /// Idle time in seconds after which a client is disconnected, or 0 for never.
     pub(super) idle_max_s: Cell<u64>,
-    /// Seconds without a word after which it is probed whether a client is still there; 0: never.
+    /// Idle time in seconds before TCP keepalive probes start, or 0 to disable them.
     pub(super) keep_alive_s: Cell<u64>,
-    /// Microseconds that a command takes from which on `SLOWLOG` has it; negative: none.
+    /// `SLOWLOG` threshold in microseconds. A negative value disables the slow log.
     pub(super) slow_min_us: Cell<i64>,
-    /// Commands that `SLOWLOG` remembers.
+    /// Maximum number of `SLOWLOG` entries.
     pub(super) slow_entries_max: Cell<u64>,
-    /// Bytes of a value.
+    /// Maximum size of a value.
     pub(super) value_bytes_max: Cell<usize>,
-    /// `maxmemory`, which all cores of the node share. `None` if the node was started without a limit that could be set.
+    /// `maxmemory`, shared by all cores of the node. `None` if the node was started without an
+    /// adjustable limit.
     pub(super) memory: Option<MemoryLimit>,
 }
 
@@ -47,22 +49,22 @@ impl Settings {
         self.memory.as_ref().map_or((0, 0), |limit| (limit.bytes(), limit.used_bytes()))
     }
 
-    /// Whether values may be longer than an entry of the log.
+    /// Returns whether values may be longer than a log entry.
     pub(super) fn takes_long_values(&self) -> bool {
         self.value_bytes_max.get() > BULK_BYTES_MAX
     }
 
-    /// Bytes of a request.
+    /// Returns the maximum size of a request.
     pub(super) fn request_bytes_max(&self) -> usize {
         REQUEST_BYTES_MAX.max(self.value_bytes_max.get() + BESIDE_LONG_VALUE_BYTES)
     }
 
-    /// Bytes of the commands of a transaction.
+    /// Returns the maximum total size of a transaction's commands.
     pub(super) fn transaction_bytes_max(&self) -> usize {
         if self.takes_long_values() { self.request_bytes_max() } else { TRANSACTION_BYTES_MAX }
     }
 
-    /// How long a client may ask for nothing.
+    /// Returns the idle timeout for clients, if any.
     pub(super) fn idle_max(&self) -> Option<Duration> {
         Some(self.idle_max_s.get()).filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }

@@ -1,18 +1,19 @@
-//! Waiting for a condition that another task of the same core brings about.
+//! Waiting for a condition that another task on the same core makes true.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::{Poll, Waker};
 
-/// Wakes the one task that waits for a condition. Conditions live outside, in cells.
+/// Notifier for a single task that waits for a condition. The condition's state is stored
+/// elsewhere, in cells.
 #[derive(Debug, Default)]
 pub(super) struct Signal {
     waker: RefCell<Option<Waker>>,
 }
 
 impl Signal {
-    /// Lets the waiting task look at its condition again.
+    /// Wakes the waiting task so that it rechecks its condition.
     pub(super) fn notify(&self) {
         let waker = self.waker.borrow_mut().take();
         if let Some(waker) = waker {
@@ -39,7 +40,7 @@ impl Signal {
         .await;
     }
 
-    /// Runs `future` unless `condition` holds before it ends; `None` then.
+    /// Runs `future`, or returns `None` if `condition` holds before it completes.
     pub(super) async fn unless<F: Future>(
         &self,
         condition: impl Fn() -> bool,

@@ -1,4 +1,4 @@
-//! What the tasks of one core's server share: settings, counters, clients.
+//! State shared by the tasks of one core's server: settings, counters and clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -53,7 +53,7 @@ impl Stats {
     }
 }
 
-/// One core's server.
+/// The shared state of one core's server.
 pub(super) struct Shared<E: Env> {
     pub(super) env: E,
     pub(super) core: CoreHandle,
@@ -63,9 +63,9 @@ pub(super) struct Shared<E: Env> {
     pub(super) record: Record,
     pub(super) settings: Settings,
     pub(super) directory: Directory,
-    /// The users by which the connections of this core go.
+    /// The users currently in effect for this core's connections.
     pub(super) users: RefCell<Users>,
-    /// Differs from start to start.
+    /// Random ID that changes with every start.
     pub(super) run_id: String,
     pub(super) clocks: Clocks,
     pub(super) clients: RefCell<BTreeMap<u64, Rc<Client>>>,
@@ -73,26 +73,27 @@ pub(super) struct Shared<E: Env> {
     pub(super) client_left: Signal,
     pub(super) next_client: Cell<u64>,
     pub(super) expiry: ExpiryPlan,
-    /// Receive buffers beyond their first size.
+    /// Receive buffer memory beyond the buffers' initial size.
     pub(super) read_bytes: Cell<usize>,
     /// An empty receive buffer. Idle connections on io_uring without TLS hold none of their own.
     pub(super) spare_input: Cell<BytesMut>,
-    /// Payloads of proposals and queries without an answer.
+    /// Payload bytes of unanswered proposals and queries.
     pub(super) payload_bytes: Cell<usize>,
-    /// What the replies of all clients take or may take until they are sent.
+    /// Memory used or reserved for the unsent replies of all clients.
     pub(super) reply_bytes: Rc<Cell<usize>>,
     /// Memory of the commands that all clients have queued since `MULTI`.
     pub(super) queued_bytes: Rc<Cell<usize>>,
-    /// When the log last refused a read.
+    /// When the log last rejected a read.
     pub(super) read_refused: Cell<Option<Duration>>,
-    /// How many payloads were proposed in parts.
+    /// Number of payloads that were proposed in parts.
     pub(super) long_entries: Cell<u64>,
     pub(super) watches: Watches,
     pub(super) leaderships: Leaderships,
     pub(super) started: Duration,
-    /// The leaders of all shards were known once since the start, or it is long ago.
+    /// Whether all leaders have been known at some point since startup, or the wait for them has
+    /// timed out.
     knew_leaders: Cell<bool>,
-    /// No more housekeeping.
+    /// Set to stop housekeeping.
     pub(super) stopping: Cell<bool>,
     encoder: RefCell<Encoder>,
 }
@@ -139,7 +140,7 @@ impl<E: Env> Shared<E> {
         }
     }
 
-    /// Whether this core still has to hear who leads, after its start.
+    /// Returns whether this core is still discovering the leaders after startup.
     pub(super) fn is_finding_leaders(&self) -> bool {
         if !self.knew_leaders.get() {
             let is_late = self.env.now().saturating_sub(self.started) > FIND_LEADERS_MAX;
@@ -149,18 +150,19 @@ impl<E: Env> Shared<E> {
         !self.knew_leaders.get()
     }
 
-    /// What entries of a shard that is led here say the time is.
+    /// Returns the timestamp for entries of a shard that this core leads.
     pub(super) fn now_ms(&self, shard: ShardId) -> u64 {
         self.clocks.now_ms(shard, self.env.unix_ms(), self.env.now())
     }
 
-    /// Whether the log takes reads that could be queries as well. A full disk refuses them for a while.
+    /// Returns whether reads that could be queries may go through the log. This is disabled for a
+    /// while after the log rejects a read, for example on a full disk.
     pub(super) fn log_takes_reads(&self) -> bool {
         let refused = self.read_refused.get();
         refused.is_none_or(|at| self.env.now().saturating_sub(at) > READ_REFUSED_PAUSE)
     }
 
-    /// The entry that moves the log time of a shard to now.
+    /// Encodes the entry that advances a shard's log time to now.
     pub(super) fn tick(&self, shard: ShardId) -> Bytes {
         let mut encoder = self.encoder.borrow_mut();
         let now_ms = self.now_ms(shard);
@@ -180,12 +182,14 @@ impl<E: Env> Shared<E> {
         build(&mut encoder)
     }
 
-    /// What a read may return; a stale one, which a replica answers that need not lead, what the operator allows.
+    /// Returns the consistency level of a read. Stale reads, which followers may answer, use the
+    /// level that the operator configured.
     pub(super) fn consistency(&self, stale: bool) -> Consistency {
         if stale { self.core.replica_reads() } else { Consistency::Linearizable }
     }
 
-    /// Shards that this core leads; with `copies`, those of which it has a replica at all.
+    /// Returns the shards that this core leads or, if `copies` is set, all shards that it hosts a
+    /// replica of.
     pub(super) fn shards(&self, copies: bool) -> Vec<ShardId> {
         let view = self.core.view();
         (0..view.shards)
@@ -207,18 +211,18 @@ pub(super) enum Slot {
     Ready(Bytes),
     /// The shard has replied already.
     Answered(Bytes),
-    /// A query is under way.
+    /// A query is in flight.
     Read(Query),
-    /// A read that goes through the log behind the connection's own writes.
+    /// A read that goes through the log after the connection's own writes.
     LoggedRead(Asked<CorePending<Committed, ProposeError>>),
-    /// A proposal is under way.
+    /// A proposal is in flight.
     Write(Asked<CorePending<Committed, ProposeError>>),
-    /// A proposal to the sessions of a shard is under way.
+    /// A proposal to a shard's session layer is in flight.
     InSession(Asked<CorePending<Committed, ProposeError>>),
 }
 
 impl Slot {
-    /// The most that its reply takes.
+    /// Returns an upper bound on the reply size.
     fn reply_bytes_max(&self) -> usize {
         match self {
             Self::Ready(reply) | Self::Answered(reply) => reply.len(),
@@ -230,7 +234,7 @@ impl Slot {
     }
 }
 
-/// What was asked of a shard.
+/// A request that was sent to a shard.
 pub(super) struct Asked<P> {
     pub(super) pending: P,
     pub(super) shard: ShardId,
@@ -238,17 +242,18 @@ pub(super) struct Asked<P> {
     pub(super) stale: bool,
     /// The [round](Lanes::round) in which `pending` was sent.
     pub(super) round: u32,
-    /// Whether it may give a key a new deadline.
+    /// Whether the request may give a key a new deadline.
     pub(super) sets_expiry: bool,
-    /// The request itself, for reads that must be asked again.
+    /// The payload, kept for reads that may have to be repeated.
     pub(super) payload: Bytes,
-    /// Its size. Slots are moved often, and larger ones would be copied with calls of `memcpy`.
+    /// Payload size. A `u32` keeps slots small: they are moved often, and larger ones would need
+    /// `memcpy` calls.
     pub(super) bytes: u32,
-    /// Upper bound of the reply. A query announces a longer reply instead of building it.
+    /// Upper bound on the reply size. A query returns only the length of a longer reply.
     pub(super) reply_bytes_max: usize,
 }
 
-/// To which commands a client wants no reply (`CLIENT REPLY`).
+/// The replies that a client has suppressed with `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mute {
     /// None.
@@ -260,7 +265,7 @@ pub(super) enum Mute {
     All,
 }
 
-/// One connection, as the two halves of its task and the housekeeping see it.
+/// Connection state shared by the two halves of its task and by housekeeping.
 #[derive(Default)]
 pub(super) struct Client {
     pub(super) id: u64,
@@ -273,41 +278,41 @@ pub(super) struct Client {
     pub(super) protocol: Cell<Protocol>,
     pub(super) readonly: Cell<bool>,
     pub(super) no_evict: Cell<bool>,
-    /// With its subcommand.
+    /// Names of the last command and its subcommand.
     pub(super) last_command: Cell<(&'static str, Option<&'static str>)>,
     pub(super) commands: Cell<u64>,
-    /// Commands since `MULTI`.
+    /// Number of commands queued since `MULTI`.
     pub(super) queued: Cell<Option<usize>>,
     pub(super) watching: RefCell<Watching>,
     /// The reply to the last command whose reply is [held back](Taken::is_held).
     pub(super) held_reply: Cell<Bytes>,
-    /// The command that is being taken in.
+    /// The command that is being processed.
     pub(super) taken: Cell<Taken>,
     pub(super) mute: Cell<Mute>,
     slots: RefCell<VecDeque<(Slot, Taken)>>,
-    /// The most that the reply of the slot takes which the writer works on; it is in the queue no more.
+    /// Reply size bound of the slot that the writer has dequeued and is working on.
     in_hand: Cell<Option<usize>>,
     pub(super) lanes: Lanes,
     waiting_bytes: Cell<usize>,
-    /// What replies take that are not sent yet, and the most that those of unfinished commands take.
+    /// Size of unsent replies, plus the upper bounds for unfinished commands.
     reply_bytes: Cell<usize>,
-    /// The sum over all clients of the core.
+    /// The sum of `reply_bytes` over all clients of the core.
     reply_bytes_of_core: Rc<Cell<usize>>,
     /// The connection must end now.
     killed: Cell<bool>,
     /// No more requests are to be read.
     draining: Cell<bool>,
-    /// No more slots will come.
+    /// No more slots will be pushed.
     input_ended: Cell<bool>,
-    /// The connection ends with an error; what still arrives is dropped.
+    /// Set while the connection is closing after an error and discarding input.
     pub(super) lingering_since: Cell<Option<Duration>>,
-    /// Since when a write has not ended.
+    /// Start time of the write in progress.
     pub(super) writing_since: Cell<Option<Duration>>,
     /// The reading half is being polled.
     pub(super) is_reading: Cell<bool>,
-    /// For the reading half while it reads.
+    /// Wakes the reading half while it reads.
     pub(super) reader: Signal,
-    /// For the reading half while it waits for replies.
+    /// Wakes the reading half while it waits for replies.
     pub(super) room: Signal,
     pub(super) writer: Signal,
 }
@@ -323,7 +328,7 @@ impl Client {
         Self { id, address, created, last_active, reply_bytes_of_core, ..Self::default() }
     }
 
-    /// Whether one more command may be taken in.
+    /// Returns whether another command may be accepted.
     pub(super) fn has_room(&self) -> bool {
         let replies = self.reply_bytes.get();
         self.slots.borrow().len() < PIPELINE_MAX
@@ -333,14 +338,15 @@ impl Client {
                     && self.reply_bytes_of_core.get() < REPLIES_PER_CORE_BYTES_MAX)
     }
 
-    /// Replies take so many bytes instead of so many.
+    /// Replaces `before` bytes with `now` bytes in the reply memory totals.
     fn replace_reply_bytes(&self, before: usize, now: usize) {
         for sum in [&self.reply_bytes, &*self.reply_bytes_of_core] {
             sum.set(sum.get() + now - before);
         }
     }
 
-    /// A long reply is about to be built for the slot in hand. False if the core has no memory for it.
+    /// Reserves memory for a long reply to the current slot. Returns `false` if the core's limit
+    /// does not allow it.
     pub(super) fn expect_long_reply(&self, bytes: usize) -> bool {
         let before = self.in_hand.get().unwrap_or(0);
         let fits = self.reply_bytes_of_core.get() - before + bytes <= REPLIES_PER_CORE_BYTES_MAX;
@@ -351,34 +357,34 @@ impl Client {
         fits
     }
 
-    /// So many bytes of replies have been sent.
+    /// Records that `bytes` bytes of replies were sent.
     pub(super) fn sent(&self, bytes: usize) {
         self.replace_reply_bytes(bytes, 0);
         self.room.notify();
     }
 
-    /// What its replies take, or may take.
+    /// Returns the memory used or reserved for this client's replies.
     pub(super) fn reply_bytes(&self) -> usize {
         self.reply_bytes.get()
     }
 
-    /// The connection has ended, and its replies with it.
+    /// Drops all pending replies after the connection has ended.
     pub(super) fn drop_replies(&self) {
         self.slots.take();
         self.replace_reply_bytes(self.reply_bytes.get(), 0);
     }
 
-    /// Whether every reply has been handed to the output.
+    /// Returns whether every reply has been handed to the output.
     pub(super) fn is_idle(&self) -> bool {
         self.in_hand.get().is_none() && self.slots.borrow().is_empty()
     }
 
-    /// Bytes of requests that have no final result.
+    /// Returns the size of the requests that have no final result yet.
     pub(super) fn payload_bytes_waiting(&self) -> usize {
         self.waiting_bytes.get()
     }
 
-    /// Commands without a reply.
+    /// Returns the number of commands that await a reply.
     pub(super) fn waiting(&self) -> usize {
         self.slots.borrow().len()
     }
@@ -397,13 +403,13 @@ impl Client {
         let mut slots = self.slots.borrow_mut();
         let next = slots.pop_front();
         if slots.is_empty() {
-            slots.clear(); // back to the start of its memory, which is in the cache
+            slots.clear(); // restart at the front of the buffer, which is in the CPU cache
         }
         self.in_hand.set(next.as_ref().map(|(slot, _)| slot.reply_bytes_max()));
         next
     }
 
-    /// The writer has a reply for the slot it took.
+    /// Records that the writer has produced a reply of `bytes` bytes for its current slot.
     pub(super) fn replied(&self, bytes: usize) {
         self.replace_reply_bytes(self.in_hand.take().unwrap_or(0), bytes);
         self.room.notify();
@@ -435,7 +441,7 @@ impl Client {
         self.killed.get()
     }
 
-    /// Ends the connection without regard to replies that are not written.
+    /// Closes the connection immediately, dropping unwritten replies.
     pub(super) fn kill(&self) {
         self.killed.set(true);
         self.reader.notify();
@@ -443,7 +449,7 @@ impl Client {
         self.notify_writer();
     }
 
-    /// Ends the connection after the replies to what was read.
+    /// Closes the connection after replying to the requests already read.
     pub(super) fn drain(&self) {
         self.draining.set(true);
         self.reader.notify();
@@ -468,7 +474,7 @@ impl Client {
         }
     }
 
-    /// Whether the writer has anything to do.
+    /// Returns whether the writer has work to do.
     pub(super) fn wakes_writer(&self) -> bool {
         self.killed.get() || self.input_ended.get() || !self.slots.borrow().is_empty()
     }

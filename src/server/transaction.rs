@@ -1,13 +1,14 @@
-//! `MULTI`, `EXEC` and `DISCARD`: commands on keys of one slot that are done together, or not at all.
+//! `MULTI`, `EXEC` and `DISCARD`: atomic execution of commands on the keys of one slot.
 //!
-//! Between `MULTI` and `EXEC` commands are checked and queued, as the steps of what will be one log entry. So a
-//! transaction is atomic and durable like any write. One that only reads, and whose connection watches nothing, is a
-//! query. Commands that the connection answers by itself run after the shard has done its part, and only if it has.
+//! Commands between `MULTI` and `EXEC` are checked and queued as the steps of a single log entry,
+//! so a transaction is as atomic and durable as any write. A read-only transaction on a connection
+//! that watches no keys runs as a query. Commands that the connection answers itself run after the
+//! shard has executed its steps, and only if it has.
 //!
-//! | what goes wrong | the command gets | `EXEC` gets |
+//! | problem | reply to the command | reply to `EXEC` |
 //! |---|---|---|
-//! | unknown command, wrong number of arguments, keys of several slots, led elsewhere | the error | `EXECABORT`, nothing is done |
-//! | arguments that make no sense | `QUEUED` | the error in its place; the others are done, as in Redis |
+//! | unknown command, wrong number of arguments, keys in several slots, leader is elsewhere | the error | `EXECABORT`, nothing is done |
+//! | invalid arguments | `QUEUED` | the error for that command; the others run, as in Redis |
 //! | commands with different slots | `QUEUED` | `CROSSSLOT`, nothing is done |
 //! | a watched key was written to, or a `WATCH` has failed | | null, nothing is done |
 //! | a member of the cluster could not apply the entry | | `UPGRADE`, nothing is done |
@@ -32,10 +33,10 @@ use super::session::{Kind, Session, Step};
 use super::upgrade::{encode_transaction, new_entries_allowed};
 use super::watch::Watching;
 
-/// What a command that is kept as it came counts for besides its bytes.
+/// Memory overhead charged for each queued local command, in addition to its arguments.
 const LOCAL_COST_BYTES: usize = 64;
 
-/// The commands since `MULTI`.
+/// The commands queued since `MULTI`.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     /// Commands on keys.
@@ -51,17 +52,17 @@ pub(super) struct Transaction {
     writes: bool,
     sets_expiry: bool,
     values: usize,
-    /// A command was refused: nothing will be done.
+    /// Whether a command was rejected, which aborts the transaction.
     refused: bool,
 }
 
 impl Transaction {
-    /// Commands that are queued.
+    /// Returns the number of queued commands.
     pub(super) fn len(&self) -> usize {
         self.steps.len() + self.locals.len()
     }
 
-    /// Dooms the transaction after a command was refused, and frees its commands.
+    /// Marks the transaction as aborted after a command was rejected, and frees its commands.
     pub(super) fn refuse(&mut self) {
         (self.refused, self.steps, self.locals) = (true, Steps::default(), Vec::new());
         self.release();
@@ -110,7 +111,7 @@ fn is_listing(sub: Sub) -> bool {
     )
 }
 
-/// Whether a command is not queued but acts on the transaction.
+/// Returns whether a command acts on the transaction instead of being queued.
 pub(super) fn is_control(spec: &Spec) -> bool {
     use Local::{Discard, Exec, Multi, Quit, Reset};
     match spec.handler {
@@ -121,7 +122,7 @@ pub(super) fn is_control(spec: &Spec) -> bool {
 }
 
 impl<E: Env> Session<E> {
-    /// `MULTI`.
+    /// Handles `MULTI`.
     pub(super) fn multi(&mut self) -> Result<Step, CommandError> {
         if self.transaction.is_some() {
             return Err(CommandError::NestedMulti);
@@ -134,7 +135,7 @@ impl<E: Env> Session<E> {
         Ok(Step::Next)
     }
 
-    /// `DISCARD`.
+    /// Handles `DISCARD`.
     pub(super) fn discard(&mut self) -> Result<Step, CommandError> {
         if self.transaction.is_none() {
             return Err(CommandError::DiscardWithoutMulti);
@@ -144,7 +145,7 @@ impl<E: Env> Session<E> {
         Ok(Step::Next)
     }
 
-    /// Forgets the transaction and the watched keys.
+    /// Ends the transaction and unwatches all keys.
     pub(super) fn end_transaction(&mut self) -> Option<Box<Transaction>> {
         self.client.queued.set(None);
         self.server.watches.reset(&self.client, Watching::Nothing);
@@ -210,7 +211,8 @@ impl<E: Env> Session<E> {
         Ok(())
     }
 
-    /// Queues a command on keys. False if its slot is led elsewhere, and the client has been told where.
+    /// Queues a command on keys. Returns `false` if the client was redirected because the slot's
+    /// leader is elsewhere.
     fn queue_keyed(
         &mut self,
         spec: &Spec,
@@ -257,7 +259,7 @@ impl<E: Env> Session<E> {
         transaction.grow(transaction.steps.bytes() - before, bytes_max).map(|()| true)
     }
 
-    /// `EXEC`.
+    /// Handles `EXEC`.
     pub(super) fn exec(&mut self) -> Result<Step, CommandError> {
         let Some(transaction) = &self.transaction else {
             return Err(CommandError::ExecWithoutMulti);
@@ -296,7 +298,7 @@ impl<E: Env> Session<E> {
                 self.end_transaction();
                 return Ok(Step::Next);
             }
-            // It comes again.
+            // `EXEC` is retried after the wait.
             Err(wait) => return Ok(wait),
         };
         if !writes && !self.admits_query(place) {
@@ -305,7 +307,7 @@ impl<E: Env> Session<E> {
         let Some(transaction) = self.end_transaction() else { return Ok(Step::Next) };
         let fence = match watch {
             None => Fence::OPEN,
-            // Both have to be in one log.
+            // The watched keys and the transaction must be in the same shard's log.
             Some((shard, ..)) if shard != place.shard => return Err(CommandError::CrossSlot),
             Some((.., fence)) => fence,
         };
@@ -345,7 +347,8 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Runs the commands that the connection answers by itself, and replies with their results among `of_steps`.
+    /// Runs the locally answered commands, and replies with their results interleaved with
+    /// `of_steps`.
     fn run_locals(&mut self, transaction: &Transaction, of_steps: &[&[u8]]) {
         let mut reply = BytesMut::new();
         Writer::new(&mut reply, self.client.protocol.get()).array(transaction.len());

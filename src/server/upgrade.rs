@@ -1,4 +1,4 @@
-//! Whether new kinds of log entries may be written, while nodes are upgraded one after the other.
+//! Checks whether new kinds of log entries may be written during a rolling upgrade.
 
 use bytes::Bytes;
 use coracle_engine::core::ClusterView;
@@ -7,27 +7,27 @@ use super::commands::CommandError;
 use super::kv::op::{Encoder, Fence, Steps};
 use super::kv::{fits_legacy, longest_value};
 
-/// Version of the peer protocol from which on nodes apply all entries that this version writes. Nodes with the version
-/// before refuse transactions and requests of sessions in their present form: their state would differ from then on.
+/// First peer protocol version whose nodes can apply the new kinds of entries. Older nodes reject
+/// transactions and the current form of session requests, so their state would diverge.
 const PROTOCOL_MIN: u8 = 6;
 
 /// Version of the peer protocol that introduced atomic transactions.
 const ATOMIC_TRANSACTIONS_SINCE: u8 = 7;
 
-/// Whether all members of the cluster apply the new kinds of entries. A member that has not said since this node was
-/// started which version it runs may be an old one.
+/// Checks that all members can apply the new kinds of entries. A member that has not reported its
+/// version since this node started may be an old one.
 ///
 /// # Errors
-/// The first member that does not, or may not.
+/// Returns an error that names the first member that is too old or whose version is unknown.
 pub(super) fn new_entries_allowed(view: &ClusterView) -> Result<(), CommandError> {
     require(view, PROTOCOL_MIN)
 }
 
-/// Encodes a transaction that all members apply completely or not at all. `value_bytes_max` is the configured limit
-/// for values.
+/// Encodes a transaction that all members apply completely or not at all. `value_bytes_max` is the
+/// configured limit for values.
 ///
 /// # Errors
-/// The first member that might apply only a part of it.
+/// Returns an error that names the first member that might apply only part of the transaction.
 pub(super) fn encode_transaction(
     encoder: &mut Encoder,
     view: &ClusterView,

@@ -1,13 +1,14 @@
 //! `WATCH`: keys that must not change before a connection's transaction.
 //!
-//! The core that leads a shard proposes all writes to it, in log order. It stamps each watched key when it proposes a
-//! write to that key, and `EXEC` compares the stamps with the time at which the key was watched. A write counts even if
-//! it changes nothing.
+//! The core that leads a shard proposes all writes to it, in log order. It stamps each watched key
+//! when it proposes a write to that key, and `EXEC` compares the stamps with the time at which the
+//! key was watched. A write counts even if it changes nothing.
 //!
-//! The core cannot see two kinds of changes: writes under another leader, and expiry. The transaction's log entry
-//! therefore carries a [`Fence`] that rules out both when it is applied.
+//! The core cannot see two kinds of changes: writes under another leader, and expiry. The
+//! transaction's log entry therefore carries a [`Fence`] that rules out both when it is applied.
 //!
-//! Entries that an embedding program proposes to these shards directly, without commands, are not tracked.
+//! Entries that an embedding program proposes to these shards directly, without commands, are not
+//! tracked.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -28,7 +29,7 @@ use super::state::{Client, Shared};
 /// Memory that a watched key takes besides its bytes.
 const KEY_COST_BYTES: usize = 128;
 
-/// The number of writes that the core had proposed at some moment while keys were watched.
+/// A logical timestamp: the number of writes that the core has proposed while any key was watched.
 type Stamp = u64;
 
 /// The `WATCH` state of a connection.
@@ -48,7 +49,7 @@ pub(super) struct Watch {
     pub(super) slot: u16,
     /// When each key was first watched.
     keys: HashMap<Bytes, Stamp>,
-    /// When the first key that existed was watched. `FLUSHALL` does not change the others.
+    /// When an existing key was first watched. `FLUSHALL` does not affect absent keys.
     present_since: Option<Stamp>,
     pub(super) fence: Fence,
 }
@@ -131,7 +132,8 @@ impl Watches {
     }
 }
 
-/// Runs `WATCH`. When it succeeds, all earlier writes have been applied, and all later ones are tracked.
+/// Runs `WATCH`. When it succeeds, all earlier writes have been applied, and all later ones are
+/// tracked.
 pub(super) async fn run<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -143,7 +145,7 @@ pub(super) async fn run<E: Env>(
         register(&server.watches, client, (shard, slot), keys)?;
         let (term, found) = inspect(server, (shard, slot), keys).await?;
         let Watching::Keys(watch) = &mut *client.watching.borrow_mut() else { return Ok(()) };
-        // The earliest term counts: another node may have led the shard since then.
+        // Keep the earliest term, because another node may have led the shard since then.
         if watch.fence.term == Fence::OPEN.term {
             watch.fence.term = term.0;
         }
@@ -178,7 +180,8 @@ fn register(
     }
 }
 
-/// Waits until all earlier proposals are applied. Returns the leader's term and the state of the keys.
+/// Waits until all earlier proposals are applied. Returns the leader's term and the state of the
+/// keys.
 async fn inspect<E: Env>(
     server: &Shared<E>,
     (shard, slot): (ShardId, u16),

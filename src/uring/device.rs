@@ -1,10 +1,11 @@
-//! What the block device behind a directory does on a flush, and which sync method follows from it.
+//! Detects the cache behavior of the block device under a directory, and chooses a sync method for
+//! it.
 //!
-//! A device without a volatile cache, or with FUA, makes one data-sync write durable by itself. A
-//! device with a volatile cache and no FUA needs a write and then a flush; the kernel finishes an
-//! asynchronous data-sync write there on a work queue of the CPU that took the disk's interrupt, and
-//! when that CPU computes, the write waits for the next timer tick (4 ms instead of 50 us). A write
-//! linked to a flush in one submission does not depend on that CPU.
+//! On a device with FUA or without a volatile cache, a single data-sync write is durable. A device
+//! with a volatile cache and no FUA needs a write followed by a flush. On such a device, the kernel
+//! completes an asynchronous data-sync write on a work queue of the CPU that took the disk
+//! interrupt. If that CPU is busy, the write waits for the next timer tick (4 ms instead of 50 us).
+//! A write linked to a flush in one submission does not depend on that CPU.
 
 use std::fmt;
 use std::fs;
@@ -16,26 +17,27 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How a durable write reaches the device.
+/// The method for making a write durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncMethod {
-    /// Decided from the device's write cache and FUA, see [`choose_sync_method`].
+    /// Chooses a method based on the device's write cache and FUA support; see
+    /// [`choose_sync_method`].
     #[default]
     Auto,
-    /// A write linked to an `fdatasync` in one submission. Right on every device.
+    /// A write linked to an `fdatasync` in one submission. Correct on every device.
     Linked,
-    /// One write with `RWF_DSYNC`. The quickest on devices with FUA or without a volatile cache.
+    /// One write with `RWF_DSYNC`. Fastest on devices with FUA or without a volatile cache.
     Dsync,
-    /// Buffered writes that are **not durable** against a power cut. For tests only.
+    /// Buffered writes that do **not** survive a power failure. For tests only.
     BufferedNone,
 }
 
 impl SyncMethod {
-    /// Every method, in the order of the documentation.
+    /// All methods, in documentation order.
     pub const ALL: [SyncMethod; 4] = [Self::Auto, Self::Linked, Self::Dsync, Self::BufferedNone];
 
-    /// The name used in flags and configuration files.
+    /// Returns the name used in flags and configuration files.
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -52,7 +54,7 @@ impl fmt::Display for SyncMethod {
     }
 }
 
-/// A name that is no sync method.
+/// The error for an unrecognized sync method name.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("unknown sync method {0:?}: use auto, linked, dsync, or (for tests only) buffered-none")]
 pub struct UnknownSyncMethod(String);
@@ -68,40 +70,41 @@ impl FromStr for SyncMethod {
     }
 }
 
-/// Whether a device keeps acknowledged writes in memory that a power cut erases.
+/// Whether a device holds acknowledged writes in volatile memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WriteCache {
-    /// A volatile cache: durable only after a flush.
+    /// The cache is volatile, so writes are durable only after a flush.
     WriteBack,
-    /// No volatile cache: durable when complete.
+    /// There is no volatile cache, so writes are durable on completion.
     WriteThrough,
 }
 
-/// What the kernel says about the device behind a directory.
+/// Properties of the device under a directory, as reported by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DeviceFacts {
-    /// The kernel's name of the disk (`vda`, `nvme0n1`), when the directory is on one.
+    /// The kernel's name for the disk (`vda`, `nvme0n1`), if the directory is on one.
     pub disk: Option<String>,
-    /// Its cache, when known.
+    /// The write cache mode, if known.
     pub write_cache: Option<WriteCache>,
-    /// Whether one write can be forced past the cache, when known.
+    /// Whether the device supports FUA, which forces a single write past the cache, if known.
     pub fua: Option<bool>,
 }
 
 impl DeviceFacts {
-    /// Reads the facts for the device that holds `dir`. Blocking: for start-up only.
+    /// Reads the properties of the device that holds `dir`. Blocks, so use it only at startup.
     ///
     /// # Errors
-    /// Fails when `dir` cannot be looked up. A device that the kernel says nothing about (tmpfs,
-    /// network and multi-device file systems) is not an error: its fields are `None`.
+    /// Fails if `dir` cannot be looked up. If the kernel reports nothing about the device (tmpfs,
+    /// network and multi-device file systems), the fields are `None` and there is no error.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let device = fs::metadata(dir)?.dev();
         let number = format!("{}:{}", libc::major(device), libc::minor(device));
         Ok(Self::from_sysfs(&Path::new("/sys/dev/block").join(number)))
     }
 
-    /// Reads the facts from a device's directory in sysfs; a partition's are its disk's.
+    /// Reads the properties from a device's sysfs directory. For a partition, reads those of its
+    /// disk.
     fn from_sysfs(entry: &Path) -> Self {
         let unknown = Self { disk: None, write_cache: None, fua: None };
         let Ok(device) = fs::canonicalize(entry) else { return unknown };
@@ -139,7 +142,8 @@ impl fmt::Display for DeviceFacts {
     }
 }
 
-/// The directory that has `queue/`: the device's own, or for a partition its parent.
+/// Returns the sysfs directory that contains `queue/`: the device's own, or its parent for a
+/// partition.
 fn disk_of(device: &Path) -> Option<PathBuf> {
     [Some(device), device.parent()]
         .into_iter()
@@ -148,23 +152,23 @@ fn disk_of(device: &Path) -> Option<PathBuf> {
         .map(Path::to_path_buf)
 }
 
-/// A settled method, and why it was taken.
+/// The selected sync method and the reason for selecting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncChoice {
     /// Never [`SyncMethod::Auto`].
     pub method: SyncMethod,
-    /// For logs and reports.
+    /// An explanation for logs and reports.
     pub reason: String,
 }
 
-/// Settles `Auto` for a device; any other method is kept.
+/// Resolves `Auto` to a concrete method for a device. Any other method is returned unchanged.
 ///
-/// | write cache | FUA | method | because |
+/// | write cache | FUA | method | reason |
 /// |---|---|---|---|
 /// | write through | any | dsync | a completed write is durable; no flush is sent |
 /// | write back | yes | dsync | the write itself is forced to the medium |
 /// | write back | no | linked | a data-sync write would wait for the interrupted CPU |
-/// | unknown | any | linked | right everywhere |
+/// | unknown | any | linked | correct on every device |
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn choose_sync_method(asked: SyncMethod, facts: &DeviceFacts) -> SyncChoice {
     let (method, why) = match (asked, facts.write_cache, facts.fua) {

@@ -1,4 +1,4 @@
-//! [`UringDisk`]: a directory of files over one core's ring.
+//! [`UringDisk`], a directory of files accessed through one core's ring.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
@@ -19,55 +19,57 @@ use super::{DeviceFacts, SyncChoice, SyncMethod, choose_sync_method, files};
 use crate::executor;
 use crate::fork::CloseOnFork;
 
-/// How long the lock of a directory is waited for: longer than disks usually stall.
+/// Maximum time to wait for a directory's lock. Longer than a typical disk stall.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 const LOCK_PAUSE: Duration = Duration::from_millis(2);
 
-/// The file of a log's directory that is locked where the directory can't be.
+/// The file that is locked if the log's directory itself cannot be.
 const LOCK_FILE: &str = "LOCK";
 
-/// What to do about a file system that has no locks.
+/// Advice for a file system that does not support locks.
 pub(crate) const LOCKS_NEEDED: &str = "the file system must have locks, which keep two processes apart; on NFS, start its lock service or mount with \
      local_lock=all";
 
-/// How long an opening waits before it tries again what may pass: descriptors, memory, a hiccup of the disk.
+/// Delay before an open is retried after a transient error, such as a lack of descriptors or memory
+/// or a brief disk fault.
 const OPENING_PAUSE: Duration = Duration::from_millis(250);
 
-/// Pause between two writes that fill a segment ahead of need: some 50 MiB/s.
+/// Delay between the writes that prefill a segment, which limits them to about 50 MiB/s.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(10);
 
-/// How a [`UringDisk`] works.
+/// Options for a [`UringDisk`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UringOptions {
-    /// How durable writes reach the device.
+    /// The method for making writes durable.
     pub sync_method: SyncMethod,
-    /// How long to look for completions before waiting for a signal. It saves a wake-up (a few
-    /// microseconds) and costs that much CPU while I/O is in flight. Zero, the default, never spins.
+    /// Time to busy-poll for completions before waiting for a signal. It saves a wakeup (a few
+    /// microseconds) but uses CPU for that long while I/O is in flight. The default is zero, which
+    /// never spins.
     pub spin: Duration,
 }
 
 /// A directory of files, read and written through an io_uring of the core that opened it.
 ///
-/// Clones share the ring. The ring ends when the last clone and the last file are dropped and its
-/// operations are complete.
+/// Clones share the ring. The ring is closed once the last clone and the last file are dropped and
+/// all its operations have completed.
 #[derive(Clone)]
 pub struct UringDisk(Rc<Directory>);
 
 struct Directory {
     operations: Operations,
     fd: Arc<OwnedFd>,
-    /// What is locked: the directory, or a file in it.
+    /// The locked descriptor: the directory itself, or a lock file in it.
     lock: CloseOnFork<Arc<OwnedFd>>,
     path: PathBuf,
     choice: SyncChoice,
     /// Whether files are opened with O_DIRECT.
     direct: bool,
-    /// Whether the file system copies on write, which new files are spared from.
+    /// Whether the file system is copy-on-write. New files opt out of that.
     copies_on_write: bool,
     names: SyncLatch,
 }
 
-/// Who carries out what is asked of files.
+/// The backend that executes file operations.
 enum Operations {
     Ring(RingHandle),
     Threads(Threads),
@@ -98,7 +100,7 @@ impl Operations {
         if let Some(cpus) = crate::affinity::worker_cpus()
             && let Err(error) = ring.spread_workers(&cpus)
         {
-            // Linux before 5.14: flushes may wait while the core computes.
+            // Before Linux 5.14, flushes may be delayed while the core is busy.
             tracing::debug!(%error, "the kernel's I/O workers stay on this core's CPU");
         }
         Ok(Self::Ring(RingHandle(ring)))
@@ -116,7 +118,8 @@ impl Operations {
         }
     }
 
-    /// Closes a file off the core's thread, where the last close of a removed one frees its blocks.
+    /// Closes a file off the core's thread, because the last close of a deleted file frees its
+    /// blocks.
     fn close(&self, file: OwnedFd) {
         match self {
             Self::Ring(ring) => ring.0.close(file.into_raw_fd()),
@@ -142,30 +145,32 @@ impl Drop for RingHandle {
 }
 
 impl UringDisk {
-    /// Opens the directory `dir`, which must exist, for the core whose task calls this.
+    /// Opens the existing directory `dir` for the calling task's core.
     ///
-    /// The directory is locked as long as the ring exists, and the ring exists until the kernel is
-    /// done with its last operation, even if the process is killed before. So nobody opens a log
-    /// while writes of an earlier process can still land in it.
+    /// The directory stays locked as long as the ring exists, and the ring exists until the kernel
+    /// has finished its last operation, even if the process is killed. A log therefore cannot be
+    /// opened while writes from an earlier process can still land in it.
     ///
-    /// Blocking calls (opening the directory, reading sysfs, probing for O_DIRECT): for start-up only.
+    /// Makes blocking calls (opening the directory, reading sysfs, probing for O_DIRECT), so use it
+    /// only at startup.
     ///
     /// # Errors
-    /// The directory cannot be opened or stays locked, or io_uring is denied (the message says why and what to do).
+    /// Fails if the directory cannot be opened or stays locked, or if io_uring is denied (the
+    /// message gives the cause and the remedy).
     ///
     /// # Panics
-    /// Outside of a core started by [`crate::runtime`].
+    /// Panics outside a core started by [`crate::runtime`].
     pub async fn open(dir: &Path, method: SyncMethod) -> io::Result<Self> {
         Self::open_with(dir, UringOptions { sync_method: method, spin: Duration::ZERO }).await
     }
 
-    /// Like [`UringDisk::open`], with more choices.
+    /// Like [`UringDisk::open`], with more options.
     ///
     /// # Errors
-    /// As for [`UringDisk::open`].
+    /// Same as [`UringDisk::open`].
     ///
     /// # Panics
-    /// Outside of a core started by [`crate::runtime`].
+    /// Panics outside a core started by [`crate::runtime`].
     pub async fn open_with(dir: &Path, options: UringOptions) -> io::Result<Self> {
         let at = |error| on(error, "open the directory", dir.display());
         let (fd, file) = lock(dir).await.map_err(at)?;
@@ -185,21 +190,22 @@ impl UringDisk {
         Ok(Self(Rc::new(directory)))
     }
 
-    /// The sync method in use, never [`SyncMethod::Auto`], and why.
+    /// Returns the sync method in use, which is never [`SyncMethod::Auto`], and the reason for it.
     pub fn sync_choice(&self) -> &SyncChoice {
         &self.0.choice
     }
 
-    /// Whether files bypass the page cache.
+    /// Returns true if files bypass the page cache.
     pub fn is_direct(&self) -> bool {
         self.0.direct
     }
 }
 
-/// Opens the directory and waits for its lock. An earlier owner that was killed keeps it while the
-/// kernel finishes its operations.
+/// Opens the directory and waits for its lock. A killed process keeps the lock until the kernel has
+/// finished its operations.
 ///
-/// The second file has the lock where directories have none: NFS locks only what is open for writing.
+/// If the directory cannot be locked, the second returned file holds the lock instead. NFS locks
+/// only files that are open for writing.
 async fn lock(dir: &Path) -> io::Result<(fs::File, Option<fs::File>)> {
     let directory = fs::File::open(dir)?;
     match wait_for_lock(&directory).await {
@@ -242,11 +248,12 @@ impl fmt::Debug for UringDisk {
 }
 
 impl Drop for Directory {
-    /// Gives the lock back at once if nothing is in flight, for the ring itself may live on for a
-    /// while. With something in flight, the lock goes with the ring.
+    /// Releases the lock immediately if no operation is in flight, since the ring may linger for a
+    /// while. Otherwise the lock is released with the ring.
     fn drop(&mut self) {
         if self.operations.is_idle() {
-            // SAFETY: a descriptor that `self` keeps open. An error would leave the lock in place.
+            // SAFETY: `self` keeps the descriptor open. An error would only leave the lock in
+            // place.
             unsafe { libc::flock(self.lock.as_raw_fd(), libc::LOCK_UN) };
         }
     }
@@ -277,13 +284,14 @@ impl Disk for UringDisk {
         let (outcome, _) =
             directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
         let fd = check(outcome.result).map_err(|e| directory.named(e, "open", name))?;
-        // SAFETY: the kernel made this descriptor for us just now.
+        // SAFETY: the kernel has just created this descriptor, and it has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
         if mode == OpenMode::CreateNew
             && directory.copies_on_write
             && let Err(error) = files::overwrite_in_place(&fd)
         {
-            // It works all the same, but each write takes new blocks, and may be refused when there are none.
+            // The file still works, but each write allocates new blocks and may fail if the disk is
+            // full.
             tracing::debug!(%error, name, "the file system copies this file on write");
         }
         let (fd, name, syncs) = (Some(Arc::new(fd)), name.to_owned(), SyncLatch::default());
@@ -294,7 +302,7 @@ impl Disk for UringDisk {
         Ok(file)
     }
 
-    /// Blocking (`readdir` has no io_uring request): for start-up only.
+    /// Blocks, because io_uring has no `readdir` request, so use it only at startup.
     async fn list(&self) -> io::Result<Vec<String>> {
         let at = |error| on(error, "list", self.0.path.display());
         let mut names = Vec::new();
@@ -344,7 +352,8 @@ impl Disk for UringDisk {
         executor::sleep(OPENING_PAUSE).await;
     }
 
-    /// On a thread beside the core's: a network file system asks its server (io_uring has no such request).
+    /// Runs on a helper thread, because io_uring has no such request and a network file system has
+    /// to ask its server.
     async fn free_bytes(&self) -> io::Result<Option<u64>> {
         let dir = CloseOnFork::new(fs::File::from(self.0.fd.try_clone()?));
         let ask = move || files::free_bytes(&dir);
@@ -354,17 +363,18 @@ impl Disk for UringDisk {
     }
 }
 
-/// A file of a [`UringDisk`]. Clones are the same open file; it is closed with the last of them.
+/// A file of a [`UringDisk`]. Clones share the open file, which is closed when the last one is
+/// dropped.
 #[derive(Clone)]
 pub struct UringFile(Rc<OpenFile>);
 
 struct OpenFile {
-    /// Always there until it is dropped.
+    /// Always `Some` until the file is dropped.
     fd: Option<Arc<OwnedFd>>,
     name: String,
     directory: Rc<Directory>,
-    /// Of a file behind the page cache, whose errors the kernel tells only once. With O_DIRECT, each write and each
-    /// flush has an answer of its own.
+    /// Latches sync errors of a buffered file, which the kernel reports only once. With O_DIRECT,
+    /// each write and flush has its own result.
     syncs: SyncLatch,
 }
 
@@ -378,7 +388,7 @@ impl OpenFile {
         self.directory.named(error, what, &self.name)
     }
 
-    /// Runs one transfer of `len` bytes of `buf` and gives the buffer back.
+    /// Runs one transfer of `len` bytes of `buf`, and returns the buffer with the outcome.
     async fn transfer(
         &self,
         (buf, len): (AlignedBuf, usize),
@@ -395,8 +405,9 @@ impl OpenFile {
 }
 
 impl UringFile {
-    /// After a failed flush the kernel holds pages for clean that never came to the disk. What is read next must be what
-    /// the disk has. Pages that still have to be written stay.
+    /// Drops the file's clean pages from the page cache, so that later reads see what is on disk.
+    /// After a failed flush, the kernel marks pages as clean that never reached the disk. Dirty
+    /// pages are kept.
     async fn forget_clean_pages(&self) -> io::Result<()> {
         let (outcome, _) = self.0.op(Payload::None, Request::ForgetPages).await;
         check(outcome.result).map_err(|e| self.0.named(e, "forget cached pages of"))?;
@@ -406,7 +417,7 @@ impl UringFile {
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
-        // Operations whose futures were dropped keep the file open; the last of them closes it.
+        // Operations whose futures were dropped keep the file open, and the last of them closes it.
         if let Some(fd) = self.fd.take().and_then(Arc::into_inner) {
             self.directory.operations.close(fd);
         }
@@ -433,7 +444,8 @@ impl DiskFile for UringFile {
         }
         let (outcome, _) = self.0.op(Payload::None, Request::Allocate { bytes: size }).await;
         match check(outcome.result) {
-            // NFS before 4.2 and many FUSE file systems can't reserve space. Writes allocate it there.
+            // NFS before 4.2 and many FUSE file systems cannot reserve space, so writes allocate it
+            // instead.
             Err(error)
                 if [Some(libc::EOPNOTSUPP), Some(libc::ENOSYS)].contains(&error.raw_os_error()) =>
             {
@@ -468,9 +480,10 @@ impl DiskFile for UringFile {
         (result.map_err(|e| self.0.named(e, "write")), buf)
     }
 
-    // Registered files and buffers are not used. What buffers would save is the pinning of pages: lost
-    // in a write of 4 KiB, 11 % of the CPU in a profile of 1 MiB writes. For that the log's buffers
-    // would have to come from one registered pool, out of the locked memory that small hosts limit.
+    // Registered files and buffers are not used. Registered buffers would avoid page pinning, which
+    // is negligible for 4 KiB writes and 11 % of the CPU in a profile of 1 MiB writes. However, the
+    // log's buffers would have to come from one registered pool of locked memory, which small hosts
+    // limit.
     async fn write_durable(
         &self,
         position: u64,
@@ -484,7 +497,7 @@ impl DiskFile for UringFile {
             SyncMethod::Linked | SyncMethod::Auto => Durable::ThenSync,
         };
         let request = |len| Request::Write { position, len, durable };
-        // Here while nobody works on it.
+        // Holds the buffer while no transfer is using it.
         let mut buf = Some(buf);
         let result = {
             let write = async {
@@ -494,7 +507,8 @@ impl DiskFile for UringFile {
                 if self.0.directory.direct {
                     return Ok(outcome.and_then(|outcome| check_durable(outcome, len)));
                 }
-                // What is wrong with the write alone concerns nobody else.
+                // An error of the write alone does not affect other operations, so it is not
+                // latched.
                 Ok(match outcome {
                     Ok(outcome) if method == SyncMethod::Dsync => {
                         Ok(check_data_sync(outcome, len)?)
@@ -529,12 +543,13 @@ impl DiskFile for UringFile {
     }
 }
 
-/// A kernel result: a count, or a negated error number.
+/// Converts a raw kernel result, which is a count or a negated error number.
 fn check(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }
 
-/// A short write is the caller's to continue; one that wrote nothing would go on for ever.
+/// Checks a write result. The caller continues a short write, but a zero-length write is an error
+/// because retrying would loop forever.
 fn check_write(result: i32, len: usize) -> io::Result<usize> {
     match check(result)? {
         0 if len > 0 => Err(io::Error::new(io::ErrorKind::WriteZero, "nothing was written")),
@@ -542,8 +557,8 @@ fn check_write(result: i32, len: usize) -> io::Result<usize> {
     }
 }
 
-/// Every error of a sync is final, even one whose kind would ask for another try: the kernel may
-/// already have forgotten which pages were not written.
+/// Checks a sync result. Every sync error is final, even if its kind is normally retryable, because
+/// the kernel may no longer know which pages were not written.
 fn check_sync(result: i32) -> io::Result<()> {
     match check(result) {
         Ok(_) => Ok(()),
@@ -554,8 +569,8 @@ fn check_sync(result: i32) -> io::Result<()> {
     }
 }
 
-/// The answer to a write with data sync behind the page cache: an error may be that of either part. Only "try again" comes
-/// before both.
+/// Checks the result of a buffered data-sync write, where an error may come from either the write
+/// or the sync. Only "try again" is known to precede both.
 fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
     match check_write(outcome.result, len) {
         Err(error) if is_refused(&error) => {
@@ -568,7 +583,8 @@ fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
 fn check_durable(outcome: Outcome, len: usize) -> io::Result<usize> {
     let count = check_write(outcome.result, len)?;
     if count == len {
-        // After a short write the kernel cancels the linked sync: the caller continues and syncs.
+        // After a short write the kernel cancels the linked sync, and the caller continues the
+        // write and syncs.
         check_sync(outcome.sync.unwrap_or(0))?;
     }
     Ok(count)
@@ -578,13 +594,14 @@ fn is_retried(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// What only a write may say, since it means that nothing of it was done.
+/// Returns true for errors that mean that nothing was done. Only a write may report them, never a
+/// sync.
 fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind as Kind;
     matches!(error.kind(), Kind::StorageFull | Kind::QuotaExceeded | Kind::OutOfMemory)
 }
 
-/// What failed, and where.
+/// An I/O error with the operation and path that caused it.
 #[derive(Debug, Error)]
 #[error("cannot {what} {place}: {source}")]
 struct DiskError {
@@ -593,10 +610,10 @@ struct DiskError {
     source: io::Error,
 }
 
-/// Adds the file to an error; its kind stays.
+/// Adds the operation and path to an error, preserving its kind.
 fn on(source: io::Error, what: &'static str, place: impl fmt::Display) -> io::Error {
     if is_retried(&source) {
-        return source; // the caller tries again: not worth the text
+        return source; // the caller retries, so skip formatting
     }
     io::Error::new(source.kind(), DiskError { what, place: place.to_string(), source })
 }
@@ -612,7 +629,7 @@ fn file_name(name: &str) -> io::Result<CString> {
     CString::new(name).map_err(|_| refused())
 }
 
-/// Whether blocks of the log's size can be written past the page cache. Blocking.
+/// Returns true if the directory supports direct writes of the log's block size. Blocking.
 fn accepts_direct(dir: &Path) -> io::Result<bool> {
     let found = files::direct_writes(dir);
     match found.map_err(|error| on(error, "write to the directory", dir.display()))? {

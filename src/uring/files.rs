@@ -1,10 +1,10 @@
-//! What the file system behind a directory does with a log's files, asked and tried at the start. Blocking.
+//! Blocking startup probes of how the file system under a directory handles log files.
 //!
-//! | found | what the log does |
+//! | file system | log behavior |
 //! |---|---|
-//! | O_DIRECT with blocks of 4096 bytes or less | writes past the page cache |
-//! | none, or larger blocks | writes through the page cache. A larger block is written whole, as the device does it, so that what it held before is lost or torn only if that device tears its own blocks |
-//! | it copies on write (btrfs) | asks it not to for new files. Where it does all the same, as for files that share blocks with a copy, a write may be refused for want of room: the log waits for room then |
+//! | supports O_DIRECT with blocks of 4096 bytes or less | bypasses the page cache |
+//! | no O_DIRECT, or larger blocks | writes through the page cache. A larger block is written whole, as the device would, so its earlier contents are lost or torn only if the device tears its own blocks |
+//! | copy-on-write (btrfs) | disables copy-on-write for new files. Where it still happens, as for files that share blocks with a copy, a write may fail for lack of space, and the log then waits for space |
 
 use std::fs::File;
 use std::io;
@@ -16,15 +16,16 @@ use std::path::Path;
 use coracle_wal::AlignedBuf;
 use coracle_wal::limits::BLOCK_BYTES;
 
-/// A name for the file with which is tried what the file system can, where it has no unnamed ones.
+/// Name of the probe file on file systems that do not support unnamed files.
 const PROBE: &str = ".coracle-probe";
 
-/// Tries whether files in `dir` take writes of a log's blocks past the page cache; if not, says why.
+/// Tests whether files in `dir` support direct writes of the log's block size. The inner error
+/// explains why they do not.
 pub(super) fn direct_writes(dir: &Path) -> io::Result<Result<(), String>> {
     let refused = || Ok(Err("the file system has no O_DIRECT".to_owned()));
     let file = match unnamed(dir, libc::O_DIRECT) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            unnamed(dir, 0)?; // it must take files at all
+            unnamed(dir, 0)?; // check that files can be created at all
             return refused();
         }
         file => file?,
@@ -33,15 +34,15 @@ pub(super) fn direct_writes(dir: &Path) -> io::Result<Result<(), String>> {
         let reason = format!("the disk has blocks of {align} bytes, the log has {BLOCK_BYTES}");
         return Ok(Err(reason));
     }
-    // Some say yes when the file is opened and no when it is written.
+    // Some file systems accept O_DIRECT on open but reject the write.
     match file.write_at(&AlignedBuf::zeroed(BLOCK_BYTES), 0) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => refused(),
-        // A full disk, or whatever else: the log will meet it, and say so.
+        // The log will run into any other error, such as a full disk, and report it.
         _ => Ok(Ok(())),
     }
 }
 
-/// A file that is gone when it is closed.
+/// Creates a file that is deleted when it is closed.
 fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
@@ -49,7 +50,7 @@ fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
             let path = dir.join(PROBE);
             let file = options.create(true).custom_flags(flags).open(&path);
-            // Some create it before they say that they can't open it so.
+            // Some file systems create the file before rejecting the flags.
             match std::fs::remove_file(&path) {
                 Err(error) if file.is_ok() => Err(error),
                 _ => file,
@@ -59,9 +60,9 @@ fn unnamed(dir: &Path, flags: libc::c_int) -> io::Result<File> {
     }
 }
 
-/// What positions and lengths of direct transfers must be multiples of, if the kernel says it (Linux 6.1).
+/// Returns the alignment that direct I/O requires, if the kernel reports it (Linux 6.1).
 fn direct_align(file: &File) -> io::Result<Option<u32>> {
-    // SAFETY: a statx structure is plain numbers, for which all zeros is a value.
+    // SAFETY: a statx structure holds only integers, so all zeros is valid.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
     // SAFETY: an open descriptor, an empty NUL-terminated name, and a structure to be filled.
     let result = unsafe {
@@ -75,9 +76,9 @@ fn direct_align(file: &File) -> io::Result<Option<u32>> {
     Ok(known.then_some(stat.stx_dio_offset_align.max(stat.stx_dio_mem_align)))
 }
 
-/// Whether the file system of an open directory writes to new blocks what overwrites old ones.
+/// Returns true if the file system of an open directory is copy-on-write.
 pub(super) fn copies_on_write(dir: &OwnedFd) -> io::Result<bool> {
-    // SAFETY: a statfs structure is plain numbers, for which all zeros is a value.
+    // SAFETY: a statfs structure holds only integers, so all zeros is valid.
     let mut stat: libc::statfs = unsafe { mem::zeroed() };
     // SAFETY: an open descriptor, and a structure to be filled.
     if unsafe { libc::fstatfs(dir.as_raw_fd(), &raw mut stat) } < 0 {
@@ -86,10 +87,10 @@ pub(super) fn copies_on_write(dir: &OwnedFd) -> io::Result<bool> {
     Ok(stat.f_type as u64 == libc::BTRFS_SUPER_MAGIC as u64)
 }
 
-/// Bytes that new files in an open directory may still take. What the file system keeps for the administrator does not
-/// count, also for a process of his.
+/// Returns the bytes available for new files in an open directory. Space reserved for root is
+/// excluded, even if the process runs as root.
 pub(super) fn free_bytes(dir: &File) -> io::Result<u64> {
-    // SAFETY: a statvfs structure is plain numbers, for which all zeros is a value.
+    // SAFETY: a statvfs structure holds only integers, so all zeros is valid.
     let mut stat: libc::statvfs = unsafe { mem::zeroed() };
     // SAFETY: an open descriptor, and a structure to be filled.
     if unsafe { libc::fstatvfs(dir.as_raw_fd(), &raw mut stat) } < 0 {
@@ -98,19 +99,19 @@ pub(super) fn free_bytes(dir: &File) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Has a new, empty file overwritten in its place, so that the blocks that a segment was given are its own.
+/// Disables copy-on-write for a new, empty file, so that a segment keeps its preallocated blocks.
 pub(super) fn overwrite_in_place(file: &OwnedFd) -> io::Result<()> {
     /// `FS_NOCOW_FL` of `linux/fs.h`.
     const NO_COPY_ON_WRITE: libc::c_int = 0x0080_0000;
     let mut flags: libc::c_int = 0;
-    // SAFETY: an open descriptor, and a number to be filled. The kernel reads and writes an `int`, whatever the name of
-    // the request says.
+    // SAFETY: an open descriptor, and an integer to be filled. The kernel reads and writes an
+    // `int`, despite the type that the request declares.
     let got = unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) };
     if got < 0 {
         return Err(io::Error::last_os_error());
     }
     flags |= NO_COPY_ON_WRITE;
-    // SAFETY: as above; the number is only read.
+    // SAFETY: as above, and the integer is only read.
     let set = unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) };
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -1,12 +1,13 @@
-//! The disk of a core: an io_uring of its own, on the same thread as the core's tasks.
+//! Disk I/O for a core, through a dedicated io_uring on the same thread as the core's tasks.
 //!
-//! * An operation is submitted at once by the task that wants it.
-//! * Completions are looked for in user space whenever an operation is polled, and by the core's
-//!   loop between its tasks. An eventfd, which the ring signals, ends the sleep of an idle core.
-//! * What is large and not durable waits for its turn while the log writes, see `pace.rs`.
-//! * A durable write is one submission and one completion, see [`SyncMethod`].
+//! * A task submits its operation immediately.
+//! * Completions are checked in user space whenever an operation is polled, and by the core's loop
+//!   between tasks. The ring signals an eventfd to wake an idle core.
+//! * Large, non-durable transfers are throttled while the log is writing; see `pace.rs`.
+//! * A durable write takes one submission and one completion; see [`SyncMethod`].
 //!
-//! Plain ring set-up flags: `DEFER_TASKRUN` would hide completions until the next system call.
+//! The ring uses the default setup flags, because `DEFER_TASKRUN` would hide completions until the
+//! next system call.
 
 #![allow(
     unsafe_code,
@@ -27,7 +28,7 @@ pub use device::{
 };
 pub(crate) use disk::LOCKS_NEEDED;
 pub use disk::{UringDisk, UringFile, UringOptions};
-/// The crate below, for a probe that measures the device without anything of ours in between.
+/// The underlying crate, for a probe that measures the device without any Coracle code in between.
 #[doc(hidden)]
 pub use io_uring as bare;
 

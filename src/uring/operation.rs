@@ -1,5 +1,5 @@
-//! [`Request`]: one file operation as data. A [ring](super::ring) has the kernel carry it out, or a
-//! [thread](super::threads) does.
+//! [`Request`] describes one file operation, which is executed either by a [ring](super::ring) or
+//! by a [thread](super::threads).
 
 use std::ffi::{CString, c_int};
 use std::io;
@@ -10,26 +10,26 @@ use coracle_wal::AlignedBuf;
 use io_uring::squeue::Entry;
 use io_uring::{opcode, types};
 
-/// Permissions of new files: the owner's only, logs hold user data.
+/// Permissions of new files: owner only, because logs hold user data.
 const FILE_MODE: libc::mode_t = 0o600;
 
-/// What to do with a file or directory whose descriptor goes with it, and with the payload.
+/// An operation on a file or directory. The descriptor and the payload are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Opens the file of this name in the directory, with these flags. The result is its descriptor.
+    /// Opens the named file in the directory with these flags. The result is its descriptor.
     Open(c_int),
-    /// Removes the file of this name from the directory.
+    /// Removes the named file from the directory.
     Remove,
-    /// Gives the file of the first name in the directory the second one.
+    /// Renames a file in the directory from the first name to the second.
     Rename,
-    /// Fills the payload with the size.
+    /// Stores the file size in the payload.
     Size,
     Allocate {
         bytes: u64,
     },
-    /// Has the kernel forget what it has cached of the file and need not write.
+    /// Drops the file's clean pages from the page cache.
     ForgetPages,
-    /// Makes the names of a directory durable, or the data of a file.
+    /// Makes a directory's entries or a file's data durable.
     Sync {
         data_only: bool,
     },
@@ -48,15 +48,15 @@ pub(super) enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Durable {
     No,
-    /// It counts as the log's, without a flush: for tests without a promise.
+    /// Paced like a log write but never flushed. For tests that need no durability.
     Unsynced,
-    /// By itself.
+    /// Durable by itself, through `RWF_DSYNC`.
     Dsync,
-    /// By a flush behind it, which is carried out if the write was complete.
+    /// Made durable by a following flush, which runs only if the write was complete.
     ThenSync,
 }
 
-/// What an operation owns while it is carried out.
+/// The memory that an operation owns while it runs.
 pub(super) enum Payload {
     None,
     Buf(AlignedBuf),
@@ -74,19 +74,19 @@ pub(super) struct Outcome {
     pub(super) sync: Option<i32>,
 }
 
-/// What an operation is for those who arrange them.
+/// The category of an operation, used for pacing and cleanup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A durable write.
     Log,
-    /// A transfer of so many bytes that is not durable.
+    /// A non-durable transfer of this many bytes.
     Transfer(usize),
-    /// The result is a new descriptor, to be closed when nobody takes it.
+    /// Returns a new descriptor, which must be closed if the result is not claimed.
     Opens,
     Other,
 }
 
-/// A request in the words of io_uring.
+/// A request translated into io_uring submission entries.
 pub(super) enum Entries {
     One(Entry),
     /// A write of `len` bytes and the sync that follows it.
@@ -97,7 +97,7 @@ pub(super) enum Entries {
     },
 }
 
-/// What the request needs is another payload than the one that came with it: a bug of this module's users.
+/// Panics because a request came with the wrong kind of payload, which is a bug in the caller.
 fn other_payload() -> ! {
     unreachable!("each request comes with its own payload")
 }
@@ -114,7 +114,8 @@ impl Request {
         }
     }
 
-    /// For a ring. The payload stays where it is until the operation is over.
+    /// Builds the submission entries for a ring. The payload must not move until the operation
+    /// completes.
     pub(super) fn entries(self, fd: RawFd, payload: &mut Payload) -> Entries {
         let fd = types::Fd(fd);
         Entries::One(match (self, payload) {
@@ -155,11 +156,12 @@ impl Request {
         })
     }
 
-    /// Carries it out on this thread.
+    /// Executes the request on the current thread.
     pub(super) fn carry_out(self, fd: RawFd, payload: &mut Payload) -> Outcome {
         let done = |result: i64| Outcome { result: errno_of(result), sync: None };
-        // SAFETY: the descriptor is open as long as this runs, names end with NUL, and buffers and structures are the
-        // payload's, borrowed for this call. Lengths were compared with the buffer's.
+        // SAFETY: the descriptor stays open during this call, names are NUL-terminated, and buffers
+        // and structures are borrowed from the payload. Lengths have been checked against the
+        // buffer size.
         unsafe {
             match (self, payload) {
                 (Self::Open(flags), Payload::Name(name)) => {
@@ -211,7 +213,7 @@ fn sync(fd: types::Fd, data_only: bool) -> Entry {
     opcode::Fsync::new(fd).flags(flags).build()
 }
 
-/// The result of a system call as io_uring would give it.
+/// Converts a system call's return value to the io_uring convention.
 fn errno_of(result: i64) -> i32 {
     match i32::try_from(result) {
         Ok(0..) => result as i32,
@@ -219,8 +221,8 @@ fn errno_of(result: i64) -> i32 {
     }
 }
 
-/// An empty structure for [`Request::Size`].
+/// Returns an empty payload for [`Request::Size`].
 pub(super) fn no_stat() -> Payload {
-    // SAFETY: a statx structure is plain numbers, for which all zeros is a value.
+    // SAFETY: a statx structure holds only integers, so all zeros is valid.
     Payload::Stat(Box::new(unsafe { mem::zeroed() }))
 }

@@ -1,19 +1,22 @@
-//! [`Pace`]: how much bulk a core has in flight on its disk, so that the writes of its log get through.
+//! [`Pace`] limits the bulk I/O that a core has in flight, so that log writes are not delayed.
 //!
-//! A disk works off what it is given, at its own speed: a small write behind 16 MiB of reads waits for all of them.
-//! So bulk waits here, in the order of its coming, and not in the queue of the device:
+//! A disk works through its queue at its own speed, so a small write queued after 16 MiB of reads
+//! waits for all of them. Bulk transfers therefore wait here, in arrival order, instead of in the
+//! device's queue:
 //!
-//! | the log | bulk in flight |
+//! | log state | bulk in flight |
 //! |---|---|
-//! | has a durable write in flight, or had one just now | [`BULK_BESIDE_LOG_BYTES_MAX`]; one transfer if it is larger |
-//! | is at rest: recovery, a node without commits | whatever its owners want |
+//! | a durable write is in flight or has just completed | up to [`BULK_BESIDE_LOG_BYTES_MAX`], or a single larger transfer |
+//! | idle, as during recovery or without commits | unlimited |
 //!
-//! **Bulk** is what is larger than [`FILL_BYTES`]: chunks of snapshots, old parts of the log. What the log reads and
-//! writes for itself is smaller, and goes at once: without room in a prepared segment it could not go on.
+//! A transfer is **bulk** if it is larger than [`FILL_BYTES`], such as a snapshot chunk or an old
+//! part of the log. The log's own reads and writes are smaller and start immediately, since the log
+//! cannot proceed without space in a prepared segment.
 //!
-//! Nothing waits for ever. Who waits does so because something else is in flight, and whatever completes calls the
-//! next. That must not depend on anybody who polls: a reader of the log may leave reads that it has begun ahead alone
-//! for as long as it likes. So it is the ring that keeps what waits, as it keeps what is in flight.
+//! No transfer waits forever. A transfer waits only while another is in flight, and each completion
+//! starts the next. This must not depend on any future being polled, because a log reader may leave
+//! its read-ahead unpolled indefinitely. The ring therefore owns the waiting operations, just as it
+//! owns those in flight.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,25 +25,27 @@ use coracle_wal::limits::{FILL_BYTES, READ_BYTES_MAX};
 
 use super::operation::Kind;
 
-/// Bytes of bulk in flight while the log writes, for each core. With two transfers of a MiB the disk has something to
-/// do while one of them is looked at; more only lengthens the queue in which the log's writes wait.
+/// Maximum bytes of bulk I/O in flight per core while the log is writing. Two 1 MiB transfers keep
+/// the disk busy while one of them is being processed. More would only lengthen the queue ahead of
+/// log writes.
 pub(super) const BULK_BESIDE_LOG_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 
-/// How long after its last write the log counts as writing: commits come in bursts.
+/// Time after its last write during which the log still counts as active, since commits come in
+/// bursts.
 const LOG_AT_REST_AFTER: Duration = Duration::from_millis(20);
 
-/// See the head of this file. Operations are named by their slots.
+/// Pacing state; see the module documentation. Operations are identified by their slots.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     log_writes: usize,
     /// When the last durable write ended.
     log_wrote_at: Option<Instant>,
     bulk_bytes: usize,
-    /// Slots that wait, and their bytes.
+    /// The waiting slots and their sizes in bytes.
     line: VecDeque<(u32, usize)>,
 }
 
-/// The bytes that count, if the operation is bulk.
+/// Returns the operation's size if it is a bulk transfer.
 fn bulk(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Transfer(bytes) if bytes > FILL_BYTES => Some(bytes),
@@ -49,7 +54,8 @@ fn bulk(kind: Kind) -> Option<usize> {
 }
 
 impl Pace {
-    /// An operation wants to begin. `false`: it has to wait until [`Pace::next`] names it.
+    /// Requests to start an operation. Returns false if it must wait until [`Pace::next`] returns
+    /// its slot.
     pub(super) fn begin(&mut self, slot: u32, kind: Kind, now: Instant) -> bool {
         if kind == Kind::Log {
             self.log_writes += 1;
@@ -63,7 +69,7 @@ impl Pace {
         false
     }
 
-    /// An operation that had begun is complete.
+    /// Records that a started operation has completed.
     pub(super) fn end(&mut self, kind: Kind, now: Instant) {
         if kind == Kind::Log {
             self.log_writes -= 1;
@@ -72,7 +78,7 @@ impl Pace {
         self.bulk_bytes -= bulk(kind).unwrap_or(0);
     }
 
-    /// The next operation that has waited and begins now.
+    /// Returns the next waiting operation, if it may start now.
     pub(super) fn next(&mut self, now: Instant) -> Option<u32> {
         let (slot, bytes) = *self.line.front()?;
         if !self.admits(bytes, now) {
@@ -83,7 +89,7 @@ impl Pace {
         Some(slot)
     }
 
-    /// Whether anything waits.
+    /// Returns true if any operation is waiting.
     pub(super) fn has_line(&self) -> bool {
         !self.line.is_empty()
     }

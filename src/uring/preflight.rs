@@ -1,16 +1,16 @@
-//! Tells before anything starts whether this host can run cores, and in words why not.
+//! Checks before startup whether this host can run cores, and explains any problem.
 //!
-//! [`probe`] looks at the host, [`check`] is a pure function of what it saw, so that every refusal is
-//! tested without a host that refuses. What denies io_uring, told apart by what the kernel answers:
+//! [`probe`] inspects the host, and [`check`] is a pure function of the result, so every failure
+//! can be tested on any host. The kernel's error identifies the reason that io_uring is denied:
 //!
-//! | answer | further sign | culprit |
+//! | error | other evidence | cause |
 //! |---|---|---|
 //! | `EPERM` | sysctl is 2, or 1 | the sysctl `kernel.io_uring_disabled` |
 //! | `EPERM` or `EACCES` | sysctl is 0 | a seccomp filter or another security module |
 //! | `ENOSYS` | kernel has it, process is filtered | a seccomp filter |
 //! | `ENOSYS` | otherwise | a kernel that is too old, or built without it |
 //! | `ENOMEM` | | the limit on locked memory |
-//! | set-up works | operations are missing | a kernel that is too old |
+//! | setup works | operations are missing | a kernel that is too old |
 
 use std::fmt;
 use std::fs;
@@ -26,25 +26,26 @@ use crate::executor::Sockets;
 /// The oldest kernel that has every operation used here (`renameat` and `unlinkat` came last).
 pub const KERNEL_MIN: KernelVersion = KernelVersion { major: 5, minor: 11 };
 
-/// Locked memory without which the runtime refuses to start, whatever it is asked to register.
+/// Minimum locked memory that the runtime needs to start, regardless of how much it registers.
 pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 
-/// Rings of the runtime, with each of which a core's memory is registered.
+/// Number of runtime rings per core. Each registers the core's I/O memory.
 const RINGS_PER_CORE: u64 = 3;
-/// Bytes of a core's four rings themselves, which recent kernels (seen: 6.18) count as locked, too.
+/// Size of a core's four rings, which recent kernels (observed on 6.18) also count as locked
+/// memory.
 const RING_BYTES_PER_CORE: u64 = 128 << 10;
 
-/// A kernel's version, as far as features depend on it.
+/// The major and minor version of a kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KernelVersion {
-    /// The first number.
+    /// The major version.
     pub major: u32,
-    /// The second number.
+    /// The minor version.
     pub minor: u32,
 }
 
 impl KernelVersion {
-    /// Reads the start of `uname -r`.
+    /// Parses the start of the output of `uname -r`.
     pub fn parse(release: &str) -> Option<Self> {
         let mut numbers = release.split(|c: char| !c.is_ascii_digit());
         let major = numbers.next()?.parse().ok()?;
@@ -59,29 +60,29 @@ impl fmt::Display for KernelVersion {
     }
 }
 
-/// What was seen of the host.
+/// The results of probing the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostFacts {
-    /// The running kernel, when its name can be read.
+    /// The version of the running kernel, if it can be read.
     pub kernel: Option<KernelVersion>,
     /// The sysctl `kernel.io_uring_disabled`; absent before Linux 6.6.
     pub sysctl_disabled: Option<u32>,
-    /// Whether a seccomp filter is on this process.
+    /// Whether this process runs under a seccomp filter.
     pub seccomp_filtered: bool,
-    /// The error number with which a ring was refused, if it was.
+    /// The error number, if creating a ring failed.
     pub setup_errno: Option<i32>,
-    /// Operations that the kernel does not know.
+    /// Required operations that the kernel does not support.
     pub missing: Vec<&'static str>,
-    /// Locked memory allowed now, in bytes.
+    /// The soft limit on locked memory, in bytes.
     pub memlock_soft: u64,
-    /// Locked memory to which the process may raise itself, in bytes.
+    /// The hard limit on locked memory, in bytes.
     pub memlock_hard: u64,
 }
 
-/// Why this host cannot run cores, and the way out.
+/// The reason that this host cannot run cores. The message includes a remedy.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PreflightError {
-    /// Switched off by the administrator.
+    /// io_uring is disabled by a sysctl.
     #[error(
         "io_uring is denied by the sysctl kernel.io_uring_disabled = {value}{}. \
          Way out: `sysctl -w kernel.io_uring_disabled=0` as root (lasting: a file in /etc/sysctl.d)",
@@ -91,7 +92,7 @@ pub enum PreflightError {
         /// The sysctl's value.
         value: u32,
     },
-    /// Filtered, as container runtimes do by default.
+    /// io_uring is blocked by a system call filter, as container runtimes do by default.
     #[error(
         "io_uring is denied by a seccomp filter or security module (error {errno}; the sysctl \
          kernel.io_uring_disabled allows it). Container runtimes filter it by default. Way out: run \
@@ -100,7 +101,7 @@ pub enum PreflightError {
          systemd look at SystemCallFilter="
     )]
     Seccomp {
-        /// What the kernel answered.
+        /// The error number from the kernel.
         errno: i32,
     },
     /// The kernel has no io_uring at all.
@@ -121,10 +122,10 @@ pub enum PreflightError {
     KernelTooOld {
         /// The running kernel.
         found: Option<KernelVersion>,
-        /// What it lacks.
+        /// The missing operations.
         missing: Vec<&'static str>,
     },
-    /// The limit on locked memory is below what the runtime demands, or used up.
+    /// The limit on locked memory is too low for the runtime, or is exhausted.
     #[error(
         "locked memory is limited to {} KiB, for all processes of this user together, and {} KiB \
          are needed for {cores} core(s). Way out: `ulimit -l {}` before the start; lasting: \
@@ -133,17 +134,17 @@ pub enum PreflightError {
         .limit / 1024, .wanted / 1024, .wanted / 1024
     )]
     LockedMemory {
-        /// The highest limit that this process may give itself, in bytes.
+        /// The highest limit that this process can set for itself, in bytes.
         limit: u64,
-        /// What is enough for the cores asked for, in bytes.
+        /// The limit that the requested cores need, in bytes.
         wanted: u64,
-        /// Cores asked for.
+        /// Number of requested cores.
         cores: usize,
     },
-    /// A ring was refused for another reason.
+    /// Creating a ring failed for another reason.
     #[error("the kernel refused an io_uring: {}", io::Error::from_raw_os_error(*.errno))]
     Refused {
-        /// What the kernel answered.
+        /// The error number from the kernel.
         errno: i32,
     },
 }
@@ -152,7 +153,7 @@ fn version(found: &Option<KernelVersion>) -> String {
     found.map_or_else(String::new, |found| format!(" (Linux {found})"))
 }
 
-/// Looks at the host. Blocking: for start-up only.
+/// Inspects the host. Blocks, so use it only at startup.
 pub fn probe() -> HostFacts {
     let (setup_errno, missing) = probe_ring();
     let (memlock_soft, memlock_hard) = memlock();
@@ -171,10 +172,10 @@ pub fn probe() -> HostFacts {
     }
 }
 
-/// What a host with these facts lacks for `cores` cores that register `io_memory_bytes` each.
+/// Checks that a host with these facts can run `cores` cores that each register `io_memory_bytes`.
 ///
 /// # Errors
-/// The first thing that must be mended.
+/// Returns the first problem found.
 pub fn check(
     facts: &HostFacts,
     cores: usize,
@@ -194,7 +195,8 @@ pub fn check(
     Ok(())
 }
 
-/// The same as a sentence, for messages about a ring that was refused later.
+/// Returns the result of the check as a sentence, for errors about a ring that failed after
+/// startup.
 pub fn explain(facts: &HostFacts) -> String {
     match check(facts, 1, 0) {
         Ok(()) => {
@@ -221,7 +223,7 @@ fn denied(facts: &HostFacts, errno: i32, cores: usize, io_memory_bytes: usize) -
     }
 }
 
-/// The error of a core whose rings were refused for want of locked memory.
+/// Returns the error for a core whose rings could not be created for lack of locked memory.
 pub(crate) fn locked_memory_used_up(io_memory_bytes: usize) -> PreflightError {
     let limit = memlock().0;
     PreflightError::LockedMemory { limit, wanted: limit + wanted(1, io_memory_bytes), cores: 1 }
@@ -231,36 +233,38 @@ fn locked_memory(limit: u64, cores: usize, io_memory_bytes: usize) -> PreflightE
     PreflightError::LockedMemory { limit, wanted: wanted(cores, io_memory_bytes), cores }
 }
 
-/// Locked memory with which every core can register all of its memory, in bytes.
+/// Returns the locked memory in bytes that lets every core register all of its I/O memory.
 pub(crate) fn wanted(cores: usize, io_memory_bytes: usize) -> u64 {
     let per_core = RING_BYTES_PER_CORE + RINGS_PER_CORE * io_memory_bytes as u64;
     (cores as u64 * per_core).max(MEMLOCK_MIN_BYTES)
 }
 
-/// How the cores of this process do their I/O.
+/// The disk I/O backend of the cores in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Io {
-    /// The disk through io_uring.
+    /// Disk I/O uses io_uring.
     Rings,
-    /// The disk by threads, since io_uring is denied here or was not wanted: as safe, and slower.
+    /// Disk I/O uses threads, because io_uring is denied or disabled. This is equally safe but
+    /// slower.
     Threads,
 }
 
-/// Set to `uring`, it has cores refuse to start without io_uring; set to `threads`, they do without it.
+/// The environment variable that selects the disk backend. With `uring`, cores refuse to start
+/// without io_uring. With `threads`, they do not use it.
 pub const IO_VARIABLE: &str = "CORACLE_IO";
 
 static IO: OnceLock<Io> = OnceLock::new();
 
-/// How the cores of this process do their I/O; decided when the first of them is started.
+/// Returns the disk I/O backend, which is chosen when the first core starts.
 pub fn io() -> Io {
     *IO.get_or_init(|| find_io(1, 0).unwrap_or(Io::Threads))
 }
 
-/// Set to `epoll`, it has cores move the bytes of their connections without io_uring, as where the kernel is older than
-/// 6.1: for comparisons.
+/// The environment variable that selects the socket backend, for comparisons. With `epoll`, cores
+/// do socket I/O without io_uring, as on kernels older than 6.1.
 pub const SOCKETS_VARIABLE: &str = "CORACLE_SOCKETS";
 
-/// How the cores of this process serve their connections.
+/// Returns the socket backend for the cores of this process.
 pub(crate) fn sockets() -> Sockets {
     let wanted = std::env::var(SOCKETS_VARIABLE).unwrap_or_default();
     match (wanted.as_str(), io()) {
@@ -301,11 +305,11 @@ fn choose_io(
     }
 }
 
-/// Checks the host for `cores` cores. Where io_uring is denied, they do [without](Io::Threads), and the log says so
-/// once. Blocking: for start-up only.
+/// Checks that the host can run `cores` cores. If io_uring is denied, the cores fall back to
+/// [threads](Io::Threads), which is logged once. Blocks, so use it only at startup.
 ///
 /// # Errors
-/// The first thing that must be mended, if `CORACLE_IO=uring` asks for io_uring.
+/// Returns the first problem found, but only if `CORACLE_IO=uring` requires io_uring.
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightError> {
     if IO.get().is_none() {
@@ -315,7 +319,7 @@ pub fn prepare(cores: usize, io_memory_bytes: usize) -> Result<(), PreflightErro
     Ok(())
 }
 
-/// Returns true if the environment forbids doing without io_uring.
+/// Returns true if the environment requires io_uring.
 pub(crate) fn is_uring_required() -> bool {
     std::env::var(IO_VARIABLE).is_ok_and(|wanted| wanted == "uring")
 }
@@ -329,16 +333,17 @@ fn memlock() -> (u64, u64) {
     (limit.rlim_cur, limit.rlim_max)
 }
 
-/// How many files and connections the process may have open.
+/// Returns the limit on open file descriptors.
 #[cfg(feature = "server")]
 pub(crate) fn open_files_max() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: fills the structure it is given, which stays as it is if that fails.
+    // SAFETY: fills the structure it is given, and leaves it unchanged on failure.
     unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
     limit.rlim_cur
 }
 
-/// Tries to make a ring and asks which operations it has.
+/// Tries to create a ring. Returns the error number if that fails, and the required operations that
+/// are missing.
 fn probe_ring() -> (Option<i32>, Vec<&'static str>) {
     let errno = |error: io::Error| error.raw_os_error().unwrap_or(libc::EIO);
     let ring = match IoUring::new(8) {
@@ -380,22 +385,22 @@ const NEEDED: [(u8, &str); 20] = [
     (opcode::LinkTimeout::CODE, "link_timeout"),
 ];
 
-/// What this process has used since it was started.
+/// Resource usage of this process since it started.
 #[cfg(feature = "server")]
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Used {
-    /// Processor time of its own code, all threads together.
+    /// User CPU time, summed over all threads.
     pub(crate) user: std::time::Duration,
-    /// Processor time of the kernel for it.
+    /// System CPU time.
     pub(crate) system: std::time::Duration,
-    /// The most memory that it had at any time.
+    /// Peak resident memory.
     pub(crate) resident_bytes_max: u64,
 }
 
-/// Asks the kernel what this process has used.
+/// Returns the resource usage of this process.
 #[cfg(feature = "server")]
 pub(crate) fn used() -> Used {
-    // SAFETY: numbers, for which zero is a value.
+    // SAFETY: the structure holds only integers, so all zeros is valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: `usage` is written within its size.
     if unsafe { libc::getrusage(libc::RUSAGE_SELF, &mut usage) } != 0 {

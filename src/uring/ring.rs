@@ -1,20 +1,21 @@
 //! One core's io_uring and the operations in flight on it.
 //!
-//! An operation occupies a slot from its submission until its last completion. The slot owns
-//! everything the kernel may touch (buffers, names, result structures), so dropping the future of an
-//! operation only marks the slot as abandoned: the memory stays until the kernel is done with it, and
-//! the descriptor open.
+//! An operation occupies a slot from submission until its last completion. The slot owns everything
+//! that the kernel may touch (buffers, names, result structures). Dropping an operation's future
+//! therefore only marks the slot as abandoned. The memory stays allocated and the descriptor stays
+//! open until the kernel is done with them.
 //!
-//! A **durable write** is a pair of linked requests, write and then data sync, in one slot. The
-//! kernel runs the sync only when the write was complete; after a short or failed write it cancels
-//! it. Where the kernel can (5.17), a successful write posts no completion of its own: one durable
-//! write, one completion, one wake-up.
+//! A **durable write** is a linked pair of requests in one slot: a write, then a data sync. The
+//! kernel runs the sync only if the write was complete, and cancels it after a short or failed
+//! write. On Linux 5.17 and later, a successful write posts no completion of its own, so a durable
+//! write costs one completion and one wakeup.
 //!
-//! The kernel links the two when it takes them together. If it has memory for the first one alone, the write runs
-//! without its sync, and tells nobody when it is done. Then the sync, which comes later, proves nothing, and the caller is
-//! told to write again. The kernel may still read the buffer of the first write, so that one is never used again.
+//! The kernel links the two requests only if it accepts them together. If it has memory for just
+//! the first, the pair is *split*: the write runs without its sync and does not report success. The
+//! later sync then proves nothing, so the caller is asked to repeat the write. The kernel may still
+//! be reading the first write's buffer, so that buffer is never reused.
 //!
-//! An operation that the [pace](super::pace) holds back waits in its slot, built and not submitted.
+//! An operation delayed by [pacing](super::pace) waits in its slot, built but not submitted.
 //!
 //! All `unsafe` calls into the ring are in this file.
 
@@ -38,14 +39,15 @@ use super::pace::Pace;
 use crate::executor::{self, Completions, Found};
 use crate::fork::CloseOnFork;
 
-/// Operations in flight on one ring at most; more wait for room. A log keeps four writes in flight,
-/// recovery reads sixteen blocks ahead, segments are filled beside that.
+/// Maximum number of operations in flight on one ring. Further operations wait for a slot. A log
+/// keeps four writes in flight, recovery reads sixteen blocks ahead, and segments are prefilled
+/// concurrently.
 pub(super) const OPS_IN_FLIGHT_MAX: usize = 128;
 /// Every operation has at most two requests, so the submission queue never overflows.
 const SQ_ENTRIES: usize = OPS_IN_FLIGHT_MAX * 2;
 const _: () = assert!(SQ_ENTRIES.is_power_of_two());
 
-/// The bit of `user_data` that tells a linked sync from the write before it.
+/// The bit of `user_data` that distinguishes a linked sync from its write.
 const LINKED_SYNC: u64 = 1;
 
 enum Slot {
@@ -56,21 +58,23 @@ enum Slot {
 
 struct Busy {
     payload: Payload,
-    /// The descriptor that the requests name by number. The kernel looks numbers up when it gets to a
-    /// request, which may be after the future is gone: until then the number must mean this file.
+    /// Keeps the requests' descriptor open. The kernel resolves the descriptor number when it
+    /// starts a request, possibly after the future is dropped, so the number must not be reused
+    /// before then.
     _descriptor: Option<Arc<OwnedFd>>,
-    /// Completions still to come.
+    /// Number of outstanding completions.
     left: u8,
     result: Option<i32>,
     sync: Option<i32>,
-    /// The result of a linked write whose success posts no completion: its whole length.
+    /// The implied result of a linked write whose success posts no completion, which is its full
+    /// length.
     silent_result: Option<i32>,
     waker: Option<Waker>,
     abandoned: bool,
     kind: Kind,
-    /// The request of an operation that has not begun yet.
+    /// The request of an operation that has not started yet.
     held: Option<Entry>,
-    /// The kernel took the write of a linked pair without its sync.
+    /// Whether the kernel accepted the write of a linked pair without its sync.
     split: bool,
 }
 
@@ -79,37 +83,38 @@ struct Busy {
 pub(super) struct Ring(Rc<RefCell<Inner>>);
 
 struct Inner {
-    /// Holds the lock of the directory, so a forked child must keep neither its descriptor nor its mappings.
+    /// Holds the lock of the directory, so a forked child must keep neither its descriptor nor its
+    /// mappings.
     uring: CloseOnFork<IoUring>,
     slots: Vec<Slot>,
     generations: Vec<u32>,
     vacant: Vec<u32>,
-    /// Slots that the kernel has not finished, or not been given.
+    /// Number of slots whose operations have not completed, including those not yet submitted.
     busy: usize,
     pace: Pace,
-    /// The kernel refused the last submission for now; it must be repeated.
+    /// Whether the kernel temporarily refused the last submission, which must be retried.
     unsubmitted: bool,
-    /// What stands in the submission queue: the slot of each request, and whether it is a linked sync.
+    /// Mirrors the submission queue: each request's slot, and whether it is a linked sync.
     queued: VecDeque<(u32, bool)>,
-    /// A pair was split since the ring began.
+    /// Whether any linked pair has been split on this ring.
     has_split: bool,
-    /// For tests: how many requests the kernel takes with the next submission.
+    /// For tests: the number of requests that the kernel accepts at the next submission.
     #[cfg(test)]
     taken_most: Option<u32>,
     skips_success: bool,
     waiting_for_room: VecDeque<Waker>,
     /// Wakers of completed operations, to be woken when the ring is no longer borrowed.
     to_wake: Vec<Waker>,
-    /// Whoever could start operations is gone.
+    /// Whether all handles that could start operations have been dropped.
     closed: bool,
-    /// How long it is worth to look for completions before the core sleeps.
+    /// Time to busy-poll for completions before the core sleeps.
     spin: Duration,
     /// Signalled by the kernel with each completion.
     _signal: OwnedFd,
 }
 
 impl Ring {
-    /// A ring of the core whose task calls this.
+    /// Creates a ring for the calling task's core.
     pub(super) fn new(spin: Duration) -> io::Result<Self> {
         let uring = CloseOnFork::new(IoUring::builder().dontfork().build(SQ_ENTRIES as u32)?);
         let signal = eventfd()?;
@@ -140,19 +145,19 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Lets the kernel's workers of this ring run on every CPU of `cpus`, although the core's thread
-    /// is pinned to one: a linked flush must not wait for a computing core.
+    /// Lets this ring's kernel workers run on all of `cpus`, even though the core's thread is
+    /// pinned, so that a linked flush does not wait for a busy core.
     pub(super) fn spread_workers(&self, cpus: &libc::cpu_set_t) -> io::Result<()> {
         self.0.borrow().uring.submitter().register_iowq_aff(cpus)
     }
 
-    /// Keeps the open file behind `fd`, and a lock on it, for as long as the kernel keeps this ring:
-    /// until its last operation is complete, even after the process is gone.
+    /// Keeps the file `fd` open, along with any lock on it, for as long as the kernel keeps this
+    /// ring. That lasts until the ring's last operation completes, even if the process has exited.
     pub(super) fn hold(&self, fd: RawFd) -> io::Result<()> {
         self.0.borrow().uring.submitter().register_files(&[fd])
     }
 
-    /// Runs one operation: waits for room, submits, and waits for its completion.
+    /// Runs one operation: waits for a slot, submits it, and waits for its completion.
     pub(super) async fn run(
         &self,
         payload: Payload,
@@ -179,13 +184,13 @@ impl Ring {
         Poll::Ready(())
     }
 
-    /// Closes a descriptor off the core's thread, where the last close of a removed file frees its
-    /// blocks. Falls back to closing here when the ring is full.
+    /// Closes a descriptor off the core's thread, because the last close of a deleted file frees
+    /// its blocks. Closes it synchronously if the ring is full.
     pub(super) fn close(&self, fd: RawFd) {
         let mut inner = self.0.borrow_mut();
         if inner.vacant.is_empty() {
             drop(inner);
-            // SAFETY: the caller gives up `fd`.
+            // SAFETY: the caller transfers ownership of `fd`.
             unsafe { libc::close(fd) };
             return;
         }
@@ -194,7 +199,7 @@ impl Ring {
         inner.abandon(index);
     }
 
-    /// Collects completions without a system call; returns how many there were.
+    /// Collects completions without a system call, and returns their number.
     pub(super) fn reap(&self) -> usize {
         let count = self.0.borrow_mut().reap();
         if count > 0 {
@@ -203,7 +208,8 @@ impl Ring {
         count
     }
 
-    /// Wakes outside of any borrow: a waker may drop a task, and with it operations of this ring.
+    /// Wakes the tasks of completed operations outside any borrow, because a waker may drop a task
+    /// and, with it, operations of this ring.
     fn wake_completed(&self) {
         let mut wakers = std::mem::take(&mut self.0.borrow_mut().to_wake);
         for waker in wakers.drain(..) {
@@ -215,12 +221,12 @@ impl Ring {
         }
     }
 
-    /// Whether the kernel has nothing left to do.
+    /// Returns true if no operation is outstanding.
     pub(super) fn is_idle(&self) -> bool {
         self.0.borrow().busy == 0
     }
 
-    /// Nobody starts operations any more; those in flight are waited for.
+    /// Marks the ring as closed. No new operations start, and those in flight still complete.
     pub(super) fn close_ring(&self) {
         self.0.borrow_mut().closed = true;
     }
@@ -248,21 +254,22 @@ impl Completions for Ring {
     }
 }
 
-/// An eventfd for the ring to signal. The ring does so for every completion, also while the core is awake. That could be
-/// switched off for the time; but the kernel reads the switch without a barrier after it publishes a completion, so that
-/// a switch turned on just then can be missed.
+/// Creates the eventfd that the ring signals for every completion, even while the core is awake.
+///
+/// Signaling could be disabled while the core is awake. However, the kernel reads that flag without
+/// a barrier after publishing a completion, so it could miss signaling being re-enabled.
 fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: plain system call; the descriptor is owned by nobody else.
+    // SAFETY: a plain system call that returns a descriptor with no other owner.
     let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: just made, and checked.
+    // SAFETY: the descriptor was just created and checked.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 impl Inner {
-    /// Fills a vacant slot and submits its requests. The caller has made sure that there is one.
+    /// Fills a vacant slot and submits its requests. The caller must ensure that a slot is vacant.
     fn start(
         &mut self,
         payload: Payload,
@@ -297,9 +304,9 @@ impl Inner {
             requests => requests,
         };
         let mut queue = self.uring.submission();
-        // SAFETY: everything the requests point at is owned by the slot, at a stable address (heap
-        // memory), until their last completion, and so is the descriptor they name. The queue has room: it has two
-        // entries per slot, and each slot uses them once.
+        // SAFETY: the slot owns the descriptor and all memory that the requests point to, at a
+        // stable heap address, until their last completion. The queue has room, because it has two
+        // entries per slot and each slot uses them once.
         let pushed = unsafe {
             match requests {
                 Entries::One(request) => {
@@ -329,7 +336,7 @@ impl Inner {
         index
     }
 
-    /// Begins operations that had to wait, as far as they may now.
+    /// Starts as many waiting operations as pacing allows.
     fn begin_held(&mut self, now: Instant) {
         let mut begun = false;
         while let Some(index) = self.pace.next(now) {
@@ -337,7 +344,8 @@ impl Inner {
                 unreachable!("an operation that waits keeps its slot")
             };
             let request = busy.held.take().expect("it waits with its request");
-            // SAFETY: as in `start`: the slot has owned all that the request points at since it was built.
+            // SAFETY: as in `start`, the slot has owned all memory that the request points to since
+            // it was built.
             let pushed = unsafe { self.uring.submission().push(&request) };
             self.queued.push_back((index, false));
             pushed.expect("the submission queue has two entries per slot");
@@ -348,12 +356,13 @@ impl Inner {
         }
     }
 
-    /// Tells the kernel about new requests. When it has no room for them now, it is repeated with the next look.
+    /// Submits the queued requests. If the kernel cannot accept them now, the next poll retries.
     fn submit(&mut self) {
         self.unsubmitted = loop {
             #[cfg(test)]
             let submitted = match self.taken_most.take() {
-                // SAFETY: fewer requests than the queue has, all of them as `start` has built them.
+                // SAFETY: submits fewer requests than the queue holds, all of them built by
+                // `start`.
                 Some(most) => unsafe { self.uring.submitter().enter::<()>(most, 0, 0, None) },
                 None => self.uring.submit(),
             };
@@ -370,7 +379,7 @@ impl Inner {
         };
     }
 
-    /// Looks what the kernel has left in the queue. Returns whether that is anything.
+    /// Checks which requests the kernel left in the queue, and returns true if any remain.
     fn note_submitted(&mut self) -> bool {
         let left = self.uring.submission().len();
         let taken = self.queued.len() - left;
@@ -408,7 +417,7 @@ impl Inner {
                 let generation = (user_data >> 32) as u32;
                 let known = self.generations.get(index).is_some_and(|at| *at == generation);
                 let Some(Slot::Busy(busy)) = self.slots.get_mut(index).filter(|_| known) else {
-                    // The write of a split pair may fail when its sync is over.
+                    // The write of a split pair may fail after its sync has completed.
                     debug_assert!(self.has_split, "a completion for no operation");
                     continue;
                 };
@@ -438,7 +447,8 @@ impl Inner {
         }
     }
 
-    /// Frees a slot whose result was taken, or leaves it to the kernel until it completes.
+    /// Frees the slot of a completed operation, or marks a pending one to be freed when it
+    /// completes.
     fn abandon(&mut self, index: u32) {
         let at = index as usize;
         match &mut self.slots[at] {
@@ -462,21 +472,22 @@ fn release(generations: &mut [u32], vacant: &mut Vec<u32>, index: usize) {
 }
 
 impl Busy {
-    /// Takes one completion; true when it was the last.
+    /// Records one completion. Returns true if it was the last.
     fn accept(&mut self, is_sync: bool, result: i32) -> bool {
         if is_sync {
             self.sync = Some(result);
         } else {
             self.result = Some(result);
             if self.split && self.silent_result.is_some() {
-                return false; // it failed, or nothing would be said; the sync answers in any case
+                return false; // the write failed; the sync still posts a completion
             }
         }
         self.left -= 1;
         self.left == 0
     }
 
-    /// After the sync of a split pair: the write may still be under way, and keeps its buffer. The caller gets a copy.
+    /// Finishes a split pair after its sync. The write may still be in progress, so it keeps its
+    /// buffer and the caller gets a copy.
     fn part_from_write(mut self) -> Self {
         let is_silent = self.split && self.result.is_none();
         if is_silent && let Payload::Buf(buf) = &mut self.payload {
@@ -495,17 +506,17 @@ impl Busy {
         Outcome { result, sync: self.sync }
     }
 
-    /// Drops what nobody waits for any more.
+    /// Releases the resources of an abandoned operation.
     fn discard(self) {
         if let Some(fd) = self.result.filter(|fd| self.kind == Kind::Opens && *fd >= 0) {
-            // SAFETY: the kernel made this descriptor for an operation whose future is gone.
+            // SAFETY: the kernel created this descriptor for an operation whose future was dropped.
             unsafe { libc::close(fd) };
         }
     }
 }
 
 impl Drop for Inner {
-    /// Waits for the kernel to finish with the memory of the slots before it is freed.
+    /// Waits until the kernel is done with the slots' memory before freeing it.
     fn drop(&mut self) {
         while self.busy > 0 {
             if let Err(error) = self.uring.submit_and_wait(1)
@@ -582,7 +593,8 @@ impl Drop for Op<'_> {
 
 #[cfg(test)]
 impl Ring {
-    /// The kernel takes only so many requests with the next submission, as when it lacks memory.
+    /// Limits the number of requests that the kernel accepts at the next submission, to simulate a
+    /// lack of memory.
     pub(super) fn take_at_most(&self, requests: u32) {
         self.0.borrow_mut().taken_most = Some(requests);
     }

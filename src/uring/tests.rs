@@ -1,4 +1,4 @@
-//! The disk's contract, on real files.
+//! Tests the disk's contract on real files.
 #![allow(clippy::unwrap_used)]
 
 use std::io::ErrorKind;
@@ -18,7 +18,7 @@ const BLOCK: usize = coracle_wal::limits::BLOCK_BYTES;
 const METHODS: [SyncMethod; 4] =
     [SyncMethod::Auto, SyncMethod::Linked, SyncMethod::Dsync, SyncMethod::BufferedNone];
 
-/// Runs `test` on a core, in a temporary directory of its own.
+/// Runs `test` on a core, in a new temporary directory.
 fn on_core<F, Fut>(test: F)
 where
     F: FnOnce(std::path::PathBuf) -> Fut + Send + 'static,
@@ -119,7 +119,7 @@ fn a_failed_write_of_a_linked_pair_is_that_error_and_not_its_cancelled_sync() {
     on_core(|dir| async move {
         let disk = UringDisk::open(&dir, SyncMethod::Linked).await.unwrap();
         if !disk.is_direct() {
-            return; // only O_DIRECT refuses an odd position
+            return; // only O_DIRECT rejects an unaligned position
         }
         let file = disk.open("f", OpenMode::CreateNew).await.unwrap();
         let (result, _) = file.write_durable(1, filled(1, BLOCK), BLOCK).await;
@@ -138,7 +138,7 @@ fn dropped_futures_leave_the_kernel_its_buffers_and_the_ring_usable() {
         file.allocate(1024 * BLOCK as u64).await.unwrap();
         for round in 0..1000_u64 {
             let position = round % 1024 * BLOCK as u64;
-            // Submitted by the first poll, dropped at once.
+            // The first poll submits the write, and the future is then dropped.
             let write = file.write_durable(position, filled(9, BLOCK), BLOCK);
             drop(write.now_or_never());
         }
@@ -151,8 +151,8 @@ fn dropped_futures_leave_the_kernel_its_buffers_and_the_ring_usable() {
     });
 }
 
-/// The kernel looks a directory's number up only when it gets to the request: an abandoned creation
-/// once ended in another directory, which had got the number meanwhile.
+/// The kernel resolves a directory's descriptor only when it starts the request. An abandoned
+/// create must not land in another directory that has reused the descriptor number.
 #[test]
 fn an_abandoned_creation_stays_in_its_own_directory() {
     on_core(|dir| async move {
@@ -191,7 +191,8 @@ fn more_operations_than_the_ring_holds_wait_for_room() {
     });
 }
 
-/// Whoever reads ahead may look at what it has begun much later, or never: others go on beside the log all the same.
+/// A reader may poll its read-ahead much later or never. That must not block other bulk transfers
+/// while the log is writing.
 #[test]
 fn bulk_that_nobody_polls_holds_up_nobody() {
     on_core(|dir| async move {
@@ -246,7 +247,8 @@ fn a_directory_without_o_direct_still_works() {
     core.unwrap().join().unwrap();
 }
 
-/// Without memory for the flush, the kernel runs the write alone, and the flush later or at the same time.
+/// If the kernel has no memory for the flush, it runs the write unlinked, and the flush runs later
+/// or concurrently.
 #[test]
 fn a_write_whose_flush_the_kernel_did_not_take_is_not_durable_yet() {
     if preflight::io() == Io::Threads {
@@ -267,7 +269,7 @@ fn a_write_whose_flush_the_kernel_did_not_take_is_not_durable_yet() {
             assert_eq!(result.unwrap().resubmitted, 1);
             assert_eq!(read_all(&disk, "f", BLOCK).await, vec![round; BLOCK]);
         }
-        // One that fails says so, whenever that is.
+        // A failing write returns an error, regardless of when it completes.
         if disk.is_direct() {
             disk.take_at_most(1);
             assert!(file.write_durable(1, filled(1, BLOCK), BLOCK).await.0.is_err());
@@ -276,7 +278,7 @@ fn a_write_whose_flush_the_kernel_did_not_take_is_not_durable_yet() {
     });
 }
 
-/// A small file system of its own, gone with the value.
+/// A small tmpfs that is unmounted on drop.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
@@ -314,14 +316,14 @@ fn a_full_disk_is_storage_full_and_works_again_when_space_returns() {
         );
         let len = 1 << 20;
         let (result, buf) = file.write_durable(0, filled(1, len), len).await;
-        let written = result.unwrap(); // short: what there was room for
+        let written = result.unwrap(); // a short write fills the remaining space
         assert!(written < len);
         let (result, _) = file.write_durable(written as u64, buf, BLOCK).await;
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
         drop(file);
         disk.remove("f").await.unwrap();
         let file = disk.open("g", OpenMode::CreateNew).await.unwrap();
-        // The space returns when the kernel's worker has closed the removed file.
+        // The space is freed once the kernel's worker has closed the deleted file.
         let mut result = file.write_durable(0, filled(2, BLOCK), BLOCK).await.0;
         for _ in 0..1000 {
             if result.is_ok() {
@@ -335,7 +337,7 @@ fn a_full_disk_is_storage_full_and_works_again_when_space_returns() {
     core.unwrap().join().unwrap();
 }
 
-/// A file system in a file, gone with the value.
+/// A file system on a loop device that is removed on drop.
 struct LoopDisk {
     dir: tempfile::TempDir,
     device: Option<String>,
@@ -344,7 +346,8 @@ struct LoopDisk {
 impl LoopDisk {
     const BYTES: u64 = 400 << 20;
 
-    /// `None` where the host or its privileges do not allow it.
+    /// Creates and mounts the file system. Returns `None` if the host or its privileges do not
+    /// allow it.
     fn mount(block: usize, make: &[&str]) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let image = dir.path().join("image");
@@ -375,7 +378,7 @@ impl Drop for LoopDisk {
     }
 }
 
-/// What a program writes, if it is there and succeeds.
+/// Runs a program and returns its stdout, or `None` if it is missing or fails.
 fn run(program: &str, args: &[&str]) -> Option<String> {
     let output = std::process::Command::new(program).args(args).output().ok()?;
     output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
@@ -425,7 +428,7 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
     }
 }
 
-/// A copy that shares blocks with a log takes the room that was kept for it.
+/// A reflink copy that shares a log's blocks defeats the log's space reservation.
 #[test]
 fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
     let Some(disk) = LoopDisk::mount(512, &["mkfs.xfs", "-q"]) else {
@@ -443,7 +446,7 @@ fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
         let copy = root.join("copy");
         let (from, to) = (dir.to_str().unwrap(), copy.to_str().unwrap());
         run("cp", &["--recursive", "--reflink=always", from, to]).expect("XFS shares blocks");
-        // All but a few blocks, in smaller and smaller pieces.
+        // Fill all but a few blocks, using smaller and smaller files.
         let mut fillers = 0;
         for bytes in (12..=28).rev().map(|power| 1_u64 << power) {
             while run(
@@ -478,14 +481,14 @@ fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
     core.unwrap().join().unwrap();
 }
 
-/// Flushes that the disk has carried out since the system started.
+/// Returns the number of flushes that the disk has performed since boot.
 fn flushes_of(disk: &str) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/sys/block/{disk}/stat")).ok()?;
     stat.split_whitespace().nth(15)?.parse().ok()
 }
 
-/// Writes one after another cannot share a flush: each is asked for after the one before is over. So
-/// the disk itself must have counted at least as many, whatever other processes do.
+/// Sequential writes cannot share a flush, because each starts after the previous one completes.
+/// The disk must therefore count at least one flush per write, whatever other processes do.
 #[test]
 fn the_device_carries_out_a_flush_for_each_durable_write() {
     const WRITES: u64 = 50;
@@ -511,7 +514,8 @@ fn the_device_carries_out_a_flush_for_each_durable_write() {
     });
 }
 
-/// More cores than may register memory for the runtime: the rest run with unregistered memory.
+/// Starts more cores than can register memory for the runtime. The rest run with unregistered
+/// memory.
 #[test]
 fn many_cores_have_a_disk_each() {
     let dir = tempfile::tempdir().unwrap();
@@ -534,7 +538,7 @@ fn many_cores_have_a_disk_each() {
     }
 }
 
-/// Two owners of one log would destroy it.
+/// Two owners of one log would corrupt it.
 #[test]
 fn a_directory_has_one_owner_and_is_free_when_that_one_is_gone() {
     let dir = tempfile::tempdir().unwrap();
@@ -559,7 +563,7 @@ fn a_directory_has_one_owner_and_is_free_when_that_one_is_gone() {
     let first = own(Some(held));
     opened.recv().unwrap();
     let second = own(None);
-    std::thread::sleep(Duration::from_millis(50)); // gives a wrong second owner the time to succeed
+    std::thread::sleep(Duration::from_millis(50)); // let a second owner succeed if locking is broken
     assert!(!second.is_finished(), "two owners at once");
     release.send(()).unwrap();
     first.join().unwrap();

@@ -1,7 +1,8 @@
-//! File operations by threads, where io_uring is denied: as safe, and slower.
+//! Thread-based file operations for hosts where io_uring is denied. They are equally safe but
+//! slower.
 //!
-//! An operation keeps what it needs open and in memory until it is over, also if nobody waits for it any more. There is no
-//! [pace](super::pace): the threads share the disk as they can.
+//! An operation keeps its descriptor and memory alive until it completes, even if its future is
+//! dropped. There is no [pacing](super::pace), so the threads compete freely for the disk.
 
 use std::future::poll_fn;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -14,15 +15,15 @@ use futures_channel::oneshot;
 
 use super::operation::{Outcome, Payload, Request};
 
-/// Operations of one disk at the same time; each has a thread meanwhile.
+/// Maximum number of concurrent operations per disk. Each occupies a thread.
 const OPERATIONS_MAX: usize = 32;
 
-/// The operations of one disk; clones share them.
+/// The thread-based backend of one disk. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Threads {
     in_flight: Arc<AtomicUsize>,
     waiting_for_room: Arc<SegQueue<Waker>>,
-    /// What is locked stays so until the last operation is over.
+    /// The directory lock, held until the last operation completes.
     lock: Arc<OwnedFd>,
 }
 
@@ -31,7 +32,7 @@ impl Threads {
         Self { in_flight: Arc::default(), waiting_for_room: Arc::default(), lock }
     }
 
-    /// Carries out one operation.
+    /// Runs one operation.
     pub(super) async fn run(
         &self,
         mut payload: Payload,
@@ -44,7 +45,7 @@ impl Threads {
                 return Poll::Ready(());
             }
             self.waiting_for_room.push(cx.waker().clone());
-            // A thread that has ended meanwhile may not have seen the waker.
+            // Check again, because an operation that has just finished may not have seen the waker.
             fence(Ordering::SeqCst);
             if has_room() { Poll::Ready(()) } else { Poll::Pending }
         })
@@ -61,7 +62,8 @@ impl Threads {
             std::iter::from_fn(|| waiting.pop()).for_each(Waker::wake);
             let unwanted = sender.send((outcome, payload)).is_err();
             if unwanted && matches!(request, Request::Open(_)) && outcome.result >= 0 {
-                // SAFETY: the kernel made this descriptor for an operation whose future is gone.
+                // SAFETY: the kernel created this descriptor for an operation whose future was
+                // dropped.
                 drop(unsafe { OwnedFd::from_raw_fd(outcome.result) });
             }
         };
@@ -69,7 +71,7 @@ impl Threads {
         receiver.await.expect("a thread answers before it ends")
     }
 
-    /// Whether nothing is under way.
+    /// Returns true if no operation is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.load(Ordering::SeqCst) == 0
     }

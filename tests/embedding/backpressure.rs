@@ -1,4 +1,4 @@
-//! A snapshot that falls behind holds up the entries of its shard, and both make progress.
+//! Tests that a lagging snapshot delays applying its shard's entries, and that both make progress.
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
@@ -13,7 +13,8 @@ use futures_executor::block_on;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
-/// Each entry that is applied during a snapshot leaves an old value, and the snapshot has room for only one.
+/// Each entry applied during a snapshot retains an old value, and the snapshot has room for only
+/// one.
 #[derive(Default)]
 struct Machine {
     holds_value: Weak<Cell<bool>>,

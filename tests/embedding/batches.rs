@@ -1,4 +1,4 @@
-//! Batches on the handle of a node.
+//! Tests of proposing batches through a node's handle.
 
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn single(dir: &tempfile::TempDir) -> Config {
     LocalClusterConfig { nodes: 1, shards: 1, ..free }.nodes().remove(0)
 }
 
-/// Reads the text, which waits until the node leads.
+/// Reads the text, retrying until the node is the leader.
 fn read(node: &Node) -> Bytes {
     wait::until("a read", BOUND, || {
         node.handle().query(SHARD, "", Consistency::Linearizable).wait().map_err(|e| e.to_string())
@@ -93,7 +93,8 @@ fn the_memory_limit_refuses_a_whole_batch() {
 
 #[test]
 fn overload_refuses_whole_batches() {
-    /// Keeps the first byte of each command. An empty one blocks the core from one meeting at the barrier to the next.
+    /// Keeps the first byte of each command. An empty one blocks the core from one meeting at the
+    /// barrier to the next.
     struct Gate(Arc<Barrier>, Vec<u8>);
 
     impl StateMachine for Gate {
@@ -117,7 +118,8 @@ fn overload_refuses_whole_batches() {
     read(&node);
     let blocking = node.handle().propose(SHARD, "");
     barrier.wait();
-    // These reach the shard in one turn. Its limit of 64 MiB of uncommitted entries falls inside the 17th batch.
+    // These reach the shard in one turn. Its limit of 64 MiB of uncommitted entries falls inside
+    // the 17th batch.
     let batch = |number| std::iter::repeat_n(vec![number; 1_000_000], 4).collect();
     let pending: Vec<_> = (0..18).map(|it| node.handle().propose_batch(SHARD, batch(it))).collect();
     barrier.wait();
@@ -181,7 +183,8 @@ fn a_panic_in_a_run_names_its_entry() {
     let node = Node::builder(single(&dir), |_| Box::new(Fragile)).start().unwrap();
     read(&node);
     let before = propose(&node, &["a"], Replies::None).unwrap().last_index();
-    // The shard may pause after any entry, so the stone is never the last one left.
+    // The shard may pause after any entry, so add a command after "stone" to keep it from being
+    // applied alone.
     let error = propose(&node, &["b", "c", "stone", "d"], Replies::None).unwrap_err();
     assert!(error.cause().is_some_and(ProposeError::outcome_is_unknown), "{error:?}");
     assert!(error.to_string().contains(&format!("entry {} of term", before.0 + 3)), "{error}");

@@ -1,4 +1,4 @@
-//! The client for other processes: routing, retries, limits, and what its errors promise.
+//! Tests of the remote client: routing, retries, limits, and the guarantees of its errors.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
@@ -34,7 +34,8 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Node *n* has *n* cores, so that a shard is at another port on each.
+    /// Starts a cluster in which node *n* has *n* cores, so that a shard's port differs between
+    /// nodes.
     pub fn start(nodes: u16, machine: fn(ShardId) -> Box<dyn StateMachine>) -> Self {
         let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
         let config = LocalClusterConfig {
@@ -59,7 +60,7 @@ pub fn plain(_: ShardId) -> Box<dyn StateMachine> {
     Box::new(Counter::default())
 }
 
-/// Replies with as many bytes as the payload says.
+/// Replies with the number of bytes that the payload specifies.
 struct Sized;
 
 impl StateMachine for Sized {
@@ -154,7 +155,7 @@ fn an_evicted_session_is_replaced() {
     }
 }
 
-/// A client with a short timeout, for requests that have to run into it.
+/// Returns a client with a short timeout, for requests that are expected to time out.
 fn impatient(address: &str) -> Client {
     let builder = Client::builder([address]).timeout(Duration::from_secs(2));
     wait::until("a client", SOON, || {
@@ -184,13 +185,13 @@ fn the_queue_of_a_client_is_bounded() {
     assert_eq!(pending.pop().unwrap().wait(), Err(ClientError::Overloaded));
 }
 
-/// A node that answers proposals by a script, where `None` closes the connection, and is overloaded after that. The
-/// receiver gets the payloads.
+/// Starts a fake node that answers proposals from a script, where `None` closes the connection.
+/// After the script, it reports overload. The receiver gets the proposed payloads.
 fn scripted(script: Vec<Option<Response>>) -> (Client, mpsc::Receiver<Bytes>) {
     scripted_as(script, |_| ClusterIdentity::founded(ClusterUuid::from_random(1)))
 }
 
-/// The same, with an identity that depends on the number of the connection.
+/// Like `scripted`, with a cluster identity that depends on the connection number.
 fn scripted_as(
     script: Vec<Option<Response>>,
     identity: fn(usize) -> ClusterIdentity,
@@ -259,7 +260,7 @@ fn a_plain_proposal_is_repeated_only_after_refusals() {
     assert_eq!(payloads.try_iter().count(), 3);
 }
 
-/// The response to the opening of session 1.
+/// Returns the response to opening session 1.
 fn opened() -> Option<Response> {
     let mut opened = BytesMut::new();
     let entry =
@@ -268,7 +269,7 @@ fn opened() -> Option<Response> {
     Some(Response::Committed(Term(1), LogIndex(1), opened.freeze()))
 }
 
-/// A client accepts a new identity as long as the one that it knows is provisional.
+/// A client accepts a new identity as long as its current one is provisional.
 #[test]
 fn sessions_are_not_carried_over_to_a_cluster_with_a_new_identity() {
     let (client, payloads) =
@@ -302,8 +303,8 @@ fn applied() -> Option<Response> {
     session_reply(SessionReply::Applied(Bytes::new()))
 }
 
-/// Makes three calls of `propose_once`, of which `script` refuses only the second for good. Returns the number of each
-/// request that was sent, and the oldest unfinished number that it carried.
+/// Makes three calls of `propose_once`, of which `script` refuses only the second for good. Returns
+/// the number of each request that was sent, and the oldest unfinished number that it carried.
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
@@ -321,7 +322,8 @@ fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     payloads.try_iter().skip(1).map(numbers).collect()
 }
 
-/// When the first call is applied at last, the refused one leaves the queue with it, although it was not sent again.
+/// When the first call is applied at last, the refused one leaves the queue with it, although it
+/// was not sent again.
 #[test]
 fn sending_continues_after_a_refused_call_that_was_not_sent_again() {
     let overloaded = || failed(Cause::Overloaded);
@@ -339,7 +341,7 @@ fn the_successor_of_a_refused_call_waits_for_the_calls_before_it() {
     assert_eq!(sent, [(1, 1), (2, 1), (3, 1), (1, 1), (1, 1), (3, 3)]);
 }
 
-/// An attempt to connect that was under way outlived its client.
+/// A pending connection attempt must not outlive its client.
 #[test]
 fn a_client_that_gives_up_closes_its_sockets() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

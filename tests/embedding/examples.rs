@@ -1,4 +1,4 @@
-//! The examples, as separate processes where they are meant to run so.
+//! Tests of the examples, run as separate processes where they are designed to be.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -15,7 +15,8 @@ use crate::{counter, job_queue, large_state};
 
 const ARGUMENTS: &str = "CORACLE_EXAMPLE_ARGUMENTS";
 
-/// Cargo does not rebuild examples for a single test program, so this program runs their code itself.
+/// Cargo does not rebuild examples for a single test program, so this program runs their code
+/// itself.
 #[test]
 #[ignore = "the entry point of the processes that the other tests start"]
 fn child() {
@@ -57,7 +58,7 @@ impl Three {
     }
 }
 
-/// Each node fails in turn, so the leader does at least once in each way.
+/// Each node fails in turn, so the leader is killed and paused at least once each.
 #[test]
 fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
     let three = Three::new("counter\nnode");

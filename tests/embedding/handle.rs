@@ -1,4 +1,4 @@
-//! The handle of a node, used by a program without an async runtime, and its events as a stream.
+//! Tests of using a node's handle without an async runtime, and of its event stream.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::support::wait;
 
 const BOUND: Duration = Duration::from_secs(30);
 
-/// Replies with how many entries there were before.
+/// Replies with the number of entries applied before.
 #[derive(Default)]
 struct Count {
     entries: u64,
@@ -79,7 +79,7 @@ fn entries_stay_in_memory_only_while_a_follower_lacks_them() {
     let start = |at: usize| {
         Node::builder(configs[at].clone(), |_| Box::new(Count::default())).start().unwrap()
     };
-    // Each look writes, because a shard that sleeps frees its entries anyway.
+    // Write on every poll, because a quiescent shard frees its entries anyway.
     let write_until = |nodes: &[Node], bytes: usize, wanted: Range<u64>| {
         wait::until("the memory of the leader", BOUND, || {
             let takes = |node: &NodeHandle| node.propose(ShardId(0), vec![0; bytes]).wait().is_ok();

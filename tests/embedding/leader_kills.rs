@@ -79,7 +79,8 @@ impl Cluster {
         Client::builder([address]).timeout(2 * SOON).connect().wait().unwrap()
     }
 
-    /// Waits until each replica has applied `total` commands, and checks that none was out of place.
+    /// Waits until each replica has applied `total` commands, and checks that none was out of
+    /// place.
     fn check_replicas(&self, total: u64) {
         for id in 1..=3 {
             let counts =

@@ -1,5 +1,5 @@
-//! State machines that panic and that refuse their snapshots, in whole nodes in one process: what stops, what goes on,
-//! and that a mended program finds everything there.
+//! Tests of state machines that panic or reject their snapshots, on in-process nodes: which shards
+//! stop, which continue, and that a fixed program recovers all data.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,27 +13,27 @@ use coracle::{
 };
 use futures_executor::block_on;
 
-/// The shard that things happen to, and one that has nothing to do with them.
+/// The shard that fails, and an unrelated one.
 const SHARD: ShardId = ShardId(1);
 const OTHER: ShardId = ShardId(0);
-/// Longest wait for anything.
+/// Timeout of every wait.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// What differs between a program and a mended one.
+/// The behavior that differs between a faulty program and a fixed one.
 #[derive(Clone, Copy, Debug)]
 struct Program {
-    /// The machine takes back images of so many bytes.
+    /// Size of the largest snapshot that the machine restores.
     image_bytes_max: usize,
-    /// It looks whether it will before it takes a snapshot.
+    /// Whether the machine checks that limit when it takes a snapshot.
     is_careful: bool,
-    /// A stone is refused, and no reason to panic.
+    /// Whether the machine rejects the payload "stone" instead of panicking.
     digests_stones: bool,
 }
 
 const MENDED: Program =
     Program { image_bytes_max: 1 << 20, is_careful: true, digests_stones: true };
 
-/// Keeps all lines but noise.
+/// Stores every payload as a line, except those that start with "noise".
 struct Journal {
     lines: Vec<u8>,
     program: Program,
@@ -88,14 +88,15 @@ fn start_all(config: &LocalClusterConfig, program: Program) -> Vec<Node> {
     config.nodes().into_iter().map(|node| start(node, program)).collect()
 }
 
-/// All at once: one that stops alone would wait for a quorum that goes away.
+/// Stops all nodes concurrently, because a node stopped on its own would wait for a quorum that is
+/// disappearing.
 fn stop_all(nodes: Vec<Node>) {
     std::thread::scope(|scope| {
         nodes.into_iter().for_each(|node| drop(scope.spawn(|| node.stop())))
     });
 }
 
-/// Asks until there is an answer that will do.
+/// Polls `look` until it returns a value.
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
@@ -107,7 +108,7 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Proposes to whoever leads.
+/// Proposes to the current leader.
 fn propose(nodes: &[Node], shard: ShardId, payload: &str) -> Bytes {
     until(payload, || {
         let mut handles = nodes.iter().map(Node::handle);
@@ -116,7 +117,8 @@ fn propose(nodes: &[Node], shard: ShardId, payload: &str) -> Bytes {
     .reply
 }
 
-/// The lines of a shard. One whose outcome was unknown was proposed again, and may be there twice.
+/// Returns the lines of a shard, deduplicated because a proposal with an unknown outcome is retried
+/// and may be applied twice.
 fn read(nodes: &[Node], shard: ShardId) -> String {
     let lines = until("a read", || {
         let mut handles = nodes.iter().map(Node::handle);
@@ -128,14 +130,14 @@ fn read(nodes: &[Node], shard: ShardId) -> String {
     lines.concat()
 }
 
-/// Why the replica of a shard on this node does not serve, if it does not.
+/// Returns the reason that this node's replica of `shard` has halted, if it has.
 fn halted(node: &NodeHandle, shard: ShardId) -> Option<String> {
     let cores = block_on(node.status());
     let mut shards = cores.into_iter().flat_map(|core| core.shards);
     shards.find(|status| status.shard == shard).unwrap().halted
 }
 
-/// The files of a shard's snapshots, with their bytes.
+/// Returns the paths and contents of a shard's snapshot files.
 fn snapshots(dir: &Path, shard: ShardId) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
@@ -153,7 +155,8 @@ fn snapshots(dir: &Path, shard: ShardId) -> BTreeMap<String, Vec<u8>> {
     found
 }
 
-/// A state that had grown beyond the bound of its SnapshotBuffer was marked as damaged at the next start, for good.
+/// A snapshot that exceeds the limit of its `SnapshotBuffer` must not be marked as permanently
+/// damaged at the next start.
 #[test]
 fn a_refused_snapshot_stops_its_shard_until_the_program_is_mended() {
     for nodes in [1, 3] {
@@ -223,7 +226,8 @@ fn a_panic_stops_one_shard_until_the_program_is_mended() {
     let running = start_all(&config, fragile);
     propose(&running, SHARD, "before");
     let told = "while it applied entry ";
-    // Whoever leads stops; so does the next leader. Then there is no quorum to tell the third.
+    // The leader halts, and so does the next one. After that, there is no quorum to inform the
+    // third replica.
     let refusal = until("a leader that stops", || {
         running.iter().find_map(|node| match block_on(node.handle().propose(SHARD, "stone")) {
             Err(ProposeError::Stopped { in_log: true, reason, .. }) => Some(reason),
@@ -294,13 +298,14 @@ fn a_snapshot_of_the_leader_that_is_refused_is_taken_by_a_mended_program() {
     let mut running = start_all(&config, MENDED);
     let long = "x".repeat(2000);
     propose(&running, SHARD, &long);
-    // So much log that a replica without data gets a snapshot.
+    // Write enough log that a replica without data is sent a snapshot.
     let noise = format!("noise{}", "z".repeat(256 << 10));
     (0..12).for_each(|_| drop(propose(&running, SHARD, &noise)));
     for node in &running[..2] {
         until("a snapshot", || block_on(node.handle().snapshot(SHARD)).ok());
     }
-    // What sleeps has no entries in memory: it would rather send those.
+    // Wait for quiescence, which evicts the entries from memory. Otherwise the leader would send
+    // them instead of the snapshot.
     until("sleep", || {
         let cores = running.iter().flat_map(|node| block_on(node.handle().status()));
         (cores.map(|core| core.counters.shards_awake).sum::<u64>() == 0).then_some(())

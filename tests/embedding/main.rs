@@ -1,4 +1,4 @@
-//! Whole nodes in the process of the test, used as a program uses them that embeds the engine.
+//! Tests that run whole nodes in the test process, as an application that embeds the engine does.
 
 #![allow(clippy::unwrap_used)]
 

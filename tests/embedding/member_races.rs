@@ -1,5 +1,5 @@
-//! Membership of the cluster and of its shards, changed at the same time in several places or in the wrong order, on
-//! whole nodes of this process: both agree in the end.
+//! Tests that cluster membership and shard membership converge when they are changed concurrently
+//! or in the wrong order, on in-process nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
@@ -26,7 +26,7 @@ const SHARDS: u32 = 4;
 const NODES: u64 = 3;
 const THIRD: NodeId = NodeId(3);
 
-/// Three nodes that founded a cluster together: all vote in all shards.
+/// Three nodes that bootstrapped a cluster together. Each is a voter in every shard.
 struct World {
     nodes: Vec<Node>,
     members: Vec<Member>,
@@ -71,7 +71,7 @@ impl World {
         });
     }
 
-    /// What node `id` answers to a connection that said READONLY.
+    /// Reads `key` from node `id` over a `READONLY` connection.
     fn old_value(&self, id: u64, key: &str) -> Result<Reply, String> {
         let run = || {
             let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
@@ -92,7 +92,7 @@ impl World {
     }
 }
 
-/// One attempt to change a shard, at whoever leads it.
+/// Makes one attempt to reconfigure a shard through its leader.
 fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), ReconfigureError> {
     let change = Reconfiguration::Change { changes: vec![change], transition: Transition::Auto };
     let mut last = ReconfigureError::NotLeader { shard, leader: None };
@@ -106,7 +106,8 @@ fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), 
     Err(last)
 }
 
-/// The configuration of each shard, as its leader knows; one of `handles` has to lead it.
+/// Returns the configuration of each shard as reported by its leader, which must be among
+/// `handles`.
 fn configurations(handles: &[NodeHandle]) -> Result<Vec<Configuration>, String> {
     let of = |shard| {
         let mut all = handles.iter().map(|handle| block_on(handle.shard_status(shard)));
@@ -128,7 +129,7 @@ fn no_shard_has_the_third(handles: &[NodeHandle]) {
     });
 }
 
-/// What was told of the third node so far.
+/// Appends the pending events about the third node to `heard`.
 fn heard_of_third(events: &mut Subscription, heard: &mut Vec<&'static str>) {
     while let Some(Some(event)) = events.next().now_or_never() {
         match event {
@@ -140,8 +141,8 @@ fn heard_of_third(events: &mut Subscription, heard: &mut Vec<&'static str>) {
     }
 }
 
-/// The address book said that the node was removed, all shards counted it on, and it answered from a state that got older
-/// for ever.
+/// A node that is removed from the member table must not remain in the shards' configurations, or
+/// keep serving reads from an increasingly stale state.
 #[test]
 fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_added() {
     let world = World::start();
@@ -190,7 +191,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     assert_eq!(heard, ["removed", "added"]);
 }
 
-/// Operators at two nodes, one of whom wants the node in while the other one wants it out.
+/// Two operators on different nodes concurrently add and remove the same node.
 #[test]
 fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
     let world = World::start();
@@ -201,7 +202,7 @@ fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
         thread::scope(|scope| {
             scope.spawn(|| {
                 for shard in (0..SHARDS).map(ShardId) {
-                    let _ = change(&others, shard, Change::Remove(THIRD)); // the other may be faster
+                    let _ = change(&others, shard, Change::Remove(THIRD)); // may race with the other thread
                 }
                 let _ = block_on(others[0].remove_member(THIRD, true));
             });
@@ -228,7 +229,7 @@ fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
             no_shard_has_the_third(&others);
             block_on(others[round % 2].add_member(record.clone())).unwrap();
         }
-        // It is reached, and can be brought in everywhere.
+        // The node is reachable and can be added to every shard.
         for shard in (0..SHARDS).map(ShardId) {
             wait::until(&format!("shard {shard} to have node 3, round {round}"), SOON, || {
                 let added = change(&others, shard, Change::AddLearner(THIRD));

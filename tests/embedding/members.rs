@@ -1,5 +1,5 @@
-//! Members that change while the cluster runs: nodes that join by one address, move, are removed and come
-//! back, on whole nodes of this process.
+//! Tests of membership changes in a running cluster of in-process nodes: joining through one
+//! address, moving, removal and re-adding.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -19,10 +19,10 @@ use crate::support::{Connection, Reply};
 
 const SHARDS: u32 = 4;
 
-/// Nodes of this process, their directories and ports.
+/// In-process nodes with their directories and ports.
 struct World {
     nodes: Vec<(u64, Node)>,
-    /// How far the ports of a node are from where they were at first.
+    /// Offset of node 1's ports from their original values.
     moved: u16,
     ports: Ports,
     directory: TempDir,
@@ -40,7 +40,8 @@ impl World {
         format!("{id}=127.0.0.1:{client},127.0.0.1:{peer}").parse().unwrap()
     }
 
-    /// A node that knows itself only, and `join`, the number of the node at whose address it joins.
+    /// Returns a configuration that lists only the node itself. `join` is the id of the node
+    /// through which it joins.
     fn config(&self, id: u64, join: Option<u64>) -> Config {
         let dir = self.directory.path().join(format!("node-{id}"));
         let mut config = Config::new(NodeId(id), dir, vec![self.member(id)]);
@@ -88,7 +89,7 @@ impl World {
         });
     }
 
-    /// What node `id` itself has of `key`.
+    /// Reads `key` from the local replica of node `id`.
     fn replica_value(&self, id: u64, key: &str) -> Result<Reply, String> {
         let run = || {
             let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
@@ -98,7 +99,7 @@ impl World {
         run().map_err(|error| error.to_string())
     }
 
-    /// Waits until node `id` itself has this value of `key`.
+    /// Waits until the local replica of node `id` has `value` for `key`.
     #[track_caller]
     fn has(&self, id: u64, key: &str, value: &str) {
         let expected = Reply::Bulk(value.as_bytes().to_vec().into());
@@ -110,7 +111,7 @@ impl World {
         });
     }
 
-    /// Changes every shard, at whoever leads it.
+    /// Reconfigures every shard through its leader.
     #[track_caller]
     fn reconfigure(&self, change: Change) {
         for shard in (0..SHARDS).map(ShardId) {
@@ -149,7 +150,8 @@ fn add(handle: &NodeHandle, member: &Member) -> MemberRecord {
     block_on(handle.add_member(member.record())).unwrap()
 }
 
-/// From one node to three, each of which knows one address; then one moves, one is removed and comes back.
+/// Grows a cluster from one node to three, each joining through one address. Then one node moves,
+/// and another is removed and added again.
 #[test]
 fn nodes_join_by_one_address_move_leave_and_come_back() {
     let mut world = World::new();
@@ -157,7 +159,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     world.set("before", "1");
     sees(&first, &[1]);
 
-    // A node that nobody has added waits, and is not taken in.
+    // A node that has not been added waits and is not admitted.
     let second = world.start(2, Some(1));
     assert_eq!(members(&second).len(), 1);
     assert_eq!(members(&first).len(), 1);
@@ -171,13 +173,13 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     world.set("with-two", "2");
     world.has(2, "with-two", "2");
 
-    // The third joins at the second.
+    // The third node joins through the second.
     let third = world.start(3, Some(2));
     add(&second, &world.member(3));
     for handle in [&first, &second, &third] {
         sees(handle, &[1, 2, 3]);
     }
-    // It told its own directory, and all have heard of it.
+    // Node 3 reports the incarnation of its data directory, and the record propagates.
     wait::until("the record of node 3 to be its own", SOON, || {
         let known = members(&first);
         let third = known.iter().find(|member| member.record.id == NodeId(3)).unwrap();
@@ -188,14 +190,14 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     world.reconfigure(Change::AddVoter(NodeId(3)));
     world.set("with-three", "3");
 
-    // The first comes back at other addresses: the others find it, and so do clients.
+    // The first node restarts on different addresses. Both the other nodes and clients find it.
     world.stop(1);
     world.moved = 5;
     let first = world.start(1, None);
     for handle in [&first, &second, &third] {
         sees(handle, &[1, 2, 3]);
     }
-    // The connection may be there before the address book.
+    // The connection may be established before the member table is updated.
     wait::until("node 3 to know where node 1 is", SOON, || {
         let moved = members(&third).remove(0).record;
         let known = moved.peer_port == world.member(1).peer_port;
@@ -204,7 +206,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     world.set("with-one-moved", "4");
     world.has(1, "with-one-moved", "4");
 
-    // The third is removed: not while it belongs to shards.
+    // The third node cannot be removed while it belongs to shards.
     let in_use = block_on(first.remove_member(NodeId(3), false));
     assert!(matches!(in_use, Err(RemoveMemberError::InUse { shards: 4, .. })), "{in_use:?}");
     world.reconfigure(Change::Remove(NodeId(3)));
@@ -222,7 +224,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     let unknown = block_on(first.remove_member(NodeId(3), true));
     assert_eq!(unknown, Err(RemoveMemberError::Unknown(NodeId(3))));
 
-    // It stays removed when it is started again, until it is added again.
+    // The node stays removed across a restart, until it is added again.
     world.stop(3);
     let third = world.start(3, Some(2));
     let own = members(&third).into_iter().find(|member| member.record.id == NodeId(3)).unwrap();
@@ -236,7 +238,8 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     world.has(3, "after", "5");
 }
 
-/// The node with the highest id dials nobody: it has to tell the others where it is by then.
+/// The node with the highest id does not normally dial its peers, so it must announce its new
+/// address.
 #[test]
 fn a_node_that_nobody_can_find_any_more_says_where_it_is() {
     let mut world = World::new();
@@ -270,7 +273,8 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
     world.stop(1);
     assert_eq!(block_on(first.add_member(removed)), Err(AddMemberError::ShuttingDown));
 
-    // It founded its cluster alone, and does so for good, whoever is named later.
+    // The node bootstrapped its cluster alone. That is permanent, regardless of the voters
+    // configured later.
     let mut config = world.config(1, None);
     config.voters = Some(vec![1, 2]);
     config.members.push(world.member(2));

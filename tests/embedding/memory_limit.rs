@@ -1,4 +1,4 @@
-//! A memory limit on a node with a state machine of the embedder.
+//! Tests the memory limit on a node with a custom state machine.
 
 use bytes::{Bytes, BytesMut};
 use coracle::{

@@ -1,4 +1,5 @@
-//! Mistakes of embedders: queries that panic, factories that fail, and layers that do not fit the data or the client.
+//! Tests of application mistakes: queries that panic, factories that fail, and layers that do not
+//! match the data or the client.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +26,8 @@ fn migrated(_: ShardId) -> Box<dyn StateMachine> {
     Box::new(Sessions::over_old_log(Counter::default()))
 }
 
-/// An application's wrapper, which knows nothing of layers. It skips the first `N` bytes of each payload.
+/// An application's wrapper that is unaware of layers. It skips the first `N` bytes of each
+/// payload.
 struct Wrapper<const N: usize>(Box<dyn StateMachine>);
 
 impl<const N: usize> StateMachine for Wrapper<N> {
@@ -50,7 +52,7 @@ fn wrapped(shard: ShardId) -> Box<dyn StateMachine> {
     Box::new(Wrapper::<0>(with_sessions(shard)))
 }
 
-/// The configurations of a cluster whose nodes have two cores, with one shard each.
+/// Returns the configurations of a cluster whose nodes have two cores, with one shard per core.
 fn configs(nodes: u16) -> (Vec<Config>, (Ports, TempDir)) {
     let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
     let data_dir = dir.path().into();
@@ -76,7 +78,7 @@ fn total(client: &Client) -> u64 {
     client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64()
 }
 
-/// Makes a data directory look like that of an earlier release.
+/// Deletes the record of the layers, as in a data directory from an earlier release.
 fn remove_record(dir: &Path) {
     for name in ["layers.toml", "layers.copy"] {
         std::fs::remove_file(dir.join(name)).unwrap();
@@ -206,7 +208,7 @@ fn a_wrapper_that_translates_payloads_starts_with_a_record() {
 fn a_new_node_with_other_layers_than_a_member_is_refused() {
     let (configs, _place) = configs(2);
     let _first = Node::builder(configs[0].clone(), with_sessions).start().unwrap();
-    // A member that is slow to answer is not waited for.
+    // Retry, because a starting node does not wait for a member that is slow to answer.
     wait::until("a refusal", SOON, || match Node::builder(configs[1].clone(), plain).start() {
         Err(error) if error.to_string().contains("has the layers [sessions]") => Ok(()),
         other => {

@@ -1,4 +1,4 @@
-//! Batches, producers and ordered proposals of a client.
+//! Tests of a client's batches, producers and ordered proposals.
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry, SessionLimits};
@@ -12,7 +12,7 @@ use crate::client::{Fixture, SHARD, plain};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
-/// Counts the commands, and those that do not carry their own position.
+/// Counts all commands, and the commands whose payload is not their position.
 #[derive(Default)]
 pub struct Sequence([u64; 2], SnapshotBuffer);
 
@@ -104,7 +104,8 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
     });
 }
 
-/// A leader that stops hands its shards over, and refuses proposals meanwhile. One that is killed does neither.
+/// A leader that stops hands its shards over, and refuses proposals meanwhile. One that is killed
+/// does neither.
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
     let total: u64 = 30_000;

@@ -1,4 +1,5 @@
-//! Hooks and timers in whole nodes in one process, on real logs and connections: what leaders change, and what sleeps.
+//! Tests of hooks and timers across leader changes and quiescence, on in-process nodes with real
+//! logs and connections.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -12,10 +13,10 @@ use coracle::{
 use coracle_engine::core::CoreCounters;
 
 const SHARD: ShardId = ShardId(1);
-/// Longest wait for anything.
+/// Timeout of every wait.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// Remembers all it was given, in lines. Every so often somebody is to say "beat".
+/// Stores every payload as a line. Its leader hook proposes "beat" at the interval `beat`.
 struct Journal {
     lines: Vec<u8>,
     beat: Option<Duration>,
@@ -60,12 +61,12 @@ fn start(dir: &std::path::Path, beat: Option<Duration>) -> LocalCluster {
     LocalCluster::start(&config, machine).unwrap()
 }
 
-/// Awaits something on this thread.
+/// Blocks this thread until `answer` completes.
 fn wait<T: Send + 'static>(answer: impl Future<Output = T> + Send + 'static) -> T {
     coracle::wal::run(|_| answer).unwrap()
 }
 
-/// Asks until there is an answer that will do.
+/// Polls `look` until it returns a value.
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
@@ -77,7 +78,7 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Proposes to whoever leads.
+/// Proposes to the current leader.
 fn propose(nodes: &[NodeHandle], payload: &Bytes) -> Bytes {
     until("a proposal", || {
         nodes.iter().find_map(|node| {
@@ -93,7 +94,7 @@ fn set(nodes: &[NodeHandle], in_ms: u64, payload: String) {
     assert!(matches!(reply, Ok(TimerReply::Set(_))), "{reply:?}");
 }
 
-/// How often each line was given to the machine, as whoever leads says.
+/// Returns how often `line` was applied, according to the leader.
 fn count(nodes: &[NodeHandle], line: &str) -> usize {
     let all = until("a read", || {
         nodes.iter().find_map(|node| wait(node.query(SHARD, "", Consistency::Linearizable)).ok())
@@ -101,7 +102,7 @@ fn count(nodes: &[NodeHandle], line: &str) -> usize {
     all.split(|byte| *byte == b'\n').filter(|found| *found == line.as_bytes()).count()
 }
 
-/// The sum of a counter over all cores.
+/// Returns the sum of a counter over all cores.
 fn sum(nodes: &[NodeHandle], counter: impl Fn(CoreCounters) -> u64) -> u64 {
     let status = |node: &NodeHandle| {
         let node = node.clone();
@@ -148,7 +149,8 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     let awake = |nodes: &[NodeHandle]| sum(nodes, |counters| counters.shards_awake);
     set(&nodes, 3_600_000, "in an hour".to_owned());
     until("sleep", || (awake(&nodes) == 0).then_some(()));
-    // Long enough for all to sleep before it is due; if they do not, that is a slow machine and no failure.
+    // The delay lets all replicas quiesce before the timer is due. On a slow machine they may not,
+    // which is not a failure.
     set(&nodes, 3_000, "soon".to_owned());
     until("a timer of a shard that sleeps", || (count(&nodes, "soon") > 0).then_some(()));
     until("sleep", || (awake(&nodes) == 0).then_some(()));
@@ -156,7 +158,7 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     cluster.stop();
 }
 
-/// Nobody but the leader's hook tells the sessions the time.
+/// Sessions get the time only from the leader's hook.
 #[test]
 fn sessions_expire_without_anybody_telling_the_time() {
     let dir = tempfile::tempdir().unwrap();
@@ -176,10 +178,11 @@ fn sessions_expire_without_anybody_telling_the_time() {
     let SessionReply::Opened { session, .. } = ask(SessionEntry::Open) else {
         panic!("no session")
     };
-    // A question would keep it alive: its end is seen at another one's, which is asked once.
+    // Using the session would keep it alive, so it is checked only once, at the end. Here, check
+    // the reply for an id that does not exist.
     let other = SessionId(session.0 + 1);
     assert_eq!(ask(SessionEntry::Close { session: other }), SessionReply::UnknownSession);
-    // Ticks come every 20 ms, too often for a shard to sleep; when no session is left, there are no more.
+    // Ticks every 20 ms keep the shard from quiescing. They stop when no session is left.
     until("ticks", || (sum(&nodes, |counters| counters.hook_calls) >= 2).then_some(()));
     until("sleep", || (sum(&nodes, |counters| counters.shards_awake) == 0).then_some(()));
     assert_eq!(ask(SessionEntry::Close { session }), SessionReply::UnknownSession);

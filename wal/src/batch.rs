@@ -1,4 +1,4 @@
-//! A batch that collects records, and the small pool its buffers come from.
+//! The batch that collects records for one write, and the small pool of batch buffers.
 
 use crc32fast::Hasher;
 
@@ -8,14 +8,15 @@ use crate::limits::{
 };
 use crate::{AlignedBuf, Lsn, Record};
 
-/// Records get their checksums when this many bytes have none, while they are still in the fastest cache.
+/// Records get their checksums when this many bytes have none, while they are still in the fastest
+/// cache.
 const UNSUMMED_BYTES_MAX: usize = 8 << 10;
 
 /// Buffers for batches, reused so that an append allocates nothing.
 pub(crate) struct Pool {
     buffers: Vec<AlignedBuf>,
     kept_max: usize,
-    /// Size that the last batches needed, so that the next one seldom has to grow.
+    /// Size that recent batches needed, so that the next buffer rarely has to grow.
     wanted: usize,
 }
 
@@ -24,7 +25,7 @@ impl Pool {
         Self { buffers: Vec::with_capacity(kept_max + 1), kept_max, wanted: 0 }
     }
 
-    /// A buffer of at least `bytes`; its content is arbitrary.
+    /// Returns a buffer of at least `bytes`, with arbitrary content.
     fn take(&mut self, bytes: usize) -> AlignedBuf {
         let bytes = class(bytes.max(self.wanted));
         match self.buffers.iter().rposition(|buf| buf.len() >= bytes) {
@@ -33,7 +34,8 @@ impl Pool {
         }
     }
 
-    /// Takes a buffer back of which `used` bytes were needed. Keeps the largest ones.
+    /// Returns a buffer to the pool after `used` bytes of it were needed. The pool keeps the
+    /// largest buffers.
     pub(crate) fn put(&mut self, buf: AlignedBuf, used: usize) {
         // Grow at once, shrink slowly: growing costs a copy, shrinking saves only memory.
         self.wanted = used.max(self.wanted - self.wanted / 16);
@@ -45,7 +47,7 @@ impl Pool {
     }
 }
 
-/// The buffer size that serves `bytes`. A log with little to do needs no huge pages.
+/// Returns the size class for `bytes`. A lightly loaded log needs no huge pages.
 fn class(bytes: usize) -> usize {
     if bytes <= SMALL_PAGES_BYTES_MAX {
         BUFFER_BYTES_MIN
@@ -63,15 +65,15 @@ pub(crate) struct Batch {
     records: u32,
     /// The checksum over the checksums of the records before `unsummed`.
     sums: Hasher,
-    /// The start of the records that have no checksum yet. Small records get theirs in groups, because reading bytes
-    /// right after writing them stalls the processor.
+    /// The start of the records that have no checksum yet. Small records get theirs in groups,
+    /// because reading bytes right after writing them stalls the processor.
     unsummed: usize,
     limit: usize,
 }
 
 impl Batch {
-    /// An empty batch at `offset` of segment `id`, which may grow to `limit` bytes and surely takes
-    /// `bytes` of records.
+    /// Creates an empty batch at `offset` of segment `id`. It has capacity for `bytes` of records
+    /// and may grow to `limit` bytes.
     pub(crate) fn new(
         id: SegmentId,
         offset: u64,
@@ -91,13 +93,13 @@ impl Batch {
         }
     }
 
-    /// Whether records of `bytes` bytes still fit.
+    /// Returns whether `bytes` more of records fit within the limit.
     #[inline]
     pub(crate) fn fits(&self, bytes: usize) -> bool {
         self.used + bytes <= self.limit
     }
 
-    /// Makes room in the buffer for records of `bytes` bytes, which fit.
+    /// Reserves buffer space for `bytes` of records, which must fit within the limit.
     #[inline]
     pub(crate) fn reserve(&mut self, bytes: usize, pool: &mut Pool) {
         if self.used + bytes > self.buf.len() {
@@ -114,7 +116,7 @@ impl Batch {
         pool.put(smaller, self.used);
     }
 
-    /// Adds a record; room has been reserved.
+    /// Adds a record. Its space must have been reserved.
     #[inline]
     pub(crate) fn push(&mut self, record: &Record<'_>) {
         let end = self.used + format::record_bytes(record);
@@ -140,19 +142,19 @@ impl Batch {
         self.unsummed = self.used;
     }
 
-    /// Position of the byte behind the last record.
+    /// Returns the position just past the last record.
     #[inline]
     pub(crate) fn end(&self) -> Lsn {
         self.id.lsn(self.offset + self.used as u64)
     }
 
-    /// Position of its first byte.
+    /// Returns the position of the batch's first byte.
     #[inline]
     pub(crate) fn position(&self) -> Lsn {
         self.id.lsn(self.offset)
     }
 
-    /// Bytes of its records.
+    /// Returns the total size of the records.
     pub(crate) fn record_bytes(&self) -> usize {
         self.used - BATCH_HEADER_BYTES
     }
@@ -165,12 +167,12 @@ impl Batch {
         self.id.sequence
     }
 
-    /// Bytes of the batch on disk.
+    /// Returns the size of the batch on disk.
     pub(crate) fn padded_bytes(&self) -> usize {
         format::padded(self.used)
     }
 
-    /// Writes header and padding: the batch is ready to be written.
+    /// Fills in the header and padding, making the batch ready to write.
     pub(crate) fn seal(mut self, prev: Chain, durable: Lsn, trimmed: Lsn, flags: u32) -> Sealed {
         self.sum_records();
         let mut header = BatchHeader {
@@ -192,11 +194,11 @@ impl Batch {
     }
 }
 
-/// A batch as it goes to the disk.
+/// A batch that is ready to be written.
 pub(crate) struct Sealed {
     pub(crate) header: BatchHeader,
-    /// Where in its segment's file.
+    /// Offset in the segment file.
     pub(crate) offset: u64,
-    /// Its bytes; the first [`BatchHeader::padded_bytes`] are written.
+    /// The encoded batch. The first [`BatchHeader::padded_bytes`] bytes are written.
     pub(crate) buf: AlignedBuf,
 }

@@ -1,13 +1,15 @@
-//! An owned buffer aligned to [`BLOCK_BYTES`](crate::limits::BLOCK_BYTES), as O_DIRECT demands.
+//! An owned buffer aligned to [`BLOCK_BYTES`](crate::limits::BLOCK_BYTES), as O_DIRECT requires.
 //!
 //! # Spares
-//! A fresh large buffer costs a page fault for each of its pages, which is more than to read it from a fast disk. So
-//! each thread keeps those that it drops, as spares for the next ones: [`SPARE_BUFFERS_BYTES_MAX`] at most. What is not
-//! used goes back to the system, one buffer with each [`AlignedBuf::give_back`].
+//! A fresh large buffer takes a page fault for each of its pages, which costs more than filling it
+//! from a fast disk. Each thread therefore keeps dropped large buffers as spares, up to
+//! [`SPARE_BUFFERS_BYTES_MAX`]. Unused spares are returned to the system, one per call of
+//! [`AlignedBuf::give_back`].
 //!
 //! # Huge pages
-//! A device gets a buffer as a list of the pieces that are contiguous in physical memory, and takes time for each. So
-//! buffers whose length is a multiple of [`HUGE_PAGE_BYTES`] ask for huge pages, which are one piece each.
+//! A device receives a buffer as a list of physically contiguous pieces, and each piece takes time.
+//! Buffers whose length is a multiple of [`HUGE_PAGE_BYTES`] therefore request huge pages, each of
+//! which is a single piece.
 
 #![allow(unsafe_code, reason = "memory aligned to a block for O_DIRECT")]
 
@@ -24,18 +26,19 @@ use crate::limits::{
     SPARE_BUFFERS_BYTES_MAX,
 };
 
-/// Bytes on the heap whose address and length are multiples of [`BLOCK_BYTES`].
+/// A heap buffer whose address and length are multiples of [`BLOCK_BYTES`].
 ///
-/// It derefs to its whole length; its address is stable while it is moved, so that a disk may hand
-/// it to the kernel.
+/// It dereferences to a slice of its full length. Moving it does not change the address of its
+/// bytes, so a disk can pass them to the kernel.
 pub struct AlignedBuf {
-    /// Always there until it is dropped.
+    /// Valid until the buffer is dropped.
     memory: ManuallyDrop<Memory>,
     len: usize,
 }
 
 impl AlignedBuf {
-    /// A zeroed buffer of `len` bytes, rounded up to whole blocks; at least one block.
+    /// Creates a zeroed buffer of `len` bytes, rounded up to whole blocks and to at least one
+    /// block.
     pub fn zeroed(len: usize) -> Self {
         let (mut buf, is_used) = Self::take(len);
         if is_used {
@@ -44,18 +47,20 @@ impl AlignedBuf {
         buf
     }
 
-    /// Like [`AlignedBuf::zeroed`], but with anything in it: for what is read into it.
+    /// Like [`AlignedBuf::zeroed`], but with arbitrary content. Use it as the destination of a
+    /// read.
     pub fn arbitrary(len: usize) -> Self {
         Self::take(len).0
     }
 
-    /// Gives one buffer of this thread's spares back to the system, unless all of them were used since the last time.
+    /// Returns one of this thread's spare buffers to the system, unless all spares were used since
+    /// the last call.
     pub fn give_back() {
         let unused = SPARES.try_with(|spares| spares.borrow_mut().give_back());
         drop(unused);
     }
 
-    /// A buffer, and whether it was another one before.
+    /// Returns a buffer and whether its memory is reused.
     fn take(len: usize) -> (Self, bool) {
         let len = len.max(1).next_multiple_of(BLOCK_BYTES);
         let bytes = if len < LARGE_BUFFER_BYTES {
@@ -70,12 +75,13 @@ impl AlignedBuf {
     }
 }
 
-/// What a buffer owns; all of it is initialised.
+/// The allocation behind a buffer. All of it is initialized.
 struct Memory {
     ptr: NonNull<u8>,
     /// A multiple of [`BLOCK_BYTES`], and not zero.
     bytes: usize,
-    /// Large ones are pages of their own: the system zeroes those that are touched, where an allocator writes all of them.
+    /// The mapping of a large buffer. The system zeroes mapped pages only when they are touched,
+    /// whereas an allocator would write to all of them.
     pages: Option<MmapMut>,
 }
 
@@ -98,7 +104,7 @@ impl Memory {
         let alignment = if is_huge { HUGE_PAGE_BYTES } else { BLOCK_BYTES };
         let mut pages = MmapMut::map_anon(bytes + alignment - BLOCK_BYTES).ok()?;
         if is_huge {
-            let _ = pages.advise(Advice::HugePage); // ordinary pages do as well
+            let _ = pages.advise(Advice::HugePage); // ordinary pages work too
         }
         let start = pages.as_ptr().addr().wrapping_neg() % alignment;
         let ptr = NonNull::from(&mut pages[start..start + bytes]).cast();
@@ -119,16 +125,16 @@ impl Drop for Memory {
     }
 }
 
-// SAFETY: it owns its bytes exclusively, like a `Box<[u8]>`.
+// SAFETY: `Memory` owns its bytes exclusively, like a `Box<[u8]>`.
 unsafe impl Send for Memory {}
 // SAFETY: shared access only reads.
 unsafe impl Sync for Memory {}
 
-/// Memory of large buffers that a thread has dropped, the last one at the end.
+/// The memory of large buffers that a thread has dropped, most recent last.
 struct Spares {
     kept: Vec<Memory>,
     bytes: usize,
-    /// Fewest that were there at any time since the last look: so many were of no use.
+    /// Minimum number of spares since the last `give_back`. That many were never used.
     unused: usize,
 }
 
@@ -145,7 +151,7 @@ impl Spares {
         Some(self.kept.remove(found))
     }
 
-    /// Keeps `memory`, and gives back what it takes the place of, oldest first.
+    /// Keeps `memory` as a spare, and frees the oldest spares while the limit is exceeded.
     fn put(&mut self, memory: Memory) {
         self.bytes += memory.bytes;
         self.kept.push(memory);
@@ -168,14 +174,15 @@ impl Deref for AlignedBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised, and `len` bytes long or longer.
+        // SAFETY: the memory is initialized and at least `len` bytes long.
         unsafe { std::slice::from_raw_parts(self.memory.ptr.as_ptr(), self.len) }
     }
 }
 
 impl DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: the memory is initialised, `len` bytes long or longer, and `self` is borrowed mutably.
+        // SAFETY: the memory is initialized and at least `len` bytes long, and `self` is borrowed
+        // mutably.
         unsafe { std::slice::from_raw_parts_mut(self.memory.ptr.as_ptr(), self.len) }
     }
 }
@@ -188,10 +195,10 @@ impl AsRef<[u8]> for AlignedBuf {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        // SAFETY: nothing looks at it afterwards.
+        // SAFETY: `self.memory` is not used afterwards.
         let memory = unsafe { ManuallyDrop::take(&mut self.memory) };
         if memory.bytes >= LARGE_BUFFER_BYTES {
-            // While a thread ends it has no spares any more: then the memory goes with the closure.
+            // During thread exit the spares are gone, and the memory is dropped with the closure.
             let _ = SPARES.try_with(|spares| spares.borrow_mut().put(memory));
         }
     }

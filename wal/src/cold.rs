@@ -1,26 +1,26 @@
-//! [`LogReader`]: reads what has been durable for a while back from its segments, while the log goes on.
+//! [`LogReader`] reads durable batches back from their segments while the log is in use.
 //!
-//! A reader follows the log from a batch on, over segments, up to what is durable now. It shares nothing with
-//! the writer but a look at the list of segments before each step, so it neither blocks nor delays it. A batch is
-//! given out when all of it was checked: header, place, generation, records (as recovery does), and that it
-//! names the batch before, if that one was read.
+//! A reader follows the log from a given batch, across segments, up to the current durable
+//! position. It only consults the writer's list of segments before each step, so it neither blocks
+//! nor delays the writer. A batch is returned only after full validation: header, position,
+//! generation and records (as in recovery), and its link to the previous batch, if that was read.
 //!
-//! | what is at the position | answer |
+//! | content at the position | result |
 //! |---|---|
-//! | a durable batch | [`ColdBatch`]; batches without records are passed over |
-//! | the end of what is durable | `None`; later there may be more |
-//! | a segment that was given up, before or while it was read | [`ReadError::Trimmed`] |
-//! | a segment that is in use, and no whole batch in it | [`ReadError::Damaged`], with its extent |
-//! | an answer of the disk that is an error, for as long as an opening would wait | [`ReadError::Io`]; nothing is known of the content |
+//! | a durable batch | [`ColdBatch`]; batches without records are skipped |
+//! | the end of the durable log | `None`; more may follow later |
+//! | a segment that was trimmed, before or during the read | [`ReadError::Trimmed`] |
+//! | a live segment, but no intact batch | [`ReadError::Damaged`], with its extent |
+//! | a disk error that outlasts the same retries as when opening the log | [`ReadError::Io`]; the content is unknown |
 //!
-//! After an error the reader stands where it stood: [`LogReader::next`] tries again, [`LogReader::seek`] goes
-//! elsewhere, as behind the damage. Dropping a future of a reader loses nothing.
+//! An error does not move the reader: [`LogReader::next`] retries, and [`LogReader::seek`] moves
+//! elsewhere, for example past the damage. A reader's futures are cancel safe.
 //!
 //! # Memory
-//! A payload is a slice of the buffer of [`READ_BYTES_MAX`](crate::limits::READ_BYTES_MAX) bytes that it was
-//! read into, and keeps all of it: copy what is to be kept for long. A batch that spans buffers is joined in
-//! one of its own. A reader itself keeps about [`READ_AHEAD`](crate::limits::READ_AHEAD) + 2 buffers; drop one
-//! that is not in use.
+//! A payload is a slice of a read buffer of [`READ_BYTES_MAX`](crate::limits::READ_BYTES_MAX) bytes
+//! and keeps the whole buffer alive, so copy payloads that you keep for long. A batch that spans
+//! several buffers is copied into its own. The reader itself holds about
+//! [`READ_AHEAD`](crate::limits::READ_AHEAD) + 2 buffers, so drop readers that are not in use.
 
 mod window;
 
@@ -38,27 +38,27 @@ use crate::segment::FileName;
 use crate::state::{Locate, Spot};
 use crate::{Disk, Lsn, OpenMode, Wal};
 
-/// Why a batch could not be read.
+/// An error from reading a batch.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// It was given up ([`Wal::trim`]) and is no longer there.
+    /// The batch was removed by [`Wal::trim`].
     #[error("the log was trimmed: position {at} is no longer there")]
     Trimmed {
-        /// Where the reader stands.
+        /// The reader's position.
         at: Lsn,
     },
-    /// It is damaged. Nothing of it was given out.
+    /// The batch is damaged. None of its records were returned.
     #[error("the log is damaged: {extent}; restore it, or get what it held from elsewhere")]
     Damaged {
-        /// What is damaged, up to the next whole batch of the segment or the end of its records.
+        /// The damaged range, up to the segment's next intact batch or the end of its records.
         extent: Extent,
     },
     /// The disk failed.
     #[error("reading {file} failed: {source}")]
     Io {
-        /// Which file of the log's directory.
+        /// Name of the file in the log's directory.
         file: String,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -67,32 +67,33 @@ pub enum ReadError {
 /// A record that was read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColdRecord {
-    /// Whose record it is.
+    /// The stream that the record belongs to.
     pub stream: u32,
-    /// What it is.
+    /// The kind of the record.
     pub kind: u8,
-    /// The byte just behind the record.
+    /// Position just past the record.
     pub lsn: Lsn,
-    /// `head` and `body` of the appended record, joined. A slice of the read buffer, which it keeps.
+    /// The concatenated `head` and `body` of the appended record. This is a slice of the read
+    /// buffer and keeps it alive.
     pub payload: Bytes,
 }
 
-/// A batch that was read back, checked.
+/// A batch that was read back and validated.
 #[derive(Clone, Debug)]
 pub struct ColdBatch {
-    /// Its first byte.
+    /// Position of the batch's first byte.
     pub position: Lsn,
-    /// Where to go on reading behind it.
+    /// Position at which to continue reading after this batch.
     pub next: Lsn,
     /// Header and records, without padding.
     bytes: Bytes,
     records: u32,
-    /// Bytes that are kept from other use for it.
+    /// Bytes of memory that the batch keeps alive.
     memory_bytes: usize,
 }
 
 impl ColdBatch {
-    /// Its records, in order.
+    /// Iterates over the records in order.
     pub fn records(&self) -> impl Iterator<Item = ColdRecord> + '_ {
         let mut at = BATCH_HEADER_BYTES;
         std::iter::from_fn(move || {
@@ -104,43 +105,45 @@ impl ColdBatch {
         })
     }
 
-    /// How many records it has.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.records as usize
     }
 
-    /// Whether it has none: it is a mark of a trim, or begins or ends a generation.
+    /// Returns whether the batch has no records. Such a batch marks a trim, or the start or end of
+    /// a generation.
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// About how much memory it keeps: it may have a buffer of its own, or share one with others.
+    /// Returns roughly how much memory the batch keeps alive. It may have its own buffer or share
+    /// one with other batches.
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    /// Bytes of its header and records.
+    /// Returns the size of the header and records.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 }
 
-/// Reads a log's durable batches in order, without the log's owner having to wait for it.
+/// Reads a log's durable batches in order, without blocking the log's owner.
 pub struct LogReader<D: Disk> {
     wal: Wal<D>,
-    /// Where the next batch begins, or the last one ended.
+    /// Start of the next batch, or end of the last one.
     position: Lsn,
-    /// Link of the batch before, if that was read.
+    /// Link to the previous batch, if that was read.
     chain: Option<Chain>,
     window: Window<D::File>,
-    /// Open files by sequence, the last used one last.
+    /// Open files with their sequence numbers, most recently used last.
     files: Vec<(u64, D::File)>,
 }
 
-/// What is at a place.
+/// The result of reading at a position.
 enum Found {
     Batch(ColdBatch, BatchHeader),
-    /// No whole batch.
+    /// No intact batch.
     Damage,
 }
 
@@ -149,20 +152,21 @@ impl<D: Disk> LogReader<D> {
         Self { wal, position: from, chain: None, window: Window::new(), files: Vec::new() }
     }
 
-    /// Has `reads` of 1 MiB under way ahead of what is read in sequence, 1 to
-    /// [`READS_IN_FLIGHT_MAX`](crate::limits::READS_IN_FLIGHT_MAX): for a reader that is alone.
+    /// Sets how many 1 MiB reads are kept in flight ahead of a sequential read, from 1 to
+    /// [`READS_IN_FLIGHT_MAX`](crate::limits::READS_IN_FLIGHT_MAX). Intended for a reader that has
+    /// the disk to itself.
     #[must_use]
     pub fn ahead(mut self, reads: usize) -> Self {
         self.window.ahead = reads.clamp(1, READS_IN_FLIGHT_MAX);
         self
     }
 
-    /// Where the next batch begins, or the last one ended.
+    /// Returns the start of the next batch, or the end of the last one.
     pub fn position(&self) -> Lsn {
         self.position
     }
 
-    /// Goes on at `position`: the first byte of a batch, or where one ended.
+    /// Moves the reader to `position`, which must be the start or the end of a batch.
     pub fn seek(&mut self, position: Lsn) {
         if position != self.position {
             self.position = position;
@@ -171,10 +175,10 @@ impl<D: Disk> LogReader<D> {
         }
     }
 
-    /// The next batch with records; `None` at the end of what is durable now.
+    /// Returns the next batch with records, or `None` at the current end of the durable log.
     ///
     /// # Errors
-    /// [`ReadError`]; the reader stays where it is.
+    /// [`ReadError`]; the reader's position is unchanged.
     pub async fn next(&mut self) -> Result<Option<ColdBatch>, ReadError> {
         loop {
             match self.step().await? {
@@ -184,8 +188,8 @@ impl<D: Disk> LogReader<D> {
         }
     }
 
-    /// The batch that begins at `position`, with or without records, and nothing ahead of it. `None` if it
-    /// is not durable yet. The reader stands behind it then.
+    /// Reads the batch that starts at `position`, even if it has no records, and moves the reader
+    /// past it. Does not read ahead. Returns `None` if the batch is not durable yet.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -197,7 +201,7 @@ impl<D: Disk> LogReader<D> {
         Ok(batch)
     }
 
-    /// One batch. What may pass is waited for.
+    /// Reads one batch, retrying after transient errors.
     async fn step(&mut self) -> Result<Option<ColdBatch>, ReadError> {
         let mut patience = Patience::default();
         loop {
@@ -244,7 +248,7 @@ impl<D: Disk> LogReader<D> {
         Ok(Some(batch))
     }
 
-    /// Has the window look at the segment of `spot`.
+    /// Points the window at the segment of `spot`.
     async fn aim(&mut self, spot: &Spot<D::File>) -> Result<(), ReadError> {
         let sequence = spot.id.sequence;
         if self.window.aim(sequence, spot.offset) {
@@ -272,7 +276,7 @@ impl<D: Disk> LogReader<D> {
         Ok(())
     }
 
-    /// Reads and checks the batch at `offset` of the segment that the window looks at.
+    /// Reads and validates the batch at `offset` of the window's segment.
     async fn read(&mut self, spot: &Spot<D::File>, offset: u64) -> Result<Found, ReadError> {
         let (id, sequence) = (&spot.id, spot.id.sequence);
         let fetched = self.window.fetch(offset, BLOCK_BYTES, spot.limit).await;
@@ -299,10 +303,10 @@ impl<D: Disk> LogReader<D> {
         Ok(Found::Batch(ColdBatch { position, next, bytes, records, memory_bytes }, header))
     }
 
-    /// What to say of a place without a whole batch.
+    /// Returns the error for a position without an intact batch.
     async fn damaged(&mut self, spot: &Spot<D::File>) -> ReadError {
         if self.is_given_up(spot.id.sequence) {
-            // The file may be in other use by now.
+            // The file may have been reused by now.
             return self.trimmed();
         }
         match self.damage_end(spot).await {
@@ -311,7 +315,7 @@ impl<D: Disk> LogReader<D> {
         }
     }
 
-    /// Where the next whole batch begins behind the one of `spot`.
+    /// Returns the start of the next intact batch after `spot`.
     async fn damage_end(&mut self, spot: &Spot<D::File>) -> Result<Lsn, ReadError> {
         self.window.sequential = true;
         let mut offset = spot.offset.max(FIRST_BATCH_OFFSET) + BLOCK_BYTES as u64;
@@ -333,7 +337,7 @@ impl<D: Disk> LogReader<D> {
         ReadError::Damaged { extent: Extent { segment, offset: spot.offset, from, to } }
     }
 
-    /// What to say when the disk gives an error for segment `sequence`.
+    /// Converts a disk error on segment `sequence` into a read error.
     fn failed(&mut self, sequence: u64, source: io::Error) -> ReadError {
         self.window.forget();
         if self.is_given_up(sequence) {

@@ -1,14 +1,14 @@
 //! Group-commit policy: how many writes are in flight, and what their completions make durable.
 //!
-//! A durable write costs the core and the disk about the same whether it carries one record or a thousand. So records
-//! collect as long as that delays nobody much:
+//! A durable write costs the core and the disk about the same whether it carries one record or a
+//! thousand. Records are therefore batched as long as that adds little latency:
 //!
-//! | the core | in flight | what has collected goes |
+//! | the core | in flight | the batch is written |
 //! |---|---|---|
-//! | idle | nothing | at once |
-//! | busy | nothing | when the core has done what there was to do ([`Disk::lull`](crate::Disk::lull)) |
-//! | | a write | when that completes |
-//! | | one write or none | at once, if it has become [worth a write of its own](crate::Options::beside_bytes_min) |
+//! | idle | nothing | immediately |
+//! | busy | nothing | when the core runs out of work ([`Disk::lull`](crate::Disk::lull)) |
+//! | | a write | when that write completes |
+//! | | one write or none | immediately, if it is [large enough for its own write](crate::Options::beside_bytes_min) |
 //!
 //! Writes complete in any order, but only a contiguous prefix of them is durable.
 //!
@@ -30,12 +30,12 @@ struct Flight {
     done: bool,
 }
 
-/// What the durable prefix says.
+/// The state of the log's durable prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Prefix {
     /// End of the last durable batch.
     pub(crate) durable: Lsn,
-    /// The trim position that it carries.
+    /// The trim position in that batch.
     pub(crate) trimmed: Lsn,
 }
 
@@ -52,7 +52,7 @@ impl InflightWrites {
         Self { queue: VecDeque::with_capacity(depth), first: 0, depth }
     }
 
-    /// Whether another write may be submitted now.
+    /// Returns whether another write may be submitted now.
     pub(crate) fn may_submit(&self) -> bool {
         self.queue.len() < self.depth
     }
@@ -65,7 +65,7 @@ impl InflightWrites {
         self.queue.len()
     }
 
-    /// Notes a write of the batch that ends at `end`; returns its number for `complete`.
+    /// Records a write of the batch that ends at `end`. Returns its number for `complete`.
     pub(crate) fn submit(&mut self, end: Lsn, trimmed: Lsn) -> u64 {
         debug_assert!(self.may_submit(), "more writes in flight than allowed");
         debug_assert!(self.queue.back().is_none_or(|last| last.end < end), "positions grow");
@@ -73,7 +73,7 @@ impl InflightWrites {
         self.first + self.queue.len() as u64 - 1
     }
 
-    /// Notes that write `number` is durable. Returns the new durable prefix if it grew.
+    /// Records that write `number` is durable. Returns the new durable prefix if it grew.
     pub(crate) fn complete(&mut self, number: u64) -> Option<Prefix> {
         let place = (number - self.first) as usize;
         self.queue[place].done = true;
@@ -109,7 +109,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against the plain model: durable is the end of the longest prefix of completed writes.
+        /// Compares with a simple model, in which the durable position is the end of the longest
+        /// prefix of completed writes.
         #[test]
         fn durable_is_the_contiguous_prefix(steps in prop::collection::vec(any::<(bool, u8)>(), 1..200)) {
             let mut flights = InflightWrites::new(4);

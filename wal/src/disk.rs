@@ -1,17 +1,20 @@
-//! The disk half of the I/O seam: one directory of files, as the log needs it.
+//! The disk half of the I/O abstraction: one directory of files, with the operations that the log
+//! needs.
 //!
-//! Implementations: the io_uring ring of the root package, the memory disk of this crate, and the
-//! simulator. The contract below is what all of them keep and what the log relies on.
+//! It is implemented by the root package's io_uring ring, this crate's in-memory disk, and the
+//! simulator. Every implementation keeps the following contract, on which the log relies.
 //!
-//! * Calls run on one thread; futures need not be `Send`. Operations of different calls may complete
-//!   in any order.
-//! * A write may be **short** (fewer bytes than asked for) or fail with `WouldBlock`/`Interrupted`:
-//!   then nothing is promised about durability and the caller submits the rest again.
-//! * A write that fails with `StorageFull`, `QuotaExceeded` or `OutOfMemory` was refused: the caller may submit all of
-//!   it again when there is room. So these never tell of a flush that failed.
-//! * Every other error of a write or sync is final for those blocks: the caller must never retry it into success.
-//! * A dropped future does not cancel its operation: the implementation keeps the buffer alive until
-//!   the operation is complete.
+//! * Calls run on one thread, so futures need not be `Send`. Operations of different calls may
+//!   complete in any order.
+//! * A write may be **short** (fewer bytes than requested) or fail with `WouldBlock`/`Interrupted`.
+//!   Durability is then not guaranteed, and the caller resubmits the rest.
+//! * A write that fails with `StorageFull`, `QuotaExceeded` or `OutOfMemory` was rejected, and the
+//!   caller may resubmit all of it when there is room. These errors therefore never indicate a
+//!   failed flush.
+//! * Any other error of a write or sync is final for those blocks: the caller must never treat a
+//!   retry as a success.
+//! * Dropping a future does not cancel its operation. The implementation keeps the buffer alive
+//!   until the operation completes.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -21,7 +24,7 @@ use std::task::{Poll, Waker};
 
 use crate::AlignedBuf;
 
-/// How [`Disk::open`] treats a file that exists, or does not.
+/// Whether [`Disk::open`] opens an existing file or creates a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// The file must exist.
@@ -39,40 +42,45 @@ pub trait Disk: Clone + 'static {
 
     /// Opens the file `name` (no path separators) for reading and writing.
     async fn open(&self, name: &str, mode: OpenMode) -> io::Result<Self::File>;
-    /// The names of all files in the directory, in no particular order.
+    /// Returns the names of all files in the directory, in no particular order.
     async fn list(&self) -> io::Result<Vec<String>>;
     /// Removes the file `name`; durable after [`Disk::sync_dir`].
     async fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file, replacing `to` if it exists; durable after [`Disk::sync_dir`].
     async fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Makes creations, removals and renames in this directory durable. After one has failed, by whatever handle,
-    /// all others fail, too: see [`SyncLatch`].
+    /// Makes creations, removals and renames in this directory durable. Once a call has failed on
+    /// any handle, all other calls fail too: see [`SyncLatch`].
     async fn sync_dir(&self) -> io::Result<()>;
-    /// Waits a moment, so that what an opening has found wanting may come: descriptors, memory, an answer of the disk.
-    /// It is called [`OPENING_TRIES_MAX`](crate::limits::OPENING_TRIES_MAX) times in a row at most. Without it there is
-    /// no waiting.
+    /// Waits briefly before an operation is retried while opening the log, for example after
+    /// running out of descriptors or memory, or after a disk error. It is called at most
+    /// [`OPENING_TRIES_MAX`](crate::limits::OPENING_TRIES_MAX) times in a row. The default
+    /// implementation does not wait.
     async fn pause(&self) {}
-    /// Waits some milliseconds between two writes that are not urgent, so that commits have the disk meanwhile. Without it
-    /// there is no waiting.
+    /// Waits a few milliseconds between two background writes, leaving the disk to commits. The
+    /// default implementation does not wait.
     async fn throttle(&self) {}
-    /// Waits until the core has nothing else to do, but not for long. A durable write costs the core and the disk the same
-    /// whatever it carries: one that begins then takes along what is appended until then. Without it, writes begin at
-    /// once.
+    /// Waits until the core is idle, but only for a short time.
+    ///
+    /// A durable write costs the core and the disk the same regardless of its content, so delaying
+    /// it lets it include the records appended in the meantime. The default implementation does not
+    /// wait, so writes start immediately.
     async fn lull(&self) {}
-    /// Bytes that new files in this directory may still take, as the file system says now. `None` where it does not say:
-    /// then only a refused write tells that the disk is full.
+    /// Returns the space available to new files in this directory, as currently reported by the
+    /// file system. Returns `None` if that is unknown; a full disk is then only detected by a
+    /// rejected write.
     async fn free_bytes(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
 }
 
-/// Keeps the syncs of a directory, or of a file behind a page cache, from succeeding after or beside one that failed.
-/// Clones are of the same file.
+/// Makes the syncs of a directory, or of a file behind a page cache, fail once any earlier or
+/// concurrent sync has failed. Clones refer to the same file.
 ///
-/// A kernel that could not write a change forgets it, and the next sync succeeds although the change is not durable. Of two
-/// syncs at once, only one may be told, whichever change it was. So the success of one counts when all that were under way
-/// beside it have ended, too, and none has failed. A log and other users share a directory: the failure of one concerns what
-/// the others have renamed.
+/// A kernel that fails to write a change discards it, and the next sync succeeds although the
+/// change is not durable. Of two concurrent syncs, only one may receive the error, regardless of
+/// whose change was lost. A sync therefore succeeds only after all concurrent syncs have finished
+/// without error. A log shares its directory with other users, so one user's failure also affects
+/// the others' renames.
 #[derive(Clone, Debug, Default)]
 pub struct SyncLatch(Rc<RefCell<Syncs>>);
 
@@ -84,12 +92,12 @@ pub type NamesLatch = SyncLatch;
 struct Syncs {
     failed: bool,
     begun: u64,
-    /// Numbers of those whose answer has not come.
+    /// Numbers of the syncs in flight.
     under_way: Vec<u64>,
     waiting: Vec<Waker>,
 }
 
-/// A sync that is under way; it ends when this is dropped.
+/// A guard for a sync in flight. Dropping it marks the sync as finished.
 struct UnderWay<'l>(&'l SyncLatch, u64);
 
 impl Drop for UnderWay<'_> {
@@ -103,10 +111,10 @@ impl Drop for UnderWay<'_> {
 }
 
 impl SyncLatch {
-    /// Carries out a sync of the file or directory, or a write that ends with one.
+    /// Runs a sync of the file or directory, or a write that ends with a sync.
     ///
     /// # Errors
-    /// Its own, and any after or beside another one that has failed.
+    /// Fails if `sync` fails, or if an earlier or concurrent sync has failed.
     pub async fn sync<T>(&self, sync: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let lost = || io::Error::other("an earlier sync of it has failed: open it again");
         let under_way = {
@@ -133,7 +141,7 @@ impl SyncLatch {
             Poll::Pending
         })
         .await;
-        // Which of them was told of whose change, nobody knows.
+        // A concurrent sync may have received the error for this sync's change.
         if self.0.borrow().failed { Err(lost()) } else { Ok(done) }
     }
 }
@@ -144,10 +152,11 @@ impl SyncLatch {
 /// [`BLOCK_BYTES`](crate::limits::BLOCK_BYTES); `len` is at most `buf.len()`.
 #[allow(async_fn_in_trait)]
 pub trait DiskFile: Clone + 'static {
-    /// Current size in bytes.
+    /// Returns the current size in bytes.
     async fn size(&self) -> io::Result<u64>;
     /// Reserves disk space for the first `size` bytes and makes the file that long. Fails with
-    /// [`io::ErrorKind::StorageFull`] when the disk has no room. Does nothing where the disk can't reserve space.
+    /// [`io::ErrorKind::StorageFull`] if the disk has no room. Does nothing if the disk cannot
+    /// reserve space.
     async fn allocate(&self, size: u64) -> io::Result<()>;
     /// Reads up to `len` bytes at `position` into the start of `buf`; fewer at the end of the file.
     async fn read_at(
@@ -163,15 +172,16 @@ pub trait DiskFile: Clone + 'static {
         buf: AlignedBuf,
         len: usize,
     ) -> (io::Result<usize>, AlignedBuf);
-    /// Like [`DiskFile::write_at`], but when it returns `Ok(n)` with `n == len` the bytes are durable
-    /// (one write with data sync, or a write and a flush linked in one submission).
+    /// Like [`DiskFile::write_at`], but when it returns `Ok(n)` with `n == len` the bytes are
+    /// durable (one write with data sync, or a write and a flush linked in one submission).
     async fn write_durable(
         &self,
         position: u64,
         buf: AlignedBuf,
         len: usize,
     ) -> (io::Result<usize>, AlignedBuf);
-    /// Makes all completed writes of this file durable, with what is needed to read them back.
+    /// Makes all completed writes to this file durable, including the metadata needed to read them
+    /// back.
     async fn sync(&self) -> io::Result<()>;
 }
 
@@ -212,7 +222,8 @@ mod tests {
         assert!(poll(latch.sync(asked)).is_some_and(|result| result.is_err()));
     }
 
-    /// The kernel tells one of two syncs of an error. The other one seemed to have made its change durable.
+    /// The kernel reports an error to only one of two syncs. The other must not appear to have made
+    /// its change durable.
     #[test]
     fn a_sync_that_ends_first_waits_for_those_beside_it() {
         for fails in [false, true] {

@@ -1,14 +1,18 @@
-//! [`Driver`], the task that does a log's I/O: durable writes, and segments ahead of them.
+//! [`Driver`], the task that performs a log's I/O: durable writes and the preparation of upcoming
+//! segments.
 //!
 //! # When a write or flush of a batch fails
-//! What of the batch is durable is unknown then, and a later flush that succeeds says nothing about it. So the log latches
-//! the failure. It does not seal the segment and go on in another one: the positions of all records that are not durable yet
-//! were given to their owner, which may have stored or sent them, and they lie in the sealed segment. Records behind them
-//! would be durable beyond a hole, which recovery rightly takes for damage. To open the log again does what sealing would
-//! do, with an owner that learns what is there: it reads what is durable, cuts off the rest, and goes on under a new
+//! It is then unknown how much of the batch is durable, and a later successful flush proves nothing
+//! about it. The log therefore latches the failure.
+//!
+//! It cannot seal the segment and continue in another one. The owner already has the positions of
+//! the records that are not durable yet and may have stored or sent them, and those positions lie
+//! in the failed segment. Later records would be durable beyond a hole, which recovery correctly
+//! treats as damage. Reopening the log has the effect that sealing would have, and also shows the
+//! owner what survived: it reads the durable records, truncates the rest, and continues in a new
 //! generation.
 //!
-//! Errors that leave nothing in doubt do not end a log; `patience.rs` has the table.
+//! Errors that leave no doubt about the data do not stop the log; see the table in `patience.rs`.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -26,7 +30,7 @@ use crate::state::{Refused, Task, Write};
 use crate::transfer::{self, Effort, Rest};
 use crate::{AlignedBuf, Disk, Wal, WalFailure};
 
-/// A write that came to its end.
+/// A completed write.
 struct Written {
     number: u64,
     sequence: u64,
@@ -35,7 +39,7 @@ struct Written {
     used: usize,
 }
 
-/// Background work that came to its end.
+/// The outcome of a background task.
 enum Finished<F> {
     Retired {
         spare: Option<String>,
@@ -50,12 +54,12 @@ enum Finished<F> {
         file: F,
         filled: bool,
     },
-    /// No segment could be made for now.
+    /// Preparing a segment failed temporarily.
     NotPrepared {
         spare: Option<String>,
         fault: Fault,
     },
-    /// A file could not be taken away for now.
+    /// Removing a file failed temporarily.
     NotRemoved {
         spare: Option<String>,
         fault: Fault,
@@ -66,16 +70,17 @@ enum Finished<F> {
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// Does the I/O of a log. The log's owner runs it as a task of the same thread.
+/// Performs the I/O of a log. The log's owner runs it as a task on the same thread.
 ///
-/// Dropping it before the log is closed ends the log: nothing more becomes durable.
+/// Dropping the driver before the log is closed stops the log, and no further records become
+/// durable.
 #[must_use = "a log does nothing unless its driver runs"]
 pub struct Driver<D: Disk> {
     disk: D,
     wal: Wal<D>,
     writes: FuturesUnordered<Boxed<Written>>,
     task: Option<Boxed<Finished<D::File>>>,
-    /// Records collect until this ends.
+    /// The wait for an idle moment, during which records accumulate.
     lull: Option<Boxed<()>>,
 }
 
@@ -87,7 +92,7 @@ impl<D: Disk> Driver<D> {
     /// Runs until the log is closed.
     ///
     /// # Errors
-    /// The failure that ended the log.
+    /// Returns the failure that stopped the log.
     pub async fn run(mut self) -> Result<(), WalFailure> {
         poll_fn(|cx| self.poll(cx)).await
     }
@@ -110,7 +115,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Submits what may be submitted.
+    /// Submits the writes and the background task that may start now.
     fn start(&mut self, cx: &mut Context<'_>) {
         while self.may_write_now(cx) {
             let mut state = self.wal.state.borrow_mut();
@@ -127,7 +132,8 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Whether the next write may begin. One that more records could join waits for a lull.
+    /// Returns whether the next write may start. A batch that could take more records waits for an
+    /// idle moment.
     fn may_write_now(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.wal.state.borrow().may_collect() {
             return true;
@@ -239,7 +245,8 @@ fn wake(woken: Vec<Waker>) {
     }
 }
 
-/// Writes a batch. A disk that refuses it for want of room is asked again at the owner's pace, but not by a log that ends.
+/// Writes a batch. If the disk rejects it for lack of space, retries when the owner asks for it,
+/// unless the log is closing.
 async fn run_write<F: crate::DiskFile>(
     write: Write<F>,
     refused: Refused,
@@ -324,7 +331,8 @@ fn not_prepared<F>(trouble: Trouble, spare: Option<String>) -> Finished<F> {
     }
 }
 
-/// How taking a file away has ended; `spare` is its name if it is one.
+/// Converts the result of removing a file into a task outcome. `spare` is the file's name if it is
+/// a spare.
 fn removed<T, F>(
     result: Result<T, Trouble>,
     spare: Option<String>,

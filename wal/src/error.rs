@@ -1,4 +1,4 @@
-//! What can go wrong, one type for each operation: open, append, and the latched failure of a log.
+//! Error types for opening a log, for appending, and for a log's latched failure.
 
 use std::io;
 use std::sync::Arc;
@@ -8,20 +8,21 @@ use thiserror::Error;
 use crate::Lsn;
 use crate::recovery::Extent;
 
-/// Why a log could not be opened. Nothing was lost: opening changes nothing before it has read all.
+/// An error from opening a log. No data is lost, because opening changes nothing until it has read
+/// everything.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// An option makes no sense.
+    /// An option is invalid.
     #[error("the log's options are wrong: {0}")]
     Options(String),
-    /// The disk failed while the log was read or its first segment prepared.
+    /// The disk failed while reading the log or preparing its first segment.
     #[error("{action} {file} failed: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// To which file of the log's directory.
+        /// Name of the file in the log's directory.
         file: String,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -38,11 +39,11 @@ pub enum OpenError {
         hex(.expected)
     )]
     Foreign {
-        /// The file that says so.
+        /// The file with the foreign log id.
         file: String,
-        /// The log it belongs to.
+        /// The log id in the file.
         found: [u8; 16],
-        /// The log that was asked for.
+        /// The requested log id.
         expected: [u8; 16],
     },
     /// The directory was written by a newer version of this program.
@@ -50,9 +51,9 @@ pub enum OpenError {
         "{file} has format version {version}, this program knows versions up to {supported}; use a newer program"
     )]
     Newer {
-        /// The file that says so.
+        /// The file with the newer format.
         file: String,
-        /// Its version.
+        /// The file's format version.
         version: u32,
         /// The newest version that can be read.
         supported: u32,
@@ -60,62 +61,67 @@ pub enum OpenError {
     /// Records that had been acknowledged are damaged.
     #[error("acknowledged records are damaged: {}; restore them, or start with what is left", list(.0))]
     Damaged(Vec<Extent>),
-    /// The files claim numbers from which the log can't go on. No log gets there by writing.
+    /// The files contain positions or counters too large for the log to continue. Normal writing
+    /// never reaches such values.
     #[error(
         "log positions exhausted: no log gets there by writing, so its files are damaged; restore them"
     )]
     Exhausted,
 }
 
-/// Why an append was refused. Nothing of the group was appended.
+/// An error from an append. No record of the group was appended.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AppendError {
-    /// Too much waits to become durable. Try again when [`Wal::durable`](crate::Wal::durable) moved.
+    /// Too much data is waiting to become durable. Retry after
+    /// [`Wal::durable`](crate::Wal::durable) has advanced.
     #[error("the log's buffer is full: {backlog_bytes} bytes wait to become durable")]
     Full {
-        /// Bytes that wait.
+        /// Bytes waiting to become durable.
         backlog_bytes: usize,
     },
-    /// The current segment is used up, and no other can be made now: the disk or the log's budget has no room for it, or
-    /// the disk has given an error that may pass. Which it is, the program's log says.
+    /// The current segment is full and no other can be created now. Either the disk or the log's
+    /// budget has no room, or the disk returned a transient error. The diagnostic log reports
+    /// which.
     #[error("the log has no space: trim it, free some on its disk, or raise its budget")]
     NoSpace,
-    /// The group is larger than a batch can be.
+    /// The group exceeds the maximum batch size.
     #[error("the group takes {bytes} bytes in the log, at most {max} are possible")]
     TooLarge {
-        /// Bytes the group takes, record headers included.
+        /// Size of the group, including record headers.
         bytes: usize,
-        /// Bytes that are possible.
+        /// The maximum size.
         max: usize,
     },
     /// The log is being closed.
     #[error("the log is closed")]
     Closed,
-    /// The log has failed; it takes nothing more until it is opened again.
+    /// The log has failed and accepts nothing until it is reopened.
     #[error("the log has failed: {0}")]
     Failed(#[from] WalFailure),
 }
 
-/// The latched failure of a log: after it nothing is acknowledged any more and nothing is tried again,
-/// because after a failed write or flush the system may report clean pages that never reached the disk.
+/// The latched failure of a log.
+///
+/// After a failure, nothing is acknowledged or retried, because after a failed write or flush the
+/// system may report pages as clean that never reached the disk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WalFailure {
     /// A write, flush or directory operation failed.
     #[error("{action} {file} failed: {message}; open the log again after mending the disk")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// To which file of the log's directory.
+        /// Name of the file in the log's directory.
         file: Arc<str>,
-        /// Kind of the system's error.
+        /// Kind of the underlying error.
         kind: io::ErrorKind,
-        /// What the system said.
+        /// Message of the underlying error.
         message: Arc<str>,
     },
     /// The log's driver was dropped before the log was closed.
     #[error("the log's driver was stopped with records up to {durable} durable")]
     Stopped {
-        /// What was durable then.
+        /// The durable position at that time.
         durable: Lsn,
     },
     /// The log was closed; nothing more becomes durable.
@@ -123,7 +129,7 @@ pub enum WalFailure {
     Closed,
 }
 
-/// A failed operation on a named file, before it is known whether it refuses a start or latches.
+/// A failed operation on a named file, which becomes either an open error or a latched failure.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) action: &'static str,
@@ -167,14 +173,14 @@ fn list(extents: &[Extent]) -> String {
     text
 }
 
-/// Why a segment could not be made ready, or not be taken away.
+/// The reason why a segment could not be prepared or removed.
 #[derive(Debug)]
 pub(crate) enum Trouble {
-    /// It was not done, and nothing is lost or in doubt: it may be tried again.
+    /// The operation did not happen, and nothing is lost or in doubt. It may be retried.
     Passing(Fault),
     /// The owner closed the log meanwhile.
     Stopped,
-    /// Names could not be made durable. What is so for good, nobody knows any more.
+    /// The directory could not be synced, so it is unknown which names are durable.
     Final(Fault),
 }
 

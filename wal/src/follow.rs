@@ -1,15 +1,17 @@
-//! [`Follower`]: reads a log from outside, batch by batch as they become durable.
+//! [`Follower`] reads a log from outside, batch by batch as they become durable.
 //!
-//! Recovery reads a log once, when nobody writes to it. A follower looks at the durable bytes of a log
-//! that is in use: each call goes on where the last one stopped, and gives the records that have become
-//! durable since. It shares the decoding of batches with recovery and nothing with the log's own cursors,
-//! so that a test can tell what *is* durable from what the log *says* is.
+//! Recovery reads a log once, while there is no writer. A follower reads the durable bytes of a log
+//! that is in use: each call continues where the last one stopped and yields the records that have
+//! become durable since. It shares batch decoding with recovery but no state with the log, so a
+//! test can compare what *is* durable with what the log *reports* as durable.
 //!
-//! It follows the chain: the next batch lies behind the last one, or at the beginning of a later segment,
-//! whose first batch then names the last one. A segment that is so continued is left for good: what comes
-//! to lie behind in it was cut off by a later start. A later start may also write the present segment anew, to go on in
-//! it: then the follower looks for all that it has seen of it, and goes on behind that. A later start that cuts off what
-//! the follower has seen has lost durable records: [`FollowError::Rewound`].
+//! The follower walks the chain of batches. The next batch lies either directly after the last one,
+//! or at the start of a later segment whose first batch links to the last one. Once a segment is
+//! continued in that way, the follower leaves it permanently: any later batches in it were
+//! truncated by a restart. A restart may also rewrite the current segment in order to continue in
+//! it. The follower then finds the records it has already seen in the new file, and continues after
+//! them. A restart that truncates records that the follower has seen has lost durable data:
+//! [`FollowError::Rewound`].
 
 use thiserror::Error;
 
@@ -22,26 +24,27 @@ use crate::{Lsn, RecordView};
 
 /// The durable content of a log's directory: what a power cut would leave now.
 pub trait DurableFiles {
-    /// Names, each with the number by which the file is read. A file keeps its number when it is renamed.
+    /// Returns each file's name and the number with which to read it. A file keeps its number when
+    /// it is renamed.
     fn files(&self) -> Vec<(String, u32)>;
-    /// Fills the start of `buf` with the durable bytes of a file from `position` on; returns how many,
-    /// fewer only at the file's end.
+    /// Fills the start of `buf` with a file's durable bytes from `position` on. Returns the number
+    /// of bytes read, which is short only at the end of the file.
     fn read(&self, file: u32, position: u64, buf: &mut [u8]) -> usize;
 }
 
-/// A log that no correct one can have become.
+/// A state that a correct log can never reach.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum FollowError {
-    /// A segment goes on from before the end of what was durable.
+    /// A segment continues the log from before the end of its durable batches.
     #[error(
         "segment {sequence} continues the log at {continues}, but batches up to {durable} were durable"
     )]
     Rewound {
-        /// The segment.
+        /// Sequence number of the segment.
         sequence: u64,
-        /// Where its first batch says that the log had ended.
+        /// The previous end of the log, according to the segment's first batch.
         continues: Lsn,
-        /// Where the durable log had ended.
+        /// The end of the durable batches that the follower has seen.
         durable: Lsn,
     },
 }
@@ -56,12 +59,12 @@ struct Segment {
 #[derive(Debug)]
 pub struct Follower {
     log_id: [u8; 16],
-    /// Segments from the present one on, ordered by sequence.
+    /// The current and later segments, ordered by sequence.
     segments: Vec<Segment>,
-    /// The present segment, and where in it the next batch is expected.
+    /// The current segment and the offset at which the next batch is expected.
     place: Option<(Segment, u64)>,
     chain: Chain,
-    /// The chain before the present segment.
+    /// The chain before the current segment.
     before: Chain,
     seen: Seen,
     trimmed: Lsn,
@@ -69,7 +72,7 @@ pub struct Follower {
     buf: Vec<u8>,
 }
 
-/// The records of the present segment that were seen.
+/// Count and digest of the records seen in the current segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Seen {
     count: u64,
@@ -88,7 +91,7 @@ impl Seen {
 }
 
 impl Follower {
-    /// A follower that has seen nothing of the log yet.
+    /// Creates a follower that has not read any of the log yet.
     #[must_use]
     pub fn new(log_id: [u8; 16]) -> Self {
         Self {
@@ -104,25 +107,25 @@ impl Follower {
         }
     }
 
-    /// Everything before this position was seen.
+    /// Returns the position up to which the log has been read.
     #[must_use]
     pub fn end(&self) -> Lsn {
         self.chain.end
     }
 
-    /// The last batch seen says that records before this position were given up.
+    /// Returns the trim position in the last batch read. Records before it have been trimmed.
     #[must_use]
     pub fn trimmed(&self) -> Lsn {
         self.trimmed
     }
 
-    /// Batches seen.
+    /// Returns the number of batches read.
     #[must_use]
     pub fn batches(&self) -> u64 {
         self.batches
     }
 
-    /// Looks at the names again. To be called at first and when names have changed.
+    /// Rescans the directory. Call it once at the start and whenever file names have changed.
     pub fn refresh(&mut self, files: &dyn DurableFiles) {
         let from = self.place.map_or(0, |(segment, _)| segment.id.sequence);
         self.segments.clear();
@@ -143,11 +146,11 @@ impl Follower {
         self.segments.sort_by_key(|segment| segment.id.sequence);
     }
 
-    /// Gives the records of all batches that have become durable since the last call to `visit`, in
-    /// order. Returns how many batches they were.
+    /// Passes the records of all batches that have become durable since the last call to `visit`,
+    /// in order. Returns the number of batches.
     ///
     /// # Errors
-    /// [`FollowError`] when durable batches have been cut off.
+    /// [`FollowError`] if durable batches have been truncated.
     pub fn advance(
         &mut self,
         files: &dyn DurableFiles,
@@ -192,7 +195,7 @@ impl Follower {
         Ok(self.batches - before)
     }
 
-    /// Goes on in the file that a later start has put in the place of the present segment, if one has.
+    /// Switches to the new file if a restart has replaced the current segment.
     fn find_again(&mut self, files: &dyn DurableFiles) -> Result<(), FollowError> {
         let Some((segment, _)) = self.place else { return Ok(()) };
         let mut later = self.segments.iter().copied();
@@ -221,7 +224,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Finds the first batch of all.
+    /// Finds the first batch of the log.
     fn begin(&mut self, files: &dyn DurableFiles) -> bool {
         for segment in self.segments.clone() {
             if let Some(first) = self.batch(files, segment, FIRST_BATCH_OFFSET) {
@@ -233,7 +236,7 @@ impl Follower {
         false
     }
 
-    /// The first later segment that has a batch.
+    /// Returns the first later segment that has a batch.
     fn continuation(&mut self, files: &dyn DurableFiles) -> Option<(Segment, BatchHeader)> {
         let here = self.place.map_or(0, |(segment, _)| segment.id.sequence);
         for at in 0..self.segments.len() {
@@ -247,14 +250,15 @@ impl Follower {
         None
     }
 
-    /// Reads the batch at `offset` of `segment` into the buffer; `None` if there is no whole one.
+    /// Reads the batch at `offset` of `segment` into the buffer. Returns `None` if there is no
+    /// intact batch.
     fn batch(
         &mut self,
         files: &dyn DurableFiles,
         segment: Segment,
         offset: u64,
     ) -> Option<BatchHeader> {
-        // Mostly there is none: look at the header alone first.
+        // Usually there is no batch, so read only the header first.
         self.buf.resize(self.buf.len().max(BATCH_HEADER_BYTES), 0);
         let head = &mut self.buf[..BATCH_HEADER_BYTES];
         if files.read(segment.file, offset, head) < head.len() {

@@ -1,14 +1,14 @@
-//! The bytes of the log: segment headers, batches, records; encoded and checked, without any I/O.
+//! Encoding and validation of segment headers, batches and records, without any I/O.
 //!
-//! All integers are little-endian. `docs/wal-format.md` says the same with diagrams.
+//! All integers are little-endian. `docs/wal-format.md` describes the format with diagrams.
 //!
 //! A **segment** is one file: a header block, then batches on block boundaries. Its *seed* is the
-//! checksum of log id, generation and sequence; every other checksum in the segment starts from it, so
-//! that bytes of an earlier use of the file never pass.
+//! checksum of log id, generation and sequence. Every other checksum in the segment starts from the
+//! seed, so bytes from an earlier use of the file never validate.
 //!
-//! A **batch** is a header, then records, then zeros up to the block. Its header checksum covers the
-//! header, the header holds a checksum over the checksums of the records, and each of these covers the
-//! record: one pass over each payload checks everything.
+//! A **batch** is a header, then records, then zero padding to the block boundary. The header
+//! checksum covers the header, the header holds a checksum over the record checksums, and each
+//! record checksum covers its record. One pass over each payload therefore validates everything.
 
 use crc32fast::Hasher;
 use zerocopy::little_endian::{U32, U64};
@@ -20,7 +20,7 @@ use crate::limits::{
 };
 use crate::{Lsn, Record, RecordView};
 
-/// Version of the format that is written, and the newest that is read.
+/// The format version that is written, and the newest that can be read.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"CORACLEW";
@@ -28,12 +28,12 @@ const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"CWb1");
 
 /// Bytes before the first record of a batch.
 pub(crate) const BATCH_HEADER_BYTES: usize = size_of::<RawBatchHeader>();
-/// Where the first batch of a segment starts.
+/// Offset of a segment's first batch.
 pub(crate) const FIRST_BATCH_OFFSET: u64 = BLOCK_BYTES as u64;
 
-/// The batch opens a generation: the log was cut at its `prev_end`.
+/// The batch starts a generation: the log was truncated at its `prev_end`.
 pub(crate) const FLAG_START: u32 = 1;
-/// The batch ends a generation: the log was closed in order.
+/// The batch ends a generation: the log was closed cleanly.
 pub(crate) const FLAG_CLOSE: u32 = 2;
 pub(crate) const FLAGS_KNOWN: u32 = FLAG_START | FLAG_CLOSE;
 
@@ -83,36 +83,36 @@ const _: () = assert!(size_of::<RawSegmentHeader>() == 72);
 const _: () = assert!(BATCH_HEADER_BYTES == 72);
 const _: () = assert!(RECORD_HEADER_BYTES == size_of::<RawRecordHeader>());
 
-/// `bytes` rounded up to whole blocks.
+/// Rounds `bytes` up to whole blocks.
 pub(crate) fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES)
 }
 
-/// Bytes a record takes in a batch.
+/// Returns the size of a record in a batch.
 pub(crate) fn record_bytes(record: &Record<'_>) -> usize {
     RECORD_HEADER_BYTES + record.head.len() + record.body.len()
 }
 
-/// Bytes that a new segment of `segment_bytes` keeps for its summary.
+/// Returns the space that a new segment of `segment_bytes` reserves for its summary.
 pub(crate) fn summary_bytes(segment_bytes: u64) -> u64 {
     let bytes = (segment_bytes / SUMMARY_SHARE).next_multiple_of(BLOCK_BYTES as u64);
     bytes.clamp(BLOCK_BYTES as u64, SUMMARY_BYTES_MAX)
 }
 
-/// Which segment: everything that its batches are checked against.
+/// The identity of a segment: all values against which its batches are validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentId {
-    /// Place among the segments; never used twice in a generation.
+    /// Sequence number of the segment; unique within a generation.
     pub(crate) sequence: u64,
-    /// Which start of the log made it.
+    /// The generation (start of the log) that created the segment.
     pub(crate) generation: u64,
-    /// Position of its first byte.
+    /// Position of the segment's first byte.
     pub(crate) base: Lsn,
-    /// Bytes of the file.
+    /// Size of the file.
     pub(crate) bytes: u64,
-    /// Bytes at its end that hold no batches: they are kept for its summary.
+    /// Bytes at the end of the file that are reserved for the summary and hold no batches.
     pub(crate) summary_bytes: u64,
-    /// Start value of the checksums of its batches.
+    /// Initial value of the checksums in the segment's batches.
     pub(crate) seed: u32,
 }
 
@@ -132,23 +132,23 @@ impl SegmentId {
         Self { sequence, generation, base, bytes, summary_bytes, seed }
     }
 
-    /// Offset behind the last place for a batch, where the summary begins.
+    /// Returns the offset at which the space for batches ends and the summary starts.
     pub(crate) fn batches_end(&self) -> u64 {
         self.bytes - self.summary_bytes
     }
 
-    /// Position of the byte behind the segment.
+    /// Returns the position just past the segment.
     pub(crate) fn end(&self) -> Lsn {
         Lsn(self.base.0 + self.bytes)
     }
 
-    /// The position of `offset` in the file.
+    /// Converts a file offset into a log position.
     pub(crate) fn lsn(&self, offset: u64) -> Lsn {
         Lsn(self.base.0 + offset)
     }
 }
 
-/// What the header block of a segment says.
+/// The result of decoding a segment's header block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentHeader {
     /// A segment of this log.
@@ -181,8 +181,8 @@ pub(crate) fn encode_segment_header(block: &mut [u8], log_id: &[u8; 16], id: &Se
     block[..4].copy_from_slice(raw.checksum.as_bytes());
 }
 
-/// Reads the header block of a segment. Checksum, version and magic keep their places in every
-/// version, so that a newer version is told from damage.
+/// Decodes a segment's header block. Checksum, version and magic have the same offsets in every
+/// version, so that a newer version can be distinguished from damage.
 pub(crate) fn decode_segment_header(block: &[u8], log_id: &[u8; 16]) -> SegmentHeader {
     if block.len() < BLOCK_BYTES {
         return SegmentHeader::Unreadable;
@@ -208,7 +208,8 @@ pub(crate) fn decode_segment_header(block: &[u8], log_id: &[u8; 16]) -> SegmentH
     SegmentHeader::Ours(SegmentId { summary_bytes: raw.summary_bytes.get(), ..id })
 }
 
-/// Whose log a segment belongs to, by the first [`BLOCK_BYTES`] of its file; `None` if they are no whole header.
+/// Returns the log id of a segment, given the first [`BLOCK_BYTES`] of its file. Returns `None` if
+/// they are not a valid header.
 #[must_use]
 pub fn log_id_of(block: &[u8]) -> Option<[u8; 16]> {
     match decode_segment_header(block, &[0; 16]) {
@@ -218,7 +219,7 @@ pub fn log_id_of(block: &[u8]) -> Option<[u8; 16]> {
     }
 }
 
-/// Whether the numbers of a header are in their ranges: the arithmetic with them counts on it.
+/// Returns whether a header's fields are within the ranges that later arithmetic relies on.
 fn is_sane(raw: &RawSegmentHeader) -> bool {
     let (base, bytes, summary) = (raw.base.get(), raw.bytes.get(), raw.summary_bytes.get());
     (SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes)
@@ -232,22 +233,22 @@ fn is_sane(raw: &RawSegmentHeader) -> bool {
 /// The link from a batch to the one before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
-    /// Where the batch before ended, padding included; 0 before the first of a log.
+    /// End of the previous batch, including padding; 0 for the first batch of a log.
     pub(crate) end: Lsn,
-    /// Header checksum of the batch before.
+    /// Header checksum of the previous batch.
     pub(crate) checksum: u32,
 }
 
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
-    /// Where the batch starts.
+    /// Position of the batch's first byte.
     pub(crate) position: Lsn,
-    /// The batch before.
+    /// Link to the previous batch.
     pub(crate) prev: Chain,
-    /// Everything before it was durable when this batch was submitted.
+    /// The log's durable position when this batch was submitted.
     pub(crate) durable: Lsn,
-    /// Records before it had been given up when this batch was submitted.
+    /// The log's trim position when this batch was submitted.
     pub(crate) trimmed: Lsn,
     /// Bytes of header and records, without padding.
     pub(crate) bytes: u32,
@@ -262,23 +263,23 @@ pub(crate) struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Bytes up to the next batch.
+    /// Returns the size of the batch, including padding.
     pub(crate) fn padded_bytes(&self) -> usize {
         padded(self.bytes as usize)
     }
 
-    /// Where the batch ends, padding included.
+    /// Returns the end of the batch, including padding.
     pub(crate) fn end(&self) -> Lsn {
         Lsn(self.position.0 + self.padded_bytes() as u64)
     }
 
-    /// The link that the next batch must carry.
+    /// Returns the link that the next batch must carry.
     pub(crate) fn chain(&self) -> Chain {
         Chain { end: self.end(), checksum: self.checksum }
     }
 }
 
-/// Writes `header` to the start of `dst`, and its checksum into both.
+/// Writes `header` to the start of `dst`, and stores its checksum in both.
 pub(crate) fn encode_batch_header(dst: &mut [u8], id: &SegmentId, header: &mut BatchHeader) {
     let raw = RawBatchHeader {
         checksum: U32::ZERO,
@@ -301,12 +302,12 @@ pub(crate) fn encode_batch_header(dst: &mut [u8], id: &SegmentId, header: &mut B
     dst[..4].copy_from_slice(&header.checksum.to_le_bytes());
 }
 
-/// Why there is no valid batch at a place.
+/// The reason why there is no valid batch at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// No trace of a batch of this use of the segment.
+    /// No batch from the current use of the segment starts here.
     Blank,
-    /// A batch of this use of the segment was begun here and is not whole.
+    /// A batch from the current use of the segment starts here but is not intact.
     Broken,
 }
 
@@ -346,13 +347,15 @@ pub(crate) fn decode_batch_header(
     if fits && sane { Ok(header) } else { Err(Flaw::Broken) }
 }
 
-/// The position that a block says it is for if it looks like the start of a batch; unchecked.
+/// Returns the position stored in a block that looks like the start of a batch, without validating
+/// it.
 pub(crate) fn claimed_position(block: &[u8]) -> Option<Lsn> {
     let (raw, _) = RawBatchHeader::read_from_prefix(block).ok()?;
     (raw.magic.get() == BATCH_MAGIC).then(|| Lsn(raw.position.get()))
 }
 
-/// Writes the header of `record` except for the checksum. `dst` has exactly the record's size. Returns the rest of it.
+/// Writes the header of `record` except for the checksum. `dst` has exactly the record's size.
+/// Returns the rest of it.
 #[inline]
 fn put_record_header<'a>(dst: &'a mut [u8], record: &Record<'_>) -> &'a mut [u8] {
     let (header, payload) = dst.split_at_mut(RECORD_HEADER_BYTES);
@@ -387,7 +390,8 @@ pub(crate) fn copy_record(dst: &mut [u8], record: &Record<'_>) {
     body.copy_from_slice(record.body);
 }
 
-/// Fills in the checksums of consecutive records that [`copy_record`] has written, and adds them to `sums`.
+/// Fills in the checksums of consecutive records that [`copy_record`] has written, and adds them to
+/// `sums`.
 pub(crate) fn sum_records(mut records: &mut [u8], seed: u32, sums: &mut Hasher) {
     let seeded = Hasher::new_with_initial(seed);
     // The hasher is much faster with many checksums in one call.
@@ -410,8 +414,8 @@ pub(crate) fn sum_records(mut records: &mut [u8], seed: u32, sums: &mut Hasher) 
     }
 }
 
-/// Whether all records of a batch are whole, and are those that its header speaks of. `batch` starts
-/// with the header.
+/// Returns whether all records of a batch are intact and match its header. `batch` starts with the
+/// header.
 pub(crate) fn records_are_valid(batch: &[u8], id: &SegmentId, header: &BatchHeader) -> bool {
     let Some(batch) = batch.get(..header.bytes as usize) else { return false };
     let mut sums = Hasher::new_with_initial(id.seed);
@@ -428,7 +432,8 @@ pub(crate) fn records_are_valid(batch: &[u8], id: &SegmentId, header: &BatchHead
     rest.is_empty() && sums.finalize() == header.records_checksum
 }
 
-/// Gives the records of a batch that [`records_are_valid`] accepted to `visit`, in order.
+/// Passes the records of a batch to `visit`, in order. [`records_are_valid`] must have accepted the
+/// batch.
 pub(crate) fn visit_records(
     batch: &[u8],
     header: &BatchHeader,
@@ -457,8 +462,8 @@ pub(crate) struct RecordAt {
     pub(crate) payload: std::ops::Range<usize>,
 }
 
-/// The record at `at` of a batch's bytes without padding, which [`records_are_valid`] accepted; `None` at
-/// the end.
+/// Returns the record at offset `at`, or `None` at the end. `batch` excludes padding, and
+/// [`records_are_valid`] must have accepted it.
 pub(crate) fn record_at(batch: &[u8], at: usize) -> Option<RecordAt> {
     let (raw, after) = RawRecordHeader::ref_from_prefix(batch.get(at..)?).ok()?;
     let bytes = raw.bytes.get() as usize;
@@ -467,7 +472,7 @@ pub(crate) fn record_at(batch: &[u8], at: usize) -> Option<RecordAt> {
     (bytes <= after.len()).then_some(RecordAt { stream, kind, payload: start..start + bytes })
 }
 
-/// Splits the first record, header included, from the rest; `None` when it is not all there.
+/// Splits off the first record, including its header. Returns `None` if the record is incomplete.
 fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (raw, after) = RawRecordHeader::ref_from_prefix(bytes).ok()?;
     let payload_bytes = raw.bytes.get() as usize;

@@ -1,23 +1,23 @@
-//! The decoders and encoders of the format as plain functions, for the fuzz targets in `tests/fuzz`. Not
-//! part of the interface: the format is private, and its bytes come from a disk.
+//! The format's decoders and encoders as plain functions, for the fuzz targets in `tests/fuzz`.
+//! This is not public API: the format is private, but its input comes from a disk.
 
 use crate::batch::{Batch, Pool};
 use crate::format::{self, BatchHeader, Chain, SegmentHeader, SegmentId};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::{Lsn, Record, RecordView};
 
-/// What the batches of a segment are checked against.
+/// The identity against which a segment's batches are validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment(SegmentId);
 
 impl Segment {
-    /// The segment of this place and size.
+    /// Creates a segment with the given identity, position and size.
     #[must_use]
     pub fn new(log_id: &[u8; 16], generation: u64, sequence: u64, base: u64, bytes: u64) -> Self {
         Self(SegmentId::new(log_id, generation, sequence, Lsn(base), bytes))
     }
 
-    /// Reads a header block; `None` unless it is a valid header of this log.
+    /// Decodes a header block. Returns `None` unless it is a valid header of this log.
     #[must_use]
     pub fn decode(block: &[u8], log_id: &[u8; 16]) -> Option<Self> {
         match format::decode_segment_header(block, log_id) {
@@ -31,30 +31,30 @@ impl Segment {
         format::encode_segment_header(block, log_id, &self.0);
     }
 
-    /// Bytes of the file.
+    /// Returns the size of the file.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.0.bytes
     }
 }
 
-/// What a batch says besides its records.
+/// The header fields of a batch that do not describe its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
-    /// Where the batch before ended.
+    /// End of the previous batch.
     pub prev_end: u64,
-    /// Header checksum of the batch before.
+    /// Header checksum of the previous batch.
     pub prev_checksum: u32,
-    /// Everything before it was durable.
+    /// The log's durable position.
     pub durable: u64,
-    /// Everything before it was given up.
+    /// The log's trim position.
     pub trimmed: u64,
-    /// Marks.
+    /// The batch flags.
     pub flags: u32,
 }
 
-/// Reads the batch at `offset` of `segment` and gives its records to `visit`; `None`, without a
-/// record given, unless it is valid.
+/// Decodes the batch at `offset` of `segment` and passes its records to `visit`. If the batch is
+/// invalid, returns `None` without visiting any record.
 pub fn decode_batch(
     bytes: &[u8],
     segment: &Segment,
@@ -76,7 +76,7 @@ pub fn decode_batch(
     })
 }
 
-/// The bytes of a batch at `offset` of `segment`, padding included.
+/// Encodes a batch for `offset` of `segment`, including padding.
 #[must_use]
 pub fn encode_batch(
     segment: &Segment,

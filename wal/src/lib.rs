@@ -1,19 +1,23 @@
-//! A segmented write-ahead log with group commit and labelled recovery, over a replaceable disk.
+//! A segmented write-ahead log with group commit, crash recovery that classifies what it finds, and
+//! a replaceable disk.
 //!
-//! This crate knows nothing of Raft, of a runtime, or of file descriptors: every effect goes through
-//! [`Disk`] and [`DiskFile`]. One thread owns a log; its futures run on any executor.
+//! This crate does not depend on Raft, on a runtime or on file descriptors: all I/O goes through
+//! [`Disk`] and [`DiskFile`]. One thread owns a log, and its futures run on any executor.
 //!
-//! # How it is used
-//! 1. [`Wal::open`] reads the log and gives every record to a visitor. It says how the log had ended
-//!    ([`Recovery`]), and refuses to start on damage to acknowledged records.
-//! 2. Run the [`Driver`] as a task: it does the writes, and prepares segments ahead of them.
-//! 3. [`Wal::append`] takes a group of records. It copies them into the current batch and returns their
-//!    position; nothing waits. All groups that arrive while writes are in flight share the next write.
-//! 4. Acknowledge a record when [`Wal::durable`] has reached its position: [`Wal::durable_beyond`] waits.
-//! 5. [`Wal::trim`] gives up what is no longer needed; [`Wal::close`] ends the log in order.
+//! # Usage
+//! 1. [`Wal::open`] reads the log and passes every record to a visitor. It reports how the log
+//!    ended ([`Recovery`]), and fails if acknowledged records are damaged.
+//! 2. Run the [`Driver`] as a task. It performs the writes and prepares segments in advance.
+//! 3. [`Wal::append`] copies a group of records into the current batch and returns their position
+//!    without waiting. All groups that arrive while writes are in flight share the next write.
+//! 4. Acknowledge a record once [`Wal::durable`] has reached its position. Use
+//!    [`Wal::durable_beyond`] to wait for that.
+//! 5. [`Wal::trim`] frees records that are no longer needed, and [`Wal::close`] closes the log
+//!    cleanly.
 //!
-//! When a write or flush fails, the log **latches**: nothing is acknowledged any more, nothing is tried
-//! again, [`Wal::failure`] says why. A full disk is different: see [`Wal::has_room`].
+//! When a write or flush fails, the log **latches** the failure: nothing more is acknowledged or
+//! retried, and [`Wal::failure`] returns the cause. A full disk is handled differently: see
+//! [`Wal::has_room`].
 //!
 //! ```
 //! use coracle_wal::mem::{MemDisk, run_to_end};
@@ -46,7 +50,7 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The format on disk is described in `docs/wal-format.md`.
+//! The on-disk format is described in `docs/wal-format.md`.
 
 #[macro_use]
 mod probe;

@@ -1,22 +1,25 @@
-//! A disk in memory, for volatile logs and for tests.
+//! An in-memory disk, for volatile logs and for tests.
 //!
 //! # Fault model
-//! Every file has two images: what is *durable*, and a list of later changes that are only in the *cache*.
-//! Reads see both. A change becomes durable by `write_durable`, `sync` (the file's bytes and size), or
-//! `sync_dir` (names), when that operation **completes**, not before.
+//! Every file has *durable* content and a list of later changes that are only in the *cache*. Reads
+//! see both. A change becomes durable only when `write_durable`, `sync` (for the file's bytes and
+//! size) or `sync_dir` (for names) **completes**.
 //!
-//! * [`MemDisk::crash`] yields the disk after a power cut: each change that was not durable is kept, lost
-//!   or, for a write, torn into sectors of 512 bytes of which any subset is kept. Names behave alike: each
-//!   unsynced create, rename and remove is kept or lost. A choice function decides, so that a test
-//!   can replay a crash from its seed.
-//! * [`MemDisk::hold`] makes writes and syncs wait until [`MemDisk::release`] completes one of them, in any
-//!   order the test likes.
-//! * [`MemDisk::on_operation`] decides the fate of each operation: an error, a short write, or nothing.
-//!   A write that fails may have reached the cache, and a later sync does not make it durable; a failed
-//!   sync has the same effect on everything it should have made durable, as real page caches do.
-//! * [`MemDisk::set_capacity`] limits the disk; [`MemDisk::corrupt`] rots durable bytes.
+//! * [`MemDisk::crash`] returns the disk after a power failure. Each change that was not durable is
+//!   kept or lost; a write may also be torn, keeping any subset of its 512-byte sectors. Likewise,
+//!   each unsynced create, rename and remove is kept or lost. A choice function decides, so that a
+//!   test can replay a crash from its seed.
+//! * [`MemDisk::hold`] makes writes and syncs wait until [`MemDisk::release`] completes them, in
+//!   any order that the test chooses.
+//! * [`MemDisk::on_operation`] decides the outcome of each operation: an error, a short write or
+//!   success. A failed write may have reached the cache, and a later sync does not make it durable.
+//!   As with real page caches, a failed sync has the same effect on everything it should have made
+//!   durable.
+//! * [`MemDisk::set_capacity`] limits the disk's size, and [`MemDisk::corrupt`] corrupts durable
+//!   bytes.
 //!
-//! Not modelled: damage outside of the written range, misdirected writes, reads that fail by themselves.
+//! Not modelled: damage outside the written range, misdirected writes, and spontaneous read
+//! failures.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -37,7 +40,7 @@ pub const SECTOR_BYTES: usize = 512;
 /// A kind of operation, for [`MemDisk::on_operation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// [`Disk::open`] that creates.
+    /// [`Disk::open`] of a new file.
     Create,
     /// [`Disk::open`] of an existing file.
     Open,
@@ -59,16 +62,16 @@ pub enum Operation {
     Sync,
 }
 
-/// What becomes of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It succeeds.
+    /// The operation succeeds.
     Succeed,
-    /// It fails with this kind of error.
+    /// The operation fails with this kind of error.
     Fail(io::ErrorKind),
-    /// It fails with the system's error of this number.
+    /// The operation fails with this OS error code.
     System(i32),
-    /// A write or read that moves at most so many bytes.
+    /// The write or read transfers at most this many bytes.
     Short(usize),
 }
 
@@ -85,7 +88,7 @@ impl Fate {
 type Hook = Box<dyn FnMut(Operation) -> Fate>;
 type Page = Box<[u8; BLOCK_BYTES]>;
 
-/// Sparse bytes: pages that are not there are zeros.
+/// Sparse file content. Missing pages read as zeros.
 #[derive(Clone, Default)]
 struct Image {
     pages: BTreeMap<u64, Page>,
@@ -132,7 +135,7 @@ impl Image {
 struct Change {
     number: u64,
     what: What,
-    /// No sync makes it durable any more.
+    /// Whether the change is lost, so that no sync can make it durable.
     lost: bool,
 }
 
@@ -151,7 +154,7 @@ impl What {
 }
 
 impl Change {
-    /// What is left of it outside of `covered`.
+    /// Returns the parts of the change that lie outside `covered`.
     fn without(self, covered: &Range<u64>) -> Vec<Self> {
         let Self { number, what, lost } = self;
         let What::Write { position, bytes } = what else {
@@ -175,7 +178,7 @@ impl Change {
 #[derive(Default)]
 struct Node {
     cached: Image,
-    /// `None` while it is the same as `cached`: nothing is unsynced.
+    /// `None` while nothing is unsynced, in which case it equals `cached`.
     durable: Option<Image>,
     changes: Vec<Change>,
 }
@@ -187,7 +190,7 @@ impl Node {
         self.changes.push(Change { number, what, lost });
     }
 
-    /// Makes the changes durable that `chosen` names.
+    /// Makes the changes that `chosen` selects durable.
     fn settle(&mut self, chosen: impl Fn(u64) -> bool) {
         let Some(durable) = &mut self.durable else { return };
         let mut waiting: Vec<Change> = Vec::new();
@@ -198,7 +201,7 @@ impl Node {
             }
             change.what.apply(durable);
             if let What::Write { position, bytes } = &change.what {
-                // What an earlier write would have put there can't come any more.
+                // Earlier writes can no longer affect this range.
                 let covered = *position..*position + bytes.len() as u64;
                 waiting = waiting.into_iter().flat_map(|older| older.without(&covered)).collect();
             }
@@ -315,13 +318,14 @@ impl State {
 pub struct MemDisk(Rc<RefCell<State>>);
 
 impl MemDisk {
-    /// An empty directory without limits.
+    /// Creates an empty directory without a size limit.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The disk as it is after a power cut now. `choose(n)` picks a number below `n`. This disk goes on as
-    /// if nothing had happened, so that several crashes of one moment can be tried.
+    /// Returns a copy of the disk as it would be after a power failure now. `choose(n)` picks a
+    /// number below `n`. This disk is not affected, so several outcomes of the same crash can be
+    /// tested.
     pub fn crash(&self, choose: &mut dyn FnMut(u32) -> u32) -> Self {
         let state = self.0.borrow();
         let mut names = state.durable_names.clone();
@@ -341,27 +345,28 @@ impl MemDisk {
         })))
     }
 
-    /// Limits the bytes of all files together; `None` lifts the limit.
+    /// Limits the total size of all files; `None` lifts the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.borrow_mut().capacity = bytes;
     }
 
-    /// Bytes of all files together.
+    /// Returns the total size of all files.
     pub fn used(&self) -> u64 {
         self.0.borrow().used()
     }
 
-    /// Asks `hook` about every operation from now on.
+    /// Lets `hook` decide the outcome of every further operation.
     pub fn on_operation(&self, hook: impl FnMut(Operation) -> Fate + 'static) {
         self.0.borrow_mut().hook = Some(Box::new(hook));
     }
 
-    /// Makes writes and syncs wait for [`MemDisk::release`], or not. Those that wait go on waiting.
+    /// Sets whether writes and syncs wait for [`MemDisk::release`]. Operations that are already
+    /// waiting keep waiting.
     pub fn hold(&self, hold: bool) {
         self.0.borrow_mut().hold = hold;
     }
 
-    /// How many operations wait.
+    /// Returns the number of waiting operations.
     pub fn held(&self) -> usize {
         self.0.borrow().held.len()
     }
@@ -376,7 +381,7 @@ impl MemDisk {
         }
     }
 
-    /// The bytes of a file as a reader sees them.
+    /// Returns the content of a file as a reader would see it.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.0.borrow();
         let image = &state.nodes[*state.names.get(name)?].cached;
@@ -385,7 +390,7 @@ impl MemDisk {
         Some(bytes)
     }
 
-    /// Puts a durable file in place, replacing one of that name.
+    /// Creates a durable file, replacing any file of that name.
     pub fn put(&self, name: &str, bytes: &[u8]) {
         let mut state = self.0.borrow_mut();
         let mut node = Node::default();
@@ -492,7 +497,7 @@ impl Disk for MemDisk {
         self.turn().await;
         let mut state = self.0.borrow_mut();
         state.check(Operation::SyncDir)?;
-        // Another sync may have settled some of them meanwhile.
+        // Another sync may have made some of these changes durable in the meantime.
         let count = covered.saturating_sub(state.settled_names) as usize;
         let settled: Vec<NameChange> = state.name_changes.drain(..count).collect();
         state.settled_names += count as u64;
@@ -533,7 +538,7 @@ impl MemFile {
         }
     }
 
-    /// Puts a write into the cache. Returns its number and how much of it was done.
+    /// Applies a write to the cache. Returns its change number and the number of bytes written.
     fn begin_write(
         &self,
         operation: Operation,
@@ -630,10 +635,11 @@ impl DiskFile for MemFile {
     }
 }
 
-/// Polls a future to its end on this thread, for tests, examples and volatile logs on a [`MemDisk`].
+/// Polls a future to completion on this thread. Intended for tests, examples and volatile logs on a
+/// [`MemDisk`].
 ///
 /// # Panics
-/// If the future waits for something that nothing in it will bring.
+/// Panics if the future is pending and has not woken itself.
 pub fn run_to_end<T>(future: impl Future<Output = T>) -> T {
     struct Flag(AtomicBool);
     impl Wake for Flag {

@@ -1,15 +1,16 @@
-//! Which errors may pass by themselves, and how an opening waits for that.
+//! Classification of transient errors, and the retries that wait them out while a log is opened.
 //!
-//! | an operation fails | what is in doubt | what is done |
+//! | failed operation | what is in doubt | response |
 //! |---|---|---|
-//! | opening, creating, reading, listing, looking up, renaming, removing | nothing | it is tried again |
-//! | writing or syncing a file that is no segment yet | that file | it is thrown away, and another one is made |
-//! | a write of a batch that was refused for want of room or memory | nothing | it is submitted again, all of it |
-//! | any other write or flush of a batch; the sync of a segment | what of it is durable | nothing: the log has failed |
-//! | syncing the directory | which names are durable | nothing: the log has failed |
+//! | opening, creating, reading, listing, looking up, renaming, removing | nothing | retry |
+//! | writing or syncing a file that is not a segment yet | that file | discard it and create another |
+//! | a batch write that was rejected for lack of space or memory | nothing | resubmit the whole write |
+//! | any other write or flush of a batch; syncing a segment | how much of it is durable | none: the log has failed |
+//! | syncing the directory | which names are durable | none: the log has failed |
 //!
-//! While a log is open its owner sets the pace ([`Wal::retry_space`](crate::Wal::retry_space)); openings and whoever reads
-//! wait by [`Disk::pause`](crate::Disk::pause).
+//! While a log is open, its owner paces the retries
+//! ([`Wal::retry_space`](crate::Wal::retry_space)). Opening and reading wait with
+//! [`Disk::pause`](crate::Disk::pause).
 
 use std::io;
 
@@ -17,8 +18,8 @@ use crate::Disk;
 use crate::error::{Fault, Trouble};
 use crate::limits::OPENING_TRIES_MAX;
 
-/// Whether the reason of an error may go away without anybody doing anything to the log's files. `false` for what says
-/// that they are not as they should be, or that this process may not use them.
+/// Returns whether an error may clear without any change to the log's files. Returns `false` for
+/// errors which indicate that the files are in a bad state or that this process may not use them.
 pub(crate) fn may_pass(error: &io::Error) -> bool {
     use io::ErrorKind as Kind;
     !matches!(
@@ -37,44 +38,46 @@ pub(crate) fn may_pass(error: &io::Error) -> bool {
     )
 }
 
-/// Whether the disk, or what this process may have of it, is used up.
+/// Returns whether the disk, or this process's quota, is full.
 pub(crate) fn is_no_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether a write was refused before anything of it was in doubt.
+/// Returns whether a write was rejected outright, leaving no data in doubt.
 pub(crate) fn is_refused(error: &io::Error) -> bool {
     is_no_room(error) || error.kind() == io::ErrorKind::OutOfMemory
 }
 
-/// The system's number for an error, also if a disk has wrapped it to name the file.
+/// Returns the OS error code, even if a disk has wrapped the error to add the file name.
 #[must_use]
 pub fn system_code(error: &io::Error) -> Option<i32> {
     let wrapped = std::error::Error::source(error).and_then(|source| source.downcast_ref());
     error.raw_os_error().or(wrapped.and_then(io::Error::raw_os_error))
 }
 
-/// Whether the disk says that it can't give back what is stored in a place, or that this is not what was stored. If
-/// it goes on to say so, that is damage; other errors say nothing about the content.
+/// Returns whether the error means that the disk cannot read the stored data, or has found it
+/// corrupt. If such an error persists, the data is damaged. Other errors imply nothing about the
+/// data.
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
-    // EIO, ENODATA, EILSEQ, EBADMSG and EUCLEAN: what block devices and file systems answer for a bad sector, a wrong
-    // checksum, or metadata that contradicts itself.
+    // EIO, ENODATA, EILSEQ, EBADMSG and EUCLEAN: block devices and file systems return these for a
+    // bad sector, a checksum mismatch or inconsistent metadata.
     const CODES: [i32; 5] = [5, 61, 84, 74, 117];
     system_code(error).is_some_and(|code| CODES.contains(&code))
 }
 
-/// How often somebody has tried something that leaves nothing behind when it fails.
+/// Retry state for an operation that has no side effects when it fails.
 #[derive(Debug, Default)]
 pub struct Patience {
     tries: u32,
-    /// How many of the last ones in a row met [`is_unreadable`] errors. Only these count as damage if they last; a lack of
-    /// descriptors before them does not.
+    /// Number of consecutive recent attempts that failed with an [`is_unreadable`] error. Only
+    /// these count towards damage; earlier failures, such as a lack of descriptors, do not.
     unreadable: u32,
 }
 
 impl Patience {
-    /// After `error`, waits a moment and says whether to try again: `false` if it is of no use, or has lasted.
+    /// Returns whether to retry after `error`, and waits briefly if so. Returns `false` if the
+    /// error is permanent or has persisted too long.
     pub async fn again<D: Disk>(&mut self, disk: &D, error: &io::Error) -> bool {
         self.tries += 1;
         self.unreadable = if is_unreadable(error) { self.unreadable + 1 } else { 0 };
@@ -87,7 +90,7 @@ impl Patience {
         true
     }
 
-    /// Waits a moment, or gives the fault back if that is of no use.
+    /// Waits briefly, or returns the fault if it should not be retried.
     pub(crate) async fn wait<D: Disk>(&mut self, disk: &D, fault: Fault) -> Result<(), Fault> {
         let Fault { action, file, source } = &fault;
         if self.tries == 0 && may_pass(source) {
@@ -97,10 +100,10 @@ impl Patience {
     }
 }
 
-/// Carries out an operation that leaves nothing behind when it fails, again and again while the reason may pass.
+/// Runs an operation that has no side effects when it fails, retrying it after transient errors.
 ///
 /// # Errors
-/// The last one.
+/// Returns the last error.
 pub async fn patiently<D: Disk, T>(
     disk: &D,
     mut operation: impl AsyncFnMut() -> io::Result<T>,
@@ -114,7 +117,7 @@ pub async fn patiently<D: Disk, T>(
     }
 }
 
-/// The same for an opening of the log, which says so.
+/// Like `patiently`, for use while opening the log. Logs a warning at the first retry.
 pub(crate) async fn while_opening<D: Disk, T>(
     disk: &D,
     action: &'static str,
@@ -130,7 +133,7 @@ pub(crate) async fn while_opening<D: Disk, T>(
     }
 }
 
-/// The same for a step that knows what can be tried again.
+/// Like `while_opening`, for a step that itself reports which failures can be retried.
 pub(crate) async fn step<D: Disk, T>(
     disk: &D,
     mut step: impl AsyncFnMut() -> Result<T, Trouble>,
@@ -151,8 +154,7 @@ mod tests {
     use super::*;
     use crate::mem::{MemDisk, run_to_end};
 
-    /// A replica was given up for damaged because its disk could not be read for four seconds, after six without
-    /// descriptors.
+    /// Four seconds of read errors after six seconds without descriptors must not count as damage.
     #[test]
     fn what_is_unreadable_at_the_end_of_another_trouble_has_not_lasted() {
         let (no_files, unreadable) =

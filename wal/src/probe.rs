@@ -1,11 +1,12 @@
-//! Probes: counters of rare states, so that a test can tell whether it has ever met them.
+//! Probes are counters of rare states, which let a test check that it has reached those states.
 //!
-//! `sometimes!(name)` counts one more visit of the place where it stands; `sometimes!(name, condition)`
-//! only if the condition holds. It costs one relaxed increment and is always compiled in. Every probe
-//! is declared in the table below: an undeclared one does not compile, and one that is declared and
-//! used nowhere is dead code, which the compiler reports.
+//! `sometimes!(name)` increments a counter, and `sometimes!(name, condition)` does so only if the
+//! condition holds. A probe costs one relaxed increment and is always compiled in. Every probe is
+//! declared in the table below: an undeclared probe does not compile, and the compiler reports an
+//! unused one as dead code.
 
-/// Declares the probes of a crate: for each a module with its counter, and `probes()` over all of them.
+/// Declares a crate's probes: one module with a counter for each, and a `probes()` function that
+/// lists them.
 macro_rules! declare_probes {
     ($($(#[doc = $what:literal])* $name:ident,)*) => {
         $(
@@ -22,7 +23,7 @@ macro_rules! declare_probes {
             }
         )*
 
-        /// Every probe of this crate by name, with how often it was met since the process began.
+        /// Returns the name of each probe in this crate and its count since the process started.
         pub fn probes() -> impl Iterator<Item = (&'static str, u64)> {
             let counts = [$((stringify!($name), &$name::COUNT),)*];
             let load = |count: &std::sync::atomic::AtomicU64| {
@@ -46,9 +47,9 @@ macro_rules! sometimes {
 }
 
 declare_probes! {
-    /// An append was refused: too much waits to become durable.
+    /// An append was rejected because too much data is waiting to become durable.
     append_refused_backlog,
-    /// An append was refused: the disk has no room for another segment.
+    /// An append was rejected because the disk has no room for another segment.
     append_refused_no_space,
     /// A batch came within one block of the largest size.
     batch_of_max_size,
@@ -60,80 +61,80 @@ declare_probes! {
     driver_dropped,
     /// A batch waits for the file of its segment.
     segment_not_ready,
-    /// A trimmed segment had not the size that segments have now.
+    /// A trimmed segment did not have the current segment size.
     segment_of_other_size,
     /// The budget had no room for another segment.
     budget_used_up,
     /// A spare was removed because the log was over its budget.
     spare_over_budget,
     segment_replaced_beyond_budget,
-    /// A spare was removed because the owner does without it.
+    /// A spare was removed at the owner's request.
     spare_given_back,
-    /// A segment was made beyond the budget, for a mark.
+    /// A segment was created beyond the budget to hold a mark.
     budget_exceeded_for_mark,
     /// A mark was written before batches that waited for their segment.
     mark_before_waiting_batches,
     /// The summary of a sealed segment could not be written.
     summary_failed,
-    /// A summary was too long, or too many waited.
+    /// A summary was dropped because it was too long or too many were waiting.
     summary_dropped,
-    /// Filling a segment was given up because the log ends.
+    /// Filling a segment was abandoned because the log is stopping.
     fill_stopped,
     recovery_unreadable_block,
     /// The header of a segment was not where it had been written.
     header_written_elsewhere,
     /// A mark had to go to the next segment.
     mark_in_next_segment,
-    /// A write was short; its rest was submitted again.
+    /// A write was short, and the rest was resubmitted.
     short_write,
     /// A write wrote less than a block.
     short_write_in_vain,
-    /// A write was answered "try again".
+    /// A write returned "try again".
     write_resubmitted,
     /// A read was short.
     short_read,
-    /// A read was answered "try again".
+    /// A read returned "try again".
     read_resubmitted,
-    /// A reader of old records went on in the next segment.
+    /// A log reader continued in the next segment.
     read_next_segment,
-    /// A batch that a reader gave out lay in several buffers.
+    /// A batch that a reader returned spanned several buffers.
     read_batch_joined,
-    /// A segment was given up while a reader looked at it.
+    /// A segment was trimmed while a reader was reading it.
     read_trimmed_under_reader,
-    /// A reader came to a segment that recovery could not read.
+    /// A reader reached a segment that recovery could not read.
     read_lost_segment,
-    /// A reader found a batch that did not name the one before it.
+    /// A reader found a batch that did not link to the previous one.
     read_unlinked_batch,
-    /// An opening waited for an error to pass.
+    /// An operation waited for a transient error to clear.
     waited_for_disk,
-    /// A segment could not be taken away for now.
+    /// Removing a segment failed temporarily.
     removal_postponed,
-    /// A write was refused for want of room, and submitted again.
+    /// A write was rejected for lack of space and resubmitted.
     refused_write_repeated,
-    /// A start had room for a small segment only.
+    /// At startup, the disk only had room for a small segment.
     start_in_small_segment,
     /// The newest segments were gone.
     recovery_newest_missing,
-    /// A torn tail was cut.
+    /// A torn tail was truncated.
     recovery_torn_tail,
-    /// A hole was found, with whole batches behind it that were never acknowledged.
+    /// A hole was followed by intact batches that were never acknowledged.
     recovery_hole_in_tail,
     recovery_damage_bounded,
     /// A batch of an earlier use of its segment was ignored.
     recovery_stale_batch,
     /// A batch was found half written.
     recovery_broken_batch,
-    /// A batch did not name the one before it.
+    /// A batch did not link to the previous one.
     recovery_unlinked_batch,
-    /// The walk left a segment where a later start of the log had cut it.
+    /// The scan left a segment at the point where a later start of the log had truncated it.
     recovery_next_start,
-    /// The owner wanted the records all the same.
+    /// The owner rejected a summary, so the records were read.
     recovery_summary_refused,
-    /// A summary was not whole, or not of the batches that are there.
+    /// A summary was damaged or did not match the segment's batches.
     recovery_summary_unfit,
     /// A segment had no readable header.
     recovery_unreadable_header,
-    /// A half-made segment was removed.
+    /// A partially created segment was removed.
     recovery_fill_removed,
     /// A spare of another size was removed.
     recovery_spare_removed,

@@ -1,12 +1,13 @@
-//! [`ReadOnly`]: a directory in which nothing can be changed, for looking at data that belongs to others.
+//! [`ReadOnly`], a directory wrapper for inspecting another process's data without changing it.
 
 use std::io;
 
 use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
 
-/// The same directory as `D`, without any way to write, rename or remove.
+/// A view of the directory `D` that rejects writes, renames and removals.
 ///
-/// Syncs do nothing and succeed: whoever reads here promises nothing by it. What was read may be gone after a power cut.
+/// Syncs succeed without doing anything, so data that was read may still be lost in a power
+/// failure.
 #[derive(Clone, Debug)]
 pub struct ReadOnly<D>(pub D);
 

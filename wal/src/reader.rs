@@ -1,6 +1,6 @@
-//! Sequential reading of parts of several files, with many large reads in flight.
+//! Sequential reading of ranges of several files, with many large reads in flight.
 //!
-//! Blocks that the disk can't give back read as [`HOLE`], which is no part of a batch and not blank either, and are noted.
+//! Unreadable blocks are recorded and read as [`HOLE`], which is neither part of a batch nor blank.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -20,16 +20,16 @@ use crate::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 #[derive(Clone)]
 pub(crate) struct Range {
     pub(crate) name: String,
-    /// Number of the segment, for the reader's user.
+    /// The caller's number for the segment.
     pub(crate) segment: usize,
     pub(crate) from: u64,
     pub(crate) to: u64,
 }
 
-/// What every byte of an unreadable block is taken for.
+/// The byte value that is substituted for an unreadable block.
 const HOLE: u8 = 0xee;
 
-/// Blocks that can't be read: segment and offset.
+/// The segment and offset of each unreadable block.
 pub(crate) type Holes = Rc<RefCell<BTreeSet<(usize, u64)>>>;
 
 struct Chunk {
@@ -49,17 +49,19 @@ impl Chunk {
 
 type Read = Pin<Box<dyn Future<Output = Result<Chunk, Fault>>>>;
 
-/// Reads ranges one after the other. Its user looks at bytes from the cursor on and moves it.
+/// Reads ranges one after another. The caller peeks at the bytes at the cursor and then advances
+/// it.
 ///
-/// A file is open while it is read: a log has more segments than a process may have open files.
+/// A file is open only while it is being read, because a log can have more segments than a process
+/// may have open files.
 pub(crate) struct Reader<D: Disk> {
     disk: D,
     ranges: VecDeque<Range>,
-    /// The file of the first range, by the number of its segment.
+    /// The segment number and file of the first range.
     open: Option<(usize, D::File)>,
     reads: FuturesOrdered<Read>,
     chunks: VecDeque<Chunk>,
-    /// Bytes that span chunks, joined.
+    /// Scratch space for bytes that span several chunks.
     joined: Vec<u8>,
     holes: Holes,
 }
@@ -77,12 +79,12 @@ impl<D: Disk> Reader<D> {
         }
     }
 
-    /// Has unreadable blocks noted here.
+    /// Records unreadable blocks in `holes`.
     pub(crate) fn noting(self, holes: &Holes) -> Self {
         Self { holes: holes.clone(), ..self }
     }
 
-    /// Segment and offset of the cursor; `None` at the end of the last range.
+    /// Returns the segment and offset of the cursor, or `None` at the end of the last range.
     pub(crate) async fn place(&mut self) -> Result<Option<(usize, u64)>, Fault> {
         while self.chunks.is_empty() {
             if !self.load().await? {
@@ -92,8 +94,8 @@ impl<D: Disk> Reader<D> {
         Ok(self.chunks.front().map(|chunk| (chunk.segment, chunk.offset)))
     }
 
-    /// The next `bytes` bytes of the range under the cursor, fewer only at its end. The cursor stands
-    /// in a range: `place` said so.
+    /// Returns the next `bytes` bytes of the current range, or fewer at its end. The caller has
+    /// checked with `place` that the cursor is in a range.
     pub(crate) async fn peek(&mut self, bytes: usize) -> Result<&[u8], Fault> {
         let Some((segment, _)) = self.place().await? else { return Ok(&[]) };
         let mut there: usize = self.here(segment).map(|chunk| chunk.rest().len()).sum();
@@ -113,7 +115,7 @@ impl<D: Disk> Reader<D> {
         Ok(&self.joined)
     }
 
-    /// Moves the cursor over `bytes` bytes of the range under it.
+    /// Advances the cursor by `bytes` within the current range.
     pub(crate) fn consume(&mut self, mut bytes: usize) {
         while bytes > 0 {
             let Some(chunk) = self.chunks.front_mut() else { return };
@@ -141,7 +143,8 @@ impl<D: Disk> Reader<D> {
         self.joined = joined;
     }
 
-    /// Waits for the next chunk, with more reads under way; false at the end of everything.
+    /// Waits for the next chunk, keeping further reads in flight. Returns `false` after the last
+    /// range.
     async fn load(&mut self) -> Result<bool, Fault> {
         while self.reads.len() < READS_IN_FLIGHT_MAX {
             let Some(Range { name, segment, .. }) = self.ranges.front() else { break };
@@ -205,7 +208,7 @@ async fn read_chunk<D: Disk>(
     Ok(Chunk { segment: range.segment, offset: range.from, buf, at: 0, len })
 }
 
-/// Reads block by block, and notes those that can't be read.
+/// Reads a range block by block and records the unreadable blocks.
 async fn read_around<F: DiskFile>(
     file: &F,
     range: &Range,

@@ -1,7 +1,7 @@
-//! What an opened log is: a labelled decision table, as data.
+//! The decision table that classifies the state of a log when it is opened.
 //!
-//! The scan walks the chain of batches and stops where it breaks. What it finds there is the
-//! [`Evidence`]; [`label`] looks it up in [`TABLE`]:
+//! The scan walks the chain of batches until it breaks. Its findings at that point are the
+//! [`Evidence`], which [`label`] looks up in [`TABLE`]:
 //!
 //! | files   | names      | the chain stops at | later batches say     | label      |
 //! |---------|------------|--------------------|-----------------------|------------|
@@ -17,17 +17,18 @@
 //! | ours    | complete   | blank, broken      | not known durable     | torn tail  |
 //! | ours    | complete   | closed             | not known durable     | damage     |
 //!
-//! A segment's name and header are durable before it is used, and another file names the last segment that was made, so a
-//! crash never explains a missing or unreadable one. Writes are pipelined, so a crash does explain a hole before later batches, unless one
-//! of them says that what lies before it was durable. So says, too, a later batch that is found in the wrong
-//! place, although it can't be read as part of the log. After the mark that closes a generation nothing
-//! follows in it.
+//! A segment's name and header are durable before it is used, and a separate file names the last
+//! segment that was created. A crash therefore never explains a missing or unreadable segment.
+//! Writes are pipelined, so a crash does explain a hole before later batches, unless one of those
+//! batches records that the missing part was durable. A later batch found at the wrong position
+//! also counts as such evidence, although it cannot be read as part of the log. No batch of a
+//! generation follows the mark that closes it.
 
 use std::fmt;
 
 use crate::Lsn;
 
-/// Whose files the directory holds.
+/// The kind of files in the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Files {
     /// No segments.
@@ -40,70 +41,71 @@ pub enum Files {
     Newer,
 }
 
-/// Whether the segments that must be there are.
+/// Whether all required segments are present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Names {
-    /// All are there.
+    /// All segments are present.
     Complete,
-    /// One is missing.
+    /// A segment is missing.
     Missing,
-    /// One has no valid header, is shorter than it says, or has blocks that the disk can't give back.
+    /// A segment has no valid header, is shorter than its header states, or has unreadable blocks.
     Unreadable,
 }
 
-/// What lies where the next batch would start.
+/// The content at the position where the next batch would start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Nothing, and the last batch is the mark of an orderly end.
+    /// Nothing, and the last batch marks a clean close.
     Closed,
     /// Nothing.
     Blank,
-    /// Something that is not a whole batch of this chain.
+    /// Data that is not an intact batch of this chain.
     Broken,
 }
 
-/// What valid batches behind the stop say.
+/// The evidence from valid batches after the point where the chain stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Later {
-    /// There are none.
+    /// There are no later batches.
     Nothing,
-    /// None says that what lies at the stop was durable.
+    /// No later batch records that the data at the stop was durable.
     Pending,
-    /// One says that it was.
+    /// A later batch records that the data at the stop was durable.
     Durable,
 }
 
-/// What the scan found where the chain stops.
+/// The scan's findings at the point where the chain stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// Whose files.
+    /// The kind of files in the directory.
     pub files: Files,
-    /// Whether all are there.
+    /// Whether all segments are present.
     pub names: Names,
-    /// What is at the stop.
+    /// The content at the stop.
     pub stop: Stop,
-    /// What is behind it.
+    /// The evidence from later batches.
     pub later: Later,
 }
 
-/// What an opened log is.
+/// The state in which a log was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Label {
-    /// There was no log; a new one was begun.
+    /// There was no log, so a new one was created.
     Empty,
-    /// The log ends with its last whole batch.
+    /// The log ends with its last intact batch.
     CleanEnd,
-    /// The log ended with batches that a crash cut short; they were never acknowledged and are cut off.
+    /// The log ended with batches that a crash left incomplete. They were never acknowledged and
+    /// are truncated.
     TornTail,
-    /// Records that were acknowledged are damaged or missing. Refused unless told otherwise.
+    /// Acknowledged records are damaged or missing. Opening fails unless the options allow this.
     Damage,
-    /// The directory holds another log. Refused.
+    /// The directory holds another log. Opening fails.
     Foreign,
-    /// A newer program wrote it. Refused.
+    /// A newer version wrote the log. Opening fails.
     Newer,
 }
 
-/// A row of the table; an empty list stands for every value.
+/// A row of the table. An empty list matches every value.
 #[derive(Debug)]
 pub struct Row {
     files: &'static [Files],
@@ -116,7 +118,7 @@ pub struct Row {
 const OURS: &[Files] = &[Files::Ours];
 const COMPLETE: &[Names] = &[Names::Complete];
 
-/// The decision table. Exactly one row fits any evidence.
+/// The decision table. Exactly one row matches any evidence.
 pub const TABLE: &[Row] = &[
     Row { files: &[Files::None], names: &[], stop: &[], later: &[], label: Label::Empty },
     Row { files: &[Files::Foreign], names: &[], stop: &[], later: &[], label: Label::Foreign },
@@ -166,22 +168,22 @@ impl Row {
     }
 }
 
-/// What the evidence means.
+/// Returns the label for the evidence.
 pub fn label(evidence: Evidence) -> Label {
     let row = TABLE.iter().find(|row| row.fits(&evidence));
     row.expect("the table has a row for every evidence; a test tries them all").label
 }
 
-/// A stretch of the log, for reports.
+/// A range of the log, for error reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// File in which it begins.
+    /// Name of the file in which the range starts.
     pub segment: String,
-    /// Byte of the file at which it begins.
+    /// Offset in that file at which the range starts.
     pub offset: u64,
-    /// Position at which it begins.
+    /// Log position at which the range starts.
     pub from: Lsn,
-    /// Position at which the log goes on; the end of the segment if it does not.
+    /// Position at which the log resumes, or the end of the segment if it does not.
     pub to: Lsn,
 }
 
@@ -193,31 +195,32 @@ impl fmt::Display for Extent {
     }
 }
 
-/// What was found when a log was opened.
+/// A report of the state in which a log was found when it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
-    /// What the log was.
+    /// The classification of the log.
     pub label: Label,
-    /// Where the recovered part ends. New records come behind it.
+    /// End of the recovered part. New records are appended after it.
     pub end: Lsn,
-    /// Up to here the log itself says that everything was durable. Recovered records behind it may or
-    /// may not have been acknowledged, and so may be what a torn tail lost.
+    /// The highest position that the log itself records as durable. Recovered records after it may
+    /// or may not have been acknowledged, and the same holds for records lost in a torn tail.
     pub known_durable: Lsn,
-    /// Records given to the visitor, and those that summaries stand for.
+    /// Number of records passed to the visitor or covered by summaries.
     pub records: u64,
-    /// Batches with them, marks included.
+    /// Number of batches recovered, including marks.
     pub batches: u64,
-    /// Bytes of these batches.
+    /// Total size of these batches.
     pub bytes: u64,
-    /// Segments that hold them.
+    /// Number of segments that hold these batches.
     pub segments: u64,
-    /// Segments among them that were not read: the visitor took their summaries.
+    /// Number of these segments that were not read because the visitor accepted their summaries.
     pub summarized: u64,
-    /// What was cut off, if the tail was torn. The log knows of nothing in it that was durable; if it did, this would be
-    /// [`Recovery::damage`]. It lies behind [`Recovery::known_durable`].
+    /// The truncated range, if the tail was torn. It lies after [`Recovery::known_durable`]. The
+    /// log has no evidence that any of it was durable; otherwise it would be reported in
+    /// [`Recovery::damage`].
     pub cut: Option<Extent>,
-    /// What acknowledged parts are lost; not empty only with
+    /// The acknowledged ranges that are lost. Always empty without
     /// [`Options::start_on_damage`](crate::Options::start_on_damage) or
     /// [`Options::start_on_gaps`](crate::Options::start_on_gaps).
     pub damage: Vec<Extent>,
@@ -244,7 +247,7 @@ mod tests {
         })
     }
 
-    /// The rules in words, written apart from the table.
+    /// The same rules, implemented independently of the table.
     fn expected(evidence: Evidence) -> Label {
         let Evidence { files, names, stop, later } = evidence;
         match files {

@@ -1,10 +1,13 @@
-//! The walk over a log when it is opened: reads every batch in order and collects the evidence.
+//! The scan of a log when it is opened. It reads every batch in order and collects the evidence for
+//! recovery.
 //!
-//! 1. [`survey`]: lists and syncs the files (what is only in the page cache must not be believed), reads
-//!    each segment's header and first batch. Where a segment's records end is what the first batch of the
-//!    next one says; batches behind that are orphans of an earlier start and are never looked at.
-//! 2. [`Scan::run`]: walks the chain. Where it stops, it probes everything behind for valid batches and asks
-//!    the table of [`recovery`](crate::recovery). After damage it goes on with the next valid batch.
+//! 1. [`survey`] lists the files, syncs them (data that is only in the page cache must not be
+//!    trusted), and reads each segment's header and first batch. The first batch of the next
+//!    segment determines where a segment's records end. Batches after that point are orphans from
+//!    an earlier start and are never read.
+//! 2. [`Scan::run`] walks the chain of batches. Where the chain stops, it probes the rest of the
+//!    log for valid batches and consults the table in [`recovery`](crate::recovery). After damage,
+//!    it resumes at the next valid batch.
 
 mod in_use;
 mod skip;
@@ -29,11 +32,11 @@ use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenMode, Replay, SegmentInfo, tran
 pub(crate) struct Segment {
     pub(crate) sequence: u64,
     pub(crate) name: String,
-    /// Bytes of the file.
+    /// Size of the file.
     size: u64,
-    /// `None` if it has no valid header.
+    /// `None` if the segment has no valid header.
     pub(crate) id: Option<SegmentId>,
-    /// Header of its first batch, if that is valid.
+    /// Header of the first batch, if that batch is valid.
     first: Option<BatchHeader>,
 }
 
@@ -41,26 +44,28 @@ pub(crate) struct Segment {
 pub(crate) struct Survey {
     /// Ordered by sequence.
     pub(crate) segments: Vec<Segment>,
-    /// Files that may become segments of the wanted size.
+    /// Spare files of the configured segment size.
     pub(crate) spares: Vec<String>,
-    /// No spare has this number, nor a higher one.
+    /// A number higher than that of any spare.
     pub(crate) next_spare: u64,
-    /// Segments up to this one were made, says the newest `tail-N-G`. A log from before there were such files has none.
+    /// The last segment that was created, according to the newest `tail-N-G` file. Logs that
+    /// predate these files have none.
     pub(crate) tail: Option<Tail>,
-    /// The highest generation that any file speaks of.
+    /// The highest generation found in any file.
     pub(crate) generation: u64,
-    /// The wanted size.
+    /// The configured segment size.
     pub(crate) segment_bytes: u64,
 }
 
 impl Survey {
-    /// The highest number that a segment has, or had.
+    /// Returns the highest sequence number of any existing or former segment.
     pub(crate) fn last_sequence(&self) -> u64 {
         let last = self.segments.last().map_or(0, |segment| segment.sequence);
         last.max(self.tail.map_or(0, |tail| tail.sequence))
     }
 
-    /// Behind every position that was ever given out, also in segments that can't be read or are gone.
+    /// Returns a position beyond any that was ever assigned, including positions in unreadable or
+    /// missing segments.
     pub(crate) fn end(&self) -> Lsn {
         let (mut sequence, mut end, mut bytes) = (0, Lsn(0), self.segment_bytes);
         for id in self.segments.iter().filter_map(|segment| segment.id) {
@@ -71,7 +76,7 @@ impl Survey {
     }
 }
 
-/// Lists the directory, refuses what is not this log, and removes what is of no use.
+/// Lists the directory, rejects files of another log or format, and removes useless files.
 pub(crate) async fn survey<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -109,7 +114,8 @@ pub(crate) async fn survey<D: Disk>(
         let useful = match name {
             FileName::Segment(_) => continue,
             FileName::Tail(tail) => {
-                // Only copies made by hand leave several. The highest one counts, also when it is set back.
+                // There are several only after manual copying. Keep just the highest, so that no
+                // other takes over when it is lowered.
                 if let Some(lower) = survey.tail.replace(tail) {
                     segment::discard(disk, &FileName::Tail(lower).text()).await;
                 }
@@ -139,7 +145,7 @@ async fn look<D: Disk>(disk: &D, log_id: &[u8; 16], sequence: u64) -> Result<Seg
     let name = &FileName::Segment(sequence).text();
     let open = async || disk.open(name, OpenMode::Existing).await;
     let file = while_opening(disk, "opening", name, open).await?;
-    // Never again if it fails: the system may say then that all is well, and it is not.
+    // Never retry a failed sync: the retry could report success although data was lost.
     file.sync().await.map_err(|error| Fault::new("syncing", name, error))?;
     let (size, head) = head(disk, &file, name, 2 * BLOCK_BYTES).await?;
     let head = &head[..];
@@ -162,7 +168,8 @@ async fn look<D: Disk>(disk: &D, log_id: &[u8; 16], sequence: u64) -> Result<Seg
     Ok(segment)
 }
 
-/// The size of a file, and its first `len` bytes; fewer if it is shorter, and none if they can't be read.
+/// Returns the size of a file and its first `len` bytes. Returns fewer bytes if the file is
+/// shorter, and none if they are unreadable.
 async fn head<D: Disk>(
     disk: &D,
     file: &D::File,
@@ -175,13 +182,13 @@ async fn head<D: Disk>(
         result.map(|got| bytes[..got].to_vec())
     };
     match while_opening(disk, "reading", name, read).await {
-        // As one of which nothing is left.
+        // Treat the file as having no content.
         Err(fault) if is_unreadable(&fault.source) => Ok((size, Vec::new())),
         head => Ok((size, head?)),
     }
 }
 
-/// The header of a segment's first batch, if the batch is whole.
+/// Returns the header of a segment's first batch, if that batch is intact.
 async fn first_batch<D: Disk>(
     disk: &D,
     segment: &Segment,
@@ -200,7 +207,7 @@ async fn first_batch<D: Disk>(
     })
 }
 
-/// Size of a spare file, and the generation of the segment that it once was, if any.
+/// Returns the size of a spare file, and the generation of the segment that it used to be, if any.
 async fn look_at_spare<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -220,7 +227,8 @@ fn refusal(files: Files) -> Label {
     label(Evidence { files, names: Names::Complete, stop: Stop::Blank, later: Later::Nothing })
 }
 
-/// The batch under the reader's cursor, which stands at `offset` of segment `id`, with all its bytes.
+/// Returns the header and bytes of the batch at the reader's cursor, which is at `offset` of
+/// segment `id`.
 pub(crate) async fn next_batch<'r, D: Disk>(
     reader: &'r mut Reader<D>,
     id: &SegmentId,
@@ -238,7 +246,7 @@ pub(crate) async fn next_batch<'r, D: Disk>(
 }
 
 impl Segment {
-    /// The part of the file from `offset` to `limit`, or to its end.
+    /// Returns the range of the file from `offset` to `limit`, or to its end.
     pub(crate) fn range(&self, index: usize, offset: u64, limit: Option<u64>) -> Range {
         let end = self.id.map_or(0, |id| id.bytes);
         Range {
@@ -250,18 +258,18 @@ impl Segment {
     }
 }
 
-/// A place in the log: index of the segment, offset in its file.
+/// A location in the log: the index of a segment and an offset in its file.
 type Place = (usize, u64);
 
 /// Where the walk stopped.
 struct Halt {
     place: Place,
     stop: Stop,
-    /// A valid batch that names another one as the one before it than the one that is there.
+    /// A valid batch at the stop whose link does not match the preceding batch.
     unlinked: Option<BatchHeader>,
 }
 
-/// What lies behind a stop.
+/// The result of probing the log after a stop.
 #[derive(Default)]
 struct Probe {
     next: Option<Place>,
@@ -272,19 +280,19 @@ struct Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Live {
     pub(crate) sequence: u64,
-    /// `None` if it has no valid header.
+    /// `None` if the segment has no valid header.
     pub(crate) id: Option<SegmentId>,
     pub(crate) start: Lsn,
-    /// Where its records end.
+    /// End of the segment's records.
     pub(crate) end: Lsn,
-    /// Of the file.
+    /// Size of the file.
     pub(crate) bytes: u64,
-    /// It is kept only in case that its damage can be mended.
+    /// Whether the segment is kept only in case its damage can be repaired.
     pub(crate) lost: bool,
 }
 
 impl Live {
-    /// A segment of this log with batches up to `end`.
+    /// Creates a segment of this log with batches up to `end`.
     pub(crate) fn new(id: &SegmentId, end: Lsn) -> Self {
         let SegmentId { sequence, base, bytes, .. } = *id;
         Self { sequence, id: Some(*id), start: base, end, bytes, lost: false }
@@ -300,36 +308,37 @@ impl Live {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Newest {
     pub(crate) id: SegmentId,
-    /// The link that its first batch has.
+    /// The link in the segment's first batch.
     pub(crate) before: Chain,
-    /// Offset behind the last of its batches that has records; of its first one if none has.
+    /// Offset just past the last batch with records, or the offset of the first batch if none has
+    /// records.
     pub(crate) used: u64,
 }
 
-/// A walk over a log, and what it found so far.
+/// A walk over a log, and its results so far.
 pub(crate) struct Scan<'s, D> {
     disk: &'s D,
     survey: &'s Survey,
     segments: &'s [Segment],
-    /// `None` if it was not read from its first batch on.
+    /// `None` if the last segment was not read from its first batch.
     newest: Option<Newest>,
     /// The last valid batch.
     last: Option<Last>,
-    /// Everything before it is known to have been durable.
+    /// The position up to which the log is known to have been durable.
     pub(crate) known_durable: Lsn,
     pub(crate) records: u64,
     pub(crate) batches: u64,
     pub(crate) bytes: u64,
-    /// Segments whose summary was taken for their batches.
+    /// Number of segments whose summary was used instead of their batches.
     pub(crate) summarized: u64,
     pub(crate) damage: Vec<Extent>,
     pub(crate) cut: Option<Extent>,
     /// Segments with records, in order.
     pub(crate) live: Vec<Live>,
-    /// The highest claim of all batches, once everything was probed.
+    /// The highest durable position recorded in any batch, once the whole log has been probed.
     claim: Option<Lsn>,
     holes: Holes,
-    /// Somebody may write to the log meanwhile.
+    /// Whether the log may be written to during the scan.
     pub(crate) in_use: bool,
 }
 
@@ -355,28 +364,28 @@ impl<'s, D: Disk> Scan<'s, D> {
         }
     }
 
-    /// The link to the last valid batch.
+    /// Returns the link to the last valid batch.
     pub(crate) fn chain(&self) -> Chain {
         self.last.map(|last| last.chain).unwrap_or_default()
     }
 
-    /// Whether the last valid batch is the mark of an orderly end.
+    /// Returns whether the last valid batch marks a clean close.
     pub(crate) fn is_closed(&self) -> bool {
         self.last.is_some_and(|last| last.flags & FLAG_CLOSE != 0)
     }
 
-    /// Records before this position had been given up.
+    /// Returns the trim position in the last valid batch.
     pub(crate) fn trimmed(&self) -> Lsn {
         self.last.map(|last| last.trimmed).unwrap_or_default()
     }
 
-    /// Where the damage ends, if no valid batch follows behind it.
+    /// Returns the end of the damage, if no valid batch follows it.
     pub(crate) fn lost_to(&self) -> Option<Lsn> {
         let end = self.damage.iter().map(|lost| lost.to).max();
         end.filter(|end| *end >= self.chain().end)
     }
 
-    /// The last segment, if it is whole.
+    /// Returns the last segment, if it is intact.
     pub(crate) fn newest(&self) -> Option<Newest> {
         let before = |newest: &Newest| {
             let first = newest.id.lsn(FIRST_BATCH_OFFSET);
@@ -385,8 +394,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         self.newest.filter(before)
     }
 
-    /// Walks the whole log and gives its records to `replay`. Returns the label of its end, or of the
-    /// worst that was met.
+    /// Walks the whole log and passes its records to `replay`. Returns the label of the log's end,
+    /// or `Damage` if any part is damaged.
     pub(crate) async fn run(&mut self, replay: &mut dyn Replay) -> Result<Label, Fault> {
         if self.segments.is_empty() {
             let Some(last) = self.survey.tail.filter(|last| last.sequence > 0) else {
@@ -426,7 +435,7 @@ impl<'s, D: Disk> Scan<'s, D> {
                 continue;
             }
             if let Some(sequence) = self.missing_newest(&halt, probe.next, later) {
-                // What lies behind the stop may have been cut off by the segment that is missing.
+                // The missing segment may have truncated the data after the stop.
                 sometimes!(recovery_newest_missing);
                 self.damage.push(self.missing(sequence));
                 break found;
@@ -437,7 +446,7 @@ impl<'s, D: Disk> Scan<'s, D> {
             }
             let mut lost = self.extent(halt.place, probe.next);
             if probe.next.is_none() {
-                // Nothing says how much there was.
+                // The amount of lost data is unknown.
                 lost.to = self.survey.end();
             }
             if let Some(segment) = self.unreadable(&halt, probe.next) {
@@ -459,8 +468,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         Ok(if self.damage.is_empty() { end } else { Label::Damage })
     }
 
-    /// Reads batches in order from `place` on, until one is missing or broken. The first one after a
-    /// hole is taken without its link to the one before.
+    /// Reads batches in order from `place` until one is missing or broken. The link of the first
+    /// batch after a hole is not checked.
     async fn walk(&mut self, place: Place, replay: &mut dyn Replay) -> Result<Halt, Fault> {
         let segments = self.segments;
         let mut here = self.skip(place, false, replay).await?;
@@ -468,7 +477,7 @@ impl<'s, D: Disk> Scan<'s, D> {
         let mut reader = Reader::new(self.disk, self.ranges(here)).noting(&self.holes);
         loop {
             if self.limit(here.0) == Some(here.1) {
-                // The first batch of the next segment says that this one ends here.
+                // According to the next segment's first batch, this segment ends here.
                 sometimes!(recovery_next_start, self.is_cut_short(here.0));
                 let next = (here.0 + 1, FIRST_BATCH_OFFSET);
                 here = self.skip(next, linked, replay).await?;
@@ -492,7 +501,8 @@ impl<'s, D: Disk> Scan<'s, D> {
                 return Ok(Halt { unlinked, ..self.halt(here, Flaw::Broken) });
             }
             if header.position < self.chain().end {
-                // Behind a hole only: segments whose positions contradict each other.
+                // This can only happen after a hole, with segments whose positions contradict each
+                // other.
                 return Ok(self.halt(here, Flaw::Broken));
             }
             format::visit_records(bytes, &header, &mut |record| replay.record(record));
@@ -536,14 +546,15 @@ impl<'s, D: Disk> Scan<'s, D> {
         Halt { place, stop, unlinked: None }
     }
 
-    /// Where the last batch starts, if the one at the stop says that it was durable and that it was not
-    /// the one that is there now: a write was lost or went to the wrong place.
+    /// Returns the position of the last batch, if the batch at the stop shows that a different
+    /// batch was durable there. In that case a write was lost or misdirected.
     fn impostor(&self, halt: &Halt) -> Option<Lsn> {
         let last = self.last?.position;
         halt.unlinked.filter(|header| header.durable > last).map(|_| last)
     }
 
-    /// Looks for valid batches behind a stop: the next one, and what the last ones say.
+    /// Searches for valid batches after a stop. Returns the next one and the highest durable
+    /// position that they record.
     async fn probe(&mut self, halt: &Halt) -> Result<Probe, Fault> {
         let (index, offset) = halt.place;
         if halt.stop == Stop::Closed && self.is_untouched_behind(index) {
@@ -564,7 +575,8 @@ impl<'s, D: Disk> Scan<'s, D> {
                     probe.next.get_or_insert(place);
                     probe.durable = probe.durable.max(header.durable);
                     if let Some(claim) = self.claim {
-                        // Claims grow with positions: the highest one lies behind this hole, too.
+                        // Recorded durable positions grow along the log, so the highest one also
+                        // lies after this hole.
                         probe.durable = claim;
                         return Ok(probe);
                     }
@@ -577,22 +589,24 @@ impl<'s, D: Disk> Scan<'s, D> {
         Ok(probe)
     }
 
-    /// What the header of a batch says was durable that lies at `place` and belongs further on. No crash
-    /// puts it there, as no position is used twice: its write went to the wrong place, and what it says is
-    /// all that is known of it.
+    /// Returns the durable position recorded in a batch header that lies at `place` but belongs
+    /// later in the log.
+    ///
+    /// No position is used twice, so a crash cannot cause this. The write was misdirected, and the
+    /// header is all that is known about the batch.
     fn stray(&self, block: &[u8], place: Place) -> Option<Lsn> {
         let position = format::claimed_position(block)?;
         let mut known = self.segments.iter().filter_map(|segment| segment.id);
         let id = known.rfind(|id| id.base < position && position < id.end())?;
         if position <= self.lsn(place) {
-            return None; // of the right place, or of the file's earlier use
+            return None; // in the right place, or from the file's earlier use
         }
         let offset = position.0 - id.base.0;
         format::decode_batch_header(block, &id, offset).ok().map(|header| header.durable)
     }
 
-    /// Whether all segments behind `index` are prepared ones of its own generation. Behind the mark of an
-    /// orderly end these are known to be unused, without reading them.
+    /// Returns whether all segments after `index` are empty, prepared segments of the same
+    /// generation. After a clean close, they are known to be unused without reading them.
     fn is_untouched_behind(&self, index: usize) -> bool {
         let generation = self.segments[index].id.map(|id| id.generation);
         self.segments[index + 1..].iter().all(|segment| {
@@ -600,14 +614,15 @@ impl<'s, D: Disk> Scan<'s, D> {
         })
     }
 
-    /// Whether a segment is missing or unreadable between a stop and the next valid batch; or anywhere
-    /// behind the stop, if the log may have to be cut there: nothing tells what an unreadable segment held.
+    /// Checks for a missing or unreadable segment between a stop and the next valid batch. If the
+    /// log might be truncated at the stop, checks all later segments, because the content of an
+    /// unreadable segment is unknown.
     fn names(&self, halt: &Halt, next: Option<Place>, later: Later) -> Names {
         let reach = next.filter(|_| later == Later::Durable);
         if self.unreadable(halt, reach).is_some() {
             return Names::Unreadable;
         }
-        // A crash does not explain a block that can't be read.
+        // A crash does not explain an unreadable block.
         let holes = self.holes.borrow();
         let mut behind = holes.range(halt.place..);
         if behind.next().is_some_and(|hole| reach.is_none_or(|next| *hole < next)) {
@@ -631,8 +646,9 @@ impl<'s, D: Disk> Scan<'s, D> {
         Names::Complete
     }
 
-    /// The segment behind the last one with batches, if it was made and is not there. Then it may have held some: a later
-    /// one would say so, but is not there either, or not used yet.
+    /// Returns the sequence of the segment after the last one with batches, if it was created but
+    /// is missing. It may have held batches. A later segment would show whether it did, but that is
+    /// missing too or still unused.
     fn missing_newest(&self, halt: &Halt, next: Option<Place>, later: Later) -> Option<u64> {
         let goes_on = next.is_some() && later == Later::Durable;
         let last = self.live.last().filter(|_| !goes_on)?;
@@ -642,7 +658,7 @@ impl<'s, D: Disk> Scan<'s, D> {
         }
         let made = match self.survey.tail {
             Some(tail) => tail.sequence >= wanted,
-            // A start makes its segments one after the other, and uses none behind the mark of its end.
+            // A generation creates its segments in sequence and uses none after its closing mark.
             None => {
                 let generation = last.id.map(|id| id.generation);
                 let later = |it: &Segment| {
@@ -654,8 +670,9 @@ impl<'s, D: Disk> Scan<'s, D> {
         made.then_some(wanted)
     }
 
-    /// Whether a segment without batches has the header of an earlier use of its file: what the newest start did not make
-    /// itself, it has taken away if it was unused. Logs without `tail-N-G` kept no such order.
+    /// Returns whether a segment without batches has a header from an earlier use of its file. The
+    /// newest start removed all unused segments that it did not create itself. Logs without
+    /// `tail-N-G` do not have this guarantee.
     fn has_old_header(&self, segment: &Segment) -> bool {
         let unused = segment.id.filter(|_| segment.first.is_none());
         unused.zip(self.survey.tail).is_some_and(|(id, tail)| {
@@ -663,43 +680,46 @@ impl<'s, D: Disk> Scan<'s, D> {
         })
     }
 
-    /// Whether any batch is left that may stay. One that is not known to be durable goes if those before it are not there.
+    /// Returns whether any batch survives recovery. A batch that is not known to be durable is
+    /// dropped if its predecessors are missing.
     fn has_begun(&self, next: Option<Place>, later: Later) -> bool {
         self.last.is_some() || (next.is_some() && later == Later::Durable)
     }
 
-    /// The segment before the first one that is there, if no batch is left anywhere: prepared segments come behind one
-    /// with batches.
+    /// Returns the sequence of the segment before the first existing one, if no batch survives.
+    /// That segment must be missing, because prepared segments always follow one with batches.
     fn missing_beginning(&self, next: Option<Place>, later: Later) -> Option<u64> {
         let begun = self.has_begun(next, later);
         self.segments[0].sequence.checked_sub(1).filter(|before| !begun && *before > 0)
     }
 
-    /// What is lost with the missing segment `sequence`, and with all behind it.
+    /// Returns the extent that is lost with the missing segment `sequence` and all later ones.
     fn missing(&self, sequence: u64) -> Extent {
         let segment = format!("{} (missing)", FileName::Segment(sequence).text());
         Extent { segment, offset: 0, from: self.chain().end, to: self.survey.end() }
     }
 
-    /// The first segment without a valid header between a stop and the next valid batch.
+    /// Returns the first segment without a valid header between a stop and the next valid batch.
     fn unreadable(&self, halt: &Halt, next: Option<Place>) -> Option<&'s Segment> {
         let to = next.map_or(self.segments.len() - 1, |next| next.0);
         let between = &self.segments[halt.place.0..=to];
         between.iter().find(|segment| segment.id.is_none())
     }
 
-    /// Whether batches of segment `index` may end at `end`.
+    /// Returns whether the batches of segment `index` can end at `end`.
     fn holds(&self, index: usize, end: Lsn) -> bool {
         self.segments[index].id.is_some_and(|id| id.base < end && end <= id.end())
     }
 
-    /// Where the records of segment `index` end, if the first batch of the next one says it.
+    /// Returns the offset at which the records of segment `index` end, if the next segment's first
+    /// batch determines it.
     fn limit(&self, index: usize) -> Option<u64> {
         let end = self.segments.get(index + 1)?.first.as_ref()?.prev.end;
         self.holds(index, end).then(|| end.0 - self.segments[index].id.map_or(0, |id| id.base.0))
     }
 
-    /// Whether a later start of the log cut segment `index`: it goes on in another generation.
+    /// Returns whether a later start truncated segment `index`, that is, whether the log continues
+    /// in another generation.
     fn is_cut_short(&self, index: usize) -> bool {
         let generation = |at: usize| self.segments.get(at)?.id.map(|id| id.generation);
         generation(index) != generation(index + 1)
@@ -714,7 +734,8 @@ impl<'s, D: Disk> Scan<'s, D> {
             .collect()
     }
 
-    /// The position of a place; what is unreadable lies behind the last valid batch.
+    /// Converts a place to a log position. An unreadable segment maps to the end of the last valid
+    /// batch.
     fn lsn(&self, (index, offset): Place) -> Lsn {
         match &self.segments[index].id {
             Some(id) => id.lsn(offset),
@@ -732,16 +753,16 @@ impl<'s, D: Disk> Scan<'s, D> {
         Extent { segment: segment.name.clone(), offset: from.1, from: start, to }
     }
 
-    /// The last segment that is damaged, if it is another one than that in which the damage seems to begin:
-    /// where a segment's records end is what the next one says, so a stretch that nothing tells of may
-    /// just be the unused end of a whole segment.
+    /// Returns the last damaged segment, if it is not the one in which the damage appears to start.
+    /// Only the next segment records where a segment's records end, so the apparent start may just
+    /// be the unused tail of an intact segment.
     fn last_damaged(&self, halt: &Halt, next: Option<Place>) -> Option<&'s Segment> {
         let (index, offset) = next?;
         let last = if offset == FIRST_BATCH_OFFSET { index.checked_sub(1)? } else { index };
         (last > halt.place.0).then(|| &self.segments[last])
     }
 
-    /// Reports the first segments as missing if what lay in them had not been given up.
+    /// Reports the first segments as missing if their records had not been trimmed.
     fn check_head(&mut self) {
         let Some(first) = &self.segments[0].first else { return };
         let missing = first.prev.end;
@@ -752,7 +773,7 @@ impl<'s, D: Disk> Scan<'s, D> {
         }
     }
 
-    /// Keeps segments whose records are lost in their place: they may still be of use to a repair.
+    /// Keeps segments whose records are lost, because they may still be useful for a repair.
     fn keep_lost(&mut self) {
         let last = self.live.last().map_or(0, |live| live.sequence);
         for segment in self.segments {

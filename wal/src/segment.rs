@@ -1,4 +1,5 @@
-//! Files of the log: their names, and their way from a new or a spare file to a ready segment and back.
+//! The log's files: their names, and their lifecycle from a new or spare file to a ready segment
+//! and back.
 //!
 //! ```text
 //!      create, allocate, zeros, sync, sync dir     header, rename, sync dir, tail
@@ -11,15 +12,18 @@
 //!                                                          archive-N <-------+ trimmed, to be kept
 //! ```
 //!
-//! A name `seg-N` is durable, and its header too, before the first batch goes into it: a crash can only
-//! lose batches, never a segment. A spare's old name is durably gone before its header is overwritten.
+//! The name `seg-N` and the segment's header are durable before the first batch is written, so a
+//! crash can lose batches but never a segment. A spare's old name is durably removed before its
+//! header is overwritten.
 //!
-//! Segments may bear a number again that an unused one had before; spares have numbers of their own, none of which
-//! is in use twice. So no rename ever replaces a file that is of use.
+//! A segment may reuse the number of an earlier segment that was never used. Spares are numbered
+//! separately, and no two share a number. A rename therefore never replaces a file that is still
+//! needed.
 //!
-//! The name of the empty file `tail-N-G` says that segments up to N were made. Only then are they used. Without it nobody
-//! could tell that the newest segment is gone, for only what comes behind a segment vouches for it. It costs no space and
-//! no write beside the commits.
+//! The name of the empty file `tail-N-G` records that segments up to N have been created, and a
+//! segment is used only after that. Without this file, the loss of the newest segment would be
+//! undetectable, because only a later segment proves that an earlier one existed. The file takes no
+//! space and needs no write that competes with commits.
 
 use std::io;
 
@@ -29,36 +33,36 @@ use crate::limits::{BLOCK_BYTES, FILL_BYTES, HUGE_PAGE_BYTES, POSITION_MAX};
 use crate::transfer;
 use crate::{AlignedBuf, Disk, DiskFile, OpenMode};
 
-/// A file of the log's directory, told by its name.
+/// The parsed name of a file in the log's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FileName {
     /// A segment with a header.
     Segment(u64),
-    /// A file that may become a segment; its content means nothing.
+    /// A file that may become a segment. Its content is irrelevant.
     Spare(u64),
-    /// A file that is being filled; worthless after a crash.
+    /// A file that is being filled with zeros. It is discarded after a crash.
     Fill(u64),
-    /// An empty file: segments up to this one were made.
+    /// An empty file whose name records the last segment that was created.
     Tail(Tail),
 }
 
-/// The newest segment that was made.
+/// The newest segment that was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tail {
     pub(crate) sequence: u64,
-    /// The start that made it, and all others behind the last one with batches.
+    /// The generation that created this segment and all others after the last one with batches.
     pub(crate) generation: u64,
 }
 
 impl Tail {
-    /// This segment is the newest.
+    /// Returns the tail that names `id` as the newest segment.
     pub(crate) fn of(id: &SegmentId) -> Self {
         Self { sequence: id.sequence, generation: id.generation }
     }
 }
 
 impl FileName {
-    /// Reads a name; `None` for a file that is not of the log.
+    /// Parses a name. Returns `None` for a file that does not belong to the log.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let (kind, numbers) = name.split_once('-')?;
         let parse =
@@ -77,7 +81,7 @@ impl FileName {
         (parsed.text() == name).then_some(parsed)
     }
 
-    /// The name in the directory.
+    /// Returns the file name.
     pub(crate) fn text(self) -> String {
         match self {
             Self::Segment(number) => format!("seg-{number:016x}"),
@@ -90,8 +94,8 @@ impl FileName {
     }
 }
 
-/// Makes a new file filled with zeros for `id`, and returns it with its name. Before each write, `goes_on` gets
-/// the bytes filled so far; it may delay the write, or stop the work.
+/// Creates a zero-filled file for `id` and returns it with its name. Before each write, `goes_on`
+/// is called with the bytes filled so far; it may delay the write or stop the work.
 pub(crate) async fn create<D: Disk>(
     disk: &D,
     id: &SegmentId,
@@ -100,14 +104,15 @@ pub(crate) async fn create<D: Disk>(
     let name = FileName::Fill(id.sequence).text();
     let mut created = disk.open(&name, OpenMode::CreateNew).await;
     if created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists) {
-        // Left behind by an attempt that could not take it away.
+        // An earlier attempt failed to remove this file.
         disk.remove(&name).await.map_err(Trouble::passing("removing", &name))?;
         created = disk.open(&name, OpenMode::CreateNew).await;
     }
     let file = created.map_err(Trouble::passing("creating", &name))?;
     match fill(&file, &name, id.bytes, goes_on).await {
         Ok(()) => {
-            // The name must surely mean this file before it is renamed, not a leftover of that name.
+            // Before the rename, the name must durably refer to this file and not to a leftover of
+            // the same name.
             sync_dir(disk).await?;
             Ok((file, name))
         }
@@ -119,15 +124,15 @@ pub(crate) async fn create<D: Disk>(
     }
 }
 
-/// Takes away a file that is of no use, so that its blocks are not missing elsewhere. If that fails, the next attempt
-/// or the next start does it.
+/// Removes a useless file to free its blocks. If that fails, the next attempt or the next start
+/// removes it.
 pub(crate) async fn discard<D: Disk>(disk: &D, name: &str) {
     if let Err(error) = disk.remove(name).await {
         tracing::debug!(%error, file = name, "a file without use stays for now");
     }
 }
 
-/// Makes `id` ready from a new file filled with zeros. `tail` is as for [`set_tail`].
+/// Prepares segment `id` from a new, zero-filled file. `tail` is as for [`set_tail`].
 pub(crate) async fn prepare_new<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -139,7 +144,8 @@ pub(crate) async fn prepare_new<D: Disk>(
     put_in_place(disk, file, &name, log_id, id, tail).await
 }
 
-/// Makes `id` ready from the spare file `name`. After trouble the file may be gone, or be no spare any more.
+/// Prepares segment `id` from the spare file `name`. After an error, the file may be gone or no
+/// longer be a spare.
 pub(crate) async fn prepare_spare<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -152,14 +158,14 @@ pub(crate) async fn prepare_spare<D: Disk>(
     put_in_place(disk, file, name, log_id, id, tail).await
 }
 
-/// Whether the file `name` is there; if that can't be told, it is taken to be.
+/// Returns whether the file `name` exists. Assumes that it does if the check fails.
 pub(crate) async fn exists<D: Disk>(disk: &D, name: &str) -> bool {
     let opened = disk.open(name, OpenMode::Existing).await;
     !opened.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Turns segment `sequence` into spare number `number`, which no other has. Returns its name; `None` if the segment is
-/// not there any more.
+/// Renames segment `sequence` to a spare with the unused `number`. Returns the spare's name, or
+/// `None` if the segment no longer exists.
 pub(crate) async fn retire<D: Disk>(
     disk: &D,
     sequence: u64,
@@ -174,12 +180,12 @@ pub(crate) async fn archive<D: Disk>(disk: &D, sequence: u64) -> Result<bool, Tr
     rename_away(disk, sequence, &format!("archive-{sequence:016x}")).await
 }
 
-/// Whether the segment was there.
+/// Renames segment `sequence` to `to`. Returns whether the segment existed.
 async fn rename_away<D: Disk>(disk: &D, sequence: u64, to: &str) -> Result<bool, Trouble> {
     let from = FileName::Segment(sequence).text();
     let there = match disk.rename(&from, to).await {
         Ok(()) => true,
-        // Taken away by hand. Nobody needs it.
+        // The segment was removed manually, and it is no longer needed.
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
         Err(error) => return Err(Trouble::passing("renaming", &from)(error)),
     };
@@ -187,8 +193,8 @@ async fn rename_away<D: Disk>(disk: &D, sequence: u64, to: &str) -> Result<bool,
     Ok(there)
 }
 
-/// Writes the summary of segment `sequence`. Nothing rests on it: it is not flushed, and a failure is
-/// worth a line in the program's log.
+/// Writes the summary of segment `sequence`. Nothing depends on it, so it is not flushed and a
+/// failure is only logged.
 pub(crate) async fn summarize<D: Disk>(
     disk: &D,
     sequence: u64,
@@ -209,7 +215,7 @@ pub(crate) async fn summarize<D: Disk>(
     written.is_ok()
 }
 
-/// Removes a file of the log. One that is not there any more is no error.
+/// Removes a file of the log. A missing file is not an error.
 pub(crate) async fn remove<D: Disk>(disk: &D, name: &str) -> Result<(), Trouble> {
     match disk.remove(name).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -226,7 +232,8 @@ pub(crate) async fn sync_dir<D: Disk>(disk: &D) -> Result<(), Trouble> {
     synced.map_err(|error| Trouble::Final(Fault::new("syncing", "the directory", error)))
 }
 
-/// Makes it durable that segments up to `tail` were made, and no later ones. `known` is what was durable before.
+/// Durably records `tail` as the last segment that was created. `known` is the previous durable
+/// value.
 pub(crate) async fn set_tail<D: Disk>(
     disk: &D,
     known: Option<Tail>,
@@ -239,7 +246,7 @@ pub(crate) async fn set_tail<D: Disk>(
         None => Err(io::ErrorKind::NotFound.into()),
     };
     match done {
-        // The first one, or taken away by hand.
+        // There is no tail file yet, or it was removed manually.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             match disk.open(&to, OpenMode::CreateNew).await {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -253,8 +260,11 @@ pub(crate) async fn set_tail<D: Disk>(
     sync_dir(disk).await
 }
 
-/// True if filling should leave the disk to commits for a moment: at full speed, each of them waits behind zeros. `logged`
-/// is the growth of the log since filling began. Filling stays twice as fast, and hurries when no segment is `ready`.
+/// Returns whether filling should yield the disk to commits for a moment. At full speed, every
+/// commit would queue behind writes of zeros.
+///
+/// `logged` is the log's growth since filling started. Filling stays twice as fast as the log, and
+/// never waits if no segment is `ready`.
 pub(crate) fn fill_may_wait(filled: u64, logged: u64, ready: usize) -> bool {
     ready > 0 && logged > 0 && filled / 2 > logged
 }
@@ -278,7 +288,7 @@ async fn fill<F: DiskFile>(
         result.map_err(Trouble::passing("filling", name))?;
         position += len as u64;
     }
-    // A file whose sync has failed is thrown away: the next attempt writes another.
+    // If the sync fails, the file is discarded and the next attempt writes a new one.
     file.sync().await.map_err(Trouble::passing("syncing", name))
 }
 
@@ -291,7 +301,7 @@ async fn put_in_place<D: Disk>(
     tail: Option<Tail>,
 ) -> Result<D::File, Trouble> {
     if let Err(error) = write_header(&file, log_id, id).await {
-        // What it holds is in doubt. It is not tried again, but thrown away.
+        // The file's content is in doubt, so discard it instead of retrying.
         drop(file);
         discard(disk, name).await;
         return Err(Trouble::passing("writing the header of", name)(error));
@@ -301,8 +311,9 @@ async fn put_in_place<D: Disk>(
     Ok(file)
 }
 
-/// Writes the header of a segment, and reads it again. A file may still have the header of an earlier use. If the new one
-/// goes elsewhere, all that is written behind it would pass for something that was never part of the log.
+/// Writes a segment's header and reads it back. The file may still have a header from an earlier
+/// use. If the new header were misdirected, all batches written after it would appear never to have
+/// been part of the log.
 pub(crate) async fn write_header<F: DiskFile>(
     file: &F,
     log_id: &[u8; 16],
@@ -320,7 +331,7 @@ pub(crate) async fn write_header<F: DiskFile>(
     Ok(())
 }
 
-/// Makes a segment of the file `name`, whose content is durable.
+/// Renames the file `name`, whose content is durable, to a segment.
 pub(crate) async fn give_name<D: Disk>(disk: &D, name: &str, sequence: u64) -> Result<(), Trouble> {
     let to = FileName::Segment(sequence).text();
     disk.rename(name, &to).await.map_err(Trouble::passing("renaming", name))?;

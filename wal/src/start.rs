@@ -1,28 +1,32 @@
-//! Where a start of the log goes on writing, once the log was read.
+//! Chooses and prepares the segment in which writing continues after the log has been read.
 //!
-//! Bytes that an earlier process still had in flight, or that recovery has cut off, must never pass for batches of this
-//! start. So it writes nothing into segments that are there, but begins a new **generation**, whose checksums differ:
+//! Bytes that an earlier process still had in flight, or that recovery has truncated, must never be
+//! mistaken for batches of this start. A start therefore never writes into existing segments. It
+//! begins a new **generation**, which has different checksums:
 //!
 //! | the last segment with batches | this start |
 //! |---|---|
-//! | holds little | writes its batches anew, each at its old position, and goes on behind them; the new file takes the place of the old one |
+//! | holds little | rewrites its batches at their old positions into a new file, which replaces the old one, and continues after them |
 //! | holds much, or is damaged or missing | begins the next segment |
 //!
-//! Either way all that the first segment has to hold, up to the batch that begins the generation, is durable before the
-//! file gets its name. So a start that is killed, at whatever moment, leaves the log as it was or as it will be.
+//! In both cases, the first segment's content, up to the batch that begins the generation, is
+//! durable before the file gets its name. A start that is killed at any moment therefore leaves the
+//! log in either its old or its new state.
 //!
-//! A start that writes nothing is gone without a trace after the next one, and one that writes little costs no more than
-//! that. Otherwise a process that is started again and again would fill the disk with segments.
+//! A start that writes nothing takes up no space after the next start, and one that writes little
+//! takes up only what it wrote. Otherwise a process that restarts repeatedly would fill the disk
+//! with segments.
 //!
 //! # Order
-//! 1. `tail-N-G` is set back to the last segment with batches: what comes behind is unused, and may go.
-//! 2. Unused segments become spares, the last one first.
-//! 3. The first segment of this start is made, from a spare if there is one, and gets its name.
-//! 4. `tail-N-G` names it.
+//! 1. `tail-N-G` is lowered to the last segment with batches, so later segments count as unused and
+//!    may be removed.
+//! 2. Unused segments become spares, starting with the last one.
+//! 3. The first segment of this start is created, from a spare if possible, and gets its name.
+//! 4. `tail-N-G` is set to that segment.
 //!
-//! If the end of the log is damaged, step 1 sets it to the highest number that there was instead: then what shows that the
-//! newest segment is missing does not go away. The first batch names the end of what is lost as the end of the batch
-//! before, so that the damage is reported at every start until it is trimmed.
+//! If the end of the log is damaged, step 1 uses the highest number that ever existed instead,
+//! which preserves the evidence that the newest segment is missing. The first batch links to the
+//! end of the lost range, so the damage is reported at every start until it is trimmed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -41,31 +45,31 @@ use crate::state::Start;
 use crate::summary::Tally;
 use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenError, OpenMode, Options, Record, transfer};
 
-/// What was found of a log.
+/// The results of scanning a log.
 pub(crate) struct Found {
     pub(crate) survey: Survey,
     /// Segments with batches.
     pub(crate) live: Vec<Live>,
-    /// The last batch.
+    /// The link to the last batch.
     pub(crate) chain: Chain,
     pub(crate) trimmed: Lsn,
-    /// The last segment, if it is whole.
+    /// The last segment, if it is intact.
     pub(crate) newest: Option<Newest>,
-    /// Where the damage ends that no batch follows, if there is any.
+    /// The end of the damage, if no batch follows it.
     pub(crate) lost_to: Option<Lsn>,
 }
 
 /// The first segment of a start, as it will be on disk.
 struct First {
     id: SegmentId,
-    /// From the first batch on.
+    /// The segment's content, starting at its first batch.
     bytes: AlignedBuf,
     tally: Tally,
     trimmed: Lsn,
 }
 
 impl Found {
-    /// Where what was found ends, as this start will go on.
+    /// Returns the end of the recovered data from which this start continues.
     pub(crate) fn end(&self) -> Lsn {
         match self.rewritten() {
             Some(newest) if newest.used > FIRST_BATCH_OFFSET => newest.id.lsn(newest.used),
@@ -74,7 +78,7 @@ impl Found {
         }
     }
 
-    /// The last segment, if this start writes it anew.
+    /// Returns the last segment, if this start rewrites it.
     fn rewritten(&self) -> Option<Newest> {
         let few = |newest: &Newest| {
             newest.used <= (newest.id.bytes / 2).min(REWRITTEN_BYTES_MAX)
@@ -83,7 +87,7 @@ impl Found {
         self.newest.filter(|newest| self.lost_to.is_none() && few(newest))
     }
 
-    /// Goes on with the log; see the head of this file.
+    /// Prepares the log for writing; see the module documentation.
     pub(crate) async fn begin<D: Disk>(
         mut self,
         disk: &D,
@@ -93,7 +97,7 @@ impl Found {
         let highest = self.survey.last_sequence();
         let generation = self.survey.generation + 1;
         let end = self.survey.end();
-        // The number of a segment that is missing stays free for it.
+        // Do not reuse the number of a missing segment.
         let known = if self.lost_to.is_some() { highest } else { last };
         let next = known + 1;
         if [next, generation, end.0].iter().any(|number| *number > POSITION_MAX) {
@@ -120,7 +124,7 @@ impl Found {
             match self.make(disk, options, &first).await {
                 Ok(file) => break (file, first),
                 Err(fault) if !is_no_room(&fault.source) => return Err(fault.into()),
-                // A small segment lets the log be read and trimmed, which is what gives room.
+                // Even a small segment lets the log be read and trimmed, which frees space.
                 Err(_) if bytes > SEGMENT_BYTES_MIN => {
                     sometimes!(start_in_small_segment);
                     let smaller = (bytes / SEGMENT_SHRINK).next_multiple_of(BLOCK_BYTES as u64);
@@ -150,7 +154,8 @@ impl Found {
         })
     }
 
-    /// Makes spares of all segments without recovered records: their batches were cut off, or never written.
+    /// Turns all segments without recovered records into spares. Their batches were truncated or
+    /// never written.
     async fn retire_unused<D: Disk>(&mut self, disk: &D) -> Result<(), Fault> {
         let Survey { segments, spares, next_spare, segment_bytes, .. } = &mut self.survey;
         for unused in segments.iter().rev() {
@@ -170,8 +175,8 @@ impl Found {
         Ok(())
     }
 
-    /// The last segment with the checksums of this generation, in a file of `bytes` bytes. `None` if it does not fit, or
-    /// reads otherwise than before.
+    /// Re-encodes the last segment with this generation's checksums, for a file of `bytes` bytes.
+    /// Returns `None` if it does not fit or no longer reads as it did during the scan.
     async fn write_anew<D: Disk>(
         &self,
         disk: &D,
@@ -206,7 +211,7 @@ impl Found {
                 let (stream, kind) = (record.stream, record.kind);
                 anew.push(&Record { stream, kind, head: record.payload, body: &[] });
             });
-            // More batches follow, so it is no end any more.
+            // More batches will follow, so clear the close flag.
             let flags = header.flags & !FLAG_CLOSE;
             let sealed = anew.seal(chain, header.durable, header.trimmed, flags);
             copy[at..at + padded].copy_from_slice(&sealed.buf[..padded]);
@@ -222,7 +227,8 @@ impl Found {
         Ok(Some(self.first_batch(id, copy, chain, tally)))
     }
 
-    /// Adds the batch that begins this generation to the `bytes` of a segment's batches so far, which end with a free block.
+    /// Adds the batch that begins this generation to `bytes`, which holds the segment's earlier
+    /// batches followed by one free block.
     fn first_batch(
         &self,
         id: SegmentId,
@@ -232,9 +238,10 @@ impl Found {
     ) -> First {
         let at = bytes.len() - BLOCK_BYTES;
         let offset = FIRST_BATCH_OFFSET + at as u64;
-        // What is lost lies before it.
+        // Link to the end of the lost range, if there is one.
         let prev = self.lost_to.map_or(chain, |end| Chain { end, checksum: 0 });
-        // Marks behind the last record are left out, and one of them may have been beyond this place.
+        // Marks after the last record are dropped, and their trim position may lie beyond this
+        // batch.
         let trimmed = self.trimmed.min(id.lsn(offset));
         let durable = prev.end.max(trimmed);
         let batch = Batch::new(id, offset, BLOCK_BYTES, 0, &mut Pool::new(0));
@@ -250,7 +257,7 @@ impl Found {
         First { id, bytes, tally, trimmed }
     }
 
-    /// Makes the first segment, of a spare or a new file.
+    /// Creates the first segment from a spare or a new file.
     async fn make<D: Disk>(
         &mut self,
         disk: &D,
@@ -274,8 +281,8 @@ impl Found {
     }
 }
 
-/// Writes the first segment to a file that is of no other use, and gives it its name. If that fails, the file is thrown
-/// away: what it holds is in doubt.
+/// Writes the first segment to an otherwise unused file and renames it. If the write fails, the
+/// file's content is in doubt and it is discarded.
 async fn make_of<D: Disk>(
     disk: &D,
     options: &Options,

@@ -1,4 +1,5 @@
-//! The log's state between appends, writes and background work. Synchronous: all I/O is the driver's.
+//! The log's state, shared by appends, writes and background work. This module is synchronous; the
+//! driver performs all I/O.
 //!
 //! ```text
 //! trimmed <= durable <= submitted <= appended
@@ -9,9 +10,9 @@
 //!                              in flight
 //! ```
 //!
-//! A record's position is fixed when it is appended: the place of the batch that collects it is known,
-//! because all batches before it have their size by then, and the next segment begins where this one
-//! ends even while its file is still being prepared.
+//! A record's position is fixed when it is appended. The position of its batch is known by then,
+//! because all earlier batches have their final size, and because the next segment starts where the
+//! current one ends even if its file is still being prepared.
 
 mod place;
 mod refused;
@@ -45,26 +46,26 @@ pub(crate) struct Write<F> {
     pub(crate) batch: Sealed,
 }
 
-/// What opening a log found, for its state.
+/// The initial state, produced by opening the log.
 pub(crate) struct Start<F> {
     pub(crate) id: SegmentId,
     pub(crate) file: F,
     pub(crate) offset: u64,
-    /// Its batches.
+    /// Totals for the segment's batches.
     pub(crate) tally: Tally,
-    /// Some of them are from earlier starts.
+    /// Whether the segment has batches from earlier starts.
     pub(crate) continues: bool,
     pub(crate) trimmed: Lsn,
     pub(crate) live: VecDeque<Live>,
     pub(crate) spares: Vec<String>,
-    /// No spare has this number, nor a higher one.
+    /// A number higher than that of any spare.
     pub(crate) next_spare: u64,
 }
 
 pub(crate) struct State<F> {
     pub(crate) options: Options,
     group_bytes_max: usize,
-    /// Where the batch after `full` starts: the open one, if there is one.
+    /// Segment and offset of the batch after `full`, which is the open batch if there is one.
     id: SegmentId,
     offset: u64,
     open: Option<Batch>,
@@ -74,35 +75,36 @@ pub(crate) struct State<F> {
     flights: InflightWrites,
     /// Backlog bytes of the writes in flight, by number.
     flight_bytes: VecDeque<usize>,
-    /// The segment that the last submitted batch went to, and its batches so far.
+    /// The segment of the last submitted batch, and the totals for its batches so far.
     tail: (SegmentId, Tally),
-    /// Segments that the log has left, from the oldest one on that has no summary yet.
+    /// Sealed segments, starting with the oldest one that has no summary yet.
     sealed: VecDeque<SealedSegment>,
     /// Files of the current segment (or the oldest one with batches to write) and the ready ones.
     files: VecDeque<(SegmentId, F)>,
-    /// Bytes of the file that background work makes or takes now.
+    /// Size of the file that the background task is currently creating or processing.
     in_work_bytes: u64,
     live: VecDeque<Live>,
-    /// End of the last segment that is no longer there.
+    /// End of the last segment that was removed.
     gone: Lsn,
     spares: Vec<String>,
     next_spare: u64,
-    /// Of the spares, so many are to be removed.
+    /// Number of spares to remove.
     surplus: usize,
-    /// Segments up to this number were made, says the name of a file.
+    /// The last segment that was created, as recorded by the tail file.
     marked_tail: Tail,
-    /// The segment that this start has continued: its owner has not seen all of it, and can't summarize it.
+    /// The segment that this start continued. The owner has not seen all its records and cannot
+    /// summarize it.
     continued: Option<u64>,
     appended: Lsn,
     pub(crate) durable: Lsn,
     trimmed: Lsn,
     trim_submitted: Lsn,
     trim_durable: Lsn,
-    /// Behind the last batch with records that was submitted.
+    /// End of the last submitted batch with records.
     recorded: Lsn,
-    /// What the last submitted batch says is durable.
+    /// The durable position recorded in the last submitted batch.
     vouched: Lsn,
-    /// A mark is wanted that says that everything is durable.
+    /// Whether a mark should be written to record that everything is durable.
     vouches: bool,
     pub(crate) failure: Option<WalFailure>,
     pub(crate) closing: bool,
@@ -110,11 +112,12 @@ pub(crate) struct State<F> {
     pub(crate) closed: bool,
     pub(crate) out_of_space: bool,
     retry: bool,
-    /// A segment was archived while the log was beyond its budget, and none is left to go on in.
+    /// Whether a segment was archived while the log was over budget and had no segment to continue
+    /// in.
     may_replace: bool,
-    /// A file could not be taken away; it is tried again when the owner says so.
+    /// Whether removing a file failed. The removal is retried when the owner asks for it.
     removal_postponed: bool,
-    /// Writes that were refused for want of room, and wait to be submitted again.
+    /// Writes that were rejected for lack of space and are waiting to be resubmitted.
     pub(crate) refused_writes: Refused,
     refusals: u32,
     pool: Pool,
@@ -202,7 +205,7 @@ impl<F: Clone> State<F> {
         Ok(appended)
     }
 
-    /// Refuses what can't be appended, in the order of what the caller should know first.
+    /// Rejects an append that is not possible. The most important error is checked first.
     #[cold]
     fn admit(&self, bytes: usize) -> Result<(), AppendError> {
         if let Some(failure) = &self.failure {
@@ -221,7 +224,7 @@ impl<F: Clone> State<F> {
         Ok(())
     }
 
-    /// Opens a batch that takes records of `bytes` bytes, in the next segment if need be.
+    /// Opens a batch for `bytes` of records, in the next segment if necessary.
     #[cold]
     fn open_batch(&mut self, bytes: usize) -> Result<(), AppendError> {
         let needed = BATCH_HEADER_BYTES + bytes;
@@ -242,13 +245,13 @@ impl<F: Clone> State<F> {
         Ok(())
     }
 
-    /// Bytes that batches with records may still take in the current segment.
+    /// Returns the space left for batches with records in the current segment.
     fn room(&self) -> u64 {
         (self.id.batches_end() - self.offset).saturating_sub(MARK_RESERVE_BYTES)
     }
 
-    /// Moves to the next segment unless there is none and the disk is full. With a disk that is not
-    /// full, its file may come later.
+    /// Moves to the next segment, unless none is ready and the disk is full. If the disk has room,
+    /// the segment's file may be created later.
     fn enter_next_segment(&mut self) -> bool {
         let next = self.id.sequence + 1;
         let prepared = self.files.iter().find(|(id, _)| id.sequence == next).map(|(id, _)| *id);
@@ -270,7 +273,7 @@ impl<F: Clone> State<F> {
         SegmentId::new(log_id, id.generation, id.sequence + 1, id.end(), *segment_bytes)
     }
 
-    /// Notes where the records of the current segment end.
+    /// Records where the current segment's records end.
     fn note_end(&mut self) {
         let end = self.id.lsn(self.offset);
         if let Some(live) = self.live.back_mut() {
@@ -278,7 +281,7 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Whether the batch that collects records may be written now, as far as the writes in flight go.
+    /// Returns whether the writes in flight allow the open batch to be written now.
     fn may_begin(&self) -> bool {
         self.flights.is_empty()
             || self.flights.may_submit()
@@ -290,14 +293,14 @@ impl<F: Clone> State<F> {
         self.open.as_ref().is_some_and(|open| open.record_bytes() >= bytes_min)
     }
 
-    /// Whether the next write would carry more if it began later.
+    /// Returns whether delaying the next write would let it carry more records.
     pub(crate) fn may_collect(&self) -> bool {
         let is_next = self.full.is_empty() && self.open.is_some();
         let is_small = is_next && !self.is_worth_a_write();
         is_small && self.failure.is_none() && !self.closing && self.may_begin()
     }
 
-    /// The next batch to write, if one may be written now.
+    /// Returns the next batch to write, if one may be written now.
     pub(crate) fn next_write(&mut self) -> Option<Write<F>> {
         if self.failure.is_some() || !self.flights.may_submit() {
             return None;
@@ -327,8 +330,8 @@ impl<F: Clone> State<F> {
         Some(self.submit(batch, file, flags))
     }
 
-    /// A mark behind the last batch that was submitted, while the next ones wait for their segment: what was
-    /// trimmed may be all that it can be made of.
+    /// Returns a mark to write after the last submitted batch, while later batches wait for their
+    /// segment. Trimmed segments may be the only source for that segment.
     fn mark_behind(&mut self) -> Option<Write<F>> {
         let (id, end) = (self.tail.0, self.tail.1.last.chain.end);
         let offset = end.0 - id.base.0;
@@ -348,10 +351,11 @@ impl<F: Clone> State<F> {
         found.map(|(_, file)| file.clone())
     }
 
-    /// Whether a batch without records is to be written, and with which flags.
+    /// Returns the flags of the mark (a batch without records) to write, if one is needed.
     fn wanted_mark(&self) -> Option<u32> {
         if self.closing {
-            // The last mark says that everything before it is durable: so that must be true.
+            // The closing mark records that everything before it is durable, so wait until that is
+            // true.
             return (!self.close_submitted && self.flights.is_empty()).then_some(FLAG_CLOSE);
         }
         let trims = self.trim_submitted < self.trimmed
@@ -361,7 +365,7 @@ impl<F: Clone> State<F> {
         (trims || vouches).then_some(0)
     }
 
-    /// Whether all records are durable, and no batch says so yet.
+    /// Returns whether all records are durable but no batch records that yet.
     fn may_vouch(&self) -> bool {
         self.vouched < self.recorded && self.recorded <= self.durable
     }
@@ -373,7 +377,7 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Finds room for a mark; only the very end of a segment can be too small for one.
+    /// Finds room for a mark. Only the very end of a segment can be too small for one.
     fn place_mark(&mut self) -> Option<F> {
         if self.is_full_up() {
             let next = self.id.sequence + 1;
@@ -384,7 +388,7 @@ impl<F: Clone> State<F> {
         self.file_of(self.id.sequence)
     }
 
-    /// Whether not even a mark has room in the current segment.
+    /// Returns whether the current segment has no room even for a mark.
     fn is_full_up(&self) -> bool {
         self.id.batches_end() - self.offset < BLOCK_BYTES as u64
     }
@@ -413,7 +417,7 @@ impl<F: Clone> State<F> {
         Write { number, file, sequence, batch }
     }
 
-    /// Notes that a write is durable. Returns whom to wake.
+    /// Records that a write is durable. Returns the wakers to wake.
     pub(crate) fn complete(
         &mut self,
         number: u64,
@@ -440,7 +444,7 @@ impl<F: Clone> State<F> {
         self.waiters.advanced(self.durable)
     }
 
-    /// Latches a failure; the first one stays. Returns whom to wake.
+    /// Latches a failure, unless one is already latched. Returns the wakers to wake.
     pub(crate) fn fail(&mut self, failure: WalFailure) -> Vec<Waker> {
         if self.failure.is_none() {
             self.failure = Some(failure);
@@ -449,17 +453,18 @@ impl<F: Clone> State<F> {
     }
 
     pub(crate) fn trim(&mut self, before: Lsn) {
-        // What is not durable yet may not be given up: it would be reported as missing after a crash.
+        // Never trim beyond the durable position: after a crash, the records would be reported as
+        // missing.
         self.trimmed = self.trimmed.max(before.min(self.durable));
         if self.live.front().is_some_and(|live| live.end < self.trimmed) {
-            // A budget that is used up may give a segment for the mark that tells of this.
+            // Even an exhausted budget may grant a segment for the mark that records this trim.
             self.retry |= self.out_of_space;
             self.removal_postponed = false;
             self.wake_driver();
         }
     }
 
-    /// Whether the log has been closed and the last mark is durable, or can't be written.
+    /// Returns whether the log is closing and its last mark is durable or cannot be written.
     pub(crate) fn is_finished(&self) -> bool {
         let no_place = self.is_full_up() && self.file_of(self.id.sequence + 1).is_none();
         let written = self.close_submitted || no_place;

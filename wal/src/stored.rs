@@ -1,11 +1,13 @@
-//! [`StoredLog`]: a log as it lies on disk, read without being opened.
+//! [`StoredLog`] reads a log on disk without opening it for writing.
 //!
-//! Opening a log ([`Wal::open`](crate::Wal::open)) begins a new generation in it. Tools that look at a log, or copy
-//! what is in it, read it here: by the same walk and the same rules, and without changing anything.
+//! Opening a log ([`Wal::open`](crate::Wal::open)) begins a new generation in it. Tools that
+//! inspect or copy a log use this module instead. It applies the same scan and the same rules, but
+//! changes nothing.
 //!
-//! The log may be in use. Its owner then appends while it is read, so the walk asks again where it finds a batch missing:
-//! see `scan/in_use.rs`. The owner may also take segments away; then the reading fails or reports damage that is none, and
-//! has to be repeated. [`StoredLog::segments`] tells whether that can be.
+//! The log may be in use. Its owner then appends during the read, so the scan rereads positions
+//! where a batch is missing: see `scan/in_use.rs`. The owner may also remove segments. The read
+//! then fails or reports spurious damage, and must be repeated. Use [`StoredLog::segments`] to
+//! check whether that may have happened.
 
 use crate::format::{self, FIRST_BATCH_OFFSET};
 use crate::limits::BLOCK_BYTES;
@@ -23,11 +25,12 @@ pub struct StoredLog<D: Disk> {
 }
 
 impl<D: Disk> StoredLog<D> {
-    /// Reads the log `log_id` in `disk` and gives its content to `replay`, oldest first. Damage is no error here:
-    /// [`Recovery::damage`] names it, and what follows it is given, too.
+    /// Reads the log `log_id` in `disk` and passes its content to `replay`, oldest first. Damage is
+    /// not an error here: it is reported in [`Recovery::damage`], and the records after it are
+    /// replayed too.
     ///
     /// # Errors
-    /// [`OpenError`]; what was given to `replay` until then must be forgotten.
+    /// [`OpenError`]; the caller must discard everything that `replay` has received.
     pub async fn read(
         disk: D,
         log_id: &[u8; 16],
@@ -56,27 +59,28 @@ impl<D: Disk> StoredLog<D> {
         Ok(Self { disk, survey, live, recovery })
     }
 
-    /// What was found.
+    /// Returns the report of the scan.
     #[must_use]
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 
-    /// Number of the first and the last segment that was there, used or not, if there is any.
+    /// Returns the sequence numbers of the first and last segments found, used or not. Returns
+    /// `None` if there were no segments.
     #[must_use]
     pub fn segments(&self) -> Option<(u64, u64)> {
         let segments = &self.survey.segments;
         segments.first().zip(segments.last()).map(|(first, last)| (first.sequence, last.sequence))
     }
 
-    /// Bytes of the largest segment; 0 if there is none.
+    /// Returns the size of the largest segment, or 0 if there is none.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         let ids = self.survey.segments.iter().filter_map(|segment| segment.id);
         ids.map(|id| id.bytes).max().unwrap_or(0)
     }
 
-    /// Reads the batches once more, from the one that begins at `from` on, or the first one behind that.
+    /// Reads the batches again, starting with the first one at or after `from`.
     #[must_use]
     pub fn batches(&self, from: Lsn) -> StoredBatches<'_, D> {
         let at = self.live.partition_point(|live| live.end <= from);
@@ -87,18 +91,19 @@ impl<D: Disk> StoredLog<D> {
 /// Reads the batches of a [`StoredLog`] in order, and skips damaged ones.
 pub struct StoredBatches<'l, D: Disk> {
     log: &'l StoredLog<D>,
-    /// Which of the segments with records.
+    /// Index of the current segment among the segments with records.
     at: usize,
     from: Lsn,
-    /// Stands at `from`.
+    /// A reader positioned at `from`.
     reader: Option<Reader<ReadOnly<D>>>,
 }
 
 impl<D: Disk> StoredBatches<'_, D> {
-    /// Gives the records of the next batch to `visit`. Returns where the batch ends; `None` if there is none.
+    /// Passes the records of the next batch to `visit`. Returns the end of that batch, or `None` if
+    /// there are no more batches.
     ///
     /// # Errors
-    /// The disk fails, or a segment is not there any more.
+    /// Fails if the disk fails or a segment no longer exists.
     pub async fn next(
         &mut self,
         visit: &mut dyn FnMut(RecordView<'_>),

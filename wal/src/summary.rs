@@ -1,4 +1,5 @@
-//! The summary at the end of a sealed segment: what a restart has to know of it without reading it.
+//! The summary at the end of a sealed segment, which gives a restart what it needs without reading
+//! the segment.
 //!
 //! ```text
 //! 0        4096                                  bytes - summary_bytes      bytes
@@ -7,13 +8,14 @@
 //! +--------+---------+-- ... --+------------------+---------------------------+
 //! ```
 //!
-//! It is no part of the chain of batches and nothing rests on it: it is written once, when everything in
-//! the segment is durable, without a flush, and a segment without one is read batch by batch. So a summary
-//! that is not whole is no damage, and a failed write of one is no failure.
+//! The summary is not part of the chain of batches, and nothing depends on it. It is written once,
+//! without a flush, when the whole segment is durable. A segment without a summary is read batch by
+//! batch. An incomplete summary is therefore not damage, and failing to write one does not fail the
+//! log.
 //!
-//! A summary is believed only if the segment's seed, its place and its checksum are right, **and** the first
-//! batch of the next segment names the end and the checksum of the last batch that the
-//! summary speaks of ([`Scan`](crate::scan::Scan) looks at that).
+//! A summary is trusted only if the segment's seed, the summary's position and its checksum are
+//! correct, **and** the next segment's first batch links to the end and checksum of the summary's
+//! last batch. [`Scan`](crate::scan::Scan) checks the latter.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -26,7 +28,7 @@ use crate::{AlignedBuf, Lsn};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CWs1");
 
-/// Bytes before the owner's.
+/// Size of the header that precedes the owner's bytes.
 pub(crate) const SUMMARY_HEADER_BYTES: usize = size_of::<RawSummary>();
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable)]
@@ -52,7 +54,7 @@ struct RawSummary {
 const _: () = assert!(SUMMARY_HEADER_BYTES == 88);
 const _: () = assert!(SUMMARY_HEADER_BYTES < BLOCK_BYTES);
 
-/// What later batches and the end of a log are judged by: its last batch.
+/// The fields of the last batch that are needed to validate later batches and the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Last {
     pub(crate) position: Lsn,
@@ -68,20 +70,20 @@ impl Last {
     }
 }
 
-/// The batches of one segment, counted.
+/// Totals for the batches of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) batches: u64,
     pub(crate) records: u64,
-    /// With padding.
+    /// Total size, including padding.
     pub(crate) bytes: u64,
-    /// The furthest position that one of them says was durable.
+    /// The highest durable position recorded in any of the batches.
     pub(crate) durable: Lsn,
     pub(crate) last: Last,
 }
 
 impl Tally {
-    /// That of a segment whose first batch this is.
+    /// Starts the totals of a segment with its first batch.
     pub(crate) fn begin(header: &BatchHeader) -> Self {
         Self {
             batches: 1,
@@ -102,7 +104,8 @@ impl Tally {
         self.last = one.last;
     }
 
-    /// Whether segment `id` can hold this. All sums of it are in range then.
+    /// Returns whether these totals are possible for segment `id`. If so, sums of them cannot
+    /// overflow.
     fn is_sane(&self, id: &SegmentId) -> bool {
         let Last { position, chain, trimmed, flags } = self.last;
         let first = id.lsn(FIRST_BATCH_OFFSET);
@@ -118,18 +121,19 @@ impl Tally {
             && self.durable <= position
             && trimmed <= self.durable
             && flags & !FLAGS_KNOWN == 0
-            // Nothing follows an orderly end in its generation, so its segment is not sealed.
+            // No batch of a generation follows its closing mark, so that mark's segment is never
+            // sealed.
             && flags & FLAG_CLOSE == 0
     }
 }
 
-/// The most bytes of its owner that a summary of segment `id` holds.
+/// Returns the maximum size of the owner's bytes in a summary of segment `id`.
 pub(crate) fn owner_bytes_max(id: &SegmentId) -> usize {
     (id.summary_bytes as usize).saturating_sub(SUMMARY_HEADER_BYTES)
 }
 
-/// The summary of segment `id`, as it is written at [`SegmentId::batches_end`]. `owner` is at most
-/// [`owner_bytes_max`] long.
+/// Encodes the summary of segment `id`, to be written at [`SegmentId::batches_end`]. `owner` must
+/// not be longer than [`owner_bytes_max`].
 pub(crate) fn encode(id: &SegmentId, tally: &Tally, owner: &[u8]) -> AlignedBuf {
     assert!(owner.len() <= owner_bytes_max(id), "a summary of {} bytes", owner.len());
     let raw = RawSummary {
@@ -157,8 +161,8 @@ pub(crate) fn encode(id: &SegmentId, tally: &Tally, owner: &[u8]) -> AlignedBuf 
     buf
 }
 
-/// How many bytes the summary that begins with `block` takes, header included, if it looks like one of
-/// segment `id`.
+/// Returns the size, including the header, of the summary that starts with `block`, if it looks
+/// like a summary of segment `id`.
 pub(crate) fn used_bytes(block: &[u8], id: &SegmentId) -> Option<usize> {
     let (raw, _) = RawSummary::read_from_prefix(block).ok()?;
     let owner_bytes = raw.owner_bytes.get() as usize;
@@ -168,7 +172,8 @@ pub(crate) fn used_bytes(block: &[u8], id: &SegmentId) -> Option<usize> {
     ours.then_some(SUMMARY_HEADER_BYTES + owner_bytes)
 }
 
-/// Reads the summary of segment `id`: what it counts, and its owner's bytes. `None` unless it is whole.
+/// Decodes the summary of segment `id` into its totals and the owner's bytes. Returns `None` unless
+/// it is intact.
 pub(crate) fn decode<'a>(bytes: &'a [u8], id: &SegmentId) -> Option<(Tally, &'a [u8])> {
     let bytes = bytes.get(..used_bytes(bytes, id)?)?;
     let (raw, owner) = RawSummary::read_from_prefix(bytes).ok()?;

@@ -1,4 +1,5 @@
-//! Whole transfers over a disk whose reads and writes may be short or have to be submitted again.
+//! Complete reads and writes over a disk whose operations may be short or may need to be
+//! resubmitted.
 
 use std::io;
 
@@ -6,28 +7,28 @@ use crate::limits::{BLOCK_BYTES, RESUBMITS_MAX};
 use crate::patience::is_refused;
 use crate::{AlignedBuf, DiskFile};
 
-/// What a write met on its way.
+/// Counts of the retries that a write needed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Effort {
-    /// Writes that were short; the rest was submitted again.
+    /// Number of short writes, after which the rest was resubmitted.
     pub short: u64,
-    /// Writes that were answered "try again" and submitted again.
+    /// Number of writes that returned "try again" and were resubmitted.
     pub resubmitted: u64,
 }
 
-/// A write that is under way, or was refused on its way.
+/// The remaining part of a write that is in progress or was rejected partway.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rest {
-    /// Where the rest goes.
+    /// File position of the remaining bytes.
     position: u64,
-    /// How much it is: the first bytes of the buffer.
+    /// Number of remaining bytes, which are at the start of the buffer.
     len: usize,
-    /// What it has met so far.
+    /// The retries so far.
     effort: Effort,
 }
 
 impl Rest {
-    /// Of a write that has not begun.
+    /// Creates the state of a write that has not started.
     pub(crate) fn new(position: u64, len: usize) -> Self {
         Self { position, len, effort: Effort::default() }
     }
@@ -45,8 +46,8 @@ pub async fn write_durable<F: DiskFile>(
     write_rest(file, &mut Rest::new(position, len), buf).await
 }
 
-/// Writes the first bytes of `buf`, as `rest` says; on success they are durable. After an error that says that the write
-/// was refused, it can go on with the same `rest` and `buf`.
+/// Durably writes the first bytes of `buf`, as described by `rest`. If the disk rejects the write,
+/// it can be resumed with the same `rest` and `buf`.
 pub(crate) async fn write_rest<F: DiskFile>(
     file: &F,
     rest: &mut Rest,
@@ -54,13 +55,14 @@ pub(crate) async fn write_rest<F: DiskFile>(
 ) -> (io::Result<Effort>, AlignedBuf) {
     let (result, buf) = write(file, rest, buf, true).await;
     match result {
-        // A short write broke the link to its flush: what it wrote needs a flush of its own.
+        // A short write breaks the link to its flush, so its data needs a separate flush.
         Ok(()) if rest.effort.short > 0 => (flush(file).await.map(|()| rest.effort), buf),
         other => (other.map(|()| rest.effort), buf),
     }
 }
 
-/// A flush that failed for want of room has failed like any other: what it should have made durable is in doubt.
+/// Syncs the file. A flush that fails for lack of space leaves the data in doubt like any other
+/// failed flush, so it is not reported as a rejection.
 async fn flush<F: DiskFile>(file: &F) -> io::Result<()> {
     let synced = file.sync().await;
     synced.map_err(|error| match is_refused(&error) {
@@ -69,8 +71,8 @@ async fn flush<F: DiskFile>(file: &F) -> io::Result<()> {
     })
 }
 
-/// Writes the first `len` bytes of `buf` at `position`. The content of `buf` is arbitrary afterwards
-/// if the write was short.
+/// Writes the first `len` bytes of `buf` at `position`. The content of `buf` is arbitrary
+/// afterwards if the write was short.
 pub async fn write_all<F: DiskFile>(
     file: &F,
     position: u64,
@@ -101,7 +103,7 @@ async fn write<F: DiskFile>(
             Ok(written) if written == *len => return (Ok(()), buf),
             Ok(0) => return (Err(io::ErrorKind::WriteZero.into()), buf),
             Ok(written) => {
-                // O_DIRECT writes whole blocks; a block that is only partly written goes again.
+                // O_DIRECT writes whole blocks, so a partly written block is written again.
                 let whole = written.min(*len) / BLOCK_BYTES * BLOCK_BYTES;
                 effort.short += 1;
                 sometimes!(short_write);
@@ -151,7 +153,7 @@ pub async fn read<F: DiskFile>(
     }
 }
 
-/// Goes on block by block after a short read, which is rare: at the end of a file.
+/// Continues block by block after a short read. This is rare and happens at the end of a file.
 async fn read_rest<F: DiskFile>(
     file: &F,
     position: u64,
@@ -171,7 +173,7 @@ async fn read_rest<F: DiskFile>(
                 at += BLOCK_BYTES;
                 in_vain = 0;
             }
-            // Less than a block: the file ends here, and what is not a whole block is no batch.
+            // The file ends here, and a partial block cannot hold a batch.
             Ok(_) => break,
             Err(error) if may_resubmit(&error) && in_vain < RESUBMITS_MAX => in_vain += 1,
             Err(error) => return (Err(error), buf),
@@ -180,7 +182,7 @@ async fn read_rest<F: DiskFile>(
     (Ok(at), buf)
 }
 
-/// Whether the system refused the transfer without having tried it.
+/// Returns whether the system rejected the transfer without attempting it.
 fn may_resubmit(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! Positions, records and options: the words of the log's interface.
+//! The types of the log's interface: positions, records and options.
 
 use std::fmt;
 
@@ -8,11 +8,12 @@ use crate::limits::{
     SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SPARES_MAX, WRITES_IN_FLIGHT_MAX,
 };
 
-/// A position in a core's log, in bytes. It grows over segments and restarts and is never used twice.
+/// A byte position in a core's log. Positions increase across segments and restarts, and are never
+/// reused.
 ///
-/// The position of a record is the byte just behind it. A record is durable when
-/// [`Wal::durable`](crate::Wal::durable) is at or beyond its position. Positions have gaps: unused
-/// ends of segments.
+/// A record's position is the byte just past it. The record is durable once
+/// [`Wal::durable`](crate::Wal::durable) is at or beyond that position. The unused ends of segments
+/// leave gaps between positions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
@@ -22,13 +23,13 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// One record to append. `head` and `body` become one payload: two parts spare the caller a copy when
-/// a small header is put before a payload that lies elsewhere.
+/// A record to append. `head` and `body` are concatenated into one payload, which saves the caller
+/// a copy when it puts a small header before existing data.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    /// Whose record it is; the log gives it back and does not look at it.
+    /// The stream that the record belongs to. The log stores it without interpreting it.
     pub stream: u32,
-    /// What it is; the log gives it back and does not look at it.
+    /// The kind of the record. The log stores it without interpreting it.
     pub kind: u8,
     /// First part of the payload.
     pub head: &'a [u8],
@@ -36,55 +37,57 @@ pub struct Record<'a> {
     pub body: &'a [u8],
 }
 
-/// Where a group was appended.
+/// The position of an appended group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// The first byte of the batch that holds the group: where [`Wal::reader`](crate::Wal::reader) can
-    /// begin to read it again.
+    /// The first byte of the batch that holds the group. Pass it to
+    /// [`Wal::reader`](crate::Wal::reader) to read the group back.
     pub batch: Lsn,
-    /// The position of the group's last record: the group is durable when
+    /// The position of the group's last record. The group is durable once
     /// [`Wal::durable`](crate::Wal::durable) has reached it.
     pub end: Lsn,
 }
 
-/// One record as recovery finds it.
+/// A record read during recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordView<'a> {
-    /// Whose record it is.
+    /// The stream that the record belongs to.
     pub stream: u32,
-    /// What it is.
+    /// The kind of the record.
     pub kind: u8,
-    /// `head` and `body` of the appended record, joined.
+    /// The concatenated `head` and `body` of the appended record.
     pub payload: &'a [u8],
-    /// The byte just behind the record.
+    /// Position just past the record.
     pub lsn: Lsn,
-    /// The first byte of the batch that holds it.
+    /// The first byte of the batch that holds the record.
     pub batch: Lsn,
 }
 
-/// A segment, as the log's owner sees it.
+/// Information about a segment, for the log's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Number of the segment; grows.
+    /// Sequence number of the segment. Later segments have higher numbers.
     pub sequence: u64,
     /// Position of the first byte of the file.
     pub start: Lsn,
-    /// Where its records end, padding included.
+    /// End of the segment's records, including padding.
     pub end: Lsn,
-    /// Bytes of the file.
+    /// Size of the file.
     pub bytes: u64,
 }
 
-/// What [`Wal::open`](crate::Wal::open) gives the content of a log to, oldest first.
+/// A visitor that receives the content of a log from [`Wal::open`](crate::Wal::open), oldest first.
 ///
-/// Every `FnMut(RecordView<'_>)` is one that wants all records.
+/// Every `FnMut(RecordView<'_>)` implements this trait and receives all records.
 pub trait Replay {
-    /// Takes the next record.
+    /// Receives the next record.
     fn record(&mut self, record: RecordView<'_>);
 
-    /// Takes what the owner gave to [`Wal::summarize`](crate::Wal::summarize) when it had written
-    /// `segment`. True: this is all it has to know of the segment, whose records are not given then. False
-    /// (the default): the records follow.
+    /// Receives the summary that the owner passed to [`Wal::summarize`](crate::Wal::summarize) for
+    /// `segment`.
+    ///
+    /// Return `true` to accept the summary and skip the segment's records, or `false` (the default)
+    /// to receive the records.
     fn summary(&mut self, segment: &SegmentInfo, summary: &[u8]) -> bool {
         let _ = (segment, summary);
         false
@@ -97,38 +100,47 @@ impl<F: FnMut(RecordView<'_>)> Replay for F {
     }
 }
 
-/// How a log is kept.
+/// Configuration of a log.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Size of new segments in bytes, a multiple of the block. Existing segments keep theirs.
+    /// Size of new segments in bytes, a multiple of the block size. Existing segments keep their
+    /// size.
     pub segment_bytes: u64,
-    /// Segments to keep prepared ahead of the current one.
+    /// Number of segments to keep prepared ahead of the current one.
     pub spares: usize,
-    /// Durable writes in flight at once.
+    /// Maximum number of durable writes in flight.
     pub writes_in_flight: usize,
-    /// Bytes of records for which a durable write begins at once, also beside one in flight; fewer wait for its end, or for
-    /// the core to have nothing else to do.
+    /// Size of the collected records at which a durable write starts immediately, even while
+    /// another is in flight. Smaller batches wait for that write to complete, or for the core to
+    /// become idle.
     pub beside_bytes_min: usize,
-    /// Most bytes one batch takes, header and padding included; a multiple of the block, at most
-    /// [`BATCH_BYTES_MAX`]. It also bounds the largest group: see [`Options::group_bytes_max`].
+    /// Maximum size of a batch, including header and padding. Must be a multiple of the block size
+    /// and at most [`BATCH_BYTES_MAX`]. It also limits the size of a group: see
+    /// [`Options::group_bytes_max`].
     pub batch_bytes_max: usize,
-    /// Bytes that may be appended but not yet durable; beyond it appends are refused as full.
+    /// Maximum bytes that are appended but not yet durable. Further appends are rejected as full.
     pub buffer_bytes_max: usize,
-    /// Whose log this is. A directory with another log's segments is refused.
+    /// The identity of the log. Opening fails if the directory has segments of another log.
     pub log_id: [u8; 16],
-    /// Open although acknowledged records are damaged; the report names what is lost.
+    /// Whether to open the log even if acknowledged records are damaged. The recovery report lists
+    /// what is lost.
     pub start_on_damage: bool,
-    /// The same, asked for by an owner who can tell from [`Recovery::damage`](crate::Recovery::damage) what must not be
-    /// trusted, and gets it from elsewhere. Damage is reported at every start until it is trimmed, also at the end of
-    /// the log: new records go behind all positions that may be lost.
+    /// Like `start_on_damage`, for an owner that uses [`Recovery::damage`](crate::Recovery::damage)
+    /// to identify untrustworthy data and restores it from elsewhere.
+    ///
+    /// Damage is reported at every start until it is trimmed. This includes damage at the end of
+    /// the log, because new records are placed after all positions that may be lost.
     pub start_on_gaps: bool,
-    /// Bytes that the log's files may take: segments in use, prepared and spare. None is made beyond it:
-    /// the log is then as on a full disk ([`Wal::has_room`](crate::Wal::has_room)) until a trim gives
-    /// segments back. 0: no bound but the disk. Opening makes a segment if it has to, also beyond it.
+    /// Maximum total size of the log's segments: in use, prepared and spare. 0 means that only the
+    /// disk limits it.
+    ///
+    /// At the limit, the log creates no more segments and behaves as on a full disk
+    /// ([`Wal::has_room`](crate::Wal::has_room)) until a trim frees some. Opening the log may
+    /// exceed the limit if it has to create a segment.
     pub log_bytes_max: u64,
-    /// Keep segments that were given up as files `archive-N`, which the log never looks at again: to be
-    /// taken away by the operator. They are not counted in `log_bytes_max`.
+    /// Whether to keep trimmed segments as `archive-N` files. The log ignores these files and does
+    /// not count them in `log_bytes_max`; the operator must remove them.
     pub archive: bool,
 }
 
@@ -151,8 +163,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The largest group of records that can be appended, with [`RECORD_HEADER_BYTES`] for each: it
-    /// must fit one batch, and a batch one segment.
+    /// Returns the maximum size of a group of records, counting [`RECORD_HEADER_BYTES`] for each. A
+    /// group must fit in one batch, and a batch in one segment.
     ///
     /// [`RECORD_HEADER_BYTES`]: crate::limits::RECORD_HEADER_BYTES
     #[must_use]
@@ -163,7 +175,7 @@ impl Options {
         self.batch_bytes_max.min(room.unwrap_or(usize::MAX)).saturating_sub(BATCH_HEADER_BYTES)
     }
 
-    /// The first option that makes no sense, in words.
+    /// Describes the first invalid option.
     pub(crate) fn flaw(&self) -> Option<String> {
         let segment = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         if !segment.contains(&self.segment_bytes)
@@ -213,7 +225,7 @@ impl Options {
     }
 }
 
-/// Counters of a log since it was opened, and its present size.
+/// A log's counters since it was opened, and its current size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
@@ -223,31 +235,31 @@ pub struct Stats {
     pub payload_bytes: u64,
     /// Batches submitted, marks included.
     pub batches: u64,
-    /// Batches without records: marks of a trim or of the end.
+    /// Batches without records, which mark a trim or a close.
     pub marks: u64,
     /// Bytes submitted, headers and padding included.
     pub written_bytes: u64,
-    /// Bytes of padding among them.
+    /// Bytes of padding in `written_bytes`.
     pub padding_bytes: u64,
-    /// Bytes of the largest batch.
+    /// Size of the largest batch.
     pub batch_bytes_max: u64,
-    /// Durable writes that came to their end.
+    /// Durable writes completed.
     pub durable_writes: u64,
-    /// Writes that were short and whose rest was submitted again.
+    /// Short writes, whose rest was resubmitted.
     pub short_writes: u64,
-    /// Writes that were submitted again after `WouldBlock` or `Interrupted`.
+    /// Writes resubmitted after `WouldBlock` or `Interrupted`.
     pub resubmitted_writes: u64,
     /// Segments that hold records, the current one included.
     pub segments: u64,
-    /// Segments prepared ahead.
+    /// Segments prepared in advance.
     pub segments_ready: u64,
     /// Segments that were filled with zeros.
     pub segments_filled: u64,
     /// Segments that were trimmed and kept for reuse, archived or removed.
     pub segments_trimmed: u64,
-    /// Segments among them that were archived.
+    /// Trimmed segments that were archived.
     pub segments_archived: u64,
-    /// Files kept to become segments.
+    /// Files kept for reuse as segments.
     pub spares: u64,
     /// Summaries that were written.
     pub summaries: u64,

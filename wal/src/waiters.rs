@@ -10,7 +10,8 @@ enum Slot {
     Woken,
 }
 
-/// Waiting tasks. Those with a slot are woken when their position is passed; the others every time.
+/// The waiting tasks. A task with a slot is woken when its position is passed; the others are woken
+/// at every change.
 #[derive(Default)]
 pub(crate) struct Waiters {
     slots: Vec<Slot>,
@@ -26,7 +27,8 @@ impl Waiters {
         }
     }
 
-    /// Wakes the task when durable is beyond `lsn`. `slot` is kept by the caller, who frees it.
+    /// Wakes the task when the log is durable beyond `lsn`. The caller keeps `slot` and must
+    /// release it.
     pub(crate) fn beyond(&mut self, slot: &mut Option<usize>, lsn: Lsn, cx: &Context<'_>) {
         let index = *slot.get_or_insert_with(|| {
             self.free.pop().unwrap_or_else(|| {
@@ -40,18 +42,18 @@ impl Waiters {
         }
     }
 
-    /// Gives a slot back.
+    /// Frees a slot.
     pub(crate) fn release(&mut self, slot: usize) {
         self.slots[slot] = Slot::Free;
         self.free.push(slot);
     }
 
-    /// Takes out the tasks that a new durable position concerns.
+    /// Removes and returns the wakers that a new durable position affects.
     pub(crate) fn advanced(&mut self, durable: Lsn) -> Vec<Waker> {
         self.take(|lsn| lsn < durable)
     }
 
-    /// Takes out all tasks: the log has ended.
+    /// Removes and returns all wakers, because the log has stopped.
     pub(crate) fn ended(&mut self) -> Vec<Waker> {
         self.take(|_| true)
     }

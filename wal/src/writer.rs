@@ -1,4 +1,4 @@
-//! [`Wal`], the handle to a log, and how one is opened.
+//! [`Wal`], the handle to a log, and the code that opens one.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -17,7 +17,7 @@ use crate::{
     WalFailure,
 };
 
-/// A log. Cloning gives another handle to the same log; all belong to one thread.
+/// A handle to a write-ahead log. Clones refer to the same log, and all must stay on one thread.
 pub struct Wal<D: Disk> {
     pub(crate) disk: D,
     pub(crate) state: Rc<RefCell<State<D::File>>>,
@@ -36,13 +36,13 @@ impl<D: Disk> std::fmt::Debug for Wal<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Opens the log in `disk`, or begins one, and gives its content to `replay`, oldest first.
+    /// Opens or creates the log in `disk`, and passes its content to `replay`, oldest first.
     ///
-    /// What is given to `replay` is durable when this returns. The log does its work only while the
-    /// [`Driver`] runs.
+    /// Everything that `replay` has received is durable when this returns. The log makes progress
+    /// only while the [`Driver`] runs.
     ///
     /// # Errors
-    /// [`OpenError`]; what was given to `replay` until then must be forgotten.
+    /// [`OpenError`]; the caller must discard everything that `replay` has received.
     pub async fn open(
         disk: D,
         options: Options,
@@ -84,39 +84,42 @@ impl<D: Disk> Wal<D> {
         Ok((wal.clone(), Driver::new(disk, wal), recovery))
     }
 
-    /// Appends a group of records: after a crash all of them are there or none. Returns where
-    /// they lie; they are durable when [`Wal::durable`] has reached [`Appended::end`]. An empty group
-    /// lies where the log ends.
+    /// Appends a group of records atomically: after a crash, either all of them are present or
+    /// none.
+    ///
+    /// Returns the group's position. The records are durable once [`Wal::durable`] has reached
+    /// [`Appended::end`]. For an empty group, the position is the end of the log.
     ///
     /// # Errors
-    /// [`AppendError`]; then nothing was appended.
+    /// [`AppendError`]; nothing is appended in that case.
     pub fn append(&self, records: &[Record<'_>]) -> Result<Appended, AppendError> {
         self.state.borrow_mut().append(records)
     }
 
-    /// Every record up to this position survives any crash.
+    /// Returns the durable position. Every record up to it survives any crash.
     pub fn durable(&self) -> Lsn {
         self.state.borrow().durable
     }
 
-    /// Bytes that were appended and are not durable yet.
+    /// Returns the bytes that are appended but not yet durable.
     pub fn backlog_bytes(&self) -> usize {
         self.state.borrow().backlog_bytes()
     }
 
-    /// Waits until [`Wal::durable`] is beyond `lsn`; returns it then. Any number of tasks may wait.
+    /// Waits until [`Wal::durable`] is beyond `lsn`, and returns the new position. Any number of
+    /// tasks may wait.
     ///
     /// # Errors
-    /// [`WalFailure`] when the log ended before.
+    /// [`WalFailure`] if the log fails or is closed first.
     pub fn durable_beyond(&self, lsn: Lsn) -> DurableBeyond<D> {
         DurableBeyond { wal: self.clone(), lsn, slot: None }
     }
 
-    /// [`Wal::durable_beyond`] as a poll, for loops that wait for several things at once. The task is
-    /// woken at every change, once.
+    /// Poll-based version of [`Wal::durable_beyond`], for loops that wait for several things at
+    /// once. The task is woken once, at the next change.
     ///
     /// # Errors
-    /// [`WalFailure`] when the log ended before.
+    /// [`WalFailure`] if the log fails or is closed first.
     pub fn poll_durable_beyond(
         &self,
         cx: &mut Context<'_>,
@@ -130,124 +133,143 @@ impl<D: Disk> Wal<D> {
         outcome
     }
 
-    /// The directory that the log is in.
+    /// Returns the log's directory.
     pub fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// The failure that ended the log, if one did.
+    /// Returns the failure that stopped the log, if any.
     pub fn failure(&self) -> Option<WalFailure> {
         self.state.borrow().failure.clone()
     }
 
-    /// Whether the log can take more than the last reserve. It is false when the disk is full: no
-    /// segment is ready and the current one is nearly used up. Then refuse what can be refused, and
-    /// leave the rest for what cannot.
+    /// Returns whether the log has room beyond its last reserve.
+    ///
+    /// Returns `false` when the disk is full: no segment is ready and the current one is nearly
+    /// used up. The owner should then reject all optional writes and leave the reserve for
+    /// essential ones.
     pub fn has_room(&self) -> bool {
         self.state.borrow().has_room()
     }
 
-    /// Whether the log soon has no room ([`Wal::has_room`]): there is no next segment, and half of the current one is used.
-    /// For an owner who has to warn those who write.
+    /// Returns whether the log will soon run out of room ([`Wal::has_room`]): there is no next
+    /// segment, and half of the current one is used. The owner can use this to warn its writers.
     pub fn is_nearly_full(&self) -> bool {
         self.state.borrow().is_nearly_full()
     }
 
-    /// Whether the log can take a group of `bytes` bytes on a full disk and keep a part of its last reserve. For groups
-    /// that give space back in the end, when [`Wal::has_room`] is false: what is left after them is for those without
-    /// which nothing is given back.
+    /// Returns whether the log can accept a group of `bytes` bytes on a full disk and still keep
+    /// part of its last reserve.
+    ///
+    /// When [`Wal::has_room`] is false, use this for groups that eventually free space. The
+    /// remaining reserve is for the records without which no space can be freed.
     pub fn keeps_reserve(&self, bytes: usize) -> bool {
         self.state.borrow().keeps_reserve(bytes)
     }
 
-    /// Has a full disk tried again. For the owner's tick; cheap when the disk is not full.
+    /// Retries the operations that failed because the disk was full. Call it on the owner's tick;
+    /// it is cheap when the disk is not full.
     pub fn retry_space(&self) {
         self.state.borrow_mut().retry_space();
     }
 
-    /// Changes [`Options::log_bytes_max`], for an owner who keeps other files in the same budget; if there is
-    /// one, it stays at least that of the fewest segments. Spares that have no room any more are removed;
-    /// nothing else is.
+    /// Changes [`Options::log_bytes_max`], for an owner that keeps other files in the same budget.
+    ///
+    /// This has no effect on a log without a budget, and never lowers the budget below the minimum
+    /// number of segments. Spares that no longer fit are removed; other files are not.
     pub fn set_log_bytes_max(&self, bytes: u64) {
         self.state.borrow_mut().set_log_bytes_max(bytes);
     }
 
-    /// Removes up to `most` spares, one after the other, when nothing else is to be done: segments that were given up,
-    /// beyond the few that are always kept. More that were asked for before go, too. For the owner's tick: until then they
-    /// keep the disk space that they had. To remove one may keep the disk from other writes for a while, where the
-    /// file system discards what it frees.
+    /// Removes up to `most` spares (trimmed segments kept for reuse) beyond the few that are always
+    /// kept. An earlier, larger request stays in effect.
+    ///
+    /// Call it on the owner's tick; until then, spares keep their disk space. They are removed one
+    /// at a time when there is no other background work. On a file system that discards freed
+    /// blocks, a removal can delay other writes for a while.
     pub fn give_back_spares(&self, most: usize) {
         self.state.borrow_mut().give_back_spares(most);
     }
 
-    /// Gives up all records whose position is below `before`. Segments that hold nothing else are reused;
-    /// a record that shares a segment with one that is kept is found again by recovery.
+    /// Trims all records whose position is below `before`.
+    ///
+    /// Segments that hold only trimmed records are reused. Recovery still returns a trimmed record
+    /// that shares a segment with a retained one.
     pub fn trim(&self, before: Lsn) {
         self.state.borrow_mut().trim(before);
     }
 
-    /// Has the log say that all of its records are durable, if it does not yet: with one more batch, of a block. Only what
-    /// comes behind a batch says so, and damage to one that nothing vouches for looks like a write that a crash has
-    /// cut short. Call it when nothing was appended for a moment.
+    /// Writes a one-block batch which records that all records are durable, unless the log already
+    /// records that.
+    ///
+    /// Only a later batch can prove that a batch was durable. Without that proof, damage to the
+    /// batch looks like a write torn by a crash. Call this after a short period without appends.
     pub fn vouch(&self) {
         self.state.borrow_mut().vouch();
     }
 
-    /// Counters since the log was opened.
+    /// Returns the counters since the log was opened.
     pub fn stats(&self) -> Stats {
         self.state.borrow().stats()
     }
 
-    /// The segments that hold records, oldest first, the current one last.
+    /// Returns the segments that hold records, oldest first and the current one last.
     pub fn segments(&self) -> Vec<SegmentInfo> {
         self.state.borrow().segments()
     }
 
-    /// Bytes of all files of the log: segments, prepared ones and spares. Archived ones are not of the log
-    /// any more.
+    /// Returns the total size of the log's files: segments in use, prepared segments and spares.
+    /// Archived segments are not included.
     pub fn disk_bytes(&self) -> u64 {
         self.state.borrow().disk_bytes()
     }
 
-    /// Bytes that [`Wal::set_log_bytes_max`] should leave at least: those of all files but spares that nothing waits
-    /// for, and of files that positions were given out in already.
+    /// Returns the minimum value that should be passed to [`Wal::set_log_bytes_max`]: the size of
+    /// all files except unclaimed spares, plus the files in which positions have already been
+    /// assigned.
     pub fn needed_bytes(&self) -> u64 {
         self.state.borrow().needed_bytes()
     }
 
-    /// The next segment that got its last record since the log was opened; each once, in order.
+    /// Returns the next segment that was sealed since the log was opened. Each segment is returned
+    /// once, in order.
     pub fn take_sealed(&self) -> Option<SegmentInfo> {
         self.state.borrow_mut().take_sealed()
     }
 
-    /// Gives a sealed segment a summary: what its owner has to know of its records, so that the next start
-    /// need not read them ([`Replay::summary`](crate::Replay::summary)). It is written when everything in the
-    /// segment is durable. It may get lost, or be ignored: for a segment that was given up, or has one
-    /// already, or if more than [`SUMMARIES_WAITING_MAX`](crate::limits::SUMMARIES_WAITING_MAX) wait, or
-    /// if it is longer than [`Wal::summary_bytes_max`]; then the records are read.
+    /// Attaches a summary to a sealed segment, so that the next start need not read its records
+    /// ([`Replay::summary`](crate::Replay::summary)). The summary is written once the whole segment
+    /// is durable.
+    ///
+    /// A summary may be lost. It is ignored if the segment was trimmed or already has one, if more
+    /// than [`SUMMARIES_WAITING_MAX`](crate::limits::SUMMARIES_WAITING_MAX) are waiting, or if it
+    /// is longer than [`Wal::summary_bytes_max`]. Without a summary, recovery reads the records.
     pub fn summarize(&self, sequence: u64, bytes: Vec<u8>) {
         self.state.borrow_mut().summarize(sequence, bytes);
     }
 
-    /// The most bytes that a summary takes.
+    /// Returns the maximum size of a summary.
     pub fn summary_bytes_max(&self) -> usize {
         self.state.borrow().summary_bytes_max()
     }
 
-    /// Reads durable batches from `from` on: the first byte of a batch, as [`Appended::batch`],
-    /// [`RecordView::batch`](crate::RecordView::batch) and [`ColdBatch::next`](crate::ColdBatch::next) give
-    /// it, or a position where one ends.
+    /// Returns a reader of the durable batches from `from` on.
+    ///
+    /// `from` must be the start or the end of a batch, such as [`Appended::batch`],
+    /// [`RecordView::batch`](crate::RecordView::batch) or
+    /// [`ColdBatch::next`](crate::ColdBatch::next).
     pub fn reader(&self, from: Lsn) -> LogReader<D> {
         LogReader::new(self.clone(), from)
     }
 
-    /// Takes no more appends, makes durable what was appended, marks the end and stops the driver.
-    /// Returns when that is done or the log has failed.
+    /// Closes the log: rejects further appends, makes all appended records durable, writes the
+    /// closing mark and stops the driver. Returns when that is done or the log has failed.
     pub async fn close(&self) {
         {
             let mut state = self.state.borrow_mut();
             state.closing = true;
-            // A full disk is tried once more: records may wait for a segment that it refused.
+            // Retry a full disk once more, because records may be waiting for a segment that it
+            // rejected.
             state.retry_space();
             state.wake_driver();
         }
@@ -264,7 +286,7 @@ impl<D: Disk> Wal<D> {
 }
 
 impl<F: Clone> State<F> {
-    /// What a task that waits for `durable > lsn` is told now.
+    /// Returns the current poll result for a task that waits for `durable > lsn`.
     fn outcome(&self, lsn: Lsn) -> Poll<Result<Lsn, WalFailure>> {
         if self.durable > lsn {
             return Poll::Ready(Ok(self.durable));
@@ -277,7 +299,7 @@ impl<F: Clone> State<F> {
     }
 }
 
-/// Waits until a log is durable beyond a position: see [`Wal::durable_beyond`].
+/// A future that waits until a log is durable beyond a position: see [`Wal::durable_beyond`].
 #[must_use = "a future does nothing unless it is awaited"]
 pub struct DurableBeyond<D: Disk> {
     wal: Wal<D>,
@@ -285,7 +307,7 @@ pub struct DurableBeyond<D: Disk> {
     slot: Option<usize>,
 }
 
-/// Nothing of it is pinned.
+/// No field is structurally pinned.
 impl<D: Disk> Unpin for DurableBeyond<D> {}
 
 impl<D: Disk> Future for DurableBeyond<D> {

@@ -1,9 +1,10 @@
-//! What the machine itself can do, taken in the same run: the commit latency's lower bound.
+//! Measures the raw disk and network latency of the machine, which gives a lower bound on commit
+//! latency in the same run.
 //!
 //! A commit with one proposal in flight needs a round trip and a durable write, while all three
-//! nodes write to the same disk at the same time. So: three threads, each with a file of its own that
-//! was filled before, write 4 KiB blocks durably, as quickly as they can; and a 64-byte message goes to
-//! and fro over loopback TCP. Both block in the kernel: nothing spins, nothing is batched.
+//! nodes write to the same disk. To model this, three threads write 4 KiB blocks durably as fast as
+//! they can, each to its own prefilled file, and a 64-byte message is echoed over loopback TCP.
+//! Both measurements block in the kernel, without spinning or batching.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
@@ -20,20 +21,20 @@ use thiserror::Error;
 
 use crate::load::{LatencySummary, latency_histogram};
 
-/// Writers at the same time: one for each node.
+/// Number of concurrent writers, one per node.
 pub const WRITERS: usize = 3;
 /// Bytes of each durable write.
 const BLOCK_BYTES: usize = 4096;
-/// Size of each file; writes go around in it. Filled first, so that no write allocates.
+/// Size of each file. Writes wrap around, and the file is prefilled so that no write allocates.
 const FILE_BYTES: usize = 8 << 20;
-/// How long each way of writing is measured.
+/// How long each write method is measured.
 const WRITE_FOR: Duration = Duration::from_millis(400);
-/// Bytes of the message that goes to and fro.
+/// Size of the echoed message.
 const MESSAGE_BYTES: usize = 64;
-/// Round trips; the first tenth is not counted.
+/// Number of round trips. The first tenth is warm-up.
 const ROUND_TRIPS: usize = 10_000;
 
-/// The raw figures of a machine and a directory.
+/// Raw latencies of a machine and a directory.
 #[derive(Clone, Debug)]
 pub struct Baseline {
     /// Write and `fdatasync`, three at a time, in nanoseconds.
@@ -44,7 +45,7 @@ pub struct Baseline {
     pub round_trip: Histogram<u64>,
 }
 
-/// The same, for reports.
+/// A summary of the baseline for reports.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct BaselineSummary {
     /// Write and `fdatasync`, three at a time.
@@ -53,19 +54,19 @@ pub struct BaselineSummary {
     pub dsync: LatencySummary,
     /// Loopback round trip.
     pub round_trip: LatencySummary,
-    /// Median of the better way of writing plus the median round trip.
+    /// Median of the faster write method plus the median round trip.
     pub commit_bound_us: f64,
 }
 
-/// The baseline cannot be taken.
+/// An error while measuring the baseline.
 #[derive(Debug, Error)]
 pub enum BaselineError {
-    /// The directory does not take the test files.
+    /// The test files cannot be written in the directory.
     #[error("cannot measure durable writes in {dir}: {source}")]
     Disk {
         /// The directory.
         dir: String,
-        /// What the operating system says.
+        /// The operating system error.
         source: io::Error,
     },
     /// Loopback does not work.
@@ -74,7 +75,7 @@ pub enum BaselineError {
 }
 
 impl Baseline {
-    /// Measures; takes about a second and a half.
+    /// Measures the baseline, which takes about 1.5 seconds.
     ///
     /// # Errors
     /// [`BaselineError`].
@@ -87,7 +88,7 @@ impl Baseline {
         })
     }
 
-    /// Adds another measurement: the machine may have changed its pace meanwhile.
+    /// Merges in another measurement, since the speed of the machine may vary over time.
     pub fn add(&mut self, other: &Self) {
         for (mine, theirs) in [
             (&mut self.flush, &other.flush),
@@ -98,13 +99,14 @@ impl Baseline {
         }
     }
 
-    /// The least that a commit can take: median durable write plus median round trip, in nanoseconds.
+    /// Returns the lower bound on commit latency in nanoseconds: the median durable write plus the
+    /// median round trip.
     pub fn commit_bound_ns(&self) -> u64 {
         let write = self.flush.value_at_quantile(0.5).min(self.dsync.value_at_quantile(0.5));
         write + self.round_trip.value_at_quantile(0.5)
     }
 
-    /// For reports.
+    /// Returns a summary for reports.
     pub fn summary(&self) -> BaselineSummary {
         BaselineSummary {
             flush: LatencySummary::from(&self.flush),
@@ -151,8 +153,7 @@ fn durable_writes(dir: &Path, write: WriteDurably) -> io::Result<Histogram<u64>>
     Ok(all)
 }
 
-/// A file that is full of zeros, on the disk, and has no name any more; past the page cache where the
-/// file system allows it.
+/// Creates a zero-filled, synced and unlinked file. Uses direct I/O if the file system supports it.
 fn prepared_file(dir: &Path) -> io::Result<File> {
     let named = tempfile::NamedTempFile::new_in(dir)?;
     named.as_file().write_all_at(&vec![0; FILE_BYTES], 0)?;

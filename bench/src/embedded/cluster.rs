@@ -19,10 +19,10 @@ use super::machine::{Reader, Tally};
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long all shards together may take to report their tallies.
 const TALLIES_WITHIN: Duration = Duration::from_secs(30);
-/// Pause before shards that did not report are asked again.
+/// Delay before retrying the shards that did not report.
 const TALLY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A running cluster and the ways into its nodes.
+/// A running cluster with handles to its nodes.
 pub struct Cluster {
     nodes: LocalCluster,
     handles: Vec<NodeHandle>,
@@ -30,11 +30,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes of `cores` cores on free loopback ports, with their data in `dir`. `adjust` may change
-    /// the configuration of each.
+    /// Starts `nodes` nodes of `cores` cores on free loopback ports, with their data in `dir`.
+    /// `adjust` may change the configuration of each.
     ///
     /// # Errors
-    /// Whatever keeps a node from starting; it says what to do.
+    /// Fails if a node cannot start. The error suggests a remedy.
     pub fn start(
         dir: &Path,
         nodes: u16,
@@ -45,7 +45,8 @@ impl Cluster {
         Self::start_with(dir, (nodes, cores, shards), adjust, |_| Box::new(Reader::default()))
     }
 
-    /// Starts a cluster for producers: its state machines have sessions, and check the order of the commands.
+    /// Starts a cluster for producers: its state machines have sessions, and check the order of the
+    /// commands.
     ///
     /// # Errors
     /// As [`Cluster::start`].
@@ -86,12 +87,13 @@ impl Cluster {
         &self.addresses
     }
 
-    /// The ways into the nodes, in the order of their ids.
+    /// Returns the node handles, ordered by node id.
     pub fn handles(&self) -> &[NodeHandle] {
         &self.handles
     }
 
-    /// Reads the tally of every shard from its leader. Returns `None` if a shard does not answer in time.
+    /// Reads the tally of every shard from its leader. Returns `None` if a shard does not answer in
+    /// time.
     pub fn tallies(&self, shards: u32) -> Option<Vec<Tally>> {
         let deadline = Instant::now() + TALLIES_WITHIN;
         let mut tallies = vec![None; shards as usize];
@@ -145,7 +147,7 @@ pub fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
 
 /// The cluster as a target of batches.
 pub struct Batches<'a> {
-    /// Which cluster.
+    /// The cluster.
     pub cluster: &'a Cluster,
     /// Commands in each batch.
     pub commands: usize,
@@ -179,16 +181,18 @@ impl Target for Batches<'_> {
 
 /// The cluster as a target of reads.
 pub struct Reads<'a> {
-    /// Which cluster.
+    /// The cluster.
     pub cluster: &'a Cluster,
-    /// What they may return.
+    /// The consistency level of the reads.
     pub consistency: Consistency,
-    /// For each shard a node that answers in place of whoever is asked; empty: whoever is asked does.
+    /// For each shard, the node that serves reads in place of the requested node. If empty, the
+    /// requested node serves them.
     pub instead: Vec<usize>,
 }
 
 impl Cluster {
-    /// For each shard a node that does not lead it, as far as is known; the only one there is, where that leads.
+    /// Returns, for each shard, a node that is not known to lead it. In a single-node cluster,
+    /// returns that node.
     pub fn followers(&self, shards: u32) -> Vec<usize> {
         let follower = |shard| {
             let leads = |handle: &NodeHandle| {
@@ -221,7 +225,7 @@ impl Target for Reads<'_> {
     }
 }
 
-/// All that befalls a read befalls proposals, too.
+/// Converts a read error to the equivalent proposal error.
 fn as_proposal(error: QueryError) -> ProposeError {
     match error {
         QueryError::NotLeader { shard, leader } | QueryError::TooStale { shard, leader } => {

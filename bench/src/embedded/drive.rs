@@ -1,10 +1,12 @@
 //! Keeps a number of proposals, batches or reads in flight from one thread, and measures them.
 //!
 //! The driver shares the processors with the cluster, so it does little per request:
-//! - A replica answers in order. The requests to one replica therefore wait in a queue, a *lane*, and only the oldest is
-//!   polled. Each lane has one waker, so answers that arrive together cost one wake-up.
-//! - The clock is read once per [`COMMANDS_PER_READING`] commands: after their answers are taken, and before the requests
-//!   that replace them are made. A latency can come out a few microseconds too long, but never too short.
+//! - A replica answers in order. The requests to one replica therefore wait in a queue, a *lane*,
+//!   and only the oldest is polled. Each lane has one waker, so answers that arrive together cost
+//!   one wake-up.
+//! - The clock is read once per [`COMMANDS_PER_READING`] commands: after their answers are taken,
+//!   and before the requests that replace them are made. A latency can come out a few microseconds
+//!   too long, but never too short.
 //! - Payloads are static, so threads share no reference count.
 
 use std::collections::VecDeque;
@@ -25,34 +27,34 @@ use thiserror::Error;
 use super::failure::{Cause, Failure};
 use super::meter::{Driven, Mark, Meter};
 
-/// How long a request that was refused for now waits before it is sent again.
+/// Delay before retrying a request that was temporarily refused.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause between two rounds of probes for shards that have no leader yet.
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// How long all shards together may take to elect their first leaders.
 const LEADERS_WITHIN: Duration = Duration::from_secs(30);
-/// Longest sleep of the thread, so that the end of the run is seen.
+/// Longest time that the thread parks, so that it notices the end of the run.
 pub const PARK_MAX: Duration = Duration::from_millis(20);
 /// Answered commands after which the clock is read and new requests are sent.
 const COMMANDS_PER_READING: u64 = 32;
 
-/// Every payload is a prefix of this.
+/// The buffer from which every payload is sliced.
 static VALUE: LazyLock<Vec<u8>> = LazyLock::new(|| vec![b'v'; PAYLOAD_BYTES_MAX]);
 
-/// A cluster that takes requests of one kind; a fake in tests.
+/// A cluster that accepts one kind of request. Tests implement it with fakes.
 pub trait Target {
-    /// The answer to a request that succeeds.
+    /// The reply to a successful request.
     type Reply;
-    /// The answer to a request that fails.
+    /// The error of a failed request.
     type Error: Into<Failure> + ToString;
-    /// A request on its way.
+    /// The future of a request in flight.
     type Answer: Future<Output = Result<Self::Reply, Self::Error>> + Unpin;
 
-    /// Sends `payload` to `shard` through node number `node` (a place, counted from 0).
+    /// Sends `payload` to `shard` through the node with the zero-based index `node`.
     fn request(&self, node: usize, shard: ShardId, payload: Bytes) -> Self::Answer;
-    /// The place of the node `id`.
+    /// Returns the index of the node `id`.
     fn place(&self, id: NodeId) -> Option<usize>;
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     fn nodes(&self) -> usize;
 
     /// Returns the number of commands in each request.
@@ -66,33 +68,33 @@ pub trait Target {
     }
 }
 
-/// What to do.
+/// The parameters of the load.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Demand {
-    /// Shards to spread requests over, evenly.
+    /// Number of shards. Requests are spread evenly over them.
     pub shards: u32,
     /// Bytes of each command.
     pub value_bytes: usize,
     /// Commands in flight: a multiple of [`Target::commands`].
     pub in_flight: usize,
-    /// Not counted at the beginning.
+    /// Time before the measurement starts.
     pub warmup: Duration,
-    /// Counted.
+    /// Length of the measurement.
     pub duration: Duration,
 }
 
 /// The run ended early.
 #[derive(Debug, Error)]
 pub enum DriveError {
-    /// A shard had no leader for a long time.
+    /// A shard did not elect a leader in time.
     #[error("shard {shard} took no proposal within {LEADERS_WITHIN:?}: {last}")]
     NoLeader {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Why the last try failed.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The cluster went away.
+    /// The cluster shut down.
     #[error("the cluster stopped during the run")]
     ShutDown,
 }
@@ -105,7 +107,7 @@ struct Woken {
 
 struct LaneWaker {
     lane: usize,
-    /// Whether the lane is in the queue, so that it is there at most once.
+    /// Whether the lane is in the queue. Prevents queuing it twice.
     queued: AtomicBool,
     woken: Arc<Woken>,
 }
@@ -133,14 +135,14 @@ struct Lane<A> {
     waker: Waker,
 }
 
-/// A request that was refused and is sent again.
+/// A refused request that is waiting to be retried.
 struct Retry {
     due: Instant,
     shard: usize,
     started: Instant,
 }
 
-/// The requests in flight and what is known about the cluster.
+/// The requests in flight and the driver's view of the cluster.
 struct Driver<'a, T: Target> {
     cluster: &'a T,
     payload: &'static [u8],
@@ -157,15 +159,15 @@ struct Driver<'a, T: Target> {
     in_flight: usize,
     /// Requests that have ended and are not replaced yet.
     vacant: u64,
-    /// Commands acknowledged since the clock was read, by the time at which they started.
+    /// Commands acknowledged since the clock was last read, grouped by start time.
     acknowledged: Vec<(Instant, u64)>,
     /// Set at the end of the run, when no more requests are sent.
     is_draining: bool,
     meter: Meter,
 }
 
-/// Waits until every shard commits, then keeps `demand.in_flight` commands in flight. Calls `each_second` with the number
-/// and the commits of every counted second.
+/// Waits until every shard commits, then keeps `demand.in_flight` commands in flight. After each
+/// measured second, calls `each_second` with the second's number and its commit count.
 ///
 /// # Errors
 /// [`DriveError`].
@@ -181,7 +183,7 @@ pub fn drive<T: Target>(
     })
 }
 
-/// Like [`drive`], but also reports the beginning and the end of the counted time.
+/// Like [`drive`], but also reports the start and the end of the measurement.
 ///
 /// # Errors
 /// [`DriveError`].
@@ -227,7 +229,7 @@ impl<'a, T: Target> Driver<'a, T> {
         }
     }
 
-    /// Commits one probe in every shard, all at the same time, and so learns their leaders.
+    /// Discovers the leaders by committing one probe in every shard concurrently.
     fn await_leaders(&mut self) -> Result<(), DriveError> {
         let deadline = Instant::now() + LEADERS_WITHIN;
         let mut left: Vec<usize> = (0..self.leaders.len()).collect();
@@ -260,21 +262,24 @@ impl<'a, T: Target> Driver<'a, T> {
         Ok(())
     }
 
-    /// Learns from a refusal by the node `asked`. Returns whether to try again at once.
+    /// Updates the leader of `shard` after the node `asked` refused a request. Returns whether to
+    /// retry immediately.
     fn redirect(&mut self, shard: usize, asked: usize, cause: Cause) -> bool {
         let Cause::NotLeader(hint) = cause else { return false };
         let known = &mut self.leaders[shard];
         let hint = hint.and_then(|id| self.cluster.place(id)).filter(|&node| node != asked);
-        // Otherwise an earlier refusal has redirected the shard already.
+        // If they differ, an earlier refusal has already redirected the shard.
         if *known == asked {
             *known = hint.unwrap_or((asked + 1) % self.cluster.nodes());
         }
         hint.is_some()
     }
 
-    /// Takes all answers that have arrived and replaces their requests. Sleeps if there are none.
+    /// Collects the answers that have arrived and sends new requests in their place. Parks if there
+    /// are none.
     fn turn(&mut self) -> Result<(), DriveError> {
-        // Lanes that are added meanwhile wait for the next turn, so that the caller gets to check the time.
+        // Lanes added during this turn wait for the next one, so that the caller can check the
+        // time.
         let (unpolled, woken) = (self.unpolled.len(), self.woken.lanes.len());
         for at in 0..unpolled {
             let lane = self.unpolled[at];
@@ -295,7 +300,7 @@ impl<'a, T: Target> Driver<'a, T> {
         Ok(())
     }
 
-    /// Takes the answers at the front of a lane.
+    /// Collects the answers at the front of a lane.
     fn collect(&mut self, number: usize) -> Result<(), DriveError> {
         let commands = self.cluster.commands();
         for _ in 0..self.lanes[number].requests.len() {
@@ -362,7 +367,7 @@ impl<'a, T: Target> Driver<'a, T> {
         Ok(())
     }
 
-    /// Reads the clock, records the requests that have ended, and starts as many new ones.
+    /// Reads the clock, records the finished requests, and starts a new request for each.
     fn refill(&mut self) {
         if self.vacant == 0 {
             return;
@@ -393,7 +398,7 @@ impl<'a, T: Target> Driver<'a, T> {
         self.in_flight += 1;
     }
 
-    /// Sends the refused requests that have waited long enough.
+    /// Resends the refused requests whose retry delay has passed.
     fn resend(&mut self) {
         if self.retries.is_empty() || self.is_draining {
             return;
@@ -405,7 +410,7 @@ impl<'a, T: Target> Driver<'a, T> {
         }
     }
 
-    /// Waits for the requests that are still in flight, for a while.
+    /// Waits, with a timeout, for the requests that are still in flight.
     fn drain(&mut self) -> Result<(), DriveError> {
         self.is_draining = true;
         let deadline = Instant::now() + LEADERS_WITHIN;
@@ -421,7 +426,7 @@ impl<'a, T: Target> Driver<'a, T> {
     }
 }
 
-/// Waits for `future` on this thread, until `deadline` at the longest.
+/// Blocks this thread on `future`. Returns `None` if `deadline` passes first.
 pub fn block_on<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
     let mut future = pin!(future);
     let waker = thread_waker();
@@ -564,7 +569,7 @@ mod tests {
         worker.join().unwrap();
     }
 
-    /// Everything is answered at once, so the driver never sleeps; the run must end all the same.
+    /// Answers every request immediately, so the driver never parks. The run must still end.
     struct Instantly(Cell<u64>);
 
     impl Target for Instantly {
@@ -601,11 +606,11 @@ mod tests {
         assert_eq!(seconds, 0, "no whole second passed");
     }
 
-    /// Answers batches of 10 commands from a script, and with success after its end.
+    /// Answers batches of 10 commands from a script, and with success once the script is exhausted.
     #[derive(Default)]
     struct Scripted {
         script: RefCell<VecDeque<BatchError>>,
-        /// The node of each batch.
+        /// The node that each batch was sent to.
         asked: RefCell<Vec<usize>>,
     }
 

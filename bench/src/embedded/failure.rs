@@ -1,4 +1,4 @@
-//! [`Failure`]: the errors of all kinds of requests, in the terms of the load driver.
+//! [`Failure`], the load driver's common error type for all kinds of requests.
 
 use coracle::{BatchError, ClientError, NodeId, ProposeError};
 
@@ -16,15 +16,15 @@ pub struct Failure {
 /// The consequence of a [`Failure`] for the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The request can be sent again to the leader, which the node may know.
+    /// The request can be retried on the leader. Contains the node's leader hint, if any.
     NotLeader(Option<NodeId>),
     /// The request can be sent again later.
     Overloaded,
     /// The cluster is stopping.
     ShuttingDown,
-    /// The commands may be applied.
+    /// The commands may have been applied.
     Unknown,
-    /// The commands are not applied.
+    /// The commands were not applied.
     Refused,
 }
 

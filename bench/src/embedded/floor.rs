@@ -1,8 +1,10 @@
-//! The floor: the least that a durable commit costs on this machine, without Raft, an index or futures.
+//! Measures the floor: the minimum cost of a durable commit on this machine, without Raft, an index
+//! or futures.
 //!
-//! A leader packs commands into one buffer, computes its checksum, sends it to its followers over loopback TCP and writes
-//! it. Every node writes with `O_DIRECT` and `fdatasync` to a file that was filled before, and reads each command as a state
-//! machine would. Two such groups run side by side, so that the disk and the processors overlap.
+//! A leader packs commands into one buffer, computes its checksum, sends it to its followers over
+//! loopback TCP and writes it. Every node writes to a prefilled file with `O_DIRECT` and
+//! `fdatasync`, and reads each command as a state machine would. Two such groups run concurrently,
+//! so that disk and CPU work overlap.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -22,7 +24,7 @@ use thiserror::Error;
 
 use super::meter::{Rate, processor_time};
 
-/// Groups that share the commands in flight.
+/// Number of groups that share the commands in flight.
 const GROUPS: usize = 2;
 /// Size of each node's file. Writes wrap around at its end.
 const FILE_BYTES: usize = 64 << 20;
@@ -30,7 +32,7 @@ const FILE_BYTES: usize = 64 << 20;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Size of the length that precedes each command.
 const LENGTH_BYTES: usize = 4;
-/// How often the end of a measurement is checked for while it has no commit yet.
+/// Polling interval while a measurement waits for its first commit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The load under which the floor is measured.
@@ -42,23 +44,23 @@ pub struct Load {
     pub value_bytes: usize,
     /// Commands in flight over all groups.
     pub in_flight: usize,
-    /// Time at the start that is not counted.
+    /// Time before the measurement starts.
     pub warmup: Duration,
-    /// Counted time.
+    /// Length of the measurement.
     pub duration: Duration,
 }
 
 /// The floor, and how a cluster compares with it.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Comparison {
-    /// The floor's own figures.
+    /// The throughput and cost of the floor.
     #[serde(flatten)]
     pub rate: Rate,
     /// The cluster's commits per second divided by the floor's.
     pub share: f64,
 }
 
-/// The floor cannot be measured.
+/// An error while measuring the floor.
 #[derive(Debug, Error)]
 pub enum FloorError {
     /// The file system refuses direct I/O.
@@ -87,7 +89,7 @@ pub fn measure(dir: &Path, load: Load) -> Result<Rate, FloorError> {
     }
     let shared = &Shared::default();
     thread::scope(|scope| {
-        // Followers come first: their errors explain those of the leaders.
+        // Join the followers first, because their errors are the cause of the leaders' errors.
         let mut threads = Vec::new();
         for (node, stream) in followers {
             threads.push(scope.spawn(move || node.follow(stream)));
@@ -104,7 +106,7 @@ pub fn measure(dir: &Path, load: Load) -> Result<Rate, FloorError> {
     })
 }
 
-/// Returns the commands in a batch of each group.
+/// Returns the number of commands per batch for each group.
 fn batch_sizes(in_flight: usize, value_bytes: usize) -> impl Iterator<Item = usize> {
     let most = BATCH_BYTES_MAX / (LENGTH_BYTES + value_bytes);
     let shares = (0..GROUPS).map(move |group| (in_flight + group) / GROUPS);
@@ -127,7 +129,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Counts commits for the time that `load` asks for, or longer until there is one.
+    /// Counts commits for `load.duration`, or until the first commit if that takes longer.
     fn sample(&self, load: Load, has_failed: impl Fn() -> bool) -> Rate {
         let commits = || self.commits.load(Ordering::Relaxed);
         thread::sleep(load.warmup);
@@ -216,14 +218,14 @@ impl Node {
     }
 }
 
-/// Returns a buffer in huge pages, all of which are mapped already.
+/// Returns a prefaulted buffer backed by huge pages.
 fn huge_buffer(bytes: usize) -> AlignedBuf {
     let mut buffer = AlignedBuf::arbitrary(bytes.next_multiple_of(HUGE_PAGE_BYTES));
     buffer.fill(0);
     buffer
 }
 
-/// Fills `batch` with copies of `value`, each after its length.
+/// Fills `batch` with length-prefixed copies of `value`.
 fn pack(value: &[u8], batch: &mut [u8]) {
     let length = (value.len() as u32).to_le_bytes();
     for command in batch.chunks_exact_mut(LENGTH_BYTES + value.len()) {

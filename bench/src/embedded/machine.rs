@@ -27,7 +27,7 @@ impl Tally {
         out.put_u64_le(self.misplaced);
     }
 
-    /// Reads the answer to a query.
+    /// Decodes the answer to a query.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&[applied, sum, misplaced], []) = bytes.as_chunks() else { return None };
         let [applied, sum, misplaced] = [applied, sum, misplaced].map(u64::from_le_bytes);
@@ -44,7 +44,7 @@ impl Tally {
     }
 }
 
-/// Does the same with each command as the [floor](super::floor).
+/// A state machine that does the same work per command as the [floor](super::floor).
 #[derive(Default)]
 pub struct Reader {
     tally: Tally,
@@ -53,7 +53,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Creates a reader that also checks that the commands are numbered from 0, without gaps or repetitions.
+    /// Creates a reader that also checks that the commands are numbered from 0, without gaps or
+    /// repetitions.
     pub fn ordered() -> Self {
         Self { checks_order: true, ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! Counts commits, latencies and processor time during the counted part of a run.
+//! Records commits, latencies and CPU time during the measured part of a run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,22 +37,22 @@ impl Rate {
 /// The result of a load. All counts are of commands.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Driven {
-    /// Commands committed in the counted time.
+    /// Commands committed during the measurement.
     pub committed: u64,
-    /// Commands committed from beginning to end.
+    /// Commands committed during the whole run.
     pub committed_ever: u64,
-    /// Commands that were not acknowledged, but may be applied.
+    /// Commands that were not acknowledged, but may have been applied.
     pub unknown: u64,
-    /// The counted time.
+    /// Length of the measurement.
     pub elapsed: Duration,
-    /// Processor time used in the counted time.
+    /// CPU time used during the measurement.
     pub processor_time: Duration,
-    /// From proposal to answer, in nanoseconds.
+    /// Latency from proposal to answer, in nanoseconds.
     #[serde(with = "latency_counts")]
     pub latency: Histogram<u64>,
     /// Commands that ended without being acknowledged, by reason.
     pub errors: BTreeMap<String, u64>,
-    /// Redirections and refusals that were overcome.
+    /// Redirects and refusals that were retried, by reason.
     pub retries: BTreeMap<String, u64>,
 }
 
@@ -92,31 +92,31 @@ mod latency_counts {
     }
 }
 
-/// A point in the counted time.
+/// A point in time during the measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mark {
     /// The warmup is over.
     Begin,
     /// A second has passed.
     Second {
-        /// Its number, from 1.
+        /// The number of the second, starting at 1.
         number: u64,
-        /// Commands committed in it.
+        /// Commands committed during the second.
         commits: u64,
     },
-    /// The counted time is over.
+    /// The measurement is over.
     End,
 }
 
-/// Keeps the schedule of a run and its [`Driven`].
+/// Tracks the schedule of a run and accumulates its [`Driven`].
 #[derive(Debug, Default)]
 pub struct Meter {
     /// The result so far.
     pub driven: Driven,
-    /// The start of the counted time and the processor time until then, while commits are counted.
+    /// The time and the CPU time at the start of the measurement. `None` outside the measurement.
     counting: Option<(Instant, Duration)>,
     seconds: u64,
-    /// Commits in those seconds.
+    /// Commits in the seconds reported so far.
     reported: u64,
 }
 
@@ -131,7 +131,8 @@ impl Meter {
         }
     }
 
-    /// Advances to `now` in a run that counts for `duration` after `from`. Returns false when that time is over.
+    /// Advances to `now` in a run that is measured for `duration` starting at `from`. Returns false
+    /// when the measurement is over.
     pub fn advance(
         &mut self,
         now: Instant,

@@ -1,8 +1,8 @@
-//! `coracle-bench embedded`: what an in-process cluster commits through the embedding API, without
-//! RESP, beside what the machine itself can do.
+//! `coracle-bench embedded`: measures commits on an in-process cluster through the embedding API,
+//! without RESP, and compares them with the limits of the machine.
 //!
-//! The cluster and the load are one process, so `--flamegraph FILE` shows all of it. With `--via client`, the load comes
-//! from a child process, which the flame graph leaves out.
+//! The cluster and the load run in one process, so `--flamegraph FILE` shows both. With
+//! `--via client`, the load comes from a child process, which the flame graph omits.
 
 pub mod baseline;
 pub mod cluster;
@@ -34,26 +34,26 @@ use machine::{SEQUENCE_BYTES, Tally};
 use meter::{Driven, Rate};
 use outcome::{Mismatch, Outcome};
 
-/// Time before the floor's commits are counted.
+/// Warm-up time for measuring the floor.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
 /// The floor is measured for as long as the cluster, up to this time.
 const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
-/// Most proposals in flight: more would be refused as overloaded.
+/// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
 pub struct EmbeddedArgs {
-    /// Nodes, all in this process
+    /// Number of nodes, all in this process
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Cores of each node
+    /// Cores per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10))]
     cores: u16,
-    /// Shards; proposals go to all of them in turn
+    /// Number of shards; proposals are spread round-robin
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     shards: u32,
-    /// Bytes of each command
+    /// Size of each command in bytes
     #[arg(long, default_value_t = 256, value_parser = parse_bytes)]
     value_bytes: usize,
     /// Commands in flight at the same time
@@ -65,17 +65,16 @@ pub struct EmbeddedArgs {
     /// Where the load comes from
     #[arg(long, value_enum, default_value_t = Via::Handle)]
     via: Via,
-    /// Do not measure the floor, the least that a durable commit costs on this machine
+    /// Do not measure the floor, the minimum cost of a durable commit on this machine
     #[arg(long)]
     no_floor: bool,
-    /// Counted seconds
+    /// Seconds to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     seconds: u32,
-    /// Seconds before them that are not counted
+    /// Seconds of warm-up before the measurement
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=3_600))]
     warmup: u32,
-    /// Where the nodes keep their data, in a new directory that goes at the end; choose the disk
-    /// that is to be measured
+    /// Parent of the nodes' temporary data directory; choose one on the disk to measure
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Write a flame graph (SVG) of the whole process to this file
@@ -101,7 +100,7 @@ impl EmbeddedArgs {
         self.via == Via::Client && self.batch.is_none()
     }
 
-    /// Refuses options that do not fit together.
+    /// Rejects incompatible options.
     fn check(&self) -> Result<(), String> {
         let Self { in_flight, value_bytes, shards, .. } = *self;
         if self.uses_producers() && value_bytes < SEQUENCE_BYTES {
@@ -152,16 +151,16 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Why there is no result, or none that counts.
+/// The reason that a run has no valid result.
 #[derive(Debug, Error)]
 pub enum EmbeddedError {
-    /// The options do not fit together.
+    /// The options are incompatible.
     #[error("{0}")]
     Options(String),
-    /// The data directory cannot be made.
+    /// The data directory cannot be created.
     #[error(transparent)]
     Dir(#[from] ScratchError),
-    /// The raw figures cannot be taken.
+    /// The baseline cannot be measured.
     #[error(transparent)]
     Baseline(#[from] BaselineError),
     /// The cluster does not start.
@@ -170,13 +169,13 @@ pub enum EmbeddedError {
     /// The run ended early.
     #[error(transparent)]
     Drive(#[from] DriveError),
-    /// The process that makes the load failed.
+    /// The client process that generates the load failed.
     #[error("the client process failed: {0}")]
     Client(std::io::Error),
-    /// No profile.
+    /// The flame graph cannot be produced.
     #[error(transparent)]
     FlameGraph(#[from] FlameError),
-    /// The state machines have not applied what was acknowledged.
+    /// The applied commands do not match the acknowledged commands.
     #[error(transparent)]
     Mismatch(#[from] Mismatch),
     /// The results cannot be written.
@@ -249,7 +248,7 @@ fn load(
     })
 }
 
-/// Measures the floor, or says why that is not possible.
+/// Measures the floor. On failure, prints the reason and returns `None`.
 fn run_floor(args: &EmbeddedArgs, dir: &Path, progress: &Progress) -> Option<Rate> {
     progress.note("measuring the floor");
     let Demand { value_bytes, in_flight, warmup, duration, .. } = args.demand();

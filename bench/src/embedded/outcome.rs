@@ -1,4 +1,4 @@
-//! The result of `coracle-bench embedded`: its table, its JSON, and the check that it is valid.
+//! The result of `coracle-bench embedded`: its table, its JSON form and its validation.
 
 use std::collections::BTreeMap;
 
@@ -30,14 +30,14 @@ pub enum Mismatch {
         /// Applied commands.
         applied: u64,
     },
-    /// More commands are applied than unknown outcomes explain.
+    /// More commands were applied than the unknown outcomes can account for.
     #[error(
         "{applied} commands are applied, but only {acknowledged} were acknowledged and {unknown} have an unknown outcome"
     )]
     Surplus {
         /// Acknowledged commands.
         acknowledged: u64,
-        /// Commands that may or may not be applied.
+        /// Commands that may or may not have been applied.
         unknown: u64,
         /// Applied commands.
         applied: u64,
@@ -61,24 +61,24 @@ pub struct Outcome {
     /// Absent if the floor was skipped.
     floor: Option<Comparison>,
     latency: LatencySummary,
-    /// Taken before and after the run, together.
+    /// The merged baselines from before and after the run.
     raw: BaselineSummary,
-    /// Median latency divided by the raw bound; to be judged with one proposal in flight.
+    /// Median latency divided by the raw bound. Only meaningful with one proposal in flight.
     p50_to_raw: f64,
     errors: BTreeMap<String, u64>,
     retries: BTreeMap<String, u64>,
     /// Commands that the state machines have applied at the end; absent if a leader did not answer.
     applied: Option<u64>,
-    /// Commands acknowledged from beginning to end.
+    /// Commands acknowledged during the whole run.
     committed_ever: u64,
-    /// Commands that were not acknowledged, but may be applied.
+    /// Commands that were not acknowledged, but may have been applied.
     unknown_outcomes: u64,
     /// Commands of producers that were applied out of sequence.
     misplaced: u64,
 }
 
 impl Outcome {
-    /// Puts the measurements of a run together.
+    /// Combines the measurements of a run.
     pub fn new(
         args: &EmbeddedArgs,
         driven: &Driven,

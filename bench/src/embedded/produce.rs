@@ -1,4 +1,5 @@
-//! Loads a cluster through one [`Producer`] per shard. Each command starts with its sequence number in its shard.
+//! Loads a cluster through one [`Producer`] per shard. Each command starts with its sequence number
+//! in its shard.
 
 use std::collections::VecDeque;
 use std::task::Context;
@@ -10,7 +11,7 @@ use super::drive::{Demand, PARK_MAX, thread_waker};
 use super::machine::SEQUENCE_BYTES;
 use super::meter::{Driven, Mark, Meter};
 
-/// Most commands that are sent to one shard between two readings of the clock.
+/// Maximum number of commands sent to one shard between two clock readings.
 const COMMANDS_PER_READING: u64 = 256;
 
 /// The commands of one shard.
@@ -18,7 +19,8 @@ struct Stream {
     producer: Producer,
     sent: u64,
     acknowledged: u64,
-    /// For the commands in flight: a time before they were sent, and the value of `sent` after them.
+    /// For each group of commands in flight, the time just before it was sent and the value of
+    /// `sent` afterwards.
     started: VecDeque<(Instant, u64)>,
 }
 
@@ -84,7 +86,7 @@ impl Stream {
         now
     }
 
-    /// Sends commands while the producer has room. Returns whether it took any.
+    /// Sends commands while the producer has room. Returns whether any were sent.
     fn send(
         &mut self,
         context: &mut Context<'_>,

@@ -1,6 +1,7 @@
 //! `--via client`: the load comes from a [`Client`] in a child process.
 //!
-//! The child is this program with a hidden subcommand. It writes one [`Message`] per line to its standard output.
+//! The child is this program with a hidden subcommand. It writes one [`Message`] per line to its
+//! standard output.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -45,10 +46,10 @@ enum Message {
     Done(Box<Driven>),
 }
 
-/// Runs `job` in a child process. The processor time of the result is that of both processes.
+/// Runs `job` in a child process. The CPU time in the result is the sum of both processes.
 ///
 /// # Errors
-/// If the child cannot be started, or fails. It prints its own error.
+/// Fails if the child cannot be started or exits with an error. The child prints its own error.
 pub fn run_in_child(job: &Job, each_second: impl FnMut(u64, u64)) -> io::Result<Driven> {
     let mut child = Command::new(std::env::current_exe()?)
         .args([SUBCOMMAND, &serde_json::to_string(job)?])
@@ -61,7 +62,8 @@ pub fn run_in_child(job: &Job, each_second: impl FnMut(u64, u64)) -> io::Result<
     if status.success() { driven } else { Err(io::Error::other(status.to_string())) }
 }
 
-/// Reads the child's messages, and adds the processor time that `clock` counts between its marks.
+/// Reads the child's messages, and adds the CPU time that `clock` reports between the begin and end
+/// marks.
 fn follow(
     messages: impl BufRead,
     mut clock: impl FnMut() -> Duration,
@@ -82,7 +84,7 @@ fn follow(
     Err(io::Error::other("it sent no result"))
 }
 
-/// Runs the child's side.
+/// Runs the job in the child process.
 ///
 /// # Errors
 /// If the job is malformed, the cluster cannot be reached, or the load fails.

@@ -1,7 +1,8 @@
 //! Gives the frames of a profile their full paths. The criterion benches use this file too.
 //!
-//! Line tables, the only debug information in our builds, name a function without its module. The symbol table has the
-//! full path of every function that was not inlined. Inlined functions are counted as part of their callers.
+//! Line tables, the only debug information in our builds, name a function without its module. The
+//! symbol table has the full path of every function that was not inlined. Inlined functions are
+//! counted as part of their callers.
 
 use object::{Object, ObjectSymbol, SymbolKind};
 use pprof::{Frames, ProfilerGuard, Report, Symbol};
@@ -51,7 +52,8 @@ impl Functions {
     }
 }
 
-/// Addresses are relative to their file, so those in shared libraries must not be looked up in the program.
+/// Addresses are relative to their file, so those in shared libraries must not be looked up in the
+/// program.
 fn is_rust(symbol: &Symbol) -> bool {
     symbol.filename.as_ref().is_some_and(|file| file.extension().is_some_and(|end| end == "rs"))
 }

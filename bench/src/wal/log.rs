@@ -1,4 +1,5 @@
-//! The log under measurement: records in flight in a window, each awaited until it is durable.
+//! Measures the log by keeping a window of records in flight and waiting for each to become
+//! durable.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -11,13 +12,13 @@ use coracle_wal::{AppendError, Lsn, Options, Record, RecordView, Wal};
 
 use super::{Sample, WalBenchError};
 
-/// What the log adds to the payload of a batch's only record (batch header and record header), rounded
-/// up. A payload this much smaller than a whole number of blocks fills them.
+/// The log's overhead for a batch of one record (batch header and record header), rounded up. A
+/// payload that is this much smaller than a whole number of blocks fills those blocks.
 pub(super) const BATCH_OVERHEAD_BYTES: usize = 96;
-/// Durable records are given back to the log for reuse of their segments after this many bytes.
+/// The log is trimmed after this many durable bytes, so that its segments are reused.
 const TRIM_EVERY_BYTES: u64 = 16 << 20;
 
-/// An open log whose driver runs.
+/// An open log with a running driver.
 pub(super) struct Log {
     wal: Wal<UringDisk>,
     spares: u64,
@@ -42,8 +43,9 @@ impl Log {
         Ok(Self { wal, spares })
     }
 
-    /// Writes until the log has used each of its files once, as a log in service has. Otherwise the measurement would
-    /// include filling new files with zeros, which the file of the raw device has behind it.
+    /// Writes until the log has used each of its files once, as a log in service has. Otherwise the
+    /// measurement would include filling new files with zeros, which the file of the raw device has
+    /// behind it.
     pub(super) async fn warm_up(&self) -> Result<(), WalBenchError> {
         while self.wal.stats().segments_trimmed <= self.wal.stats().segments_filled + 1 {
             self.run(64 << 10, 16, 0, Duration::from_millis(100)).await?;
@@ -52,7 +54,7 @@ impl Log {
         Ok(())
     }
 
-    /// Waits until the log has nothing to do in the background.
+    /// Waits until the log has finished its background work.
     pub(super) async fn settle(&self, env: &GlommioEnv) -> Result<(), WalBenchError> {
         while self.wal.stats().segments_ready < self.spares {
             if let Some(failure) = self.wal.failure() {
@@ -87,10 +89,11 @@ impl Log {
                 }
             }
             let Some((oldest, _)) = window.front() else { break };
-            // Durable at its position, so beyond the one before.
+            // Wait until the durable position reaches the end of the oldest record.
             let durable = self.wal.durable_beyond(Lsn(oldest.0 - 1)).await?;
             now = Instant::now();
-            // Records with the same latency are counted together: one by one, that takes as long as appending them.
+            // Record equal latencies together, because recording them one by one would take as long
+            // as appending them.
             while let Some(&(_, since)) = window.front().filter(|(lsn, _)| *lsn <= durable) {
                 let same = window.partition_point(|(lsn, at)| *lsn <= durable && *at == since);
                 sample.record_many(now - since, counted, same as u64);

@@ -1,8 +1,8 @@
-//! The raw device: durable writes through a bare ring, with nothing of ours between.
+//! Measures durable writes to the raw device through plain io_uring, without any Coracle code.
 //!
-//! The thread blocks in the kernel until a write completes ("idle"), or computes and looks at the
-//! completion queue now and then ("core busy"). The file is filled with zeros before, as segments of
-//! the log are.
+//! The thread either blocks in the kernel until a write completes ("idle"), or computes and
+//! periodically polls the completion queue ("core busy"). The file is prefilled with zeros, like
+//! the log's segments.
 
 #![allow(unsafe_code, reason = "the raw device: a bare ring, to compare ours with")]
 
@@ -20,14 +20,14 @@ use coracle_wal::limits::HUGE_PAGE_BYTES;
 
 use super::{Mode, Sample, compute};
 
-/// Size of the file that is written round and round.
+/// Size of the file. Writes wrap around at its end.
 pub(super) const FILE_BYTES: u64 = 64 << 20;
 
-/// Reads of [`read_files`], and how many of them are in flight.
+/// The size of each read in [`read_files`], and the number in flight.
 const READ_BYTES: usize = 1 << 20;
 const READ_DEPTH: usize = 16;
 
-/// A bare ring and its file.
+/// An io_uring instance and its file.
 pub(super) struct RawDevice {
     ring: IoUring,
     file: File,
@@ -41,7 +41,7 @@ struct InFlight {
 }
 
 impl RawDevice {
-    /// Makes the file `path` and fills it with zeros. Blocking.
+    /// Creates the file `path` and fills it with zeros. Blocks.
     pub(super) fn new(path: &Path, method: SyncMethod, direct: bool) -> io::Result<Self> {
         let mut filler = OpenOptions::new().create(true).truncate(true).write(true).open(path)?;
         let zeros = vec![0; 1 << 20];
@@ -106,8 +106,8 @@ impl RawDevice {
         self.position += bytes as u64;
         let id = index as u64;
         let mut queue = self.ring.submission();
-        // SAFETY: the buffer lives until `run` has seen the completion of this write (on an error
-        // the program ends), the descriptor as long as the ring.
+        // SAFETY: the buffer lives until `run` has received the completion of this write (on an
+        // error the program exits). The descriptor lives as long as the ring.
         let pushed = unsafe {
             match self.method {
                 SyncMethod::BufferedNone => queue.push(&write.build().user_data(id)),
@@ -127,7 +127,7 @@ impl RawDevice {
     }
 }
 
-/// Reads the files from end to end; returns their bytes. Blocks the core.
+/// Reads the files in full and returns the number of bytes read. Blocks the core.
 pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
     let flags = if direct { libc::O_DIRECT } else { 0 };
     let mut ring = IoUring::new(READ_DEPTH as u32)?;
@@ -152,8 +152,8 @@ pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
             let fd = types::Fd(files[*file].as_raw_fd());
             let read = opcode::Read::new(fd, slots[slot].as_mut_ptr(), READ_BYTES as u32);
             let read = read.offset(*offset).build().user_data(slot as u64);
-            // SAFETY: buffers and files live until all completions were seen (on an error the
-            // program ends).
+            // SAFETY: the buffers and files live until all completions are received (on an error
+            // the program exits).
             unsafe { ring.submission().push(&read) }.map_err(io::Error::other)?;
             running += 1;
         }
@@ -172,7 +172,8 @@ pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
     }
 }
 
-/// What the log writes is not zeros, which a host may treat as less than a write. It lies in huge pages.
+/// Returns a buffer in huge pages with nonzero data, like the log's. A host may optimize away
+/// writes of zeros.
 pub(super) fn pattern(bytes: usize) -> AlignedBuf {
     let mut buf = AlignedBuf::zeroed(bytes.next_multiple_of(HUGE_PAGE_BYTES));
     buf[..bytes].iter_mut().zip((0..=250).cycle()).for_each(|(byte, value)| *byte = value);

@@ -1,12 +1,13 @@
-//! What the disk does on a flush, and which sync methods are safe and quick on it.
+//! Assesses how the disk handles flushes, and which sync methods are safe and fast on it.
 
 use coracle::uring::{DeviceFacts, SyncMethod, WriteCache, choose_sync_method};
 use serde::Serialize;
 
-/// A median above this in a busy core, with an idle one below half of it, is the timer-tick trap.
+/// A median above this on a busy core, and below half of it on an idle core, indicates that
+/// completions wait for the timer tick.
 const TRAP_US: f64 = 1500.0;
 
-/// Durable writes of 4 KiB, one at a time, with one method.
+/// Latencies of sequential durable writes of 4 KiB with one sync method.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct MethodFigures {
     /// The method.
@@ -18,7 +19,7 @@ pub(super) struct MethodFigures {
     pub(super) busy_p99_us: f64,
 }
 
-/// The judgement, as lines of text.
+/// Returns the assessment as lines of text.
 pub(super) fn verdict(facts: &DeviceFacts, figures: &[MethodFigures]) -> Vec<String> {
     let auto = choose_sync_method(SyncMethod::Auto, facts).method;
     let mut lines = vec![format!("device: {facts}")];

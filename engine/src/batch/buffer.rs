@@ -1,8 +1,9 @@
 //! The memory of a [`Batch`](super::Batch).
 //!
-//! Allocators return large blocks to the system, so a new large buffer costs a page fault per page. That takes longer
-//! than replicating its contents. Large buffers are therefore reused. A caller's thread fills a buffer and a core drops
-//! it, so the spares belong to the whole process. Each slot is one atomic pointer, and no thread waits for another.
+//! Allocators return large blocks to the system, so a new large buffer costs a page fault per page.
+//! That takes longer than replicating its contents. Large buffers are therefore reused. A caller's
+//! thread fills a buffer and a core drops it, so the spares belong to the whole process. Each slot
+//! is one atomic pointer, and no thread waits for another.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -54,8 +55,8 @@ impl Buffer {
         *self = larger;
     }
 
-    /// Returns the contents. The log keeps them and counts only their length, so a buffer that is more than half empty
-    /// is replaced by a smaller one.
+    /// Returns the contents. The log keeps them and counts only their length, so a buffer that is
+    /// more than half empty is replaced by a smaller one.
     pub(super) fn freeze(mut self) -> Bytes {
         if self.0.capacity() > 2 * self.0.len() + 64 {
             Bytes::copy_from_slice(&self.0)
@@ -83,7 +84,8 @@ struct Spare(Vec<u8>);
 
 struct Spares {
     slots: [AtomicCell<Option<Box<Spare>>>; SPARE_BATCHES_MAX],
-    /// The number of buffers that were ever added. It selects the next slot, so the oldest spare is replaced first.
+    /// The number of buffers that were ever added. It selects the next slot, so the oldest spare is
+    /// replaced first.
     returned: AtomicUsize,
 }
 

@@ -1,4 +1,4 @@
-//! [`Command`]: a request to a core, from its own tasks, other threads or other cores, with the way for the answer.
+//! [`Command`]: a request to a core from its own tasks, other threads or other cores, together with its reply channel.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,25 +21,28 @@ use crate::{
     SealedBatch, ShardId, SnapshotRequestError, Term, TransferError,
 };
 
-/// What a read may return.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The state at some moment between call and answer; only the leader can give it.
+    /// Reads the state at some moment between the call and its response. Only the leader can serve
+    /// it.
     Linearizable,
-    /// A state that has everything which was committed `staleness` before the call, or more; any replica can give it,
-    /// learners included. Each goes by its own clock, so that clocks which differ do no harm. One that can't tell how
-    /// new its state is asks the leader first, which takes a round trip, and then waits until it has applied
-    /// enough; reads that come meanwhile wait together. What can't be shown within two election timeouts is refused
-    /// with [`QueryError::TooStale`].
+    /// Reads a state that includes at least everything committed `staleness` before the call. Any
+    /// replica can serve it, including learners. Each replica uses only its own clock, so clock
+    /// skew is harmless. A replica that cannot determine how fresh its state is first asks the
+    /// leader, which takes a round trip, and then waits until it has applied enough entries. Reads
+    /// that arrive meanwhile share the wait. If freshness cannot be confirmed within two election
+    /// timeouts, the read fails with [`QueryError::TooStale`].
     ///
-    /// With zero this is a linearizable read that a follower answers; every such read has the leader asked. With
-    /// more, a replica that was asked within that time answers at once. One read may go back behind another one
-    /// that another replica has answered. A machine that is suspended does not count the time.
+    /// With zero staleness, this is a linearizable read served by a follower, and every read
+    /// contacts the leader. With a larger bound, a replica that contacted the leader within that
+    /// time responds immediately. A read may return older state than an earlier read on another
+    /// replica. Time during which the machine is suspended is not counted.
     Bounded {
-        /// How old the state may be at most.
+        /// Maximum age of the state.
         staleness: Duration,
     },
-    /// Whatever this replica has applied; may be old without bound.
+    /// Reads the state that this replica has applied, which may be arbitrarily stale.
     Stale,
 }
 
@@ -50,11 +53,11 @@ pub struct Committed {
     pub term: Term,
     /// Index of its entry.
     pub index: LogIndex,
-    /// What the state machine replied.
+    /// The state machine's reply.
     pub reply: Bytes,
 }
 
-/// Where a proposal stands in its shard's log once it has been accepted, before it is committed.
+/// The log position of a proposal that has been accepted but is not necessarily committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Term of its entry.
@@ -65,11 +68,11 @@ pub struct Position {
 
 pub(crate) type TransferAnswer = oneshot::Sender<Result<NodeId, TransferError>>;
 
-/// What a core can be asked to do, by its own tasks, by other threads and by the node's other cores. `answer` is where the
-/// outcome goes.
+/// A request to a core from its own tasks, other threads or the node's other cores. The result is
+/// sent to `answer`.
 #[derive(Debug)]
 pub(crate) enum Command {
-    // Of one shard.
+    // Commands for one shard.
     Propose {
         shard: ShardId,
         payload: Bytes,
@@ -87,48 +90,49 @@ pub(crate) enum Command {
         consistency: Consistency,
         answer: oneshot::Sender<Result<Bytes, QueryError>>,
     },
-    /// How the shard is, as its leader knows it.
+    /// Returns the shard's status as seen by its leader.
     Status { shard: ShardId, answer: oneshot::Sender<Result<ShardStatus, QueryError>> },
-    /// Somebody wants to change who belongs to the shard.
+    /// Changes the shard's membership.
     Reconfigure {
         shard: ShardId,
         change: Reconfiguration,
         answer: oneshot::Sender<Result<Position, ReconfigureError>>,
     },
-    /// A snapshot of the shard's state is wanted, as of now or later; its index is the answer.
+    /// Takes a snapshot of the shard's current or a later state, and returns its index.
     Snapshot { shard: ShardId, answer: oneshot::Sender<Result<LogIndex, SnapshotRequestError>> },
-    /// The files of a snapshot were found damaged.
+    /// Reports that the files of a snapshot are damaged.
     SnapshotDamaged(SnapshotId),
-    /// Leadership is to go to this node, or to anybody; who leads is the answer.
+    /// Transfers leadership to node `to`, or to any node if `None`, and returns the new leader.
     Transfer { shard: ShardId, to: Option<NodeId>, answer: TransferAnswer },
-    // Of the whole core.
-    /// How the core is.
+    // Commands for the whole core.
+    /// Returns the core's status.
     CoreStatus(oneshot::Sender<CoreStatus>),
-    /// The measurements of the core.
+    /// Returns the core's metrics.
     Metrics { with_sizes: bool, answer: oneshot::Sender<CoreMetrics> },
-    /// End the trace, and begin another one if `shortest` is given.
+    /// Ends the current trace, and starts a new one if `shortest` is given.
     Trace { shortest: Option<Duration>, answer: oneshot::Sender<Trace> },
-    /// The member table, and who is up.
+    /// Returns the member table and the liveness of each member.
     Members(oneshot::Sender<Vec<MemberStatus>>),
-    /// Send what changes from now on.
+    /// Subscribes to future events.
     Subscribe(Source),
-    /// Change a setting.
+    /// Changes a setting.
     Set { setting: Setting, answer: oneshot::Sender<Result<(), SettingError>> },
-    /// Hand over all leadership and report; without anybody who wants to know, stop then.
+    /// Transfers all leadership away and sends a report. Without a reply channel, the core stops
+    /// afterwards.
     Drain(Option<oneshot::Sender<DrainReport>>),
-    /// Finish what is in flight, make the log durable, end.
+    /// Finishes in-flight work, makes the log durable and stops.
     Stop,
-    // From the rest of the node.
-    /// Another core learned who leads one of its shards.
+    // Notifications from the rest of the node.
+    /// Another core has learned the leader of one of its shards.
     NoteLeader { shard: ShardId, term: Term, leader: Option<NodeId> },
-    /// Another core learned that these nodes belong to one of its shards.
+    /// Another core has learned that these nodes hold replicas of one of its shards.
     NoteReplicas { shard: ShardId, nodes: NodeSet },
     /// The member table has changed.
     UpdateMembers(Arc<MemberUpdate>),
 }
 
 impl Command {
-    /// Bytes that it keeps in memory.
+    /// Returns the payload bytes that the command holds in memory.
     pub(crate) fn payload_bytes(&self) -> usize {
         match self {
             Self::Propose { payload, .. } | Self::Query { payload, .. } => payload.len(),
@@ -138,7 +142,8 @@ impl Command {
         }
     }
 
-    /// Answers that the node is stopping. Only for commands that the core has not taken.
+    /// Replies that the node is shutting down. Only for commands that the core has not started to
+    /// process.
     pub(crate) fn refuse_stopping(self) {
         match self {
             Self::Propose { accepted, answer, .. } => {
@@ -165,7 +170,7 @@ impl Command {
             Self::Transfer { answer, .. } => {
                 let _ = answer.send(Err(TransferError::ShuttingDown));
             }
-            // A question that is dropped is answered with "gone".
+            // Dropping the reply channel signals that the core has stopped.
             Self::CoreStatus(_)
             | Self::Metrics { .. }
             | Self::Trace { .. }
@@ -182,7 +187,7 @@ impl Command {
     }
 }
 
-/// Makes a proposal and the future of its answer; refuses what is too large.
+/// Creates a proposal and the future of its result. Fails if the payload is too large.
 pub(crate) fn propose(
     shard: ShardId,
     payload: Bytes,
@@ -197,7 +202,7 @@ pub(crate) fn propose(
     Ok((request, Pending::waiting(pending, ProposeError::OutcomeUnknown { shard })))
 }
 
-/// Makes the proposal of a batch and the future of its answer.
+/// Creates a batch proposal and the future of its result.
 pub(crate) fn propose_batch(
     shard: ShardId,
     batch: SealedBatch,
@@ -207,7 +212,7 @@ pub(crate) fn propose_batch(
     (Command::ProposeBatch { shard, batch, answer }, Pending::waiting(pending, gone))
 }
 
-/// Makes a query and the future of its answer.
+/// Creates a query and the future of its result.
 pub(crate) fn query(
     shard: ShardId,
     payload: Bytes,
@@ -218,13 +223,13 @@ pub(crate) fn query(
     (request, Pending::waiting(pending, QueryError::ShuttingDown))
 }
 
-/// Makes a question how a shard is and the future of its answer.
+/// Creates a shard status request and the future of its result.
 pub(crate) fn shard_status(shard: ShardId) -> (Command, Pending<ShardStatus, QueryError>) {
     let (answer, pending) = oneshot::channel();
     (Command::Status { shard, answer }, Pending::waiting(pending, QueryError::ShuttingDown))
 }
 
-/// Makes a request to change who belongs to a shard and the future of its answer.
+/// Creates a membership change request and the future of its result.
 pub(crate) fn reconfigure(
     shard: ShardId,
     change: Reconfiguration,
@@ -234,14 +239,14 @@ pub(crate) fn reconfigure(
     (request, Pending::waiting(pending, ReconfigureError::OutcomeUnknown { shard }))
 }
 
-/// Makes a request for a snapshot and the future of its answer.
+/// Creates a snapshot request and the future of its result.
 pub(crate) fn snapshot(shard: ShardId) -> (Command, Pending<LogIndex, SnapshotRequestError>) {
     let (answer, pending) = oneshot::channel();
     let request = Command::Snapshot { shard, answer };
     (request, Pending::waiting(pending, SnapshotRequestError::ShuttingDown))
 }
 
-/// Makes a request for a transfer of leadership and the future of its answer.
+/// Creates a leadership transfer request and the future of its result.
 pub(crate) fn transfer(
     shard: ShardId,
     to: Option<NodeId>,

@@ -1,4 +1,4 @@
-//! [`CommandQueue`]: what the tasks of a core ask of it, and what they see of it.
+//! [`CommandQueue`]: requests from a core's own tasks, and the core state that those tasks can read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,23 +20,23 @@ use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
 use crate::{ProposeError, QueryError, ShardId, SnapshotRequestError, TransferError};
 
-/// Why a request was not even queued.
+/// The reason why a request was not queued.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Refused {
     Overloaded,
     Stopping,
 }
 
-/// What a task of the core asks for.
+/// A request from a task on the same core.
 #[derive(Debug)]
 pub(crate) enum Request {
-    /// As other threads may ask.
+    /// A command of the kind that other threads can also send.
     Command(Command),
-    /// A proposal whose outcome stays on the core.
+    /// A proposal whose result is consumed on this core.
     Propose { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
-    /// An entry that would change nothing, and need not become one.
+    /// A read-only command that is evaluated in log order and need not be appended.
     ReadInOrder { shard: ShardId, payload: Bytes, answer: Sender<Result<Committed, ProposeError>> },
-    /// A query whose answer stays on the core.
+    /// A query whose result is consumed on this core.
     Query {
         shard: ShardId,
         payload: Bytes,
@@ -106,7 +106,7 @@ impl From<Refused> for TransferError {
     }
 }
 
-/// Shared by the loop of a core and all handles to it; never leaves its thread.
+/// State shared by a core's event loop and all of its handles. It never leaves the core's thread.
 #[derive(Debug)]
 pub(crate) struct CommandQueue {
     limits: Limits,
@@ -115,18 +115,19 @@ pub(crate) struct CommandQueue {
     pub(crate) proposed: Desk<Result<Committed, ProposeError>>,
     pub(crate) asked: Desk<Result<Bytes, QueryError>>,
     pub(crate) local_reads: LocalReads,
-    /// Set when there is a request.
+    /// Set when a request is queued.
     arrived: Rc<Signal>,
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) request_latency: RefCell<Histogram>,
     pub(crate) tracer: Tracer,
-    /// As of the last turn.
+    /// Counters as of the last event loop turn.
     pub(crate) counters: Cell<CoreCounters>,
-    /// What the operator allows; see [`Settings::replica_read_staleness`](super::settings::Settings).
+    /// The configured staleness bound. See
+    /// [`Settings::replica_read_staleness`](super::settings::Settings).
     pub(crate) replica_read_staleness: Cell<Option<Duration>>,
-    /// The memory limit of the node, for services.
+    /// The node's memory limit, for use by services.
     pub(crate) memory_limit: RefCell<Option<crate::MemoryLimit>>,
-    /// Set when the core begins to stop: requests are refused from then on.
+    /// Set when the core begins to shut down. Later requests are rejected.
     pub(crate) stop: Cancel,
 }
 
@@ -150,7 +151,7 @@ impl CommandQueue {
         }
     }
 
-    /// Queues a request, or refuses it by limit.
+    /// Queues a request. Fails if a limit is reached or the core is shutting down.
     pub(crate) fn submit(&self, request: Request) -> Result<(), Refused> {
         if self.stop.is_cancelled() {
             return Err(Refused::Stopping);
@@ -169,31 +170,31 @@ impl CommandQueue {
         Ok(())
     }
 
-    /// The next request, in the order of arrival.
+    /// Removes and returns the oldest request.
     pub(crate) fn pop(&self) -> Option<Request> {
         let request = self.queue.borrow_mut().pop_front()?;
         self.bytes.set(self.bytes.get() - request.payload_bytes());
         Some(request)
     }
 
-    /// The core has ended: refuses the requests that it did not come to.
+    /// Rejects all unprocessed requests after the core has stopped.
     pub(crate) fn refuse_all(&self) {
         while let Some(request) = self.pop() {
             request.refuse_stopping();
         }
     }
 
-    /// How many requests wait, and their bytes.
+    /// Returns the number of queued requests and their payload bytes.
     pub(crate) fn waiting(&self) -> (usize, usize) {
         (self.queue.borrow().len(), self.bytes.get())
     }
 
-    /// Whether no request waits.
+    /// Returns `true` if no request is queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.queue.borrow().is_empty()
     }
 
-    /// Gives back the memory of a queue that was long and is empty now.
+    /// Frees the excess capacity of a queue that grew large and is now empty.
     pub(crate) fn give_back(&self) {
         give_back(&mut self.queue.borrow_mut());
         self.proposed.give_back(QUEUE_KEPT);

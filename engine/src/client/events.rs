@@ -1,21 +1,27 @@
-//! Subscriptions: what changes on the cores of a node, told as it happens to whoever wants to know.
+//! Subscriptions to the events of a node's cores.
 //!
-//! # Order, and each once
-//! A core tells a change when it happens, and only if it is one: leaders and members are compared with what was told
-//! before. What one core tells arrives in that order; between cores there is none. A subscription begins
-//! with what changes after [`RemoteCore::subscribe`](crate::core::RemoteCore::subscribe): ask for the status afterwards to
-//! know where things stand, and take a [`ClusterEvent::Leader`] of an older term for what it is.
+//! # Ordering and deduplication
 //!
-//! Who belongs to the cluster is the same for all cores, and told by core 0 alone: each time it gets another address book,
-//! what differs from the one before. A node that is removed and added again in between has not changed.
+//! A core emits an event when a change happens, and only for real changes: leaders and memberships
+//! are compared with the values reported last. Events from one core arrive in order. There is no
+//! ordering between cores. A subscription covers the changes after
+//! [`RemoteCore::subscribe`](crate::core::RemoteCore::subscribe). Request the status afterwards to
+//! get the current state, and treat a [`ClusterEvent::Leader`] with an older term as outdated.
+//!
+//! Cluster membership is the same for all cores, so only core 0 reports it. Each time that core
+//! receives a new member table, it reports the differences from the previous one. A node that is
+//! removed and added again between two tables counts as unchanged.
 //!
 //! # Slow subscribers
-//! All cores of a node push into one queue of [`EVENTS_QUEUED_MAX`] without ever waiting. What finds it full is counted
-//! and lost, and so is everything after it until the subscriber has taken all that was queued; then it is told
-//! [`ClusterEvent::Missed`] in that place, and should ask for the status again. So nothing is told out of order, and a
-//! subscriber that sleeps costs its queue and no more.
 //!
-//! It ends when all cores have ended, after everything queued was taken. Dropping it ends it for the cores.
+//! All cores of a node push into one queue of [`EVENTS_QUEUED_MAX`] events and never block. When
+//! the queue is full, the event is counted and dropped, as are all later events until the
+//! subscriber has drained the queue. The subscriber then receives [`ClusterEvent::Missed`] in their
+//! place and should request the status again. Events are therefore never delivered out of order,
+//! and a stalled subscriber costs only its queue.
+//!
+//! A subscription ends when all cores have stopped and all queued events have been received.
+//! Dropping it unsubscribes from the cores.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,96 +36,99 @@ use crate::raft::membership::Configuration;
 use crate::transport::members::{MemberRecord, MemberTable};
 use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
-/// Something that is not as it was before.
+/// A change in the state of a shard, a core or the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClusterEvent {
-    /// Somebody else leads a shard, as far as this node knows; or it is not known who does.
+    /// The leader of a shard has changed or become unknown, as seen by this node.
     Leader {
         /// The shard.
         shard: ShardId,
-        /// In which term.
+        /// The term.
         term: Term,
-        /// Who.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// Another configuration is in force, committed or not: others belong to the shard, or with other votes.
+    /// A new configuration is in effect, committed or not: the shard's members or their voting
+    /// rights have changed.
     Members {
         /// The shard.
         shard: ShardId,
-        /// Who belongs to it now.
+        /// The new configuration.
         configuration: Configuration,
     },
-    /// A snapshot of this replica is durable.
+    /// A snapshot of this replica has become durable.
     SnapshotTaken {
         /// The shard.
         shard: ShardId,
-        /// Its last entry.
+        /// Index of the last entry in the snapshot.
         index: LogIndex,
     },
-    /// A snapshot of the leader has taken the place of this replica's state.
+    /// A snapshot from the leader has replaced this replica's state.
     SnapshotInstalled {
         /// The shard.
         shard: ShardId,
-        /// Its last entry.
+        /// Index of the last entry in the snapshot.
         index: LogIndex,
     },
-    /// A replica takes no part any more.
+    /// A replica has stopped participating in its shard.
     ReplicaHalted {
         /// The shard.
         shard: ShardId,
-        /// What happened, and what to do.
+        /// The cause and the suggested remedy.
         reason: String,
     },
-    /// The log of a core makes no progress: it hands over what it leads. Or it does again.
+    /// A core's log has stalled, or has recovered from a stall. A stalled core transfers its
+    /// leadership away.
     LogStalled {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// False when it is over.
+        /// `false` when the stall has ended.
         stalled: bool,
     },
-    /// The log of a core has failed for good: it does nothing more until the node is started again.
+    /// A core's log has failed permanently. The core does no more work until the node is restarted.
     LogFailed {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// What happened.
+        /// The cause of the failure.
         reason: String,
     },
-    /// A core has its first connection to another node, or has lost the last.
+    /// A core has established its first connection to another node, or has lost its last one.
     Peer {
         /// The core of this node.
         core: CoreId,
         /// The other node.
         node: NodeId,
-        /// Whether it is connected.
+        /// Whether the other node is connected.
         up: bool,
     },
     /// A node was added to the cluster, for the first time or again.
     NodeAdded {
-        /// How it is reached.
+        /// The node's member record, with its addresses.
         record: Box<MemberRecord>,
     },
-    /// A node was removed from the cluster; it may be this one.
+    /// A node, possibly this one, was removed from the cluster.
     NodeRemoved {
-        /// Which.
+        /// The removed node.
         node: NodeId,
     },
-    /// A member of the cluster is reached at other addresses.
+    /// The addresses of a cluster member have changed.
     NodeMoved {
-        /// How it is reached now.
+        /// The node's member record, with its new addresses.
         record: Box<MemberRecord>,
     },
-    /// A member of the cluster has another data directory than before: what it stored was lost or replaced. It votes again
-    /// when the others have brought it up to date.
+    /// A cluster member has a new data directory: its data was lost or replaced. It votes again
+    /// once the other nodes have brought it up to date.
     NodeDataLost {
-        /// Which.
+        /// The affected node.
         node: NodeId,
     },
-    /// The subscriber was too slow, and so many changes were lost here: ask for the status.
+    /// The subscriber was too slow, and this many events were dropped at this point. Request the
+    /// status again.
     Missed(u64),
 }
 
-/// What another address book means for the members of the cluster, in the order of their ids.
+/// Returns the membership events implied by a new member table, ordered by node id.
 pub(crate) fn changes_of_members(before: &MemberTable, after: &MemberTable) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
     for now in after.records() {
@@ -152,25 +161,27 @@ pub(crate) fn changes_of_members(before: &MemberTable, after: &MemberTable) -> V
 #[derive(Debug)]
 struct Feed {
     queue: ArrayQueue<ClusterEvent>,
-    /// ClusterEvents lost since the subscriber was told last. Nothing is queued while there are any.
+    /// Number of dropped events not yet reported to the subscriber. Nothing is queued while it is
+    /// nonzero.
     missed: AtomicU64,
-    /// Cores that still tell.
+    /// Number of cores that can still send events.
     sources: AtomicUsize,
-    /// The subscriber is gone.
+    /// Set when the subscriber is dropped.
     closed: AtomicBool,
     waker: AtomicWaker,
 }
 
-/// The subscriber's end. Taken from any thread and any runtime; `next` never loses a change when it is dropped.
+/// The receiving end of a subscription, usable from any thread and any runtime. `next` is cancel
+/// safe.
 #[derive(Debug)]
 pub struct ClusterEvents(Arc<Feed>, crate::origin::Origin);
 
-/// A core's end.
+/// The sending end of a subscription, held by a core.
 #[derive(Debug)]
 pub(crate) struct Source(Arc<Feed>);
 
 impl ClusterEvents {
-    /// A subscription to so many cores, and the end of each.
+    /// Creates a subscription and a sending end for each of `cores` cores.
     pub(crate) fn new(cores: usize) -> (Self, Vec<Source>) {
         let feed = Arc::new(Feed {
             queue: ArrayQueue::new(EVENTS_QUEUED_MAX),
@@ -183,17 +194,17 @@ impl ClusterEvents {
         (Self(feed, crate::origin::Origin::current()), sources)
     }
 
-    /// The next change; `None` when all cores have ended.
+    /// Returns the next event, or `None` once all cores have stopped.
     pub async fn next(&mut self) -> Option<ClusterEvent> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The same, for implementations of streams.
+    /// Polls for the next event, for use in stream implementations.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
         if self.1.is_inherited() {
             return Poll::Ready(None);
         }
-        // Whoever pushes after this looks wakes us.
+        // Register first, so that any push after the checks below wakes this task.
         self.0.waker.register(cx.waker());
         let ended = self.0.sources.load(Ordering::SeqCst) == 0;
         match self.take() {
@@ -218,7 +229,7 @@ impl Drop for ClusterEvents {
 }
 
 impl Source {
-    /// Whether anybody still listens.
+    /// Returns `true` if the subscriber still exists.
     pub(crate) fn is_open(&self) -> bool {
         !self.0.closed.load(Ordering::SeqCst)
     }
@@ -241,7 +252,7 @@ impl Drop for Source {
     }
 }
 
-/// Who wants to know what changes on a core.
+/// The subscribers to a core's events.
 #[derive(Debug, Default)]
 pub(crate) struct Subscribers(Vec<Source>);
 
@@ -251,7 +262,7 @@ impl Subscribers {
         self.0.push(source);
     }
 
-    /// Tells everybody. Without subscribers this costs a comparison.
+    /// Sends an event to all subscribers. Without subscribers, this costs one comparison.
     pub(crate) fn tell(&mut self, change: impl FnOnce() -> ClusterEvent) {
         if self.0.is_empty() {
             return;
@@ -297,7 +308,7 @@ mod tests {
         for term in 0..EVENTS_QUEUED_MAX as u64 + 3 {
             sources[0].tell(leader(term));
         }
-        // There is room again, but what comes now would hide what was lost before it.
+        // The queue has room again, but queuing a new event would hide the gap before it.
         assert_eq!(changes.next().now_or_never(), Some(Some(leader(0))));
         sources[0].tell(leader(9_999));
         for term in 1..EVENTS_QUEUED_MAX as u64 {

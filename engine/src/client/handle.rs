@@ -1,4 +1,4 @@
-//! The way into a core from tasks of the same core: proposals and queries as futures.
+//! Access to a core from its own tasks: proposals and queries as futures.
 
 use std::cell::Ref;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::{
     ReconfigureError, SealedBatch, ShardId, SnapshotRequestError, TransferError,
 };
 
-/// The way into a core from tasks that run on the same core. Cheap to clone.
+/// A handle to a core, for tasks that run on that core. Cheap to clone.
 #[derive(Clone)]
 pub struct CoreHandle(Rc<CommandQueue>);
 
@@ -33,15 +33,15 @@ impl CoreHandle {
         &self.0
     }
 
-    /// A handle with a view but no core behind it: every request waits until the handle is gone.
-    /// For tests of protocols that are built on handles.
+    /// Creates a handle that has a cluster view but no core, for testing protocols built on
+    /// handles. Every request stays pending until the handle is dropped.
     pub fn detached(view: ClusterView) -> Self {
         let cluster = Rc::new(Cluster::new(view, None));
         Self::new(Rc::new(CommandQueue::new(cluster, Limits::default(), Rc::default())))
     }
 
-    /// Proposes `payload` to `shard`. Resolves when it is committed durably and applied here, or
-    /// with the reason why it is not. Refuses at once what a limit forbids.
+    /// Proposes `payload` to `shard`. Resolves when the entry is durably committed and applied on
+    /// this node, or with an error. Fails immediately if a limit is exceeded.
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
         let (command, pending) = match command::propose(shard, payload, None) {
             Ok(made) => made,
@@ -53,11 +53,12 @@ impl CoreHandle {
         }
     }
 
-    /// Proposes all commands of `batch` to `shard`, with consecutive indexes. Resolves when the last one is committed
-    /// durably and applied here.
+    /// Proposes all commands of `batch` to `shard`, at consecutive indexes. Resolves when the last
+    /// one is durably committed and applied on this node.
     ///
     /// # Errors
-    /// [`BatchError`], which says what is known about each command.
+    ///
+    /// Returns a [`BatchError`], which describes what is known about the outcome of each command.
     pub fn propose_batch(
         &self,
         shard: ShardId,
@@ -81,7 +82,7 @@ impl CoreHandle {
         }
     }
 
-    /// Asks the state machine of `shard`.
+    /// Queries the state machine of `shard`.
     pub fn query(
         &self,
         shard: ShardId,
@@ -95,7 +96,7 @@ impl CoreHandle {
         }
     }
 
-    /// As [`CoreHandle::propose`], for an answer that stays on this core.
+    /// Like [`CoreHandle::propose`], for a result that is consumed on this core.
     pub fn propose_here(
         &self,
         shard: ShardId,
@@ -108,11 +109,14 @@ impl CoreHandle {
         })
     }
 
-    /// Proposes an entry that changes nothing, such as a read of something that this core was asked to write just before:
-    /// it sees all that was proposed here earlier, and nothing that is proposed later. So it costs as much as any
-    /// proposal, unless others of the same moment go into the log: then it is not written, and the state machine is asked
-    /// to [read](crate::StateMachine::read) right behind them. The position of the outcome is that of the entry that it
-    /// went with.
+    /// Evaluates a read-only command in log order, for example to read a value that was just
+    /// written through this core.
+    ///
+    /// The command sees everything proposed on this core before it, and nothing proposed after it.
+    /// On its own, it costs as much as any proposal. If other proposals are appended at the same
+    /// time, the command is not written to the log, and the state machine's
+    /// [read](crate::StateMachine::read) is called directly after them. The result then has the
+    /// position of the entry that the read was attached to.
     pub fn read_in_order_here(
         &self,
         shard: ShardId,
@@ -145,7 +149,7 @@ impl CoreHandle {
         }
     }
 
-    /// As [`CoreHandle::query`], for an answer that stays on this core.
+    /// Like [`CoreHandle::query`], for a result that is consumed on this core.
     pub fn query_here(
         &self,
         shard: ShardId,
@@ -159,26 +163,32 @@ impl CoreHandle {
         }
     }
 
-    /// The answer to a linearizable query, if this core can give it at once: it leads `shard` and nobody else can, as the
-    /// only voter or by a lease, and it has applied all that is committed. `None` if it takes a
-    /// [query](CoreHandle::query_here). `now` is a time of the core's clock at which the question had been asked already.
+    /// Answers a linearizable query immediately, if possible.
     ///
-    /// Queries that were made before and still wait are answered later than this one, and may see more.
+    /// This requires that the core leads `shard` as the only voter or under a lease, and has
+    /// applied all committed entries. Returns `None` if a regular [query](CoreHandle::query_here)
+    /// is needed. `now` is a reading of the core's clock taken no earlier than the request was
+    /// issued.
+    ///
+    /// Earlier queries that are still pending complete after this one and may see newer state.
     #[must_use]
     pub fn answer_now(&self, shard: ShardId, payload: &Bytes, now: Duration) -> Option<Bytes> {
         (!self.0.stop.is_cancelled()).then(|| self.0.local_reads.answer(shard, payload, now))?
     }
 
-    /// Whether [`CoreHandle::answer_now`] would ask the state machine of `shard`.
+    /// Returns `true` if [`CoreHandle::answer_now`] would query the state machine of `shard`.
     #[must_use]
     pub fn can_answer_now(&self, shard: ShardId, now: Duration) -> bool {
         !self.0.stop.is_cancelled() && now < self.0.local_reads.open_until(shard)
     }
 
-    /// How `shard`, which this node must lead, is at some moment between call and answer: who leads it in which term,
-    /// what is committed, who belongs to it. Answered when a quorum has confirmed, after the call, that this replica
-    /// leads; what was committed before the call is applied in it. The stale way is
-    /// [`RemoteCore::status`](crate::core::RemoteCore::status): what a replica knows, be it old.
+    /// Returns the status of `shard` at some moment between the call and its response: leader,
+    /// term, commit index and membership. This node must lead the shard.
+    ///
+    /// Resolves once a quorum has confirmed this replica's leadership after the call. The status
+    /// reflects everything committed before the call as applied. Use
+    /// [`RemoteCore::status`](crate::core::RemoteCore::status) for a replica's local, possibly
+    /// stale view.
     pub fn shard_status(&self, shard: ShardId) -> Pending<ShardStatus, QueryError> {
         let (command, pending) = command::shard_status(shard);
         match self.0.submit(Request::Command(command)) {
@@ -187,9 +197,10 @@ impl CoreHandle {
         }
     }
 
-    /// Asks for a snapshot of this replica's state of `shard`, whether one is due or not. Resolves with the
-    /// index of the last entry in it when it is durable. One that is under way is waited for if it shows
-    /// everything that was applied here before this call; else another follows it.
+    /// Requests a snapshot of this replica of `shard`, whether or not one is due. Resolves with the
+    /// index of the snapshot's last entry once the snapshot is durable. A snapshot already in
+    /// progress is used if it includes everything applied here before this call. Otherwise, another
+    /// one is taken after it.
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
         let (command, pending) = command::snapshot(shard);
         match self.0.submit(Request::Command(command)) {
@@ -198,15 +209,18 @@ impl CoreHandle {
         }
     }
 
-    /// Changes who belongs to `shard`, which this node must lead. Resolves with the place of the entry when that
-    /// is committed and applied here. A change that goes through a joint configuration is not at its end then:
-    /// the leader leaves that by itself, unless told not to, and [`ShardStatus::configuration`] tells when.
+    /// Changes the membership of `shard`, which this node must lead. Resolves with the position of
+    /// the entry once it is committed and applied on this node. A change that uses a joint
+    /// configuration is not complete at that point: the leader leaves the joint configuration
+    /// automatically unless the request disables that, and [`ShardStatus::configuration`] shows
+    /// when it has.
     ///
-    /// Safe steps only: a node that gets a vote must be a learner that keeps pace, and the voters that answer
-    /// must be a majority afterwards; else the change is refused with the reason, and nothing has happened. What is
-    /// accepted and can't be committed, because a majority is lost meanwhile, ends with
-    /// [`ReconfigureError::OutcomeUnknown`] after a few election timeouts. The nodes must be members of
-    /// the cluster, for [the address book](crate::transport::members) says how they are reached.
+    /// Only safe changes are accepted: a new voter must be a learner that is caught up, and the
+    /// responsive voters must form a majority afterwards. Otherwise the change is rejected with the
+    /// reason and has no effect. An accepted change that cannot be committed because the majority
+    /// is lost fails with [`ReconfigureError::OutcomeUnknown`] after a few election timeouts. The
+    /// nodes must be cluster members, because their addresses come from [the member
+    /// table](crate::transport::members).
     ///
     /// [`ShardStatus::configuration`]: crate::core::ShardStatus::configuration
     pub fn reconfigure(
@@ -221,8 +235,8 @@ impl CoreHandle {
         }
     }
 
-    /// Hands leadership of `shard` over to node `to`, or to whoever can take it soonest. Resolves within about an
-    /// election timeout, with the node that leads.
+    /// Transfers leadership of `shard` to node `to`, or to the node that can take over soonest if
+    /// `to` is `None`. Resolves with the new leader within about one election timeout.
     pub fn transfer_leadership(
         &self,
         shard: ShardId,
@@ -235,43 +249,45 @@ impl CoreHandle {
         }
     }
 
-    /// The cluster as this core sees it now. Do not hold it across an await.
+    /// Returns this core's current view of the cluster. Do not hold it across an await.
     pub fn view(&self) -> Ref<'_, ClusterView> {
         self.0.cluster.view.borrow()
     }
 
-    /// What reads may return that any replica may answer, as the node's operator says:
-    /// [`Consistency::Stale`], or [`Consistency::Bounded`] if there is a bound
-    /// ([`Settings::replica_read_staleness`](crate::core::Settings::replica_read_staleness)).
+    /// Returns the configured consistency of reads that any replica may serve:
+    /// [`Consistency::Bounded`] if
+    /// [`Settings::replica_read_staleness`](crate::core::Settings::replica_read_staleness) is set,
+    /// and [`Consistency::Stale`] otherwise.
     pub fn replica_reads(&self) -> Consistency {
         let bound = self.0.replica_read_staleness.get();
         bound.map_or(Consistency::Stale, |staleness| Consistency::Bounded { staleness })
     }
 
-    /// Adds the latency of one request of a service to the metrics of this core.
+    /// Records the latency of a service request in this core's metrics.
     #[inline]
     pub fn record_request(&self, latency: Duration) {
         self.0.request_latency.borrow_mut().record(latency, 1);
     }
 
-    /// Adds one request of a service to the trace of this core, if one is being recorded.
+    /// Adds a service request to this core's trace, if one is being recorded.
     #[inline]
     pub fn trace_request(&self, name: &'static str, began: Duration, ended: Duration) {
         self.0.tracer.record(name, None, began, ended);
     }
 
-    /// Counters of this core, as of its last turn.
+    /// Returns this core's counters as of its last event loop turn.
     pub fn counters(&self) -> CoreCounters {
         self.0.counters.get()
     }
 
-    /// Resolves when the core begins to stop: a service should then accept nothing new, answer what
-    /// is in flight, and end.
+    /// Resolves when the core begins to shut down. A service should then stop accepting work,
+    /// complete in-flight requests and exit.
     pub async fn stopping(&self) {
         self.0.stop.cancelled().await;
     }
 
-    /// Whether the core is stopping: what is in flight still gets its answer, new work does not.
+    /// Returns `true` if the core is shutting down. In-flight requests still complete, but new ones
+    /// are rejected.
     pub fn is_stopping(&self) -> bool {
         self.0.stop.is_cancelled()
     }

@@ -1,10 +1,11 @@
-//! [`LocalReads`]: linearizable reads that a task of the core answers by itself, without a turn of the core.
+//! [`LocalReads`]: linearizable reads that a core's tasks serve directly, without an event loop turn.
 //!
-//! A read needs a turn because the leader must confirm that it still leads, and apply what was committed before. After a
-//! turn the core knows for which replicas neither is left to do: those that are the only voter of their shard or hold a
-//! lease, and have applied all that is committed. Their state cannot change before the next turn, so until then it
-//! answers reads as well as that turn would. The core closes a replica before anything happens to it, and opens it again
-//! at the end of the turn.
+//! A read normally needs a turn because the leader must confirm its leadership and apply all
+//! previously committed entries. At the end of a turn, the core identifies the replicas that need
+//! neither step: they are the only voter of their shard or hold a lease, and have applied all
+//! committed entries. Their state cannot change before the next turn, so reading it directly is
+//! equivalent to reading it in that turn. The core closes a replica to local reads before modifying
+//! it, and reopens it at the end of the turn.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -14,10 +15,10 @@ use bytes::{Bytes, BytesMut};
 use crate::ShardId;
 use crate::state_machine::machine::{Machine, take_reply};
 
-/// The replicas of a core that answer reads between two turns.
+/// The replicas of a core that can serve reads between turns.
 #[derive(Default)]
 pub(crate) struct LocalReads {
-    /// By shard.
+    /// Indexed by shard.
     replicas: RefCell<Vec<Option<OpenReplica>>>,
     scratch: RefCell<BytesMut>,
     answered: Cell<u64>,
@@ -25,12 +26,12 @@ pub(crate) struct LocalReads {
 
 struct OpenReplica {
     machine: Machine,
-    /// Nobody else can lead the shard before this time.
+    /// No other replica can become leader before this time.
     until: Duration,
 }
 
 impl LocalReads {
-    /// The answer of a shard's state machine, if its replica is open at `now`.
+    /// Queries a shard's state machine, if its replica is open at `now`.
     pub(crate) fn answer(&self, shard: ShardId, request: &Bytes, now: Duration) -> Option<Bytes> {
         let replicas = self.replicas.borrow();
         let open = replicas.get(shard.0 as usize)?.as_ref().filter(|open| now < open.until)?;
@@ -44,7 +45,7 @@ impl LocalReads {
         Some(take_reply(scratch))
     }
 
-    /// Has a replica answer reads until something happens to it, but not from `until` on.
+    /// Allows a replica to serve reads before `until`, as long as it is not closed.
     pub(crate) fn open(&self, shard: ShardId, machine: &Machine, until: Duration) {
         let (mut replicas, at) = (self.replicas.borrow_mut(), shard.0 as usize);
         if replicas.len() <= at {
@@ -56,26 +57,26 @@ impl LocalReads {
         }
     }
 
-    /// Has a replica answer no reads for now.
+    /// Stops a replica from serving reads until it is reopened.
     pub(crate) fn close(&self, shard: ShardId) {
         if let Some(Some(open)) = self.replicas.borrow_mut().get_mut(shard.0 as usize) {
             open.until = Duration::ZERO;
         }
     }
 
-    /// Has no replica answer reads any more, or until it is opened again.
+    /// Stops all replicas from serving reads until they are reopened.
     pub(crate) fn close_all(&self) {
         self.replicas.take();
     }
 
-    /// Until when a replica answers reads.
+    /// Returns the time until which a replica serves reads.
     pub(crate) fn open_until(&self, shard: ShardId) -> Duration {
         let replicas = self.replicas.borrow();
         let replica = replicas.get(shard.0 as usize).and_then(Option::as_ref);
         replica.map_or(Duration::ZERO, |open| open.until)
     }
 
-    /// How many were answered since the last call.
+    /// Returns the number of reads served since the last call.
     pub(crate) fn take_answered(&self) -> u64 {
         self.answered.take()
     }

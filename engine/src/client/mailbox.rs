@@ -1,8 +1,10 @@
-//! Messages from other threads to a core: a bounded queue without locks.
+//! A bounded, lock-free queue for messages from other threads to a core.
 //!
-//! Cores never read each other's memory. Everything that another thread has for a core goes through its mailbox: requests
-//! of embedding programs, changes of leadership on other cores, the order to stop. A full mailbox refuses at once; no caller
-//! blocks. When the core ends it closes the mailbox and refuses everything in it, now and later, so no caller waits for ever.
+//! Cores never read each other's memory. Other threads reach a core only through its mailbox, which
+//! carries requests from embedding programs, leadership changes on other cores and the stop
+//! command. A full mailbox rejects messages immediately, so callers never block. When the core
+//! stops, it closes the mailbox and rejects all queued and future messages, so no caller waits
+//! forever.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,17 +33,17 @@ use crate::{
     ReconfigureError, ShardId, SnapshotRequestError, TransferError,
 };
 
-/// The sending side; `Send`, `Sync`, cheap to clone.
+/// The sending side of a core's mailbox. It is `Send`, `Sync` and cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Mailbox(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     commands: ArrayQueue<Command>,
-    /// Payload bytes of the requests among them.
+    /// Total payload bytes of the queued commands.
     bytes: AtomicUsize,
     waker: AtomicWaker,
-    /// Set when the core has ended: nobody takes commands out any more.
+    /// Set when the core has stopped and no longer receives commands.
     closed: AtomicBool,
     origin: Origin,
 }
@@ -53,14 +55,14 @@ impl Default for Mailbox {
 }
 
 impl Mailbox {
-    /// An empty mailbox for one core.
+    /// Creates an empty mailbox for one core.
     #[must_use]
     pub fn new() -> Self {
         Self::with_capacity(MAILBOX_COMMANDS_MAX)
     }
 
-    /// An empty mailbox with room for so many commands, at least one. The room is taken at once: 64 Ki
-    /// commands are some 6 MB.
+    /// Creates an empty mailbox with capacity for `commands` commands, at least one. The memory is
+    /// allocated immediately: 64 Ki commands take about 6 MB.
     #[must_use]
     pub fn with_capacity(commands: usize) -> Self {
         Self(Arc::new(Inner {
@@ -72,7 +74,8 @@ impl Mailbox {
         }))
     }
 
-    /// Puts a command in, or gives it back when the box is full. In a closed box it is refused.
+    /// Queues a command, or returns it if the mailbox is full. A closed mailbox replies to the
+    /// command with a shutdown error.
     pub(crate) fn post(&self, command: Command) -> Result<(), Command> {
         if self.0.origin.is_inherited() {
             command.refuse_stopping();
@@ -89,33 +92,35 @@ impl Mailbox {
             self.0.bytes.fetch_sub(bytes, Ordering::Relaxed);
         })?;
         if self.0.closed.load(Ordering::SeqCst) {
-            // Either we see that the box is closed, or whoever closed it sees our command.
+            // Either this thread sees the closed flag, or the closing thread sees the command.
             self.refuse_all();
         }
         self.0.waker.wake();
         Ok(())
     }
 
-    /// Tells the core that the address book has changed. Returns false if its mailbox is full: tell it again.
+    /// Notifies the core that the member table has changed. Returns `false` if the mailbox is full,
+    /// in which case the caller should retry.
     #[must_use]
     pub fn update_members(&self, update: Arc<MemberUpdate>) -> bool {
         self.post(Command::UpdateMembers(update)).is_ok()
     }
 
-    /// Asks the core to stop. Returns false if its mailbox is full: ask again.
+    /// Asks the core to stop. Returns `false` if the mailbox is full, in which case the caller
+    /// should retry.
     #[must_use]
     pub fn stop(&self) -> bool {
         self.post(Command::Stop).is_ok()
     }
 
-    /// Asks the core to hand over what it leads, for a bounded time, and to stop then. Returns false if its mailbox
-    /// is full: ask again.
+    /// Asks the core to transfer its leadership away, within a time limit, and then stop. Returns
+    /// `false` if the mailbox is full, in which case the caller should retry.
     #[must_use]
     pub fn drain_and_stop(&self) -> bool {
         self.post(Command::Drain(None)).is_ok()
     }
 
-    /// The core has ended: refuses what is in the box and what will come.
+    /// Rejects all queued and future commands. Called when the core has stopped.
     fn close(&self) {
         self.0.closed.store(true, Ordering::SeqCst);
         self.refuse_all();
@@ -127,12 +132,12 @@ impl Mailbox {
         }
     }
 
-    /// Commands that wait to be taken out.
+    /// Returns the number of queued commands.
     pub(crate) fn len(&self) -> usize {
         self.0.commands.len()
     }
 
-    /// Whether nothing waits to be taken out.
+    /// Returns `true` if no command is queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.commands.is_empty()
     }
@@ -143,7 +148,7 @@ impl Mailbox {
         Some(command)
     }
 
-    /// Whether commands wait; if not, `cx` is woken by the next.
+    /// Returns `true` if commands are queued. Otherwise, the next command wakes `cx`.
     pub(crate) fn poll_ready(&self, cx: &Context<'_>) -> bool {
         if !self.is_empty() {
             return true;
@@ -163,14 +168,14 @@ impl Drop for MailboxReceiver {
     }
 }
 
-/// The way into a core from any thread and any runtime. Cheap to clone.
+/// A handle to a core, usable from any thread and any runtime. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RemoteCore(Mailbox);
 
 const FULL: &str = "the mailbox of the core is full";
 
 impl RemoteCore {
-    /// A way in through `mailbox`.
+    /// Creates a handle that sends its commands to `mailbox`.
     #[must_use]
     pub fn new(mailbox: Mailbox) -> Self {
         Self(mailbox)
@@ -200,8 +205,8 @@ impl RemoteCore {
         }
     }
 
-    /// Like [`RemoteCore::propose`], in two steps: the first answer comes when the entry has its place
-    /// in the leader's log, the second when it is committed and applied.
+    /// Like [`RemoteCore::propose`], but returns two futures. The first resolves when the entry is
+    /// appended to the leader's log, the second when it is committed and applied.
     pub fn propose_in_steps(
         &self,
         shard: ShardId,
@@ -262,8 +267,8 @@ impl RemoteCore {
         }
     }
 
-    /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new one. The report is
-    /// dropped if the mailbox is full.
+    /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new
+    /// one. The report is dropped if the mailbox is full.
     pub fn report_damaged_snapshot(&self, id: SnapshotId) {
         drop(self.0.post(Command::SnapshotDamaged(id)));
     }
@@ -281,19 +286,23 @@ impl RemoteCore {
         }
     }
 
-    /// Hands over all shards that the core leads, for a bounded time. From then on the core declines to lead until
-    /// its node is started again. `None` when it has ended, its mailbox is full, or
-    /// [`DRAIN_ANSWERS_MAX`](crate::limits::DRAIN_ANSWERS_MAX) others wait for its report.
+    /// Transfers away the leadership of all shards that the core leads, within a time limit. The
+    /// core then declines leadership until its node is restarted.
+    ///
+    /// Returns `None` if the core has stopped, its mailbox is full, or
+    /// [`DRAIN_ANSWERS_MAX`](crate::limits::DRAIN_ANSWERS_MAX) other callers are already waiting
+    /// for the report.
     pub async fn drain(&self) -> Option<DrainReport> {
         let (answer, report) = oneshot::channel();
         self.0.post(Command::Drain(Some(answer))).ok()?;
         self.0.0.origin.receive(report).await
     }
 
-    /// Changes a setting of the core, until its node ends.
+    /// Changes a setting of the core until its node stops.
     ///
     /// # Errors
-    /// [`SettingError`]; the setting is what it was.
+    ///
+    /// Returns a [`SettingError`] and leaves the setting unchanged.
     pub fn set(&self, setting: Setting) -> Pending<(), SettingError> {
         let (answer, pending) = oneshot::channel();
         match self.0.post(Command::Set { setting, answer }) {
@@ -302,7 +311,8 @@ impl RemoteCore {
         }
     }
 
-    /// Begins a subscription to what changes on these cores. `None` when one of them has ended or its mailbox is full.
+    /// Subscribes to the events of `cores`. Returns `None` if one of them has stopped or its
+    /// mailbox is full.
     #[must_use]
     pub fn subscribe(cores: &[Self]) -> Option<ClusterEvents> {
         let (events, sources) = ClusterEvents::new(cores.len());
@@ -312,30 +322,32 @@ impl RemoteCore {
         Some(events)
     }
 
-    /// How the core is. `None` when it has ended or its mailbox is full.
+    /// Returns the core's status, or `None` if the core has stopped or its mailbox is full.
     pub async fn status(&self) -> Option<CoreStatus> {
         let (answer, status) = oneshot::channel();
         self.0.post(Command::CoreStatus(answer)).ok()?;
         self.0.0.origin.receive(status).await
     }
 
-    /// The measurements of the core, with the sizes of its shards or without. `None` when it has ended or its mailbox is
-    /// full.
+    /// Returns the core's metrics, including shard sizes if `with_sizes` is set. Returns `None` if
+    /// the core has stopped or its mailbox is full.
     pub async fn metrics(&self, with_sizes: bool) -> Option<CoreMetrics> {
         let (answer, metrics) = oneshot::channel();
         self.0.post(Command::Metrics { with_sizes, answer }).ok()?;
         self.0.0.origin.receive(metrics).await
     }
 
-    /// Returns the spans that were recorded since the last call. From now on the core records those that take at least
-    /// `shortest`, or none. `None` when it has ended or its mailbox is full.
+    /// Returns the spans recorded since the last call. The core then records spans that last at
+    /// least `shortest`, or stops recording if that is `None`. Returns `None` if the core has
+    /// stopped or its mailbox is full.
     pub async fn trace(&self, shortest: Option<Duration>) -> Option<Trace> {
         let (answer, trace) = oneshot::channel();
         self.0.post(Command::Trace { shortest, answer }).ok()?;
         self.0.0.origin.receive(trace).await
     }
 
-    /// The address book and who is up, as the core sees it. `None` when it has ended or its mailbox is full.
+    /// Returns the core's view of the member table and of each member's liveness, or `None` if the
+    /// core has stopped or its mailbox is full.
     pub async fn members(&self) -> Option<Vec<MemberStatus>> {
         let (answer, members) = oneshot::channel();
         self.0.post(Command::Members(answer)).ok()?;
@@ -367,7 +379,8 @@ mod tests {
     use super::*;
     use crate::limits::PAYLOAD_BYTES_MAX;
 
-    /// The commands of a core that had ended stayed in its mailbox: who had sent them waited for ever.
+    /// Commands must not stay in the mailbox of a stopped core, or their senders would wait
+    /// forever.
     #[test]
     fn a_core_that_has_ended_refuses_what_is_sent_to_it() {
         let commands = MailboxReceiver(Mailbox::new());

@@ -1,13 +1,14 @@
-//! The measurements of a core: latencies, queue depths and sizes.
+//! Per-core metrics: latencies, queue depths and sizes.
 
 use std::time::Duration;
 
 use crate::client::status::CoreCounters;
 use crate::{CoreId, NodeId, ShardId, Term};
 
-/// Counts durations in buckets whose bounds double, from 8 us to 8.4 s. The last bucket has no bound.
+/// A histogram of durations with bucket bounds that double from 8 us to 8.4 s. The last bucket is
+/// unbounded.
 ///
-/// It is small and `Copy`, so that a core hands it to other threads by value.
+/// It is small and `Copy`, so a core can pass it to other threads by value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
     /// The number of durations in each bucket.
@@ -20,7 +21,7 @@ impl Histogram {
     /// The number of buckets.
     pub const BUCKETS: usize = 22;
 
-    /// The longest duration of a bucket other than the last.
+    /// Returns the inclusive upper bound of a bucket other than the last.
     #[must_use]
     pub fn bound(bucket: usize) -> Duration {
         Duration::from_micros(8 << bucket)
@@ -34,13 +35,13 @@ impl Histogram {
         self.sum_us = self.sum_us.wrapping_add(us.wrapping_mul(count));
     }
 
-    /// The number of durations.
+    /// Returns the number of recorded durations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// The durations that were recorded after `earlier` was copied.
+    /// Returns a histogram of the durations recorded after `earlier` was copied.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let buckets =
@@ -48,7 +49,8 @@ impl Histogram {
         Self { buckets, sum_us: self.sum_us.saturating_sub(earlier.sum_us) }
     }
 
-    /// A quantile from 0 to 1, interpolated within its bucket. `None` if nothing was recorded.
+    /// Returns a quantile (0 to 1), interpolated within its bucket, or `None` if the histogram is
+    /// empty.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let mut rank = quantile.clamp(0.0, 1.0) * self.count() as f64;
@@ -72,39 +74,41 @@ impl std::iter::Sum for Histogram {
     }
 }
 
-/// The measurements of a core at one moment. Histograms and counters run since its start.
+/// The metrics of a core at one moment. Histograms and counters are cumulative since the core
+/// started.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CoreMetrics {
     /// The core.
     pub core: CoreId,
-    /// Its counters.
+    /// The core's counters.
     pub counters: CoreCounters,
-    /// For each proposal: from its entry into the leader's log until it is applied there.
+    /// Time from appending a proposal to the leader's log until the leader applies it.
     pub commit: Histogram,
-    /// For each turn that appended to the log: until that was durable.
+    /// Time until a turn's log appends are durable, for each turn that appended.
     pub flush: Histogram,
-    /// For each turn that applied entries: the time that took.
+    /// Time spent applying entries, for each turn that applied any.
     pub apply: Histogram,
-    /// For each request of the core's service, if that records them.
+    /// Latency of requests to the core's service, if the service records it.
     pub request: Histogram,
-    /// Elections that its replicas have won.
+    /// Elections won by the core's replicas.
     pub elections_won: u64,
-    /// Proposals that wait for their commit.
+    /// Proposals waiting to be committed.
     pub proposals_in_flight: u64,
-    /// Requests that the core has not taken yet.
+    /// Requests that the core has not dequeued yet.
     pub requests_queued: u64,
     /// Bytes appended to the log and not durable yet.
     pub log_backlog_bytes: u64,
-    /// Bytes that wait to be sent to peers.
+    /// Bytes waiting to be sent to peers.
     pub peer_backlog_bytes: u64,
-    /// Bytes that its log and snapshots may take, by the configuration and the free space.
+    /// Maximum bytes for the core's log and snapshots, based on the configuration and the free
+    /// space.
     pub disk_limit_bytes: u64,
-    /// Writes are refused for lack of space.
+    /// Whether writes are rejected for lack of space.
     pub disk_is_full: bool,
-    /// The disk does not respond.
+    /// Whether the disk is unresponsive.
     pub disk_is_stalled: bool,
-    /// The log has failed.
+    /// Whether the log has failed.
     pub log_has_failed: bool,
     /// The nodes that this core cannot reach although other nodes can.
     pub failed_links: Vec<NodeId>,
@@ -112,23 +116,24 @@ pub struct CoreMetrics {
     pub shards: Vec<ShardMetrics>,
 }
 
-/// The measurements of one replica.
+/// The metrics of one replica.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct ShardMetrics {
     /// The shard.
     pub shard: ShardId,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Its leader, if one is known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Entries in its log that are not applied yet.
+    /// Log entries that are not applied yet.
     pub unapplied: u64,
-    /// Whether it has a leader, and stores and applies entries about as fast as the shard commits them.
+    /// Whether the replica has a leader, and stores and applies entries about as fast as the shard
+    /// commits them.
     pub is_caught_up: bool,
-    /// Bytes of its entries on disk, if sizes were asked for.
+    /// Size of the replica's entries on disk, if sizes were requested.
     pub log_bytes: Option<u64>,
-    /// Bytes of its newest snapshot, if sizes were asked for.
+    /// Size of the replica's newest snapshot, if sizes were requested.
     pub snapshot_bytes: Option<u64>,
 }
 

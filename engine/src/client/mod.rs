@@ -1,4 +1,5 @@
-//! What is asked of a core: one [command] type for tasks of the core, other threads and embedding programs.
+//! Requests to a core. Tasks on the core, other threads and embedding programs share one [command]
+//! type.
 
 pub(crate) mod command;
 pub(crate) mod command_queue;

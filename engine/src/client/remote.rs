@@ -1,7 +1,9 @@
-//! Serves clients in other processes, which connect to the peer port ([`wire::client`](crate::transport::wire::client)).
+//! Serves clients in other processes, which connect to the peer port
+//! ([`wire::client`](crate::transport::wire::client)).
 //!
-//! A connection is one task. It submits requests in the order of their arrival and sends responses as they become ready.
-//! It reads nothing while its window is full or the client does not take its responses, so TCP holds the client back.
+//! Each connection has one task, which submits requests in arrival order and sends responses as
+//! they become ready. The task stops reading while its window is full or the client is not reading
+//! responses, so TCP applies backpressure.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,10 +35,11 @@ use crate::transport::wire::client::{
 };
 use crate::{BatchError, CommittedBatch, NodeId, ProposeError, QueryError, Replies};
 
-/// The version of the peer protocol from which nodes take batches from clients, and sessions take ordered entries.
+/// The first peer protocol version in which nodes accept client batches and sessions accept ordered
+/// entries.
 const BATCHES_SINCE: u8 = 7;
 
-/// The remote clients of one core.
+/// The service for the remote clients of one core.
 pub(crate) struct ClientService {
     core: CoreHandle,
     cores: u16,
@@ -161,7 +164,8 @@ impl ClientService {
     }
 }
 
-/// Asks the core at `address` for the layers of its shards. Returns `None` if it is down, slow or of an older version.
+/// Requests the shard layers from the core at `address`. Returns `None` if that core is down, slow
+/// or runs an older version.
 pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<LayerMap> {
     let ask = async {
         let (mut reader, mut writer) = env.connect(address, LAYER_QUERY_TIMEOUT).await.ok()?;
@@ -182,8 +186,8 @@ pub(crate) async fn ask_for_layers<E: Env>(env: &E, address: &str) -> Option<Lay
     }
 }
 
-/// The requests of a connection, as many at a time as one read completes. Unlike a read, a wait for the next item can be
-/// dropped without losing any.
+/// Returns a stream of a connection's requests, one item for all requests completed by one read.
+/// Unlike a read, waiting for the next item is cancel safe.
 fn receive(
     reader: impl StreamReader,
     received: BytesMut,
@@ -218,14 +222,14 @@ async fn send<E: Env>(
     }
 }
 
-/// The requests of a connection that are in the core.
+/// The in-flight requests of a connection.
 struct Window {
     node: NodeId,
     proposals: FuturesUnordered<Call<Committed, ProposeError>>,
     queries: FuturesUnordered<Call<Bytes, QueryError>>,
     batches: FuturesUnordered<BatchCall>,
     batch_bytes: usize,
-    /// Batches that ask for all replies.
+    /// Number of batches that request all replies.
     answered_batches: usize,
 }
 
@@ -248,7 +252,7 @@ impl Window {
         self.batches.push(call);
     }
 
-    /// Waits for the next outcome and appends its response. Loses nothing when it is dropped.
+    /// Waits for the next result and appends its response to `out`. Cancel safe.
     async fn respond(&mut self, out: &mut BytesMut) {
         let next = std::future::poll_fn(|cx| {
             if let Poll::Ready(Some((id, outcome))) = self.proposals.poll_next_unpin(cx) {
@@ -281,7 +285,7 @@ impl Window {
     }
 }
 
-/// The id of a request, and its outcome.
+/// A request id and the request's pending result.
 struct Call<T, E>(u64, CorePending<T, E>);
 
 impl<T, E> Future for Call<T, E> {
@@ -292,7 +296,7 @@ impl<T, E> Future for Call<T, E> {
     }
 }
 
-/// A batch in the core, and its share of the window.
+/// An in-flight batch and its share of the window.
 struct BatchCall {
     id: u64,
     bytes: usize,
@@ -328,7 +332,7 @@ fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyRes
 fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {
     match outcome {
         Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
-        // An older client reports this at once, with the text.
+        // Older clients report this immediately, including the message.
         Err(error) if error.rejection().is_some() => {
             failed(Cause::OutcomeUnknown, Some(node), &error)
         }
@@ -348,7 +352,8 @@ fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Respon
 fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
     match outcome {
         Ok(reply) => Response::Answer(reply),
-        // An older client repeats the query here, with pauses, and reports the text at its timeout.
+        // Older clients retry the query on this node with backoff, and report the message when they
+        // time out.
         Err(error) if error.rejection().is_some() => failed(Cause::Overloaded, Some(node), &error),
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),

@@ -1,7 +1,8 @@
-//! Settings that a running core takes: what an operator may turn without a restart.
+//! Core settings that an operator can change without a restart.
 //!
-//! A change goes to each core of a node as a command and holds until the node ends: the next start begins with
-//! its configuration again. A value that makes no sense is refused, and the one before stays.
+//! A change is sent to each core of a node as a command and lasts until the node stops. A restart
+//! reverts to the node's configuration. An invalid value is rejected and leaves the setting
+//! unchanged.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use thiserror::Error;
 /// One setting and its new value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
-    /// Leader priority of the node: -[`PRIORITY_MAX`](crate::limits::PRIORITY_MAX) to `PRIORITY_MAX`. A node that was
-    /// drained goes on declining to lead.
+    /// The node's leader priority, from -[`PRIORITY_MAX`](crate::limits::PRIORITY_MAX) to
+    /// `PRIORITY_MAX`. A drained node still declines leadership.
     Priority(i8),
     /// See [`CoreConfig::spread_leaders`](crate::core::CoreConfig::spread_leaders).
     SpreadLeaders(bool),
@@ -25,7 +26,7 @@ pub enum Setting {
     ReplicaReadStaleness(Option<Duration>),
 }
 
-/// The values that a core goes by now.
+/// The current settings of a core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// See [`Setting::Priority`].
@@ -38,19 +39,20 @@ pub struct Settings {
     pub keep_log_time: Duration,
     /// See [`Setting::TransferBytesPerS`].
     pub transfer_bytes_per_s: u64,
-    /// How old the state may be that a follower answers from, for services that leave that to the operator, as the
-    /// server does for `READONLY`; `None` is without bound.
+    /// Maximum staleness of follower reads, or `None` for no limit. Applies to services that leave
+    /// the bound to the operator, as the server does for `READONLY`.
     pub replica_read_staleness: Option<Duration>,
-    /// The core was drained: it declines to lead until its node is started again.
+    /// Whether the core was drained. A drained core declines leadership until its node is
+    /// restarted.
     pub drained: bool,
-    /// Its disk is stalled: it declines to lead until that is over.
+    /// Whether the core's disk is stalled. The core declines leadership until the stall ends.
     pub stalled: bool,
 }
 
-/// Why a setting stays what it was.
+/// The reason why a setting was not changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum SettingError {
-    /// The value makes no sense.
+    /// The value is invalid.
     #[error("{0}")]
     Flaw(String),
     /// A limit was reached. Try again later.

@@ -1,4 +1,4 @@
-//! What a core says about itself when asked: for operators, tests and embedders.
+//! Status reports of a core, for operators, tests and embedding programs.
 
 use crate::client::settings::Settings;
 use crate::identity::ClusterIdentity;
@@ -6,16 +6,16 @@ use crate::raft::membership::Configuration;
 use crate::raft::{FollowerStatus, Role};
 use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
-/// One replica, as its core sees it.
+/// The status of one replica, as seen by its core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardStatus {
     /// The shard.
     pub shard: ShardId,
     /// Current term.
     pub term: Term,
-    /// What this replica is in that term.
+    /// The replica's role in the current term.
     pub role: Role,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Last entry known to be committed.
     pub commit: LogIndex,
@@ -23,30 +23,33 @@ pub struct ShardStatus {
     pub applied: LogIndex,
     /// Last entry in the log, durable or not.
     pub last: LogIndex,
-    /// Who belongs to the shard, by the newest entry of this replica's log.
+    /// The shard's membership, according to the newest entry in this replica's log.
     pub configuration: Configuration,
-    /// Whether that is committed, as far as this replica knows.
+    /// Whether this replica knows the configuration to be committed.
     pub configuration_committed: bool,
-    /// What is known of each other member, learners included; empty unless this replica leads. A learner
-    /// whose [`matched`](FollowerStatus::matched) is near `commit` can be made a voter.
+    /// The status of each other member, including learners. Empty unless this replica is the
+    /// leader. A learner whose [`matched`](FollowerStatus::matched) is close to `commit` can be
+    /// promoted to voter.
     pub followers: Vec<FollowerStatus>,
-    /// Why this replica does not serve, if it does not: what happened, where, and what to do. It takes no part in the
-    /// shard any more, or its state machine refuses the snapshot of the leader, and is given it again now and then.
+    /// If this replica is not serving: the cause, its location and the suggested remedy. Either the
+    /// replica has stopped participating in the shard, or its state machine rejects the leader's
+    /// snapshot, which is retried periodically.
     pub halted: Option<String>,
 }
 
-/// Counters of a core since its start. All only grow, except where a name says "now".
+/// A core's counters since it started. All are monotonic, except for gauges that describe the
+/// current state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounters {
-    /// Proposals that entered the log here as leader.
+    /// Proposals that this core appended as leader.
     pub proposals: u64,
-    /// Proposals and queries refused because a limit was reached.
+    /// Proposals and queries rejected because a limit was reached.
     pub refused: u64,
     /// Entries applied.
     pub applied: u64,
     /// Queries answered.
     pub queries: u64,
-    /// Calls of the hooks of state machines.
+    /// Calls to state machine hooks.
     pub hook_calls: u64,
     /// Frames received from peers.
     pub frames_in: u64,
@@ -54,7 +57,7 @@ pub struct CoreCounters {
     pub messages_out: u64,
     /// Messages dropped because a peer's buffer was full or it was not connected.
     pub messages_dropped: u64,
-    /// Messages of peers that contradict what was promised before, each a sign of damage or of a bug.
+    /// Peer messages that contradict an earlier guarantee. Each indicates corruption or a bug.
     pub faults: u64,
     /// Turns of the event loop.
     pub turns: u64,
@@ -64,56 +67,58 @@ pub struct CoreCounters {
     pub wal_durable_writes: u64,
     /// Bytes that the log wrote, padding included.
     pub wal_bytes: u64,
-    /// Bytes of the core's directory now: segments, prepared ones, snapshots.
+    /// Current size of the core's directory: log segments, preallocated segments and snapshots.
     pub disk_bytes: u64,
-    /// Bytes of entries in memory now, of all shards.
+    /// Current bytes of in-memory log entries, across all shards.
     pub log_memory_bytes: u64,
-    /// Snapshots that were taken here and are durable; those received from other nodes are not counted.
+    /// Durable snapshots taken by this core, excluding snapshots received from other nodes.
     pub snapshots: u64,
-    /// Snapshots that were begun here and given up.
+    /// Snapshots that this core started and aborted.
     pub snapshots_failed: u64,
-    /// Snapshots under way now.
+    /// Snapshots currently in progress.
     pub snapshots_now: u64,
-    /// Among the newest snapshots of all shards here the oldest: when it became durable, milliseconds since
-    /// 1970; for one that was found at the start, the time of the start. 0 while some shard has none.
+    /// Time at which the oldest of the shards' latest snapshots became durable, in milliseconds
+    /// since the Unix epoch. A snapshot found at startup counts with the startup time. 0 while any
+    /// shard has no snapshot.
     pub snapshot_oldest_ms: u64,
-    /// Snapshots of leaders that took the place of replicas here.
+    /// Snapshots received from leaders and installed.
     pub snapshots_received: u64,
-    /// Bytes of snapshots of leaders that were received here.
+    /// Snapshot bytes received from leaders.
     pub snapshot_bytes_received: u64,
-    /// Shards that were handed over because this core led more than its share.
+    /// Leadership transfers made because this core led more than its share of shards.
     pub leaders_spread: u64,
-    /// Replicas here that are not asleep now: they get ticks, and leaders among them send heartbeats.
+    /// Replicas that are currently not quiescent. They receive ticks and, if they are leaders, send
+    /// heartbeats.
     pub shards_awake: u64,
-    /// Replicas here that do not vote and count now: they have lost their data and are on their way back, or do not
-    /// know yet whether their cluster is new.
+    /// Replicas that currently neither vote nor count toward a quorum, because they are recovering
+    /// from data loss or have not yet determined whether their cluster is new.
     pub shards_returning: u64,
-    /// Replicas here that do not serve, for what [`ShardStatus::halted`] says.
+    /// Replicas that are currently not serving. See [`ShardStatus::halted`].
     pub shards_halted: u64,
 }
 
-/// A core and its shards at one moment.
+/// The status of a core and its shards at one moment.
 #[derive(Clone, Debug)]
 pub struct CoreStatus {
-    /// Which core.
+    /// The core.
     pub core: CoreId,
-    /// The cluster that its node belongs to; `None` while that has found none.
+    /// The cluster that the node belongs to, or `None` if the node has not found one yet.
     pub identity: Option<ClusterIdentity>,
-    /// Its shards, ordered by id.
+    /// The core's shards, ordered by id.
     pub shards: Vec<ShardStatus>,
-    /// Its counters.
+    /// The core's counters.
     pub counters: CoreCounters,
-    /// What it goes by, where that can be changed while it runs.
+    /// The current values of the settings that can be changed at runtime.
     pub settings: Settings,
     /// Why the log stopped, if it did.
     pub storage_failure: Option<String>,
 }
 
-/// What came of draining a core.
+/// The result of draining a core.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DrainReport {
-    /// Shards that were led here and are not any more.
+    /// Number of shards that this core no longer leads.
     pub handed_over: usize,
-    /// Shards that are still led here: nobody else could take over in time.
+    /// Shards that this core still leads because no other replica could take over in time.
     pub kept: Vec<ShardId>,
 }

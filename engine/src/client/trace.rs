@@ -6,16 +6,16 @@ use std::time::Duration;
 use crate::ShardId;
 use crate::limits::TRACE_SPANS_MAX;
 
-/// One piece of work, by the clock of its core.
+/// One unit of work, timed by its core's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// `commit`, `flush`, `apply`, or the name that a service gives to a request.
     pub name: &'static str,
     /// The shard of a commit.
     pub shard: Option<ShardId>,
-    /// Its start.
+    /// The start time.
     pub began: Duration,
-    /// Its end.
+    /// The end time.
     pub ended: Duration,
 }
 
@@ -24,7 +24,7 @@ pub struct Span {
 pub struct Trace {
     /// The first [`TRACE_SPANS_MAX`] spans.
     pub spans: Vec<Span>,
-    /// The number of later ones.
+    /// The number of spans dropped after the limit was reached.
     pub dropped: u64,
     /// The clock of the core when the recording ended.
     pub ended: Duration,
@@ -32,7 +32,7 @@ pub struct Trace {
 
 #[derive(Debug, Default)]
 pub(crate) struct Tracer {
-    /// While it records: the shortest span that it keeps.
+    /// Minimum duration of recorded spans, or `None` if not recording.
     shortest: Cell<Option<Duration>>,
     trace: RefCell<Trace>,
 }
@@ -55,7 +55,7 @@ impl Tracer {
         }
     }
 
-    /// Ends the recording, and begins another one if `shortest` is given.
+    /// Ends the current recording, and starts a new one if `shortest` is given.
     pub(crate) fn restart(&self, shortest: Option<Duration>, now: Duration) -> Trace {
         self.shortest.set(shortest);
         Trace { ended: now, ..self.trace.take() }

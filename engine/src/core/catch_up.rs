@@ -1,4 +1,5 @@
-//! Decides whether followers that catch up from a snapshot still make progress. Only then do they keep the leader's log.
+//! Tracks the progress of followers that catch up from a snapshot. The leader retains its log for
+//! them only while they advance.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use crate::limits::CATCH_UP_STALL_MAX;
 use crate::snapshot::SnapshotId;
 use crate::{LogIndex, ShardId};
 
-/// How far the followers of a shard have come: the first entry that each needs, and the furthest chunk that was served.
+/// The progress of a shard's followers: the first entry that each needs, and the furthest chunk
+/// served.
 type Position = (Vec<LogIndex>, Option<(SnapshotId, u32)>);
 
 /// For each shard with followers that catch up, their position and when it last changed.

@@ -1,4 +1,4 @@
-//! What a core does with the requests of its clients, and what it refuses.
+//! Dispatch and admission control for client requests.
 
 use bytes::Bytes;
 
@@ -124,7 +124,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// The place of a replica that takes a proposal of so many bytes, which will be looked after this turn.
+    /// Returns the index of the replica that accepts a proposal of `bytes` bytes, and schedules it
+    /// for this turn.
     fn proposed_to(&mut self, shard: ShardId, bytes: usize) -> Result<usize, ProposeError> {
         let max = self.config.limits.payload_bytes_max;
         sometimes!(proposal_too_large, bytes > max);
@@ -176,7 +177,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// The refusal of a proposal to a shard that has no replica here, or one that takes no part.
+    /// Returns the error for a proposal to a shard whose local replica is missing, halted or failed
+    /// to start.
     pub(crate) fn no_leader(&self, shard: ShardId, at: Option<usize>) -> ProposeError {
         let reason = at.and_then(|at| self.shards[at].halted());
         let reason = reason.or_else(|| self.lost.get(&shard).map(String::as_str));
@@ -189,7 +191,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// The same for a query.
+    /// Like `no_leader`, but for a query.
     pub(crate) fn no_replica(&self, shard: ShardId) -> QueryError {
         match self.no_leader(shard, self.position_of(shard)) {
             ProposeError::Stopped { shard, reason, .. } => QueryError::Stopped { shard, reason },
@@ -198,14 +200,14 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Who leads a shard whose replica here takes no part.
+    /// Returns the remote leader of a shard whose local replica is not running.
     pub(crate) fn leader_elsewhere(&self, shard: ShardId) -> Option<NodeId> {
         let view = self.cluster.view.borrow();
         let (_, leader) = view.leaders.get(shard.0 as usize)?;
         leader.filter(|leader| *leader != self.config.node)
     }
 
-    /// Why writes are refused right now, if they are.
+    /// Returns the reason why writes are currently refused, if any.
     pub(crate) fn write_refusal(&self) -> Option<ProposeError> {
         if self.failed {
             return Some(ProposeError::StorageFailed(self.failure_text()));
@@ -220,7 +222,7 @@ impl<E: Env> Core<E> {
         self.commands.stop.is_cancelled().then_some(ProposeError::ShuttingDown)
     }
 
-    /// Whether proposals that give space back are taken although others are refused with `error`.
+    /// Returns true if space-freeing proposals are accepted while others are refused with `error`.
     pub(crate) fn takes_relief(&self, error: &ProposeError) -> bool {
         let can = self.has_reserve(RELIEF_BYTES)
             && !self.storage.is_overdue()
@@ -228,12 +230,12 @@ impl<E: Env> Core<E> {
         *error == ProposeError::NoSpace && can
     }
 
-    /// Whether the disk is too full for what takes space.
+    /// Returns true if the disk is too full for writes that consume space.
     pub(crate) fn is_full(&self) -> bool {
         !self.storage.wal().has_room() || self.maintenance.refuses()
     }
 
-    /// Whether a full disk still takes `bytes` of what gives space back.
+    /// Returns true if a full disk has enough reserve for `bytes` of space-freeing writes.
     pub(crate) fn has_reserve(&self, bytes: usize) -> bool {
         !self.maintenance.has_used_reserve() && self.storage.wal().keeps_reserve(bytes)
     }

@@ -1,38 +1,40 @@
-//! Nodes that were removed from the cluster leave its shards, whatever order operators work in.
+//! Removes nodes from shards once they are removed from the cluster, in whatever order operators
+//! act.
 //!
-//! The address book says who is a member of the cluster; the log of a shard says who stores that shard. `add` and `remove`
-//! change both, one after the other, and may run at the same time in several places:
+//! The member table records the members of the cluster; a shard's log records the nodes that store
+//! the shard. `add` and `remove` change both, one after the other, and may run concurrently in
+//! several places:
 //!
 //! ```text
 //! add     A1 the node is a member        A2 shards get it as a learner, perhaps as a voter
 //! remove  R1 all shards let it go        R2 the node is removed from the cluster
 //! ```
 //!
-//! | order | left behind by these steps | what ends it |
+//! | order | intermediate state | resolution |
 //! |---|---|---|
-//! | R1 R2 A1 A2, A1 A2 R1 R2 | nothing | |
-//! | R1 A2 R2 | shards with a removed node | their leaders take it out |
-//! | R1 R2 A2 | a leader that knows of R2 refuses A2; one that does not takes the node in | it takes the node out when it knows |
-//! | A1 and R2 on two nodes at once | one record: the higher version, then the removal | all nodes keep the same one; A2 is refused or undone if that is the removal |
-//! | R2, A1 while leaders take the node out | members without some replicas | the record is newer, and they stop; `add` goes on until all shards have it |
+//! | R1 R2 A1 A2, A1 A2 R1 R2 | none | |
+//! | R1 A2 R2 | shards contain a removed node | their leaders remove it |
+//! | R1 R2 A2 | a leader that has seen R2 refuses A2; any other adds the node | the leader removes the node when it sees R2 |
+//! | A1 and R2 on two nodes at once | one record wins: the higher version, or the removal on a tie | all nodes keep the same record; if it is the removal, A2 is refused or undone |
+//! | R2, A1 while leaders remove the node | a member lacks some replicas | leaders see the newer record and stop; `add` continues until all shards have the node |
 //!
-//! So all end in one of two states: the node is a member, reached by all, with the replicas that it was given last; or it
-//! is removed and stores nothing.
+//! Every order ends in one of two states: the node is a member, reachable by all, with the replicas
+//! that it was last assigned; or it is removed and stores nothing.
 //!
-//! # Taking a node out
-//! - Only the leader of a shard does it, as an ordinary reconfiguration: one node at a time, and refused by Raft if the
-//!   voters that answer would be no majority afterwards. The address book decides that a removal is *proposed*, and
-//!   nothing about votes, commits or reads.
-//! - The record must be the same for [`DECOMMISSION_TIMEOUTS`] election timeouts, so that a node that is added again at
-//!   once stays.
-//! - Learners go first, the leader itself last. Voters go only while one is left that is a member: the last voter of a
-//!   shard has its only copy.
-//! - At most [`DECOMMISSIONS_MAX`] shards are changed with each look of a core.
-//! - A node that is not in the book at all stays: the book may lack a record.
+//! # Removing a node from a shard
+//! - Only the shard's leader does this, as an ordinary reconfiguration: one node at a time, and
+//!   refused by Raft if the responsive voters would no longer be a majority. The member table only
+//!   causes a removal to be *proposed*. It has no effect on votes, commits or reads.
+//! - The record must be unchanged for [`DECOMMISSION_TIMEOUTS`] election timeouts, so a node that
+//!   is added back immediately stays.
+//! - Learners are removed first, and the leader last. Voters are removed only if a voter that is a
+//!   cluster member remains, because the last voter holds the shard's only copy.
+//! - A core changes at most [`DECOMMISSIONS_MAX`] shards per check.
+//! - A node that is absent from the member table stays, because the table may be incomplete.
 //!
-//! Until no shard counts a removed node any more, its connections stay: its vote may be needed to let it go. A process
-//! that is started meanwhile does not connect to it. If a majority needs its vote then, the node has to be added again, and
-//! removed when the shards have leaders.
+//! Connections to a removed node stay open while any shard includes it, because its vote may be
+//! needed to commit the removal. A process that starts in the meantime does not connect to it. If a
+//! majority then needs its vote, add the node again and remove it once the shards have leaders.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,29 +51,29 @@ use crate::transport::members::MemberTable;
 use crate::transport::view::{ClusterView, MemberView};
 use crate::{NodeId, ReconfigureError};
 
-/// The nodes that were removed from the cluster, as one core knows.
+/// One core's view of the nodes that were removed from the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Decommission {
     /// The version of each record, and when this core learned of it.
     removed: BTreeMap<NodeId, (u64, Duration)>,
-    /// Not before this time are the shards looked at again.
+    /// The earliest time of the next check of the shards.
     due: Duration,
 }
 
 impl Decommission {
-    /// What the address book of a core that starts at `now` says.
+    /// Creates the state from the member table of a core that starts at `now`.
     pub(crate) fn new(book: &MemberTable, now: Duration) -> Self {
         let mut new = Self::default();
         new.learn(book, now);
         new
     }
 
-    /// Whether `node` was removed from the cluster.
+    /// Returns true if `node` was removed from the cluster.
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains_key(&node)
     }
 
-    /// Takes over what the book says at `now`. What is known already keeps its time.
+    /// Updates the removed nodes from the member table. Unchanged records keep their timestamps.
     fn learn(&mut self, book: &MemberTable, now: Duration) {
         let before = std::mem::take(&mut self.removed);
         let removed = book.records().filter(|record| record.removed);
@@ -83,13 +85,14 @@ impl Decommission {
             .collect();
     }
 
-    /// Whether `node` was removed at least `settled` ago.
+    /// Returns true if `node` was removed at least `settled` ago.
     fn is_settled(&self, node: NodeId, now: Duration, settled: Duration) -> bool {
         self.removed.get(&node).is_some_and(|(_, since)| now >= since.saturating_add(settled))
     }
 }
 
-/// The nodes that leader `own` may take out of its shard, in the order in which it tries: the first that Raft lets go.
+/// Returns the nodes that leader `own` may remove from its shard, in order of preference. The first
+/// that Raft accepts is removed.
 fn candidates(
     configuration: &Configuration,
     own: NodeId,
@@ -108,7 +111,8 @@ fn candidates(
     out
 }
 
-/// The first node that `change` would give a replica, or a vote, and that is no member of the cluster.
+/// Returns the first node that would gain a replica or a vote from `change` but is not a cluster
+/// member.
 fn stranger(
     before: &Configuration,
     change: &Reconfiguration,
@@ -123,14 +127,15 @@ fn stranger(
     changes.iter().filter_map(gains).find(|node| *node != NodeId(0) && !is_member(*node))
 }
 
-/// Whether a shard that `view.node` belongs to counts `node`, as far as its cores have told each other.
+/// Returns true if a shard that includes `view.node` also includes `node`, according to the cores'
+/// latest reports.
 fn is_counted(view: &ClusterView, node: NodeId) -> bool {
     view.replicas.distinct().any(|nodes| nodes.contains(node) && nodes.contains(view.node))
 }
 
 impl<E: Env> Core<E> {
-    /// Another address book: `members` are those who are members by it. Gives those to stay connected with, which are
-    /// also the removed ones that shards still count.
+    /// Handles a new member table, whose current members are `members`. Returns the nodes to stay
+    /// connected to: `members` and the removed nodes that a shard still includes.
     pub(crate) fn keep_counted(
         &mut self,
         book: &MemberTable,
@@ -148,7 +153,8 @@ impl<E: Env> Core<E> {
         members
     }
 
-    /// With each tick: takes removed nodes out of shards that are led here, and lets those go that no shard counts.
+    /// Removes decommissioned nodes from the shards led here, and disconnects from nodes that no
+    /// shard includes. Called on each tick.
     pub(crate) fn decommission(&mut self, now: Duration) {
         if self.decommission.removed.is_empty() || now < self.decommission.due {
             return;
@@ -175,7 +181,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Proposes that `node` leaves a shard. Returns whether the change is in the log.
+    /// Proposes removing `node` from a shard. Returns true if the change was appended to the log.
     fn take_out(&mut self, at: usize, node: NodeId) -> bool {
         let changes = vec![Change::Remove(node)];
         let change = Reconfiguration::Change { changes, transition: Transition::Auto };
@@ -188,7 +194,7 @@ impl<E: Env> Core<E> {
                 tracing::debug!(%shard, %node, "a node that was removed from the cluster stays for now: {refused}");
                 false
             }
-            // There is an answer when the change is committed.
+            // An accepted change is answered only when it commits.
             _ => {
                 tracing::info!(%shard, %node, "the node leaves the shard: it was removed from the cluster");
                 true
@@ -196,7 +202,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Closes the connections to removed nodes that no shard counts any more.
+    /// Closes the connections to removed nodes that no shard includes.
     fn let_uncounted_go(&mut self) {
         let mut view = self.cluster.view.borrow_mut();
         let removed = &self.decommission.removed;
@@ -212,13 +218,13 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Changes who belongs to a shard as somebody asked, unless that would bring in a node that is no member of the
-    /// cluster: nobody could reach it.
+    /// Applies a requested membership change to a shard. Refuses to add a node that is not a
+    /// cluster member, because it would be unreachable.
     pub(crate) fn reconfigure(&mut self, at: usize, change: Reconfiguration, answer: ChangeAnswer) {
         let shard = &self.shards[at];
         let book = self.cluster.book.borrow().clone();
         let is_member = |node| book.get(node).is_some_and(|record| !record.removed);
-        // Without a book there is nobody who knows.
+        // Membership cannot be checked without a member table.
         let known = shard.raft.role() == Role::Leader && !book.is_empty();
         let stranger =
             known.then(|| stranger(shard.raft.configuration(), &change, is_member)).flatten();

@@ -1,8 +1,9 @@
-//! Drain: a core hands over all that it leads, before a stop or because somebody asks for it.
+//! Drain: a core transfers all its leaderships, before a stop or on request.
 //!
-//! A core that drains declines to lead for the rest of its life, and hands over each shard that it leads to the
-//! replica that can take over soonest. It tries failed transfers again with the next tick, as long as there is time:
-//! [`DRAIN_ELECTION_TIMEOUTS`]. Shards without other voters stay. Then it reports, or stops, as it was asked to.
+//! A draining core permanently declines leadership, and transfers each shard that it leads to the
+//! replica that can take over soonest. Failed transfers are retried on each tick for up to
+//! [`DRAIN_ELECTION_TIMEOUTS`]. Shards with no other voter keep their leader. The core then reports
+//! the result or stops, as requested.
 
 use std::time::Duration;
 
@@ -15,12 +16,12 @@ use crate::env::Env;
 use crate::limits::{DRAIN_ANSWERS_MAX, DRAIN_ELECTION_TIMEOUTS};
 use crate::replica::Replica;
 
-/// A drain under way.
+/// A drain in progress.
 #[derive(Debug)]
 pub(crate) struct Drain {
-    /// When it is given up.
+    /// The deadline.
     until: Duration,
-    /// Shards that were led here when it began.
+    /// The number of shards led here when the drain began.
     led: usize,
     /// At most [`DRAIN_ANSWERS_MAX`].
     answers: Vec<oneshot::Sender<DrainReport>>,
@@ -28,7 +29,8 @@ pub(crate) struct Drain {
 }
 
 impl<E: Env> Core<E> {
-    /// Begins to hand over everything, for `answer` or before a stop.
+    /// Starts a drain. Reports the result to `answer`, or stops the core afterwards if `answer` is
+    /// `None`.
     pub(crate) fn begin_drain(&mut self, answer: Option<oneshot::Sender<DrainReport>>) {
         let timeout = self.config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
         let until = self.env.now() + timeout;
@@ -44,7 +46,7 @@ impl<E: Env> Core<E> {
         self.hand_over_all();
     }
 
-    /// Begins to hand over every shard that is led here and not being handed over.
+    /// Starts a leadership transfer for every shard led here that has none in progress.
     pub(crate) fn hand_over_all(&mut self) {
         if self.failed {
             return;
@@ -58,7 +60,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// At the end of each turn: whether everything is handed over, or time is up.
+    /// Finishes the drain if all transfers are done or the deadline has passed. Called at the end
+    /// of each turn.
     pub(crate) fn check_drain(&mut self) {
         let Some(drain) = &self.drain else { return };
         let is_left = |shard: &&Replica| shard.is_led_here();

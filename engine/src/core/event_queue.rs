@@ -1,4 +1,4 @@
-//! The queue of events from the other tasks of a core to its loop, and its limits.
+//! The bounded queue of events from a core's other tasks to its loop.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{VecDeque, vec_deque};
@@ -17,29 +17,29 @@ use crate::snapshot::installer::{Pulled, Restored};
 use crate::snapshot::scheduler::Taken;
 use crate::transport::connection::{Inbound, PeerEvent};
 
-/// Everything that can happen to a core from its own tasks. The set is closed: what the loop does is
-/// a function of these, of the log's durable position, of the requests and of its mailbox.
+/// An event from one of the core's own tasks. The loop's behavior depends only on these events, the
+/// log's durable position, the requests and the mailbox.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// From a connection.
+    /// An event from a connection.
     Peer(PeerEvent),
-    /// The tick timer.
+    /// The tick timer fired.
     Tick,
     /// Entries were read back from the log.
     ColdRead(Box<ColdRead>),
-    /// A snapshot that held up the entries of its shard has made progress.
+    /// A snapshot that was blocking its shard from applying entries has made progress.
     SnapshotProgress(Box<ShardId>),
-    /// A snapshot of an own shard is durable, or was given up.
+    /// A local snapshot is durable, or was abandoned.
     SnapshotTaken(Box<Taken>),
-    /// A leader's snapshot is durable here, or could not be had.
+    /// A snapshot pulled from the leader is durable, or the pull failed.
     SnapshotPulled(Box<Pulled>),
-    /// A state machine has taken over a snapshot, or could not.
+    /// A state machine finished restoring a snapshot, or failed to.
     SnapshotRestored(Box<Restored>),
 }
 
 type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;
 
-/// Shared by the tasks of one core; never leaves its thread.
+/// The event queue, shared by the tasks of one core. It never leaves its thread.
 #[derive(Debug)]
 pub(crate) struct EventQueue {
     limits: Limits,
@@ -49,7 +49,7 @@ pub(crate) struct EventQueue {
     frame_bytes_queued: Cell<usize>,
     /// Set when there is an event.
     pub(crate) arrived: Rc<Signal>,
-    /// Set when frames were taken out.
+    /// Set when frames are dequeued.
     taken: Signal,
 }
 
@@ -70,20 +70,20 @@ impl EventQueue {
             || self.frame_bytes_queued.get() >= self.limits.frame_bytes_queued_max
     }
 
-    /// Queues an event that no limit applies to: there are only as many as connections, ticks, and tasks that
-    /// the loop itself has started.
+    /// Queues an event without checking limits. The number of such events is bounded by the
+    /// connections, ticks and tasks that the loop has started.
     pub(crate) fn push(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
         self.arrived.set();
     }
 
-    /// Where a task puts a result that comes back as an event.
+    /// Returns a callback that queues a task's result as an event.
     pub(crate) fn report<T: 'static>(self: &Rc<Self>, event: fn(Box<T>) -> Event) -> Report<T> {
         let inbox = self.clone();
         Report::new(move |found| inbox.push(event(Box::new(found))))
     }
 
-    /// The next event, in the order of arrival.
+    /// Removes and returns the oldest event.
     pub(crate) fn pop(&self) -> Option<Event> {
         let event = self.events.borrow_mut().pop_front()?;
         if let Event::Peer(PeerEvent::Message { envelope, .. }) = &event {
@@ -104,17 +104,17 @@ impl EventQueue {
         }));
     }
 
-    /// Messages of peers that wait, and the cost of their entries.
+    /// Returns the number of queued peer messages and the cost of their entries.
     pub(crate) fn frames(&self) -> (usize, usize) {
         (self.frames_queued.get(), self.frame_bytes_queued.get())
     }
 
-    /// Gives back the memory of a queue that was long and is empty now.
+    /// Frees excess capacity if the queue is empty.
     pub(crate) fn give_back(&self) {
         give_back(&mut self.events.borrow_mut());
     }
 
-    /// Whether no event waits.
+    /// Returns true if no event is queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.events.borrow().is_empty()
     }

@@ -1,4 +1,4 @@
-//! Calls the hooks of state machines, on shards that are led here: `replica/hook.rs` says when.
+//! Calls state machine hooks on the shards led here. See `replica/hook.rs` for the schedule.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::env::Env;
 use crate::limits::HOOKS_PER_TICK_MAX;
 
 impl<E: Env> Core<E> {
-    /// With each tick: calls the hooks that are due.
+    /// Calls the hooks that are due. Called on each tick.
     pub(crate) fn call_hooks(&mut self, now: Duration) {
         if self.hooks.is_empty() || self.commands.stop.is_cancelled() {
             return;
@@ -15,7 +15,7 @@ impl<E: Env> Core<E> {
         let unix_ms = self.env.unix_ms();
         for at in self.hooks.due(now, unix_ms, HOOKS_PER_TICK_MAX) {
             let asleep = self.shards[at].raft.is_asleep();
-            // It learns the time, and perhaps that it leads no more.
+            // Update the replica's clock, which may end its leadership.
             self.touch(at);
             if self.shards[at].call_hook(now, unix_ms) {
                 sometimes!(hook_called_asleep, asleep);
@@ -24,7 +24,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Brings the times of a hook in line with a shard that something has happened to.
+    /// Reschedules the hook of a touched shard.
     pub(crate) fn account_hook(&mut self, at: usize, now: Duration) {
         if let Some((before, due)) = self.shards[at].note_hook_due(now) {
             self.hooks.replace(at, before, due);

@@ -1,39 +1,43 @@
-//! Leaders spread by themselves over nodes and cores.
+//! Automatic balancing of leaders across nodes and cores.
 //!
-//! Off unless [`CoreConfig::spread_leaders`](super::CoreConfig::spread_leaders) says so, for it moves what an operator
-//! has put somewhere by hand, and each transfer is a short pause of a shard.
+//! Disabled unless [`CoreConfig::spread_leaders`](super::CoreConfig::spread_leaders) is set,
+//! because it overrides manual placement and each transfer briefly pauses a shard.
 //!
 //! # Rules
-//! Each core decides by itself, now and then, from its view of the cluster; nothing is asked and nothing agreed.
-//! - Shards with the **same members** are one group. Every member knows who leads each shard of its groups: its cores
-//!   tell each other. So all members count alike.
-//! - Within a group, the shards that each **core of each node** leads are counted. Which core of a node hosts a shard is
-//!   fixed, so who leads a shard decides which core does.
-//! - A core hands a shard over to one that leads at least [`SLACK`] shards of the group less, to the one that leads
-//!   fewest. It must be able to lead ([`Raft::peers_to_lead`](crate::raft::Raft::peers_to_lead)): a voter with all
-//!   that is committed, of the same priority, not declining; and connected, and not suspected.
-//! - A few at a time: at most [`SPREAD_TRANSFERS_MAX`] with each look, and no more than brings this core and the other
-//!   half way together, shared with the other cores that have more than they should. A look is taken every
-//!   [`SPREAD_PAUSE_TIMEOUTS`] election timeouts, later with many shards: by then the last transfers have ended.
-//! - If one of them has failed, the core waits for [`SPREAD_RETRY_TIMEOUTS`] election timeouts.
-//! - A core that drains, has stalled or has failed hands over as it must, and not by these rules.
+//! Each core decides periodically from its own view of the cluster, without coordination.
 //!
-//! # Why it ends
-//! Let L be how many shards of a group a core leads. One transfer from a core with L = a to one with L = b <= a - 2
-//! lessens the sum of all squares of L by 2 (a - b - 1) >= 2, and nothing here ever adds to it. So it ends, with
-//! no two cores further apart than one, as far as voters allow. Cores that decide at the same time may overshoot
-//! together; then the core that got too much is the only one to give, or they come closer each time: looks begin at
-//! random moments. A difference of one moves nothing, so nothing goes to and fro.
+//! - Shards with the **same members** form a group. A node's cores share leader updates, so every
+//!   member sees the leader of each shard in its groups and computes the same counts.
+//! - Within a group, leaderships are counted per **core of each node**. The core that hosts a shard
+//!   on a node is fixed, so the leading node determines the leading core.
+//! - A core transfers a shard to the least loaded core, if that core leads at least [`SLACK`] fewer
+//!   shards of the group. The target must be connected, not suspected, and eligible
+//!   ([`Raft::peers_to_lead`](crate::raft::Raft::peers_to_lead)): a voter with all committed
+//!   entries and the same priority that does not decline leadership.
+//! - Each round starts at most [`SPREAD_TRANSFERS_MAX`] transfers, and moves at most half the
+//!   difference between the two cores, divided by the number of overloaded cores. A round runs
+//!   every [`SPREAD_PAUSE_TIMEOUTS`] election timeouts, or less often with many shards, so the
+//!   previous transfers have ended.
+//! - After a failed transfer, the core waits for [`SPREAD_RETRY_TIMEOUTS`] election timeouts.
+//! - These rules do not apply to a core that is draining, stalled or failed.
 //!
-//! | what happens | what follows |
+//! # Termination
+//! Let L be the number of a group's shards that a core leads. A transfer from a core with L = a to
+//! one with L = b <= a - 2 reduces the sum of the squares of L by 2 (a - b - 1) >= 2, and the
+//! balancer never increases that sum. So balancing ends with cores differing by at most one, as far
+//! as the voter sets allow. Cores that decide simultaneously may overshoot. Then either the
+//! overloaded core is the only one that transfers, or the loads converge, because rounds start at
+//! random times. A difference of one causes no transfer, so leaders do not oscillate.
+//!
+//! | situation | result |
 //! |---|---|
-//! | a node dies | the others elect, and share among themselves: it is no heir while it is not connected |
-//! | it comes back | it leads nothing; the others hand over, each a few with each look |
-//! | it lags, returns, or its disk has stalled | it gets nothing until it has everything, counts, and is willing |
-//! | a shard is quiescent | it is woken by its transfer, once |
-//! | a shard changes its members, or is handed over already | it is left alone |
-//! | nodes with different priorities | the highest ones share; `raft/priority.rs` brings leadership there |
-//! | all shards have other members | nothing: groups of one shard are spread as they are |
+//! | a node dies | the others elect leaders and balance among themselves; a disconnected node is never a target |
+//! | the node returns | it leads nothing; the others each transfer a few shards per round |
+//! | a node lags, is recovering, or has a stalled disk | it gets no shards until it has caught up, counts as a voter and accepts leadership |
+//! | a shard is quiescent | its transfer wakes it once |
+//! | a shard is being reconfigured or transferred | it is skipped |
+//! | nodes have different priorities | the highest-priority nodes share the shards; `raft/priority.rs` moves leadership to them |
+//! | all shards have different members | nothing moves, because a group of one shard is already balanced |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,22 +53,23 @@ use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 use crate::{ShardId, Term};
 
-/// By how many shards two cores must differ before one is handed over.
+/// The minimum difference in leaderships between two cores that triggers a transfer.
 const SLACK: usize = 2;
 
-/// What a core remembers between two looks.
+/// State that a core keeps between balancing rounds.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderBalancer {
-    /// When it looks next.
+    /// The time of the next round.
     due: Option<Duration>,
-    /// Places of the shards that were handed over at the last look, and the terms in which they were led here.
+    /// Indices of the shards transferred in the last round, with the terms in which they were led
+    /// here.
     tried: Vec<(usize, Term)>,
 }
 
-/// How many shards of a group each core leads.
+/// The number of a group's shards that each core leads.
 type Loads = BTreeMap<PeerCore, usize>;
 
-/// The loads of each group that has this node among its members.
+/// Returns the loads of each group that includes this node.
 fn count(view: &ClusterView) -> BTreeMap<NodeSet, Loads> {
     let mut groups: BTreeMap<&NodeSet, Loads> = BTreeMap::new();
     for shard in (0..view.shards).map(ShardId) {
@@ -78,8 +83,8 @@ fn count(view: &ClusterView) -> BTreeMap<NodeSet, Loads> {
     groups.into_iter().map(|(members, loads)| (members.clone(), loads)).collect()
 }
 
-/// What `own` hands over now: of the shards that it leads, each with the cores that could lead it instead, which
-/// go where. Counts them in `loads`.
+/// Chooses the shards that `own` transfers now, and their targets, and updates `loads`. `led` lists
+/// each shard that `own` leads with its eligible targets.
 fn plan<T>(
     own: PeerCore,
     loads: &mut Loads,
@@ -110,7 +115,7 @@ fn plan<T>(
 }
 
 impl<E: Env> Core<E> {
-    /// With each tick: hands over a few leaders if this core leads more than its share.
+    /// Transfers a few leaderships if this core leads more than its share. Called on each tick.
     pub(crate) fn spread_leaders(&mut self, now: Duration) {
         if !self.config.spread_leaders || self.drained || self.stall.is_stalled() {
             return;
@@ -148,7 +153,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Places of shards, and who is to lead them.
+    /// Returns the indices of the shards to transfer, with their targets.
     fn plan_moves(&self) -> Vec<(usize, PeerCore)> {
         let view = self.cluster.view.borrow();
         let own = PeerCore { node: self.config.node, core: self.config.core };
@@ -181,7 +186,7 @@ mod tests {
     use super::*;
     use crate::{CoreId, NodeId};
 
-    /// Shards of one group on nodes with so many cores, and who leads each.
+    /// A model of one group: the core count of each node and the leader of each shard.
     struct World {
         cores: Vec<u16>,
         up: Vec<bool>,
@@ -223,7 +228,7 @@ mod tests {
             plan(own, &mut self.loads(), led)
         }
 
-        /// All cores look at the same moment. Returns how many shards were handed over.
+        /// Runs one round on all cores simultaneously. Returns the number of transfers.
         fn look(&mut self) -> usize {
             let moves: Vec<_> = self.all().into_iter().flat_map(|own| self.plan_of(own)).collect();
             for (shard, to) in &moves {
@@ -232,7 +237,7 @@ mod tests {
             moves.len()
         }
 
-        /// Looks until nothing is handed over any more. Returns how many were.
+        /// Runs rounds until no shard moves. Returns the total number of transfers.
         fn settle(&mut self, looks_max: usize) -> usize {
             let mut moved = 0;
             for _ in 0..looks_max {
@@ -244,7 +249,7 @@ mod tests {
             panic!("no end after {looks_max} looks: {:?}", self.loads());
         }
 
-        /// The largest difference between two cores that a shard could move between.
+        /// Returns the largest load difference between two cores that a shard could move between.
         fn spread(&self) -> usize {
             let loads = self.loads();
             let load = |core: PeerCore| loads.get(&core).copied().unwrap_or(0);

@@ -1,11 +1,13 @@
-//! Learns through other nodes which shards an unreachable node leads, so that clients can still be redirected to it.
+//! Learns through other nodes which shards an unreachable node leads, so that clients can still be
+//! redirected to it.
 //!
-//! While a core cannot reach a member, it asks its other peers about that member twice per election timeout. A peer that
-//! reaches the member reports its core count and the shards that it leads. Peers report only what their own replicas see,
-//! so hints cannot circulate, and a hint expires unless it is renewed.
+//! While a core cannot reach a member, it asks its other peers about that member twice per election
+//! timeout. A peer that reaches the member reports its core count and the shards that it leads.
+//! Peers report only what their own replicas see, so hints cannot circulate, and a hint expires
+//! unless it is renewed.
 //!
-//! Hints change only the [`ClusterView`](super::ClusterView), and only while the local replica knows no leader. Raft never
-//! sees them. Nothing is sent while all members are reachable.
+//! Hints change only the [`ClusterView`](super::ClusterView), and only while the local replica
+//! knows no leader. Raft never sees them. Nothing is sent while all members are reachable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +44,7 @@ struct FailedLink {
 }
 
 impl LeaderHints {
-    /// Returns the leadership to show to clients, given what the local replica knows.
+    /// Returns the leadership to show to clients, given the local replica's view.
     pub(crate) fn complete(
         &self,
         shard: ShardId,
@@ -69,7 +71,8 @@ impl LeaderHints {
 }
 
 impl<E: Env> Core<E> {
-    /// Handles the queries and reports that have arrived, and sends queries when they are due. Called every tick.
+    /// Handles the queries and reports that have arrived, and sends queries when they are due.
+    /// Called every tick.
     pub(crate) fn exchange_leader_hints(&mut self, now: Duration) {
         let inboxes = self.connections.values().map(|link| (link.peer, link.leader_inbox.take()));
         let inboxes: Vec<_> = inboxes.filter(|(_, inbox)| !inbox.is_empty()).collect();

@@ -19,8 +19,8 @@ use crate::replica::Replica;
 use crate::{LogIndex, ShardId};
 
 impl<E: Env> Core<E> {
-    /// End of a turn: does not wait for the next tick if much was appended since the last decision, or
-    /// if that is carried out.
+    /// Runs maintenance at the end of a turn, before the next tick, if much was appended since the
+    /// last decision or that decision has been carried out.
     pub(crate) fn maintain_log_early(&mut self) {
         if self.maintenance.is_due_early(self.storage.appended()) {
             self.maintenance.hurry();
@@ -28,7 +28,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Asks the disk now and then how much is free, in a task beside the loop.
+    /// Periodically checks the free disk space in a background task.
     pub(crate) fn look_at_disk(&self, now: Duration) {
         let share = self.disk_share.clone();
         if share.begins_look(now) {
@@ -41,7 +41,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Looks after the log.
+    /// Runs one round of log maintenance, if one is due.
     pub(crate) fn maintain_log(&mut self, now: Duration) {
         let (appended, durable) = (self.storage.appended(), self.storage.wal().durable());
         let ends = (appended, durable);
@@ -56,7 +56,7 @@ impl<E: Env> Core<E> {
             self.storage.wal().give_back_spares(1);
         }
         let shards = self.shard_states(now);
-        // Snapshots take their part of the budget first: only the log can do with less.
+        // Snapshots get their part of the budget first, because only the log can shrink.
         let snapshot_bytes = self.snapshots.store.disk_bytes();
         let running = self.snapshots.scheduler.running().map(|id| id.shard);
         let written = self.snapshots.store.writing_bytes();
@@ -105,14 +105,15 @@ impl<E: Env> Core<E> {
         self.count();
     }
 
-    /// Whether the log gets no further segment, and has used much of the last one.
+    /// Returns true if the log cannot get another segment and has used much of the current one.
     pub(crate) fn is_log_full(&self) -> bool {
         let log = self.storage.wal();
         log.is_nearly_full() || !log.has_room()
     }
 
-    /// Whether others have taken all that the disk had, and the log still has all of its prepared segments and room in the
-    /// current one. To refuse writes would not bring back the room for a snapshot, and costs nothing later.
+    /// Returns true if other users have filled the disk, but the log still has all its spare
+    /// segments and room in the current one. Refusing writes would then not free space for a
+    /// snapshot, and accepting them costs nothing later.
     fn has_room_of_its_own(&self, segments: &[Segment]) -> bool {
         let Some(current) = segments.last() else { return false };
         let room = current.bytes.saturating_sub(current.end.0 - current.start.0);
@@ -122,7 +123,7 @@ impl<E: Env> Core<E> {
             && room > current.bytes / 2
     }
 
-    /// Has own snapshots written at ease, or in a hurry.
+    /// Selects the normal or the higher rate limit for writing local snapshots.
     pub(crate) fn pace_snapshots(&self, hurries: bool) {
         let (rate, burst) = transfer_rate(match hurries {
             true => SNAPSHOT_HURRY_BYTES_PER_S,
@@ -132,7 +133,7 @@ impl<E: Env> Core<E> {
         sometimes!(snapshots_in_a_hurry, changes && hurries);
     }
 
-    /// Notes what is too dear to be counted in each turn.
+    /// Updates the counters that are too expensive to compute in each turn.
     fn count(&mut self) {
         let hosted = self.shards.len() + self.lost.len();
         let returning = |shard: &&Replica| shard.raft.standing() != Some(VotingStatus::Member);
@@ -164,7 +165,7 @@ impl<E: Env> Core<E> {
     }
 
     fn shard_states(&mut self, now: Duration) -> ShardStates {
-        // Of a shard whose state machine refuses its snapshot, everything is kept as it is.
+        // Keep all data of a shard whose state machine rejects its snapshot.
         let lost = |id: &ShardId| {
             (*id, ShardState { given_up: !self.refused.contains(id), ..ShardState::default() })
         };
@@ -209,7 +210,8 @@ impl<E: Env> Core<E> {
         let least = 2 * BLOCK_BYTES as u64; // a chunk and the manifest
         let next_bytes =
             self.snapshots.store.newest_disk_bytes(id).max(least).saturating_add(grown);
-        // What a full disk still takes makes the state smaller: the next snapshot is what gives its space back.
+        // Writes accepted on a full disk shrink the state, but only the next snapshot frees the
+        // space.
         let relieved = self.maintenance.refuses() && grown > 0 && age >= RELIEF_SNAPSHOT_PAUSE;
         let state = ShardState {
             applied: shard.applied(),
@@ -223,7 +225,8 @@ impl<E: Env> Core<E> {
             rewriting: self.maintenance.is_rewriting(id),
             given_up: shard.raft.is_damaged(),
         };
-        // The next one is better to fetch than this one, and what was written since.
+        // Hold back an outdated snapshot: the next one is cheaper to fetch than this one plus the
+        // log since.
         let news = self.shards[at].applied() > snapshot;
         let outdated = self.config.tiers.is_outdated(grown, snapshot_bytes);
         let outdated = outdated && possible && news;
@@ -231,7 +234,7 @@ impl<E: Env> Core<E> {
         state
     }
 
-    /// Writes again what the oldest segment has of a shard.
+    /// Rewrites a shard's records from the oldest segment to the end of the log.
     fn write_again(
         &mut self,
         shard: ShardId,
@@ -259,10 +262,11 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Reads the next entries that are to be written again.
+    /// Reads the next entries to rewrite.
     fn rewrite_next(&mut self) {
         while let Some((shard, first, last)) = self.maintenance.rewrites() {
-            // Also of replicas that have halted: what they have must not keep the segments of all others.
+            // Include halted replicas, so that their entries do not pin segments shared with other
+            // shards.
             let base =
                 self.storage.index().shard(shard).map_or(LogIndex(0), |index| index.base().0);
             let first = first.max(base.next());
@@ -272,13 +276,13 @@ impl<E: Env> Core<E> {
             if let Some(want) = want {
                 return self.fetcher.want(want);
             }
-            // Done; or gone meanwhile, and decided again if it is not.
+            // The range is done or gone. If any of it remains, the compactor requests it again.
             self.maintenance.end_rewrite();
             self.maintenance.note_written_again();
         }
     }
 
-    /// Entries that are to be written again were read.
+    /// Appends the entries that were read for a rewrite.
     pub(crate) fn write_entries_again(&mut self, shard: ShardId, runs: Runs) {
         if !self.maintenance.rewrote(shard, runs.last().map(EntryRun::last)) {
             return;
@@ -298,12 +302,13 @@ impl<E: Env> Core<E> {
         };
         let runs: Runs = runs.iter().filter_map(live).collect();
         if !runs.is_empty() && !self.storage.rewrite(shard, runs) {
-            return self.end_rewriting(); // decided again
+            return self.end_rewriting(); // the compactor will request it again
         }
         self.rewrite_next();
     }
 
-    /// Entries that are to be written again can't be read, or not be written now.
+    /// Abandons the current rewrite, whose entries cannot be read or cannot be written now, and
+    /// starts the next.
     pub(crate) fn end_rewriting(&mut self) {
         self.maintenance.end_rewrite();
         self.rewrite_next();

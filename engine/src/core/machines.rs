@@ -1,9 +1,9 @@
-//! Makes the state machines of a core at its start, and checks that their layers fit the data.
+//! Creates a core's state machines at startup, and checks that their layers match the stored data.
 //!
-//! | a shard | is compared with |
+//! | a shard that | is compared with |
 //! |---|---|
 //! | has recorded layers | the record, before the log is opened |
-//! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that answer |
+//! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that respond |
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,14 +23,14 @@ use crate::raft::{Entry, EntryKind};
 use crate::state_machine::machine::{Machine, contain_panic};
 use crate::{CoreId, ShardId, StateMachine};
 
-/// Makes the state machine of a shard, or says why it cannot.
+/// A fallible factory for the state machine of a shard.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
 
 /// Why [`Core::open_checked`] failed. The stored entries and snapshots are unchanged.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum CheckedOpenError {
-    /// As from [`Core::open`].
+    /// An error that [`Core::open`] can also return.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The factory returned an error or panicked.
@@ -64,15 +64,17 @@ pub enum CheckedOpenError {
 pub struct CoreLayers {
     /// The layers of its state machines.
     pub current: LayerMap,
-    /// The layers to record. A shard that refused its snapshot keeps its old record, or stays without one.
+    /// The layers to record. A shard that refused its snapshot keeps its old record, or stays
+    /// without one.
     pub record: LayerMap,
-    /// The record has changed, and must be durable before the core runs.
+    /// Whether the record has changed. If so, it must be made durable before the core runs.
     pub is_changed: bool,
 }
 
 impl<E: Env> Core<E> {
-    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the state machines against
-    /// the `recorded` ones. The core reports the layers to clients, and fails proposals that a layer drops.
+    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the
+    /// state machines against the `recorded` ones. The core reports the layers to clients, and
+    /// fails proposals that a layer drops.
     ///
     /// # Errors
     /// [`CheckedOpenError`].
@@ -110,7 +112,8 @@ impl<E: Env> Core<E> {
         let mut core = Self::open_log(env, disk, config, &machines, Some(&current)).await?;
         let checks = async {
             core.check_data(&unrecorded).await?;
-            // The peer port is open by now, so of two nodes that start together at least one sees the other.
+            // The peer port is open by now, so of two nodes that start together at least one sees
+            // the other.
             core.check_members(&unrecorded).await
         };
         if let Err(error) = checks.await {
@@ -152,7 +155,8 @@ impl<E: Env> Core<E> {
             if let Some(layer) = detect::in_snapshot(layers, &found) {
                 return Err(mismatch(shard, layers, uses("snapshot", layer)));
             }
-            // A wrapper may put chunks of its own first, so a missing layer counts only if the machine agrees.
+            // A wrapper may put chunks of its own first, so a missing layer counts only if the
+            // machine agrees.
             let missing = layers.iter().find(|layer| layer.is_strict() && !found.contains(layer));
             if let Some(layer) = missing.filter(|_| self.refused.contains(&shard)) {
                 let evidence = format!("its snapshot was written without {layer}");
@@ -175,8 +179,8 @@ impl<E: Env> Core<E> {
         Ok(())
     }
 
-    /// Compares shards without a record with the members that answer. Only core 0 does, with core 0 of the others: those two
-    /// share shards whatever the numbers of cores are.
+    /// Compares shards without a record with the members that respond. Only core 0 does this, and
+    /// it asks core 0 of each peer, because those two share shards for any core counts.
     async fn check_members(
         &self,
         unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
@@ -204,7 +208,8 @@ impl<E: Env> Core<E> {
         Ok(())
     }
 
-    /// Returns the layers that the newest snapshot of a shard starts with, or `None` without a readable snapshot.
+    /// Returns the layers that the newest snapshot of a shard starts with, or `None` without a
+    /// readable snapshot.
     async fn layers_in_snapshot(&self, shard: ShardId) -> Option<Vec<Layer>> {
         let store = &self.snapshots.store;
         let mut chunks = store.reader(store.newest(shard)?.id).await.ok()?.sequential(0);

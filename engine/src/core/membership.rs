@@ -1,13 +1,15 @@
-//! What a core does about the members of its cluster: it takes over the book when that changes, and tells the
-//! other nodes.
+//! Cluster membership on a core: applies changes of the member table and propagates them to other
+//! nodes.
 //!
-//! The book itself is kept by a thread of the node, for it lies on disk and its host names have to be resolved. A core
-//! has the last one in its inbox. What another node sends goes to that thread unless our book covers it, and
-//! comes back to all cores as a command. Core 0 sends the book to core 0 of every other node, when a connection comes
-//! up and when the book has changed: all nodes end with the same one.
+//! A separate thread owns the member table, because the table is stored on disk and its host names
+//! must be resolved. Each core keeps the latest copy. A table received from a peer goes to that
+//! thread unless the local table already covers it, and the result returns to all cores as a
+//! command. Core 0 sends the table to core 0 of every other node when a connection is established
+//! and when the table changes, so all nodes converge.
 //!
-//! The removal of a member is sent to all nodes, the removed one included. Soon afterwards the core closes its connections
-//! to that node. `decommission.rs` removes its replicas from the shards, and keeps nodes out of them that are no members.
+//! The removal of a member is sent to all nodes, including the removed one. Soon afterwards the
+//! core closes its connections to that node. `decommission.rs` removes the node's replicas from the
+//! shards, and keeps non-members out of them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,7 +30,7 @@ fn is_founding(identity: Option<ClusterIdentity>) -> bool {
 }
 
 impl<E: Env> Core<E> {
-    /// The book has changed, or the identity of the cluster.
+    /// Handles a change of the member table or the cluster identity.
     pub(crate) fn on_members(&mut self, update: Arc<MemberUpdate>) {
         let MemberUpdate { identity, book, members } = Arc::unwrap_or_clone(update);
         let members = self.keep_counted(&book, members);
@@ -57,7 +59,7 @@ impl<E: Env> Core<E> {
             self.manager.stage_changed();
         }
         if let (None, Some(fence)) = (known.fence(), book.fence()) {
-            // Without peers it learns of no leader to redirect clients to.
+            // Without peers, this core cannot learn of a leader to redirect clients to.
             self.manager.close();
             let reason = fence.to_string();
             (0..self.shards.len()).for_each(|at| self.halt(at, &reason));
@@ -67,13 +69,14 @@ impl<E: Env> Core<E> {
         connections.iter().for_each(|connection| self.send_book(connection));
     }
 
-    /// While the cluster is being founded: notes when no replica of this core is blank any more. From then on one that is
-    /// has lost its data.
+    /// During cluster bootstrap, reports when no replica of this core is blank any more. After
+    /// that, a blank replica has lost its data.
     pub(crate) fn watch_founding(&mut self) {
         if !is_founding(self.cluster.identity.get()) || self.formed {
             return;
         }
-        // A crash may still take what a replica has just stored. Then it is blank again, and has lost nothing.
+        // Wait for durability. Otherwise a crash could leave a replica blank again although it has
+        // lost no data.
         let durable = self.storage.wal().durable();
         let is_stored = |shard: &Replica| {
             let stored = self.storage.index().shard(shard.id).and_then(|own| own.hard_state_at());
@@ -84,7 +87,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Sends the book over a connection, if it is one between cores 0.
+    /// Sends the member table over a connection if both ends are core 0.
     pub(crate) fn send_book(&mut self, connection: &PeerConnection) {
         let between_first = self.config.core == CoreId(0) && connection.peer.core == CoreId(0);
         let book = self.cluster.book.borrow().clone();
@@ -96,7 +99,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Called every tick: closes the connections of removed members, and sends the book to those who had no room for it.
+    /// Closes the connections of removed members, and resends the member table if a connection's
+    /// queue was full. Called on each tick.
     pub(crate) fn maintain_members(&mut self) {
         self.manager.close_removed(self.env.now());
         self.decommission(self.env.now());
@@ -106,7 +110,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Another configuration of a shard is in force.
+    /// Publishes a shard's new configuration.
     pub(crate) fn publish_replicas(&mut self, at: usize) {
         let shard = self.shards[at].id;
         let configuration = self.shards[at].raft.configuration().clone();
@@ -116,19 +120,20 @@ impl<E: Env> Core<E> {
         self.subscribers.tell(|| ClusterEvent::Members { shard, configuration });
     }
 
-    /// What a read that may be old is told when the replica is no part of its shard, or its node none of the cluster: what
-    /// it has gets older for ever. `None` if it may answer.
+    /// Returns the error for a stale or bounded read if the replica has left its shard or its node
+    /// has left the cluster, because its state no longer advances. Returns `None` if the replica
+    /// may serve the read.
     pub(crate) fn has_left(&self, at: usize) -> Option<QueryError> {
         let (own, shard) = (self.config.node, &self.shards[at]);
         let configuration = shard.raft.configuration();
         let without = !configuration.is_member(own) && shard.raft.is_configuration_committed();
-        // One that leads has the newest state there is, and may be the last voter.
+        // A leader has the newest state, and may be the last voter.
         let removed = self.decommission.is_removed(own) && shard.raft.role() != Role::Leader;
         if !without && !removed {
             return None;
         }
         sometimes!(old_read_refused);
-        // Without a leader any other member is of use: it knows who leads.
+        // If the leader is unknown, redirect to any other member, which can name the leader.
         let book = self.cluster.book.borrow();
         let is_member =
             |node: &NodeId| *node != own && book.get(*node).is_some_and(|record| !record.removed);
@@ -137,7 +142,7 @@ impl<E: Env> Core<E> {
         Some(QueryError::NotLeader { shard: shard.id, leader })
     }
 
-    /// The book with what this core knows besides.
+    /// Returns the member table, with each node's core count and liveness as seen by this core.
     pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
         let (book, view) = (self.cluster.book.borrow(), self.cluster.view.borrow());
         let status = |record: &MemberRecord| {

@@ -1,4 +1,5 @@
-//! Enforces the [memory limit](crate::memory) on one core: tracks the room of the nodes and the growth in flight.
+//! Enforces the [memory limit](crate::memory) on one core by tracking each node's headroom and the
+//! growth in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,9 +24,9 @@ pub(crate) struct MemoryGuard {
     used: u64,
     /// The part of `used` that `limit` has counted.
     published: u64,
-    /// The room of each node that has a limit, including this one.
+    /// The headroom of each node that has a limit, including this one.
     rooms: BTreeMap<NodeId, Room>,
-    /// Cores of the whole cluster.
+    /// The number of cores in the whole cluster.
     cores: u64,
     /// The tightest of `rooms`, as of the start of the turn.
     tightest: Option<Room>,
@@ -35,9 +36,11 @@ pub(crate) struct MemoryGuard {
     reservations: VecDeque<Reservation>,
     /// Total growth of `reservations`.
     reserved: u64,
-    /// The entries that were not applied at the start, with their size in the log as an estimate of their growth.
+    /// The entries that were not applied at the start, with their size in the log as an estimate of
+    /// their growth.
     replays: Vec<Reservation>,
-    /// When `replays` is checked next, and when it stops counting, so that a shard without a leader cannot block others.
+    /// When `replays` is checked next, and when it stops counting, so that a shard without a leader
+    /// cannot block others.
     replay_times: (Duration, Duration),
     /// Positions of the replicas that have deferred proposals, possibly repeated.
     waiting: Vec<usize>,
@@ -46,7 +49,7 @@ pub(crate) struct MemoryGuard {
     warned_at: Option<Duration>,
 }
 
-/// The latest known room of a node.
+/// The latest known memory headroom of a node.
 #[derive(Clone, Copy, Debug)]
 struct Room {
     bytes: u64,
@@ -72,7 +75,7 @@ impl Reservation {
 }
 
 impl MemoryGuard {
-    /// Combines the rooms of some nodes into the smallest and oldest one.
+    /// Combines the headroom of the selected nodes, taking the smallest size and the oldest report.
     fn tightest_of(&self, includes: impl Fn(NodeId) -> bool) -> Option<Room> {
         let rooms = self.rooms.iter().filter(|(node, _)| includes(**node)).map(|(_, room)| *room);
         rooms.reduce(|a, b| {
@@ -108,7 +111,8 @@ impl MemoryGuard {
         }
     }
 
-    /// Releases the reservations of applied batches. Looks beyond the oldest ones only if proposals are waiting.
+    /// Releases the reservations of applied batches. Looks beyond the oldest ones only if proposals
+    /// are waiting.
     fn release(&mut self, shards: &[Replica]) {
         let reserved = &mut self.reserved;
         let mut release = |reservation: &Reservation| {
@@ -159,7 +163,8 @@ impl CoreHandle {
 }
 
 impl<E: Env> Core<E> {
-    /// Counts this core's state machines towards `limit`. All cores of a node get clones of the same limit.
+    /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
+    /// same limit.
     pub fn limit_memory(&mut self, limit: MemoryLimit) {
         self.commands.memory_limit.replace(Some(limit.clone()));
         self.memory.end_replays(|_| true);
@@ -197,7 +202,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Takes in the rooms that peers have reported, and forgets those of silent peers.
+    /// Collects the headroom that peers have reported, and expires the reports of silent peers.
     pub(crate) fn collect_memory_rooms(&mut self, now: Duration) {
         let guard = &mut self.memory;
         let own = (self.config.node, guard.limit.as_ref().and_then(MemoryLimit::room));
@@ -258,7 +263,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Ends a turn: publishes this core's usage, reports the node's room to the peers, and retries deferred proposals.
+    /// Ends a turn: publishes this core's usage, reports the node's headroom to peers, and retries
+    /// deferred proposals.
     pub(crate) fn settle_memory(&mut self, now: Duration) {
         let guard = &mut self.memory;
         guard.publish();

@@ -19,9 +19,9 @@ use crate::shard_map::ShardMap;
 
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Last index, start and number of the proposals of each turn.
+    /// For each turn's proposals: the last index, the start time and the count.
     proposed: ShardMap<VecDeque<(LogIndex, Duration, u64)>>,
-    /// How many such batches there are.
+    /// The number of batches in `proposed`.
     timed: usize,
     /// The end of the log after each turn that appended, and the time of that turn.
     appended: VecDeque<(Lsn, Duration)>,
@@ -32,7 +32,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// `count` proposals have entered the log of a replica.
+    /// Records that `count` proposals were appended to a replica's log.
     pub(crate) fn proposed(&mut self, replica: &Replica, count: u64, now: Duration) {
         if count > 0 && self.timed < TIMED_BATCHES_MAX {
             let batches = self.proposed.slot(replica.id).get_or_insert_default();
@@ -54,7 +54,8 @@ impl Meter {
         }
     }
 
-    /// Records the proposals that a replica has applied. Those of a lost leadership are forgotten.
+    /// Records the latency of the proposals that a replica has applied. Discards the timings if it
+    /// has lost leadership.
     pub(crate) fn applied(&mut self, replica: &Replica, now: Duration, tracer: &Tracer) {
         let Some(batches) = self.proposed.get_mut(replica.id) else { return };
         let leads = replica.raft.role() == Role::Leader && replica.halted().is_none();
@@ -72,7 +73,7 @@ impl Meter {
         }
     }
 
-    /// The ends of the log after a turn.
+    /// Records the log's appended and durable positions after a turn.
     pub(crate) fn logged(&mut self, appended: Lsn, durable: Lsn, now: Duration, tracer: &Tracer) {
         while let Some(&(_, since)) = self.appended.front().filter(|(end, _)| *end <= durable) {
             self.flush.record(now.saturating_sub(since), 1);

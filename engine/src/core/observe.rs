@@ -1,7 +1,7 @@
-//! A look into a running core after each of its turns, for whoever checks what it does.
+//! Inspection of a running core after each turn, for checking invariants.
 //!
-//! The simulator sets an [`Observer`] and compares what it sees with what replicas may never do. A core
-//! without one pays one branch a turn. An observer sees everything by reference and changes nothing.
+//! The simulator installs an [`Observer`] and checks the replicas' safety invariants. A core
+//! without an observer pays one branch per turn. Observers have read-only access.
 
 use std::collections::BTreeMap;
 
@@ -14,36 +14,37 @@ use crate::raft::Raft;
 use crate::replica::Replica;
 use crate::{CoreId, LogIndex, NodeId, ShardId};
 
-/// Is shown a core after each of its turns.
+/// A callback that inspects a core after each turn.
 pub trait Observer: 'static {
-    /// Called once when the observer is set, with all shards, and then after each turn, with the shards
-    /// that the turn has touched. What the turn wants sent has not left the process yet.
+    /// Called with all shards when the observer is installed, and after each turn with the shards
+    /// that the turn touched. The turn's messages have not left the process yet.
     fn after_turn(&mut self, core: &CoreView<'_>);
 }
 
-/// A core after a turn.
+/// A read-only view of a core after a turn.
 pub struct CoreView<'a> {
-    /// Which node.
+    /// The node's id.
     pub node: NodeId,
-    /// Which core of it.
+    /// The core's id within the node.
     pub core: CoreId,
-    /// Whether the core's log has failed: it then keeps no promise and makes none.
+    /// Whether the core's log has failed. If so, the core sends no more votes or acknowledgements.
     pub failed: bool,
-    /// Messages so far that contradict what was promised before.
+    /// The number of messages received that contradict an earlier vote or acknowledgement.
     pub faults: u64,
-    /// What it is bounded by.
+    /// The core's limits.
     pub limits: &'a Limits,
-    /// What waits in it.
+    /// The core's queue lengths.
     pub queues: Queues,
-    /// Up to here its log is durable, as the log says.
+    /// The durable position reported by the log.
     pub durable: Lsn,
-    /// End of what was appended to its log last.
+    /// The end position of the last append to the log.
     pub appended: Lsn,
-    /// Bytes of entries in memory that are durable, and the budget for them.
+    /// Bytes of durable entries held in memory, and their budget.
     pub memory: (u64, u64),
-    /// Bytes of its directory (segments, prepared ones, snapshots), and the most that they may be now; 0 for no bound.
+    /// Bytes used by the core's directory (segments, spare segments and snapshots), and the current
+    /// limit, or 0 if there is none.
     pub disk: (u64, u64),
-    /// Shards that could not be brought up, and why.
+    /// Replicas that failed to start, with the reason.
     pub lost: &'a BTreeMap<ShardId, String>,
     pub(crate) shards: &'a [Replica],
     /// `None` stands for all shards.
@@ -60,7 +61,7 @@ impl std::fmt::Debug for CoreView<'_> {
 }
 
 impl<'a> CoreView<'a> {
-    /// The shards that the turn has touched.
+    /// Returns the shards that the turn touched.
     pub fn touched(&self) -> impl Iterator<Item = ShardView<'a>> {
         let shards = self.shards;
         let all = if self.touched.is_none() { 0..shards.len() } else { 0..0 };
@@ -68,22 +69,22 @@ impl<'a> CoreView<'a> {
         touched.chain(all).filter_map(|at| shards.get(at)).map(ShardView)
     }
 
-    /// All shards of the core.
+    /// Returns all shards of the core.
     pub fn shards(&self) -> impl Iterator<Item = ShardView<'a>> {
         self.shards.iter().map(ShardView)
     }
 }
 
-/// How much waits in a core.
+/// The queue lengths of a core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues {
     /// Proposals and queries in the inbox.
     pub requests: usize,
-    /// Payload bytes of them.
+    /// Payload bytes of the queued requests.
     pub request_bytes: usize,
-    /// Messages of peers in the inbox.
+    /// Peer messages in the inbox.
     pub frames: usize,
-    /// Cost of the entries in them.
+    /// Cost of the entries in the queued peer messages.
     pub frame_bytes: usize,
     /// Commands in the mailbox.
     pub letters: usize,
@@ -91,9 +92,9 @@ pub struct Queues {
     pub link_bytes_max: usize,
     /// Connections that are up.
     pub links: usize,
-    /// Groups that the log has refused and that are tried again.
+    /// Groups that the log refused and that await a retry.
     pub groups_refused: usize,
-    /// Promises that wait for the log.
+    /// Votes and acknowledgements waiting for log writes to become durable.
     pub promises: usize,
     /// Bytes appended to the log and not durable.
     pub backlog_bytes: usize,
@@ -110,37 +111,38 @@ impl std::fmt::Debug for ShardView<'_> {
 }
 
 impl<'a> ShardView<'a> {
-    /// Which shard.
+    /// Returns the shard's id.
     #[must_use]
     pub fn id(&self) -> ShardId {
         self.0.id
     }
 
-    /// Its Raft core: term, vote, role, log, and what a leader knows of its followers.
+    /// Returns the Raft core: term, vote, role, log and, on a leader, follower progress.
     #[must_use]
     pub fn raft(&self) -> &'a Raft {
         &self.0.raft
     }
 
-    /// Why it takes no part any more, if it does not.
+    /// Returns the reason why the replica halted, if it did.
     #[must_use]
     pub fn halted(&self) -> Option<&'a str> {
         self.0.halted()
     }
 
-    /// What its state machine has applied.
+    /// Returns the index of the last entry applied to the state machine.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.0.applied()
     }
 
-    /// Queries that wait for their round or for an entry to be applied.
+    /// Returns the number of queries waiting for leadership confirmation or for an entry to be
+    /// applied.
     #[must_use]
     pub fn queries(&self) -> usize {
         self.0.queries()
     }
 
-    /// Proposals in the log that wait to be applied.
+    /// Returns the number of proposals in the log that are waiting to be applied.
     #[must_use]
     pub fn proposals(&self) -> usize {
         self.0.proposals()
@@ -148,14 +150,15 @@ impl<'a> ShardView<'a> {
 }
 
 impl<E: Env> Core<E> {
-    /// Shows the observer, if there is one, what became of the first `done` touched shards.
+    /// Calls the observer, if any, with the first `done` touched shards.
     pub(crate) fn show(&mut self, done: usize) {
         let Some(mut observer) = self.observer.take() else { return };
         observer.after_turn(&self.look(Some(&self.touched[..done])));
         self.observer = Some(observer);
     }
 
-    /// Checks, if there is an observer, that local reads are open only for replicas that may answer them.
+    /// Checks, if there is an observer, that local reads are open only for replicas that may answer
+    /// them.
     pub(crate) fn check_local_reads(&self) {
         for shard in self.shards.iter().filter(|_| self.observer.is_some()) {
             let until = self.commands.local_reads.open_until(shard.id);

@@ -1,7 +1,8 @@
-//! Entries that have left memory: who needs them, where they are read from, and what follows when they can't be read.
+//! Reads evicted entries for state machines, followers and rewrites, and handles read failures.
 //!
-//! The [`LogFetcher`](crate::log::fetcher::LogFetcher) reads them in tasks beside the loop, and the results arrive as
-//! events. A shard whose data can't be read any more halts with the reason. The others continue.
+//! The [`LogFetcher`](crate::log::fetcher::LogFetcher) reads them in background tasks, and the
+//! results arrive as events. A shard whose data is unreadable halts with the reason. Other shards
+//! continue.
 
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 
@@ -15,10 +16,11 @@ use crate::replica::Replica;
 use crate::{LogIndex, NodeId, ShardId};
 
 impl<E: Env> Core<E> {
-    /// At start: gives the state machines what their snapshots do not have, as far as it is known to be
-    /// committed, in one pass over the log for all of them. Each by itself would read the batches of all
-    /// others, too. Entries that are out of order, because they were written again, and unreadable ones
-    /// are read later, shard by shard.
+    /// Applies, at startup, the entries after each snapshot that are known to be committed.
+    ///
+    /// Uses one pass over the log for all shards, because separate passes would each read every
+    /// other shard's batches too. Entries that are unreadable, or out of order because they were
+    /// rewritten, are read later for each shard.
     pub(crate) async fn apply_old(&mut self) {
         let begun = self.env.now();
         let index = self.storage.index();
@@ -40,7 +42,7 @@ impl<E: Env> Core<E> {
             if batch.next >= end || self.shards.iter().all(|shard| shard.wants_cold().is_none()) {
                 break;
             }
-            self.env.yield_now().await; // disk reads come in meanwhile
+            self.env.yield_now().await; // lets disk reads complete
         }
         let ms = (self.env.now() - begun).as_millis();
         tracing::info!(
@@ -83,12 +85,14 @@ impl<E: Env> Core<E> {
                 None => self.step(at, raft::Event::FetchFailed { to, first }),
             }
         }
-        self.shards[at].ready.fetches = fetches; // keeps its memory
+        self.shards[at].ready.fetches = fetches; // reuses the allocation
     }
 
-    /// Whether a follower that lacks everything from `first` on should rather have the newest snapshot: one
-    /// that has lost its data, or whose part of the log is larger than the state by far. A follower that has just
-    /// installed a snapshot continues from the log: under steady writes, the next snapshot would be as outdated on arrival.
+    /// Returns true if a follower that needs entries from `first` on should get the newest snapshot
+    /// instead: it has lost its data, or the missing log is far larger than the state.
+    ///
+    /// A follower that has just installed a snapshot continues from the log, because under steady
+    /// writes the next snapshot would be equally outdated on arrival.
     pub(crate) fn is_snapshot_cheaper(&self, at: usize, to: NodeId, first: LogIndex) -> bool {
         let shard = &self.shards[at];
         let Some(newest) = self.snapshots.store.newest(shard.id) else { return false };
@@ -112,7 +116,7 @@ impl<E: Env> Core<E> {
         })
     }
 
-    /// Where entries of a replica from `first` on lie, if they are what Raft has there.
+    /// Locates a range of a replica's entries on disk, if the stored term matches the Raft log.
     pub(crate) fn locate_live(
         &self,
         at: usize,
@@ -122,11 +126,11 @@ impl<E: Env> Core<E> {
     ) -> Option<ReadRequest> {
         let shard = &self.shards[at];
         let want = self.locate(shard.id, reader, range, bytes_max)?;
-        // What the log does not take at the moment is not in the index yet.
+        // Entries that the log has refused for now are not in the index yet.
         (shard.raft.log().term_at(range.0) == Some(want.term)).then_some(want)
     }
 
-    /// Where entries from `first` on lie in the log, as far as they belong together.
+    /// Locates the entries from `first` on in the log, up to the end of their run.
     pub(crate) fn locate(
         &self,
         shard: ShardId,
@@ -184,8 +188,8 @@ impl<E: Env> Core<E> {
             (Reader::Apply, Some(at), Err(error)) => {
                 self.shards[at].end_cold_read(Runs::new());
                 if self.shards[at].wants_cold() != Some(want.first) {
-                    // A snapshot has taken its place. The entries behind it may have to be read, too, and a sleeping
-                    // shard has no other reason to wake.
+                    // A snapshot has replaced the entry. Later entries may also need reading, and
+                    // nothing else would wake a quiescent shard.
                     sometimes!(cold_read_outdated);
                     return self.touch(at);
                 }
@@ -193,9 +197,9 @@ impl<E: Env> Core<E> {
                     .locate_live(at, Reader::Apply, (want.first, want.last), COLD_APPLY_BYTES)
                     .map(|now| now.at);
                 match error {
-                    // Or when it is durable: see `release_synced`.
+                    // `release_synced` retries once the entries are durable.
                     ColdError::NotYet(end) if self.storage.wal().durable() <= end => {}
-                    // It has waited a moment: see `COLD_RETRY_PAUSE`.
+                    // The read has already paused. See `COLD_RETRY_PAUSE`.
                     ColdError::NotYet(_) | ColdError::Failed(_) => self.touch(at),
                     ColdError::Gone(_) if now_at.is_some_and(|now| now != want.at) => {
                         sometimes!(cold_read_moved);
@@ -213,7 +217,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// What a shard has to apply next can't be read. The others have it, if there are others.
+    /// Handles an unreadable entry that a shard must apply next. The replica recovers from its
+    /// peers, or halts if it is the only voter.
     pub(crate) fn lose_log(&mut self, at: usize, reason: &str) {
         if self.shards[at].raft.is_only_voter() {
             let reason = format!(
@@ -230,8 +235,8 @@ impl<E: Env> Core<E> {
         self.touch(at);
     }
 
-    /// Old entries up to `last` are damaged on the disk. The state has their effects, so a snapshot
-    /// can take their place, here and for followers.
+    /// Handles on-disk damage to old entries up to `last`. They are already applied, so a snapshot
+    /// can replace them, locally and for followers.
     pub(crate) fn leave_damaged(&mut self, at: usize, last: LogIndex) {
         let shard = self.shards[at].id;
         let newest = self.shards[at].raft.snapshot().map_or(LogIndex(0), |(index, _)| index);
@@ -242,7 +247,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Gives up a shard's log up to `index`, which its newest snapshot covers.
+    /// Compacts a shard's log up to `index`, which its newest snapshot covers.
     pub(crate) fn compact(&mut self, at: usize, index: LogIndex) {
         let shard = &mut self.shards[at];
         for (node, _) in shard.raft.catching_up().filter(|(_, first)| *first <= index) {

@@ -1,4 +1,4 @@
-//! How a core is opened from its log.
+//! Opens a core from its log and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -52,61 +52,67 @@ use crate::transport::view::{ClusterView, MemberView, Replicas};
 use crate::transport::wire::{Hello, VERSION};
 use crate::{CoreId, LogIndex, NodeId, ShardId, StateMachine, Term};
 
-/// What a core must know to start. The same on all cores of a node but for `core`.
+/// The startup configuration of a core. All cores of a node have the same values, except for
+/// `core`.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// Name that keeps clusters apart.
+    /// The name that distinguishes this cluster from others.
     pub cluster_id: String,
-    /// The cluster that this node belongs to, as far as it knows.
+    /// The identity of this node's cluster, if known.
     pub identity: Option<ClusterIdentity>,
     /// This node.
     pub node: NodeId,
     /// This core.
     pub core: CoreId,
-    /// Cores of this node.
+    /// The number of cores of this node.
     pub cores: u16,
-    /// Shards of the cluster.
+    /// The number of shards in the cluster.
     pub shards: u32,
-    /// All nodes that replicas may be on, this node included: how they are reached. Who of them belongs to a shard,
-    /// its log says.
+    /// All nodes that may host replicas, including this one, with their addresses. Each shard's log
+    /// records which of them belong to the shard.
     pub members: Vec<MemberView>,
-    /// Where `members` come from, as it is told to other nodes. Empty where members never change.
+    /// The member table that `members` is derived from, and that is sent to other nodes. Empty if
+    /// membership is static.
     pub book: Arc<MemberTable>,
-    /// Who keeps the book, and is told what others say of it. `None` where members never change.
+    /// The queue to the membership service, which owns the member table and receives the tables of
+    /// peers. `None` if membership is static.
     pub news: Option<MembershipQueue>,
-    /// Peer address `IP:PORT` of a core of a member of the cluster that this node joins: it is asked for the book
-    /// until a connection is up.
+    /// The peer address (`IP:PORT`) of a core in the cluster that this node joins. That core is
+    /// asked for the member table until a connection is established.
     pub join: Option<String>,
-    /// The voters of every shard before its first entry, the same on all nodes for ever: usually all of
-    /// `members`. Empty on a node that joins a cluster that runs: then the leaders tell it. Members that
-    /// are not named here belong to no shard until a change adds them.
+    /// The initial voters of every shard, usually all of `members`. Must be the same on all nodes
+    /// and never change.
+    ///
+    /// Empty on a node that joins a running cluster, which learns the voters from the leaders.
+    /// Members that are not listed belong to no shard until a reconfiguration adds them.
     pub voters: Vec<NodeId>,
-    /// A number of this process that no other process has.
+    /// A number that uniquely identifies this process.
     pub instance: u128,
     /// Shortest time without a leader before an election; each replica waits up to twice this.
     pub election_timeout: Duration,
-    /// How often a leader lets its followers hear from it.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
     /// Whether leaders may answer reads by lease; the same on all nodes.
     pub lease: Option<LeaseConfig>,
-    /// Whether shards with nothing to do fall asleep.
+    /// Whether idle shards quiesce.
     pub quiesce: bool,
-    /// How the silence of a peer is told from its end.
+    /// The failure detector that decides when a silent peer is considered down.
     pub detection: Detection,
     /// Leader priority of this node; see [`raft::Config::priority`].
     pub priority: i8,
-    /// Whether this core hands over leaders until all nodes lead about as many shards.
+    /// Whether this core transfers leaderships until all nodes lead about the same number of
+    /// shards.
     pub spread_leaders: bool,
-    /// How old what followers answer may be, for services that leave that to the operator:
-    /// [`CoreHandle::replica_reads`](super::CoreHandle::replica_reads). `None` is without bound.
+    /// Maximum staleness of follower reads, for services that let the operator choose it. `None`
+    /// means unbounded. See [`CoreHandle::replica_reads`](super::CoreHandle::replica_reads).
     pub replica_read_staleness: Option<Duration>,
-    /// Where this core accepts its peers, `host:port`.
+    /// The `host:port` on which this core listens for peers.
     pub peer_listen: String,
-    /// The log.
+    /// Options of the write-ahead log.
     pub wal: coracle_wal::Options,
-    /// What queues, windows and turns are bounded by.
+    /// Limits on queues, replication windows and turns.
     pub limits: Limits,
-    /// What is kept of the logs, where, and when snapshots are taken.
+    /// Log retention in memory and on disk, and the snapshot schedule.
     pub tiers: TierConfig,
     /// The mailboxes of all cores of this node, in order.
     pub mailboxes: Vec<Mailbox>,
@@ -115,66 +121,66 @@ pub struct CoreConfig {
 /// Why a core could not start.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// The limits or the tiers contradict each other or the log's options.
+    /// The limits or the tier settings conflict with each other or with the log's options.
     #[error("core {core}: {flaw}")]
     Limits {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// What is wrong, and what is allowed.
+        /// A description of the conflict and the allowed values.
         flaw: String,
     },
     /// The log could not be opened.
     #[error("core {core}: {source}")]
     Wal {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// What the log said.
+        /// The underlying error.
         source: coracle_wal::OpenError,
     },
-    /// The log holds what the engine did not write.
+    /// The log contains records that the engine did not write.
     #[error("core {core}: {source}")]
     Replay {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// What is wrong.
+        /// The underlying error.
         source: ReplayError,
     },
-    /// The directory of the snapshots could not be read.
+    /// The snapshot directory could not be read.
     #[error("core {core}: {source}")]
     Snapshots {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// What the store of snapshots said.
+        /// The underlying error.
         source: snapshot::OpenError,
     },
-    /// What the log holds of a shard contradicts itself or the configuration.
+    /// A shard's records in the log contradict each other or the configuration.
     #[error("core {core}, shard {shard}: {source}")]
     Replica {
-        /// Which core.
+        /// The core.
         core: CoreId,
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// What is wrong.
+        /// The underlying error.
         source: raft::StartError,
     },
     /// The peer port could not be opened.
     #[error("core {core} cannot listen for peers on {address}: {source}")]
     Listen {
-        /// Which core.
+        /// The core.
         core: CoreId,
         /// The address.
         address: String,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
 }
 
 impl<E: Env> Core<E> {
-    /// Reads the log in `disk`, brings up the replicas that this core hosts, and starts to listen
-    /// for peers and to dial them. Nothing moves before [`Core::run`].
+    /// Recovers the log in `disk`, starts the replicas that this core hosts, and begins listening
+    /// for and dialing peers. The replicas make no progress until [`Core::run`] is called.
     ///
     /// # Errors
-    /// [`OpenError`] when the log or the port is not usable. Nothing is changed then.
+    /// Returns [`OpenError`] if the log or the port is unusable. Nothing is changed in that case.
     pub async fn open(
         env: E,
         disk: E::Disk,
@@ -187,7 +193,7 @@ impl<E: Env> Core<E> {
         Ok(core)
     }
 
-    /// Restores the snapshots and brings up the replicas. Applies no entry yet.
+    /// Restores the snapshots and starts the replicas, without applying any entries.
     pub(super) async fn open_log<F: From<OpenError>>(
         env: E,
         disk: E::Disk,
@@ -196,7 +202,7 @@ impl<E: Env> Core<E> {
         layers: Option<&LayerMap>,
     ) -> Result<Self, F> {
         let (core, limits) = (config.core, config.limits);
-        // Taken first, so that whoever wrote to a core that could not start gets an answer.
+        // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(core.0)].clone());
         let flaw = limits.flaw(config.wal.group_bytes_max());
         if let Some(flaw) = flaw.or_else(|| config.tiers.flaw(&config.wal)) {
@@ -242,7 +248,8 @@ impl<E: Env> Core<E> {
         if config.members.len() == 1 || config.wal.start_on_damage {
             replay.trust_marked();
         }
-        // Before the log is held against them: what a state machine refuses changes nothing of the log.
+        // Restore before reconciling the log with the snapshots, so that a rejected snapshot leaves
+        // the log unchanged.
         let mut restored = BTreeMap::new();
         for id in &hosted {
             let found = restore(&env, &store, *id, machines(*id)?).await;
@@ -265,7 +272,7 @@ impl<E: Env> Core<E> {
             address,
             source,
         })?;
-        // Its failure is latched in the log, where every turn looks for it.
+        // The log latches a driver failure, and every turn checks for it.
         env.spawn_first(async move { drop(driver.run().await) });
 
         let cluster = Cluster::new(first_view(&config), config.identity);
@@ -288,7 +295,8 @@ impl<E: Env> Core<E> {
             let whole = log.as_ref().and_then(|log| log.as_ref().ok()).map(|found| found.recorded);
             let (machine, snapshot) = match (restored, whole) {
                 (Restored::Whole(machine, snapshot), _) => {
-                    // Older ones that an earlier process kept for others, or could not remove.
+                    // An earlier process may have kept older snapshots for peers, or failed to
+                    // remove them.
                     if let Err(error) = store.remove_older(id).await {
                         tracing::warn!(%core, shard = %id, "an old snapshot could not be removed: {error}");
                     }
@@ -306,7 +314,7 @@ impl<E: Env> Core<E> {
                     refusing.insert(id);
                     continue;
                 }
-                // Of one whose log is damaged, too, the others have all that it takes.
+                // If the log is damaged too, the replica can recover everything from its peers.
                 (
                     Restored::Refused { snapshot, reason }
                     | Restored::Unreadable { snapshot, reason },
@@ -438,57 +446,60 @@ impl<E: Env> Core<E> {
     /// Applies the entries that are known to be committed.
     pub(super) async fn finish_open(&mut self) {
         self.apply_old().await;
-        // Before anything is accepted: how much room there is.
+        // Determine the free space before accepting any write.
         self.maintain_log(self.env.now());
-        // What bringing them up has left to be stored. Those whose state machine has panicked halt after that.
+        // Store the writes that startup left pending. Replicas whose state machine panicked halt
+        // afterwards.
         (0..self.shards.len()).for_each(|at| self.touch(at));
     }
 }
 
-/// The log's options with what the tiers say of them. It begins with what snapshots leave of the disk.
+/// Returns the log's options, adjusted by the tier settings. The initial size limit is the disk
+/// budget that snapshots leave.
 fn wal_options(config: &CoreConfig, snapshot_bytes: u64) -> coracle_wal::Options {
     let mut options = config.wal.clone();
     let (max, segment) = (config.tiers.disk_bytes_max, options.segment_bytes);
     options.log_bytes_max = disk_share::log_bytes_at_start(max, segment, snapshot_bytes);
     options.archive = config.tiers.archive;
-    // The others have what was there. Without others, the operator decides.
+    // Peers can resupply lost data. Without peers, the operator decides.
     options.start_on_gaps = config.members.len() > 1;
     options
 }
 
-/// A budget of bandwidth; 0 stands for no limit.
+/// Creates a bandwidth budget. 0 means unlimited.
 fn budget(bytes_per_s: u64) -> TransferBudget {
     let (rate, burst) = transfer_rate(bytes_per_s);
     TransferBudget::new(rate, burst)
 }
 
-/// The rate of a budget, and what it allows at once after a quiet time.
+/// Returns the rate and the burst size of a bandwidth budget.
 pub(crate) fn transfer_rate(bytes_per_s: u64) -> (u64, u64) {
     (bytes_per_s, bytes_per_s.min(SNAPSHOT_BURST_BYTES))
 }
 
-/// A state machine, and what came of its newest snapshot.
+/// The result of restoring a state machine from its newest snapshot.
 enum Restored {
-    /// It has that state, or there is none.
+    /// The snapshot was restored, or there is none.
     Whole(Machine, Option<Rc<Manifest>>),
-    /// It does not take it, or panics. That says nothing about the snapshot.
+    /// The state machine rejected the snapshot or panicked. The snapshot itself may be intact.
     Refused { snapshot: Rc<Manifest>, reason: String },
-    /// It can't be given it: the snapshot is damaged.
+    /// The snapshot is damaged.
     Unreadable { snapshot: Rc<Manifest>, reason: String },
 }
 
-/// What was found of a shard.
+/// The state of a shard after log recovery.
 enum Found {
-    /// Nothing.
+    /// The log has no records of the shard.
     Blank,
-    /// All of it.
+    /// The shard is intact.
     Whole(RecoveredShard),
-    /// It may lack something that it acknowledged. All but its hard state is to be begun anew.
+    /// The replica may have lost acknowledged data. Everything except its hard state must be
+    /// rebuilt.
     Damaged { hard_state: HardState, reason: String },
 }
 
 impl Found {
-    /// The hard state that the log has, or gets first.
+    /// Returns the hard state that is in the log, or that will be written to it first.
     fn hard_state(&self) -> Option<HardState> {
         match self {
             Self::Blank => None,
@@ -498,8 +509,8 @@ impl Found {
     }
 }
 
-/// Gives the state machine of a shard the newest snapshot, if there is one. An error that says nothing about
-/// the snapshot, and has lasted, is a reason not to start: nothing may be concluded from it.
+/// Restores a shard's state machine from the newest snapshot, if there is one. A persistent I/O
+/// error fails startup, because it does not show whether the snapshot is damaged.
 async fn restore<E: Env>(
     env: &E,
     store: &SnapshotStore<E::Disk>,
@@ -525,7 +536,8 @@ async fn restore<E: Env>(
     })
 }
 
-/// A replica that is not brought up, by its hard state, its last entry and its members.
+/// Builds the status of a replica that failed to start from its hard state, last index and
+/// configuration.
 fn status_of_lost(
     shard: ShardId,
     (hard_state, last, configuration): (HardState, LogIndex, Configuration),
@@ -546,15 +558,18 @@ fn status_of_lost(
     }
 }
 
-/// Of a shard nothing was found, in a log that is damaged: it may have been there.
+/// Returns the error for a shard that has no records in a damaged log. Its records may have been in
+/// the damaged part.
 fn nothing_left(shard: ShardId, behind: Lsn) -> log::Unusable {
     let error = log::ShardError::LogDamaged { shard, behind };
     log::Unusable { error, hard_state: HardState::default() }
 }
 
-/// Whether a shard can go on with what was found of it. A snapshot that can't be read is not needed while the
-/// log still has all entries. Term and vote are durable before anything of that term is: without them, who
-/// this replica voted for is unknown.
+/// Decides whether a shard can continue from its recovered data.
+///
+/// An unreadable snapshot is not needed if the log still has all entries. The term and vote become
+/// durable before any data of that term, so data of a later term means that this replica's vote was
+/// lost.
 fn judge(
     shard: ShardId,
     log: Option<Result<RecoveredShard, log::Unusable>>,
@@ -629,7 +644,8 @@ fn hello(config: &CoreConfig) -> Hello {
     }
 }
 
-/// A replica with what was found of it; `snapshot` is what its state machine has.
+/// Builds a replica's Raft core from its recovered data. `snapshot` is the one that its state
+/// machine was restored from.
 fn bring_up<E: Env>(
     config: &CoreConfig,
     shard: ShardId,
@@ -637,7 +653,7 @@ fn bring_up<E: Env>(
     snapshot: Option<Rc<Manifest>>,
     env: &E,
 ) -> Result<(Raft, Ready, LogIndex), raft::StartError> {
-    // Shards of a node must not all wait for the same time.
+    // Vary the seed so that the shards of a node have different election timeouts.
     let seed = env.random() ^ u64::from(shard.0);
     let limits = &config.limits;
     let raft_config = raft::Config {
@@ -692,21 +708,22 @@ fn bring_up<E: Env>(
     Ok((raft, ready, applied))
 }
 
-/// A number that names this start of a replica; 0 is none.
+/// Returns a random id for this start of a replica. It is never 0, which means none.
 fn incarnation<E: Env>(env: &E) -> u64 {
     env.random().max(1)
 }
 
-/// What is stored of a damaged replica at once: what shows the damage may be gone at the next start.
+/// Marks a hard state as damaged. The mark is stored immediately, because the evidence of damage
+/// may be gone at the next start.
 fn marked(hard_state: HardState) -> HardState {
     HardState { standing: VotingStatus::DAMAGED, ..hard_state }
 }
 
-/// An empty log that begins behind `snapshot`, or at 0.
+/// Returns an empty log that starts after `snapshot`, or at 0.
 fn anew(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredShard {
     let base = snapshot.map_or((LogIndex(0), Term(0)), |id| (id.index, id.term));
     let HardState { term, vote, standing, .. } = hard_state;
-    // Of a term that is lost from the log, no vote is known; it gives none before the others take it back.
+    // The vote in a lost term is unknown. The replica does not vote until its peers readmit it.
     let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
     let hard_state = HardState { term, vote, commit: base.0, standing };
     RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }

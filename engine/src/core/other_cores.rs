@@ -1,7 +1,8 @@
-//! Updates between the cores of a node: which node leads a shard, and which nodes are its members.
+//! Propagates each shard's leader and members between the cores of a node.
 //!
-//! Each change is sent at once. If a mailbox is full, the core sends the state of all its shards again, some with each tick,
-//! and continues where it stopped. So every core gets every update, however small the mailboxes are.
+//! Each change is sent immediately. If a mailbox is full, the core resends the state of all its
+//! shards over several ticks, resuming where it stopped. Every core therefore ends up current,
+//! however small the mailboxes are.
 
 use crate::client::command::Command;
 use crate::core::Core;
@@ -9,10 +10,10 @@ use crate::env::Env;
 use crate::raft::membership::NodeSet;
 use crate::{NodeId, ShardId, Term};
 
-/// Updates for each shard: its leader, then its members.
+/// The number of updates per shard: its leader, then its members.
 const UPDATES: usize = 2;
 
-/// How far a core is with sending everything again, in updates.
+/// The progress of a full resend, counted in updates.
 #[derive(Debug, Default)]
 pub(crate) struct MissedUpdates {
     next: usize,
@@ -20,13 +21,13 @@ pub(crate) struct MissedUpdates {
 }
 
 impl MissedUpdates {
-    /// An update was missed: all are sent once more, from where this stands.
+    /// Schedules a resend of all updates, starting at the current position.
     fn begin(&mut self, shards: usize) {
         self.left = shards * UPDATES;
     }
 
-    /// Sends what is left with `send`, which is given the place of a shard and which of its updates it is, until there is
-    /// no room.
+    /// Calls `send` with the shard index and update number of each remaining update, until it
+    /// returns false.
     fn go_on(&mut self, shards: usize, mut send: impl FnMut(usize, usize) -> bool) {
         while self.left > 0 && shards > 0 {
             let update = self.next % (shards * UPDATES);
@@ -39,7 +40,8 @@ impl MissedUpdates {
 }
 
 impl<E: Env> Core<E> {
-    /// At the start: notes the members of all shards. Other cores need an update where these are not all nodes.
+    /// Records the members of all shards at startup. Other cores need an update if a shard is not
+    /// on all nodes.
     pub(crate) fn note_all_replicas(&mut self) {
         let mut view = self.cluster.view.borrow_mut();
         let everybody: NodeSet = view.members.iter().map(|member| member.id).collect();
@@ -66,7 +68,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// With each tick: goes on with what another core has missed.
+    /// Continues a pending resend. Called on each tick.
     pub(crate) fn resend_updates(&mut self) {
         let mut missed = std::mem::take(&mut self.missed_updates);
         let view = self.cluster.view.borrow();
@@ -87,7 +89,7 @@ impl<E: Env> Core<E> {
         self.missed_updates = missed;
     }
 
-    /// Returns whether all other cores have room for it.
+    /// Posts a command to all other cores. Returns false if any mailbox was full.
     fn send_to_other_cores(&self, command: impl Fn() -> Command) -> bool {
         let own = usize::from(self.config.core.0);
         let others = self.config.mailboxes.iter().enumerate().filter(|(core, _)| *core != own);
@@ -101,7 +103,7 @@ impl<E: Env> Core<E> {
 mod tests {
     use super::*;
 
-    /// It began anew with the first shard each time, so that the last ones were never told.
+    /// A resend that restarted at the first shard each time would never reach the last shards.
     #[test]
     fn all_is_told_however_little_room_there_is_each_time() {
         let shards = 5;

@@ -1,8 +1,9 @@
-//! The peers of a core: their messages, their connections, and what follows when one falls silent.
+//! Handles a core's peer messages, peer connections and peer failures.
 //!
-//! When a peer falls silent or its connection breaks, every shard with a replica on that peer gets an event; quiescent
-//! ones wake if they need the node. When a peer is doubted, every shard that the two cores share gets
-//! [`raft::Event::PeerDoubted`]: replicas that sleep behind that peer wake and report it.
+//! When a peer falls silent or its connection breaks, every shard with a replica on that peer gets
+//! an event. Quiescent shards wake only if they depend on that node. When the two cores disagree
+//! about which shards are quiescent, every shard that they share gets [`raft::Event::PeerDoubted`].
+//! Quiescent followers of that peer then wake and report to it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ impl<E: Env> Core<E> {
         let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else {
             return self.note_leader_elsewhere(connection, shard, message);
         };
-        // Also from messages that are dropped: a replica with a full disk falls behind.
+        // Track lag even for dropped messages, because a replica with a full disk falls behind.
         if let Some(request) = self.shards[at].observe_leader(message) {
             self.send(at, connection.peer.node, request);
         }
@@ -46,7 +47,8 @@ impl<E: Env> Core<E> {
         self.shards[at].receive(from, envelope);
     }
 
-    /// A replica that takes no part still knows whom to send its clients to.
+    /// Records the leader of a shard whose local replica is not running, so that clients can still
+    /// be redirected.
     pub(crate) fn note_leader_elsewhere(
         &mut self,
         connection: &PeerConnection,
@@ -61,10 +63,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Whether the log can take what a message may want stored. Entries that it could not take would
-    /// pile up, and the leader sends them again. On a full disk there is a reserve for them, too: the leader refuses
-    /// proposals that take space, and what gives space back must not wait for disks that are as full as its own. What
-    /// room is left then is for votes, and for what the core writes to let go of its log.
+    /// Returns true if the log can accept the writes that a message may cause.
+    ///
+    /// Entries that the log cannot accept are dropped rather than queued, and the leader resends
+    /// them. On a full disk, entries may use the reserve: the leader refuses proposals that consume
+    /// space, and space-freeing ones must not be blocked by followers that are equally full. The
+    /// remaining room is for votes and for the writes that compaction needs.
     pub(crate) fn can_take(&self, runs: &[EntryRun]) -> bool {
         if !runs.is_empty() {
             let has_room = !self.is_full() || self.has_reserve(cost_of(runs));
@@ -111,7 +115,8 @@ impl<E: Env> Core<E> {
         self.step_shards_of(peer, |node| raft::Event::PeerUnreachable { node });
     }
 
-    /// Resets the lag of the replicas that follow a leader on `peer`, after messages from it may have been lost.
+    /// Resets the lag of the replicas that follow a leader on `peer`, after messages from it may
+    /// have been lost.
     fn forget_lag_behind(&mut self, peer: PeerCore) {
         let view = self.cluster.view.borrow();
         for shard in &mut self.shards {
@@ -132,7 +137,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Hands the connections what one shard has to say now.
+    /// Passes a shard's outgoing messages to the connections.
     pub(crate) fn send_messages(&mut self, at: usize) {
         let shard = &mut self.shards[at];
         if shard.ready.messages.is_empty() {
@@ -163,7 +168,7 @@ impl<E: Env> Core<E> {
         count(connection.is_some_and(|it| it.send(shard, &message, &[])), &mut self.counters);
     }
 
-    /// With each tick: looks at the connections, and lets the peers hear from this core.
+    /// Checks the liveness of peers and sends node heartbeats. Called on each tick.
     pub(crate) fn watch_peers(&mut self, now: Duration) {
         let silence_max = silence_max(&self.config);
         self.connections.values().for_each(|connection| connection.watch(now, silence_max));
@@ -181,8 +186,10 @@ impl<E: Env> Core<E> {
         self.liveness.send_heartbeats(&self.connections, now, self.config.heartbeat_interval);
     }
 
-    /// End of a turn: warns the peers as soon as the log runs out of space. Entries that their leaders have sent until then
-    /// must still find room, for deletes can't overtake them.
+    /// Warns peers as soon as the log runs low on space. Called at the end of each turn.
+    ///
+    /// Entries that leaders sent before the warning must still fit, because deletes cannot overtake
+    /// them.
     pub(crate) fn warn_of_full_disk(&mut self) {
         let lacks_space = self.is_log_full() || self.maintenance.refuses();
         if self.liveness.note_space(lacks_space) && !self.failed {
@@ -191,19 +198,19 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Whether any peer has warned that its log runs out of space.
+    /// Returns true if any peer has warned that its log is low on space.
     pub(crate) fn is_any_peer_full(&self) -> bool {
         self.connections.values().any(|connection| connection.lacks_space.get())
     }
 
-    /// Whether a shard has no majority with space for its entries, because that of a peer is running out. A peer that is
-    /// not there may have none either.
+    /// Returns true if a voter's log is low on space and no majority is known to have space.
+    /// Disconnected peers do not count as having space.
     pub(crate) fn is_majority_full(&self, at: usize) -> bool {
         let shard = &self.shards[at];
         let view = self.cluster.view.borrow();
         let is_full = is_majority_full(shard.raft.configuration(), |node| {
             if node == self.config.node {
-                return Some(false); // or nobody would ask
+                return Some(false); // the caller has checked local space
             }
             let core = view.core_of(node, shard.id)?;
             let connection = self.connections.get(&PeerCore { node, core })?;
@@ -213,8 +220,8 @@ impl<E: Env> Core<E> {
         is_full
     }
 
-    /// Steps every shard that has its replica on `peer`, but for those that sleep and to which the peer does not
-    /// matter.
+    /// Delivers an event to every shard with a replica on `peer`, except quiescent shards that do
+    /// not depend on that peer.
     pub(crate) fn step_shards_of(&mut self, peer: PeerCore, event: impl Fn(NodeId) -> raft::Event) {
         for at in 0..self.shards.len() {
             let shard = &self.shards[at];
@@ -245,7 +252,8 @@ fn count(is_sent: bool, counters: &mut CoreCounters) {
     *if is_sent { &mut counters.messages_out } else { &mut counters.messages_dropped } += 1;
 }
 
-/// `lacks_space` returns whether the log of a node runs out of space, or `None` if the node is not connected.
+/// `lacks_space` returns whether the log of a node runs out of space, or `None` if the node is not
+/// connected.
 fn is_majority_full(
     configuration: &Configuration,
     lacks_space: impl Fn(NodeId) -> Option<bool>,

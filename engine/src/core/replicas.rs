@@ -1,8 +1,8 @@
-//! The replicas of a core: which of them a turn looks after, which get ticks, and who leads their shards.
+//! Schedules a core's replicas for turns and ticks, and publishes the leaders of their shards.
 //!
-//! A tick of the core goes to the shards that are *active*; one that sleeps (`raft/quiescence.rs`) is not among them,
-//! and costs nothing until something happens to it. Whatever does begins with a tick for it, and makes it active
-//! again ([`Core::touch`]). So an idle core's work depends on its peers and not on its shards.
+//! Only *active* shards receive ticks. A quiescent shard (`raft/quiescence.rs`) costs nothing until
+//! it gets an event, which first gives it a tick and reactivates it ([`Core::touch`]). An idle
+//! core's work therefore scales with its peers, not its shards.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::transport::liveness::Sleepers;
 use crate::{LogIndex, NodeId, ShardId, Term};
 
 fn position_in(replicas: &[Replica], shard: ShardId) -> Option<usize> {
-    // The shards of a core are a range, but for those that are lost.
+    // A core's shard ids are contiguous, except for replicas that failed to start.
     let at = shard.0.checked_sub(replicas.first()?.id.0)? as usize;
     match replicas.get(at) {
         Some(found) if found.id == shard => Some(at),
@@ -27,14 +27,14 @@ fn position_in(replicas: &[Replica], shard: ShardId) -> Option<usize> {
 }
 
 impl<E: Env> Core<E> {
-    /// Hands Raft an event outside of the order of the inbox.
+    /// Delivers an event to Raft directly, bypassing the event queue.
     pub(crate) fn step(&mut self, at: usize, event: raft::Event) {
         self.touch(at);
         self.shards[at].step(event);
     }
 
-    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing, and then the turn
-    /// does not visit the replica.
+    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing,
+    /// and then the turn does not visit the replica.
     #[inline]
     pub(crate) fn acknowledge(&mut self, at: usize, step: impl FnOnce(&mut Replica)) {
         let shard = &mut self.shards[at];
@@ -57,7 +57,8 @@ impl<E: Env> Core<E> {
         self.meter.groups_in_flight() >= COLLECTING_GROUPS_MIN
     }
 
-    /// Requests the state of the next shards from memory, and `with_log` also their state in the log.
+    /// Requests the state of the next shards from memory, and `with_log` also their state in the
+    /// log.
     pub(crate) fn prefetch(&self, shards: impl Iterator<Item = ShardId> + Clone, with_log: bool) {
         if self.active.len() < PREFETCHED_SHARDS {
             return;
@@ -82,8 +83,8 @@ impl<E: Env> Core<E> {
         position_in(&self.shards, shard)
     }
 
-    /// Has a shard looked after in this turn. To be called before whatever happens to it: one that had no ticks
-    /// first learns the time.
+    /// Schedules a shard for this turn. Call this before any other operation on the shard, because
+    /// an inactive shard first needs a tick to update its clock.
     pub(crate) fn touch(&mut self, at: usize) {
         let shard = &mut self.shards[at];
         shard.borrow_outputs();
@@ -111,7 +112,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Gives the active shards their tick; those that have no use for more are left out from now on.
+    /// Ticks the active shards, and deactivates shards that need no more ticks.
     pub(crate) fn tick_shards(&mut self, now: Duration) {
         self.resting_entries = 0;
         let mut active = std::mem::take(&mut self.active);
@@ -133,10 +134,10 @@ impl<E: Env> Core<E> {
         self.active = active;
     }
 
-    /// Brings the digests in line with a shard that something has happened to.
+    /// Updates the quiescence digests for a touched shard.
     pub(crate) fn account(&mut self, at: usize) {
         if !self.shards[at].ticking && !self.rest(at) {
-            // It goes on with the next tick.
+            // Continue evicting at the next tick.
             self.shards[at].ticking = true;
             self.active.push(at);
         }
@@ -158,9 +159,11 @@ impl<E: Env> Core<E> {
         self.shards[at].sleepers = sleepers;
     }
 
-    /// A shard gets no more ticks: gives back memory that it does not need until it wakes. A follower that lacks
-    /// applied entries gets them from the log. False if entries are left: after a burst there may be millions, and to free
-    /// them all would hold everybody up.
+    /// Frees the memory that an inactive shard does not need until it wakes. Lagging followers then
+    /// get applied entries from disk.
+    ///
+    /// Returns false if entries remain. A burst can leave millions, and freeing them all at once
+    /// would stall the core.
     #[must_use]
     pub(crate) fn rest(&mut self, at: usize) -> bool {
         let shard = &mut self.shards[at];
@@ -207,7 +210,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Gives back memory for shards that sleep.
+    /// Shrinks the list of active shards after shards have quiesced.
     pub(crate) fn give_back_active(&mut self) {
         self.active.shrink_to(self.active.len().saturating_mul(2).max(QUEUE_KEPT));
         if let Some(shard) = self.shards.first() {
@@ -215,7 +218,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Stops one replica; what it leads, others may lead.
+    /// Halts one replica. Another replica may take over as leader.
     pub(crate) fn halt(&mut self, at: usize, reason: &str) {
         self.shards[at].halt(reason);
         self.commands.local_reads.close(self.shards[at].id);
@@ -227,7 +230,7 @@ impl<E: Env> Core<E> {
         self.note_leader(shard, term, None);
     }
 
-    /// Has a replica halt at the end of a turn if its state machine has panicked.
+    /// Schedules a replica to halt at the end of the turn if its state machine has panicked.
     pub(crate) fn touch_stopped(&mut self, at: usize) {
         let shard = &self.shards[at];
         if shard.halted().is_none() && shard.machine().stopped().is_some() {
@@ -235,9 +238,11 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Halts a replica whose state machine has panicked. From that moment until here nothing was asked of the machine,
-    /// so nobody was told anything that it made of the entry or request. To be called when what the turn wants stored is
-    /// with the log: after a start, its index already counts on that.
+    /// Halts a replica whose state machine has panicked. The machine is not called after the panic,
+    /// so no result of the failed entry or request reaches a client.
+    ///
+    /// Call this after passing the turn's writes to the log. After a start, the log index already
+    /// assumes that they are stored.
     pub(crate) fn halt_stopped(&mut self, at: usize) {
         let shard = &self.shards[at];
         if shard.halted().is_none()
@@ -247,7 +252,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Notes the leader of a shard of this core. The other cores and the subscribers hear of a new one.
+    /// Records the leader of one of this core's shards, and notifies other cores and subscribers if
+    /// it changed.
     pub(crate) fn note_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) {
         if self.cluster.view.borrow_mut().note_leader(shard, term, leader) {
             tracing::debug!(%shard, %term, ?leader, "leadership changed");
@@ -262,7 +268,8 @@ impl<E: Env> Core<E> {
         self.note_leader(shard, term, leader);
     }
 
-    /// A core whose log has failed leads nothing; who leads instead it will not learn.
+    /// Clears the leader of every shard after a log failure. The core no longer leads, and will not
+    /// learn of new leaders.
     pub(crate) fn disown_shards(&mut self) {
         for at in 0..self.shards.len() {
             let (shard, (term, _)) = (self.shards[at].id, self.shards[at].leadership());

@@ -1,6 +1,7 @@
-//! Snapshots of the shards of a core: it takes them, offers them to followers, and installs those of leaders.
+//! Takes snapshots of a core's shards, offers them to followers, and installs snapshots from
+//! leaders.
 //!
-//! All of this happens between turns or in tasks beside the loop, and results arrive as events.
+//! This work runs between turns or in background tasks, and results arrive as events.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,29 +25,31 @@ use crate::snapshot::transfer::serve::SnapshotService;
 use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, WriteError};
 use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
 
-/// What a core needs to handle snapshots.
+/// The snapshot state of a core.
 pub(crate) struct Snapshots<D: Disk> {
     pub(crate) store: SnapshotStore<D>,
     pub(crate) scheduler: SnapshotScheduler,
     pub(crate) installer: SnapshotInstaller,
     pub(crate) service: Rc<SnapshotService<D>>,
     pub(crate) catch_ups: CatchUps,
-    /// Snapshots that could not be restored at start. Each is given up when its shard goes on without it.
+    /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
+    /// without it.
     pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
-    /// Snapshots that turned out damaged and are not replaced yet, and whether they were discarded.
+    /// Damaged snapshots that are not replaced yet, and whether each was discarded.
     pub(crate) rotten: BTreeMap<SnapshotId, bool>,
-    /// What all transfers of this core take their bandwidth from.
+    /// The bandwidth budget shared by all transfers of this core.
     pub(crate) transfers: Rc<TransferBudget>,
-    /// What snapshots of own shards take theirs from.
+    /// The bandwidth budget for writing local snapshots.
     pub(crate) writes: Rc<TransferBudget>,
-    /// Ends pulls when the core stops.
+    /// Cancels pulls when the core stops.
     pub(crate) cancel: Cancel,
-    /// Snapshots that followers were told to fetch.
+    /// Pins on the snapshots that were offered to followers.
     pub(crate) offered: BTreeMap<(ShardId, NodeId), Pin>,
 }
 
 impl<E: Env> Core<E> {
-    /// A damaged replica comes back only with a snapshot of what it has applied.
+    /// Requests a snapshot of a damaged replica's applied state, which the replica needs in order
+    /// to rejoin.
     pub(crate) fn save_damaged(&mut self, at: usize) {
         let shard = &self.shards[at];
         if shard.raft.awaits_snapshot() && shard.halted().is_none() {
@@ -54,7 +57,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Somebody asks for a snapshot of a shard.
+    /// Handles a client's request for a snapshot of a shard.
     pub(crate) fn on_snapshot_request(&mut self, shard: ShardId, answer: SnapshotAnswer) {
         let refusal = match self.position_of(shard) {
             _ if self.failed => Some(SnapshotRequestError::StorageFailed(self.failure_text())),
@@ -69,7 +72,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Begins the next snapshot that is wanted.
+    /// Starts the next requested snapshot.
     pub(crate) fn begin_snapshot(&mut self) {
         let now = self.env.now();
         for _ in 0..self.snapshots.scheduler.count() {
@@ -111,7 +114,7 @@ impl<E: Env> Core<E> {
                     let id = SnapshotId { shard, index, term };
                     self.snapshots.scheduler.begin(id);
                     if self.shards[at].is_snapshot_awaited() {
-                        self.pace_snapshots(true); // the maintenance may look later
+                        self.pace_snapshots(true); // log maintenance may not run until later
                     }
                     let (store, writes) =
                         (self.snapshots.store.clone(), self.snapshots.writes.clone());
@@ -147,7 +150,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// A snapshot was not taken, so the log stays as long as it is. Told once for each reason: it is tried again soon.
+    /// Counts a failed snapshot, which leaves the log uncompacted. Logs each reason only once,
+    /// because the snapshot is retried soon.
     fn note_snapshot_failed(&mut self, shard: ShardId, error: &dyn std::error::Error) {
         self.counters.snapshots_failed += 1;
         if self.snapshots.scheduler.is_news(shard, error.to_string()) {
@@ -205,7 +209,7 @@ impl<E: Env> Core<E> {
         });
     }
 
-    /// A reader outside of this core has found a snapshot damaged.
+    /// Handles damage to a snapshot that a reader outside this core has found.
     pub(crate) fn on_snapshot_damaged(&mut self, id: SnapshotId) {
         if self.snapshots.store.manifest(id).is_some() && !self.failed {
             self.snapshots.store.note_rot(id);
@@ -213,8 +217,9 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Replaces damaged snapshots with new ones of the state, which is intact. If nothing was applied since, the new
-    /// snapshot has the same file names, so the damaged one is discarded and unpinned first.
+    /// Replaces damaged snapshots with new ones of the state, which is intact. If nothing was
+    /// applied since, the new snapshot has the same file names, so the damaged one is discarded and
+    /// unpinned first.
     pub(crate) fn replace_rotten(&mut self) {
         let mut rotten = std::mem::take(&mut self.snapshots.rotten);
         for id in self.snapshots.store.take_rotten() {
@@ -249,7 +254,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// There is no room to keep what followers were told to fetch, if there is something newer: they get that.
+    /// Withdraws offers of superseded snapshots to free disk space. Those followers are offered the
+    /// newest snapshot instead.
     fn withdraw_old_offers(&mut self) {
         let store = &self.snapshots.store;
         let newest = |shard| store.newest(shard).map(|newest| newest.id.index);
@@ -259,7 +265,7 @@ impl<E: Env> Core<E> {
             if let Some(at) = self.position_of(shard) {
                 sometimes!(old_offers_withdrawn);
                 self.shards[at].raft.withdraw_offer(node);
-                self.touch(at); // the end of the turn lets its files go
+                self.touch(at); // the end of the turn unpins the files
             }
         }
     }
@@ -273,8 +279,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Gives up snapshots that can't be read, of shards that go on without them. Until a leader is heard,
-    /// what is left of a damaged replica may be the last copy.
+    /// Deletes the unreadable snapshots of shards that continue without them. A damaged replica
+    /// keeps its snapshot until a leader contacts it, because its data may be the last copy.
     pub(crate) fn give_up_unreadable(&mut self) {
         let unreadable = std::mem::take(&mut self.snapshots.unreadable);
         for (shard, id) in unreadable {
@@ -293,8 +299,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Keeps the files of snapshots that followers were told to fetch, and takes back the offers of those
-    /// that are gone already: the next one is of the newest.
+    /// Pins the snapshots that were offered to followers. Withdraws offers of deleted snapshots, so
+    /// that the newest is offered next.
     pub(crate) fn keep_offered(&mut self, at: usize) {
         let Replica { id, raft, .. } = &mut self.shards[at];
         let id = *id;
@@ -327,12 +333,12 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// A leader offers a snapshot that this replica lacks.
+    /// Handles a leader's offer of a snapshot that this replica lacks.
     pub(crate) fn on_offer(&mut self, at: usize, (from, index, term): (NodeId, LogIndex, Term)) {
         let shard = self.shards[at].id;
         let id = SnapshotId { shard, index, term };
-        // One that can't be read stands in the way until the next tick. One that is here already was refused by the
-        // state machine, which is given it again by `restore_again`.
+        // An unreadable snapshot blocks the pull until the next tick. If the snapshot is already
+        // here, the state machine rejected it, and `restore_again` retries it.
         let refuses = self.snapshots.installer.refusal(shard).is_some();
         let newest = self.snapshots.store.newest(shard).filter(|_| refuses);
         let waits = self.snapshots.unreadable.contains_key(&shard)
@@ -354,7 +360,7 @@ impl<E: Env> Core<E> {
         installer::start_pull(&self.env, puller, progress, (id, from), done);
     }
 
-    /// Takes up offers that waited for others.
+    /// Starts pulls for offers that were queued behind other pulls.
     pub(crate) fn take_up_offers(&mut self) {
         while let Some((from, id)) = self.snapshots.installer.next() {
             if let Some(at) = self.position_of(id.shard)
@@ -384,7 +390,7 @@ impl<E: Env> Core<E> {
                 return;
             }
         };
-        // The log may have got there by itself.
+        // The replica may have caught up from the log in the meantime.
         let stateless = self.snapshots.installer.refusal(id.shard).is_some();
         let news = self.shards[at].raft.needs_snapshot(id.index) || stateless;
         sometimes!(snapshot_pulled_in_vain, !news);
@@ -395,7 +401,7 @@ impl<E: Env> Core<E> {
         self.begin_restore(at, manifest);
     }
 
-    /// Has the state machine take a snapshot that is durable here.
+    /// Starts restoring the state machine from a locally durable snapshot.
     fn begin_restore(&mut self, at: usize, manifest: Rc<Manifest>) {
         if let Some(machine) = self.shards[at].begin_restore() {
             self.snapshots.installer.restoring(manifest.id);
@@ -405,7 +411,8 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// With each tick: gives state machines that refused their snapshot the newest one.
+    /// Retries the restore, with the newest snapshot, for state machines that rejected one. Called
+    /// on each tick.
     pub(crate) fn restore_again(&mut self, now: Duration) {
         for shard in self.snapshots.installer.due_again(now) {
             let at = self.position_of(shard).filter(|at| self.shards[*at].halted().is_none());
@@ -440,7 +447,8 @@ impl<E: Env> Core<E> {
                 }
                 return;
             }
-            // The state is nobody's now. Until the machine has one, the replica stores and votes.
+            // The state is now undefined. The replica keeps storing entries and voting until a
+            // restore succeeds.
             Err(RestoreError::Store(error)) => {
                 sometimes!(snapshot_unreadable_when_restored);
                 let shard = id.shard;
@@ -471,7 +479,7 @@ impl<E: Env> Core<E> {
     }
 }
 
-/// Why a replica does not serve whose state machine refuses its snapshot, and what to do.
+/// Returns the error text, with advice, for a replica whose state machine rejects its snapshot.
 pub(crate) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
     format!(
         "its state machine refuses {id}: {refusal}; nothing on the disk is damaged or changed by that: start this node \
@@ -479,7 +487,7 @@ pub(crate) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
     )
 }
 
-/// The event for Raft when a snapshot has replaced the state.
+/// Returns the Raft event for an installed snapshot.
 fn installed(manifest: &Manifest) -> raft::Event {
     let SnapshotId { index, term, .. } = manifest.id;
     raft::Event::Installed { index, term, configuration: manifest.configuration.clone() }

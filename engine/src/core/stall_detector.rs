@@ -1,21 +1,22 @@
-//! A log that makes no progress: the disk has stalled.
+//! Detects a stalled log disk and moves leadership away from it.
 //!
-//! A leader whose disk takes nothing goes on sending entries, and its followers may even commit them without it; but
-//! what it may not do any more, nobody else does, for its heartbeats go on. So a core whose log owes something
-//! durable and has made **nothing** durable for [`STALL_PARTS`] of an election timeout has *stalled*. It declines to
-//! lead from then on, and hands each shard that it leads to a follower that has everything (`raft/transfer.rs`),
-//! which needs nothing of this disk: the votes are those of the others. What could not be handed over is tried again
-//! with each election timeout. When the log's disk responds again, the core may lead again.
+//! A leader with a stalled disk keeps sending entries, and its followers may even commit them
+//! without it. But its heartbeats continue, so no other replica takes over the work that it cannot
+//! do. A core is therefore *stalled* if it has pending writes and **none** has become durable for
+//! [`STALL_PARTS`] of an election timeout. It then declines leadership and transfers each shard
+//! that it leads to an up-to-date follower (`raft/transfer.rs`). The transfer does not need this
+//! disk, because the other replicas supply the votes. Failed transfers are retried every election
+//! timeout. When the disk responds again, the core may lead again.
 //!
-//! A disk that is slow but moves has not stalled, however long the queue: to hand over would not make it quicker. Nor
-//! has one that nothing is asked of; whether it works shows with the next write.
+//! A slow disk that makes progress is not stalled, however long its queue, because a transfer would
+//! not speed it up. Nor is an idle disk: the next write shows whether it works.
 //!
-//! | what stalls | what follows |
+//! | stalled disk | result |
 //! |---|---|
-//! | the disk of a leader | its shards are led elsewhere within two election timeouts of the first write that stalls |
-//! | that of a follower | its acknowledgements are missing; the others go on |
-//! | those of a majority | nobody can be elected, nothing is committed: leaders keep trying to hand over |
-//! | that of the only voter | it goes on leading; there is nobody else |
+//! | the leader's | leadership moves within two election timeouts of the first stalled write |
+//! | a follower's | its acknowledgements stop; the other replicas continue |
+//! | those of a majority | no election or commit succeeds; leaders keep trying to transfer |
+//! | the only voter's | it remains leader |
 
 use std::time::Duration;
 
@@ -26,27 +27,27 @@ use crate::core::Core;
 use crate::env::Env;
 use crate::limits::STALL_PARTS;
 
-/// Whether the log makes progress.
+/// Tracks whether the log makes progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StallDetector {
     durable: Lsn,
-    /// When it last was durable further than before, or owed nothing.
+    /// The last time that the durable position advanced or no write was pending.
     moved_at: Duration,
-    /// Since it has stalled: when what is left to be handed over is tried again.
+    /// While stalled, the time at which the remaining transfers are retried.
     retry_at: Option<Duration>,
 }
 
-/// What a look at the log found.
+/// The result of a progress check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Nothing,
-    /// It has stalled; hand over what is led here.
+    /// The log has stalled, and leaderships should be transferred.
     Stalled,
     Recovered,
 }
 
 impl StallDetector {
-    /// Whether it has stalled.
+    /// Returns true if the log has stalled.
     pub(crate) fn is_stalled(&self) -> bool {
         self.retry_at.is_some()
     }
@@ -67,9 +68,9 @@ impl StallDetector {
 }
 
 impl<E: Env> Core<E> {
-    /// With each tick.
+    /// Checks the log's progress, and reacts to a stall or a recovery. Called on each tick.
     pub(crate) fn watch_log(&mut self, now: Duration) {
-        // What a full log refuses for now is not in the disk's hands.
+        // Ignore groups that a full log has refused, because the disk has not received them.
         let (_, promises) = self.storage.waiting();
         let (busy, durable) = (promises > 0, self.storage.wal().durable());
         let before = self.stall.is_stalled();

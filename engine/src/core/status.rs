@@ -1,4 +1,4 @@
-//! What operators see of a running core, and what they may turn.
+//! Status reporting and runtime settings of a core.
 
 use crate::client::settings::{Setting, SettingError, Settings};
 use crate::client::status::{CoreStatus, ShardStatus};
@@ -42,7 +42,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// The values that hold now.
+    /// Returns the current settings.
     pub(crate) fn settings(&self) -> Settings {
         let tiers = &self.config.tiers;
         Settings {
@@ -57,7 +57,7 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Takes a new value.
+    /// Validates and applies a setting.
     pub(crate) fn set(&mut self, setting: Setting) -> Result<(), SettingError> {
         let mut tiers = self.config.tiers.clone();
         match setting {

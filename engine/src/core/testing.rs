@@ -1,8 +1,8 @@
-//! The core's side of a handle, for tests of protocols that are built on handles; the core's way to accept
-//! its peers; and the records of the core's log, for fuzzing.
+//! Test support: a mock core for protocols built on handles, a standalone peer listener, and log
+//! record encoders for fuzzing.
 //!
-//! [`CoreHandle::detached`] gives a handle with no core behind it. With these functions a test plays the
-//! core: it takes the requests out, in order, and answers each as it likes, now or later.
+//! [`CoreHandle::detached`] returns a handle without a core. A test uses these functions to act as
+//! the core: it takes the requests in order, and answers each one immediately or later.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -35,12 +35,12 @@ use crate::{
     TransferError,
 };
 
-/// Where the outcome of a request goes. Dropping it is what a lost core does.
+/// The reply channel of a request. Dropping it simulates a core that has gone away.
 #[derive(Debug)]
 pub struct Answer<T, E>(answer::Answer<Result<T, E>>);
 
 impl<T, E> Answer<T, E> {
-    /// Ends the request. `false` if nobody waits for the outcome any more.
+    /// Completes the request. Returns `false` if the caller has stopped waiting.
     pub fn send(self, outcome: Result<T, E>) -> bool {
         self.0.send(outcome).is_ok()
     }
@@ -49,56 +49,56 @@ impl<T, E> Answer<T, E> {
 /// A request as the core sees it.
 #[derive(Debug)]
 pub enum TestRequest {
-    /// A proposal, or a read in order, which may become one.
+    /// A proposal, or an in-order read, which may become a proposal.
     Propose {
         /// The shard.
         shard: ShardId,
-        /// What is proposed.
+        /// The proposed command.
         payload: Bytes,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<Committed, ProposeError>,
     },
     /// A query.
     Query {
         /// The shard.
         shard: ShardId,
-        /// What is asked.
+        /// The query.
         payload: Bytes,
-        /// What the answer may be.
+        /// The required consistency.
         consistency: Consistency,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<Bytes, QueryError>,
     },
-    /// How a shard is.
+    /// A request for a shard's status.
     Status {
         /// The shard.
         shard: ShardId,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<ShardStatus, QueryError>,
     },
-    /// Who belongs to a shard is to change.
+    /// A change of a shard's membership.
     Reconfigure {
         /// The shard.
         shard: ShardId,
         /// The change.
         change: Reconfiguration,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<Position, ReconfigureError>,
     },
-    /// A snapshot is wanted.
+    /// A request to take a snapshot.
     Snapshot {
         /// The shard.
         shard: ShardId,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<LogIndex, SnapshotRequestError>,
     },
-    /// Leadership is to be handed over.
+    /// A leadership transfer.
     Transfer {
         /// The shard.
         shard: ShardId,
-        /// To whom; to anybody if `None`.
+        /// The target, or `None` for any eligible node.
         to: Option<NodeId>,
-        /// Where the outcome goes.
+        /// The reply channel.
         answer: Answer<NodeId, TransferError>,
     },
 }
@@ -140,12 +140,12 @@ pub fn take_request(handle: &CoreHandle) -> Option<TestRequest> {
     })
 }
 
-/// Changes what the handle and its clones see of the cluster.
+/// Changes the cluster view of the handle and its clones.
 pub fn change_view(handle: &CoreHandle, change: impl FnOnce(&mut ClusterView)) {
     change(&mut handle.commands().cluster.view.borrow_mut());
 }
 
-/// Sets how old what followers answer may be; see [`CoreHandle::replica_reads`].
+/// Sets the maximum staleness of follower reads. See [`CoreHandle::replica_reads`].
 pub fn set_replica_read_staleness(handle: &CoreHandle, bound: Option<Duration>) {
     handle.commands().replica_read_staleness.set(bound);
 }
@@ -157,8 +157,8 @@ pub fn change_counters(handle: &CoreHandle, change: impl FnOnce(&mut CoreCounter
     handle.commands().counters.set(counters);
 }
 
-/// Accepts peers as a core does that says `hello` of itself, and serves them snapshots; there is no core
-/// behind it that would take messages.
+/// Accepts peers like a core that identifies itself with `hello`, and serves them snapshots. No
+/// core processes their messages.
 pub fn accept_peers<E: Env>(
     env: &E,
     listener: E::Listener,
@@ -188,10 +188,10 @@ pub fn accept_peers<E: Env>(
         .start(env, listener, snapshots, clients);
 }
 
-/// What a restart without snapshots makes of the records of a core's log: every shard that can go on.
+/// Replays a core's log records like a restart without snapshots, and returns every usable shard.
 ///
 /// # Errors
-/// [`ReplayError`] for records that this version can't have written.
+/// Returns [`ReplayError`] for records that this version cannot have written.
 pub fn replay<'a>(
     found: impl IntoIterator<Item = RecordView<'a>>,
 ) -> Result<BTreeMap<ShardId, RecoveredShard>, ReplayError> {
@@ -201,7 +201,7 @@ pub fn replay<'a>(
     Ok(shards.into_iter().filter_map(|(id, shard)| Some((id, shard.ok()?))).collect())
 }
 
-/// Kind and payload of the record of an entry.
+/// Returns the kind and payload of an entry's record.
 pub fn entry_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
     let run = entry.clone().into();
     let head = log::run_head(&run);
@@ -209,14 +209,14 @@ pub fn entry_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
     (record.kind, [record.head, record.body].concat())
 }
 
-/// Kind and payload of the record of a hard state.
+/// Returns the kind and payload of a hard state's record.
 pub fn hard_state_record(shard: ShardId, state: &HardState) -> (u8, Vec<u8>) {
     let head = log::hard_state_head(state);
     let record = log::hard_state_record(shard, &head);
     (record.kind, [record.head, record.body].concat())
 }
 
-/// Kind and payload of the record of an entry that is written again.
+/// Returns the kind and payload of a rewritten entry's record.
 pub fn kept_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
     let run = entry.clone().into();
     let head = log::run_head(&run);
@@ -224,7 +224,7 @@ pub fn kept_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
     (record.kind, [record.head, record.body].concat())
 }
 
-/// Kind and payload of the record of a base.
+/// Returns the kind and payload of a log base's record.
 pub fn base_record(shard: ShardId, base: &Base) -> (u8, Vec<u8>) {
     let head = log::base_head(base);
     let record = log::base_record(shard, &head);

@@ -1,4 +1,5 @@
-//! Infers from stored data that it was written with other layers. Used for shards whose layers were never recorded.
+//! Detects that stored data was written with different layers. Used for shards whose layers were
+//! never recorded.
 //!
 //! An application's payloads can look like those of a layer, so only clear evidence counts.
 
@@ -9,16 +10,18 @@ use bytes::Bytes;
 use crate::LogIndex;
 use crate::layers::{Layer, session, timers};
 
-/// Evidence against a stack.
+/// Evidence that stored data does not match a layer stack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mismatch {
-    /// The data uses this layer, and the stack does not have it there.
+    /// The data uses this layer, but the stack does not have it at that position.
     Uses(Layer),
-    /// The stack has this strict layer, and the data is not in its format from this entry on.
+    /// The stack has this strict layer, but the data is not in the layer's format, starting at this
+    /// entry.
     Lacks(Layer, LogIndex),
 }
 
-/// Compares `stack` with the layers that a snapshot starts with. Returns the first one that it does not have there.
+/// Compares `stack` with the layers at the start of a snapshot. Returns the first layer that the
+/// stack lacks at that position.
 pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
     let mut stack = stack.iter();
     found.iter().copied().find(|found| !stack.any(|layer| layer.kind() == *found))
@@ -28,7 +31,8 @@ pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
 pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Option<Mismatch> {
     for &layer in stack {
         let Peeled { inner, foreign, is_used } = peel(layer, &entries);
-        // Earlier versions stored the payloads that a strict layer drops, so some of them are no evidence.
+        // Earlier versions stored payloads that a strict layer drops, so a few such payloads prove
+        // nothing.
         if layer.is_strict()
             && foreign.len() * 2 > entries.len()
             && !(is_used && foreign[0] != entries[0].0)
@@ -44,15 +48,16 @@ pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Op
 /// The result of passing entries through a layer.
 #[derive(Default)]
 struct Peeled {
-    /// The payloads that it passes to the machine inside.
+    /// The payloads that the layer passes to the inner state machine.
     inner: Vec<(LogIndex, Bytes)>,
-    /// The entries that are not in its format.
+    /// The entries that are not in the layer's format.
     foreign: Vec<LogIndex>,
-    /// An entry names a session or timer by the index of the entry that created it, which does not happen by chance.
+    /// Whether an entry refers to a session or timer by the index of the entry that created it,
+    /// which does not happen by chance.
     is_used: bool,
 }
 
-/// The meaning of an entry to a layer.
+/// A layer's interpretation of an entry.
 enum Meaning {
     Payload(Bytes),
     Creates,
@@ -120,7 +125,7 @@ mod tests {
     use super::*;
 
     const OPEN: &[u8] = b"\xe1";
-    /// A request of the session that entry 1 opened.
+    /// A request in the session opened by entry 1.
     const REQUEST: &[u8] = b"\xe2\x01\x01\x00x";
 
     fn check(stack: &[Layer], payloads: &[&'static [u8]]) -> Option<Mismatch> {

@@ -1,20 +1,21 @@
-//! Fields of entries and replies: a first byte that says whose they are and what, then numbers.
+//! Field parsing for entries and replies: a first byte that identifies the layer and the kind,
+//! followed by numbers.
 
 use thiserror::Error;
 
 use crate::layers::varint::{self, Taken};
 
-/// Bytes that are no entry or reply of the machine that was given them.
+/// Error for bytes that are not a valid entry or reply of the state machine that received them.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("malformed: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// Whether the high half of the first byte is that of `version`.
+/// Returns `true` if the high nibble of the first byte matches `version`.
 pub(crate) fn is_of(version: u8, bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|byte| byte & 0xf0 == version)
 }
 
-/// Takes the first byte; gives its low half.
+/// Consumes the first byte and returns its low nibble.
 pub(crate) fn head(
     version: u8,
     rest: &mut &[u8],
@@ -29,7 +30,7 @@ pub(crate) fn head(
     }
 }
 
-/// Takes a number.
+/// Consumes a varint.
 pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match varint::take(rest) {
         Taken::Number(number) => Ok(number),
@@ -38,7 +39,7 @@ pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
     }
 }
 
-/// Takes an id.
+/// Consumes a nonzero id.
 pub(crate) fn positive(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match number(rest)? {
         0 => Err(Malformed("an id is 0")),
@@ -46,7 +47,7 @@ pub(crate) fn positive(rest: &mut &[u8]) -> Result<u64, Malformed> {
     }
 }
 
-/// Nothing may be left.
+/// Fails if any bytes remain.
 pub(crate) fn ended(rest: &[u8]) -> Result<(), Malformed> {
     match rest.is_empty() {
         true => Ok(()),

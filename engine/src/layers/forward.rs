@@ -7,8 +7,9 @@ use crate::{ApplyRun, StateMachine};
 
 /// Implements [`StateMachine::apply_run`] for a layer.
 ///
-/// `header_bytes` returns the length of the layer's header if an entry only concerns the `inner` machine. Consecutive
-/// entries of that kind reach it as a run. The layer applies all others one by one.
+/// `header_bytes` returns the length of the layer's header if an entry only concerns the `inner`
+/// machine. Consecutive entries of that kind reach it as a run. The layer applies all others one by
+/// one.
 pub(super) fn forward_run<L: StateMachine, M: StateMachine>(
     layer: &mut L,
     inner: impl Fn(&mut L) -> &mut M,
@@ -84,8 +85,8 @@ mod tests {
         }
     }
 
-    /// Applies one run per term, and returns the runs that reached the inner machine. After each call the state must be
-    /// that of `apply`, however few entries the inner machine takes.
+    /// Applies one run per term, and returns the runs that reached the inner machine. After each
+    /// call the state must be that of `apply`, however few entries the inner machine takes.
     fn runs<L: StateMachine>(wrap: fn(Journal) -> L, terms: &[&[Bytes]]) -> Vec<String> {
         let state = |layer: &mut L| snapshot_chunks(layer.snapshot().unwrap()).unwrap().concat();
         let runs = Rc::<RefCell<Vec<String>>>::default();

@@ -1,22 +1,27 @@
-//! Long entries: a payload that is larger than the log takes at once, as several entries.
+//! Long entries: payloads that exceed the entry size limit and are split into several entries.
 //!
-//! Entries, the log's groups and the frames between nodes are bounded, so that nobody waits long behind one of them.
-//! [`LongEntries`] stands around a state machine and gives it payloads of up to
-//! [`LONG_ENTRY_BYTES_MAX`]. The proposer cuts them ([`parts`]) and proposes the parts in order, to the same leader; with
-//! the last one, the machine applies the whole.
+//! Entries, log groups and network frames are bounded in size so that none of them delays other
+//! work for long. [`LongEntries`] wraps a state machine and delivers payloads of up to
+//! [`LONG_ENTRY_BYTES_MAX`] to it. The proposer splits a payload with [`parts`] and proposes the
+//! parts in order to the same leader. The state machine applies the whole payload with the last
+//! part.
 //!
 //! ```text
 //! part = 0xC0 | id u64 LE | length of the whole u32 LE | position of this part u32 LE | bytes, at least one
 //! ```
 //!
-//! # What is gathered
-//! The machine gathers one payload at a time: the first part of another one takes its place. All parts must be of the same
-//! term, because a new leader does not finish what the one before had begun. If a payload is given up half way, its parts
-//! stay in memory until the next long entry, or until the first entry of the next term. Snapshots contain them.
+//! # Reassembly
+//!
+//! One payload is reassembled at a time: the first part of another payload replaces it. All parts
+//! must have the same term, because a new leader does not finish a payload that its predecessor
+//! started. The parts of an abandoned payload stay in memory until the next long entry or the first
+//! entry of a later term. Snapshots include them.
 //!
 //! # Replies
-//! The last part has the reply of the machine, all others have none. If one of them is missing, because the log refused it,
-//! nothing is done, and the reply to the last one is [`INCOMPLETE`]: the payload may be proposed again.
+//!
+//! The last part carries the state machine's reply. The other parts have empty replies. If a part
+//! is missing because the log rejected it, nothing is applied and the reply to the last part is
+//! [`INCOMPLETE`]. The payload can then be proposed again.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -26,16 +31,19 @@ use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
-/// What parts begin with.
+/// The first byte of every part.
 const MARK: u8 = 0xc0;
 
-/// The reply to the last part of a payload of which others are missing. The machine must not have such a reply.
+/// The reply to the last part of a payload with missing parts. The inner state machine must never
+/// produce this reply.
 pub const INCOMPLETE: &[u8] = &[MARK];
 
-/// Cuts a payload into entries. Each payload that a leader proposes in one term needs an `id` of its own.
+/// Splits a payload into entries. `id` must be unique among the payloads that a leader proposes in
+/// one term.
 ///
 /// # Panics
-/// If the payload is empty or has more than [`LONG_ENTRY_BYTES_MAX`].
+///
+/// Panics if the payload is empty or longer than [`LONG_ENTRY_BYTES_MAX`].
 pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
     let length = payload.len();
     assert!((1..=LONG_ENTRY_BYTES_MAX).contains(&length), "{length} bytes are no long entry");
@@ -43,7 +51,7 @@ pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
         let mut part = BytesMut::with_capacity(1 + 8 + 4 + 4 + bytes.len());
         part.put_u8(MARK);
         part.put_u64_le(id);
-        // Both fit: the longest payload is far below 4 GiB.
+        // Both casts are lossless: the maximum payload is far below 4 GiB.
         part.put_u32_le(length as u32);
         part.put_u32_le((number * LONG_PART_BYTES_MAX) as u32);
         part.put_slice(bytes);
@@ -51,7 +59,8 @@ pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// Where in its payload an entry belongs: the payload's id, the position in it, and its length. `None` for other entries.
+/// Returns the payload id, the part's offset in the payload and the payload length, or `None` if
+/// `entry` is not a part.
 #[must_use]
 pub fn place_of(entry: &[u8]) -> Option<(u64, usize, usize)> {
     if !Part::is_one(entry) {
@@ -61,7 +70,8 @@ pub fn place_of(entry: &[u8]) -> Option<(u64, usize, usize)> {
     Some((part.id, part.position, part.length))
 }
 
-/// Returns the id of the payload that `entry` is a part of, without reading the rest. `None` for other entries.
+/// Returns the id of the payload that `entry` is a part of, without reading the rest. `None` for
+/// other entries.
 #[must_use]
 pub fn id_of(entry: &[u8]) -> Option<u64> {
     entry.strip_prefix(&[MARK])?.first_chunk().copied().map(u64::from_le_bytes)
@@ -81,7 +91,7 @@ impl Part {
         payload.first() == Some(&MARK)
     }
 
-    /// `None` if it is malformed.
+    /// Returns `None` if the part is malformed.
     fn decode(payload: &Bytes) -> Option<Self> {
         let mut rest = payload.clone();
         rest.try_get_u8().ok()?;
@@ -98,7 +108,7 @@ impl Part {
     }
 }
 
-/// The parts of the payload that is being gathered; none by default.
+/// The parts of the payload being reassembled. Empty by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Gathered {
     term: Term,
@@ -112,7 +122,7 @@ impl Gathered {
         self.parts.iter().map(Bytes::len).sum()
     }
 
-    /// Takes a part in if it is the next one. Gives the payload if it was the last.
+    /// Adds a part if it is the next one expected. Returns the whole payload after the last part.
     fn add(&mut self, term: Term, part: Part) -> Result<Option<Bytes>, Missing> {
         let Part { id, length, position, .. } = part;
         if position == 0 {
@@ -134,14 +144,14 @@ impl Gathered {
     }
 }
 
-/// An earlier part has not come.
+/// Error for a missing earlier part.
 #[derive(Debug, PartialEq, Eq)]
 struct Missing;
 
-/// Gives a state machine long entries; see the [module](self).
+/// Adds long entries to a state machine. See the [module](self) documentation.
 ///
-/// The machine's own payloads must not begin with `0xC0`, and its snapshots not with `CLE1`. All nodes must have it before
-/// the first part is proposed.
+/// The inner machine's payloads must not begin with `0xC0`, and its snapshots must not begin with
+/// `CLE1`. All nodes must have this layer before the first part is proposed.
 #[derive(Debug)]
 pub struct LongEntries<M> {
     machine: M,
@@ -150,12 +160,12 @@ pub struct LongEntries<M> {
 }
 
 impl<M: StateMachine> LongEntries<M> {
-    /// Long entries for `machine`.
+    /// Wraps `machine` with support for long entries.
     pub fn new(machine: M) -> Self {
         Self { machine, gathered: Gathered::default(), layers: Layers::new(true) }
     }
 
-    /// The machine inside.
+    /// Returns the inner state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }
@@ -214,7 +224,7 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         self.machine.memory_bytes()
     }
 
-    /// Each part counts as the whole payload, so that the parts are admitted or refused alike.
+    /// Counts each part as the whole payload, so that all parts get the same admission decision.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if !Part::is_one(payload) {
             return self.machine.memory_growth(payload);
@@ -235,7 +245,7 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
     }
 }
 
-/// What was gathered, on its way into a snapshot, if anything was.
+/// Encodes a partially reassembled payload, if there is one, for a snapshot.
 ///
 /// ```text
 /// image = "CLE1" | term | id | length of the whole | parts | part ... | crc32 u32 LE          numbers are LEB128
@@ -271,11 +281,11 @@ impl Records for GatheredRecords {
     }
 }
 
-/// What was gathered, on its way out of a snapshot.
+/// Decodes a partially reassembled payload from a snapshot.
 #[derive(Debug, Default)]
 struct GatheredParse {
     gathered: Gathered,
-    /// Parts that are still to come; `None` before the head.
+    /// Number of parts still to read, or `None` before the header.
     missing: Option<u64>,
 }
 
@@ -327,7 +337,7 @@ mod tests {
     use crate::{BufferedSnapshot, LogIndex, ShardId, SnapshotBuffer};
     use crate::{restore_chunks, snapshot_chunks};
 
-    /// Keeps the last payload and the number of all, and answers with that.
+    /// Stores the last payload and a payload count, and replies with the count.
     #[derive(Debug, Default)]
     struct Last {
         count: u8,

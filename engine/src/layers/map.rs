@@ -7,15 +7,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::ShardId;
 use crate::layers::Layer;
 
-/// A range of shards, and their layers, outermost first.
+/// A range of shards and their layers, outermost first.
 pub type LayerRun = (RangeInclusive<u32>, Vec<Layer>);
 
-/// The layers of a set of shards. Neighbouring shards with the same layers share one item.
+/// The layers of a set of shards. Adjacent shards with the same layers share one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayerMap(Vec<LayerRun>);
 
 impl LayerMap {
-    /// Creates a map from runs in any order. Returns `None` if a range is empty or overlaps another.
+    /// Creates a map from runs in any order. Returns `None` if a range is empty or overlaps
+    /// another.
     pub fn new(runs: impl IntoIterator<Item = LayerRun>) -> Option<Self> {
         let mut runs: Vec<_> = runs.into_iter().collect();
         runs.sort_by_key(|(shards, _)| *shards.start());
@@ -53,8 +54,8 @@ impl LayerMap {
         &self.0
     }
 
-    /// Encodes the map for the client protocol: for each run its first and last shard, the number of layers (4 bytes
-    /// each), and one byte per layer.
+    /// Encodes the map for the client protocol: for each run its first and last shard, the number
+    /// of layers (4 bytes each), and one byte per layer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -67,7 +68,7 @@ impl LayerMap {
         out.freeze()
     }
 
-    /// Decodes a map. Returns `None` if it is malformed or has a layer of a later version.
+    /// Decodes a map. Returns `None` if it is malformed or contains a layer from a later version.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let layer = |byte: &u8| Layer::ALL.into_iter().find(|layer| *layer as u8 == *byte);

@@ -1,13 +1,15 @@
-//! What state machines around other ones share: snapshots of both in one stream, and numbers as LEB128.
+//! Shared support for state machines that wrap other state machines: combined snapshot streams and
+//! LEB128 numbers.
 //!
-//! The outer machine's state comes first, as an *image* in chunks of its own; then the chunks of the inner machine, as
-//! it filled them.
+//! A snapshot starts with the outer machine's section (`image` below), in chunks of its own. The
+//! inner machine's chunks follow unchanged.
 //!
 //! ```text
 //! image = record ... | crc32 u32 LE          the first record begins with the magic, and is in the first chunk
 //! ```
-//! A record may go over several chunks; the checksum is of all records. What the records are, the outer machine knows
-//! (`Records`, `Parse`).
+//!
+//! A record may span several chunks. The checksum covers all records. The outer machine defines the
+//! record format through `Records` and `Parse`.
 
 pub(crate) mod detect;
 pub(crate) mod fields;
@@ -36,45 +38,47 @@ pub use map::{LayerMap, LayerRun};
 
 const CRC_BYTES: usize = 4;
 
-/// The records of an image, one by one, as of the moment when this was made.
+/// Yields the records of a layer's snapshot section, as of the time this value was created.
 pub(crate) trait Records: 'static {
-    /// Appends the next record to `out`, which is empty. False if there is none.
+    /// Appends the next record to `out`, which is empty. Returns `false` if no records remain.
     fn next(&mut self, out: &mut Vec<u8>) -> bool;
 }
 
-/// A record is not there as a whole.
+/// Marker for an incomplete record.
 pub(crate) struct CutOff;
 
-/// Makes a state of the records of an image.
+/// Rebuilds a layer's state from the records of its snapshot section.
 pub(crate) trait Parse: Default {
-    /// What the first record begins with.
+    /// The magic bytes at the start of the first record.
     const MAGIC: &'static [u8; 4];
-    /// What messages call it.
+    /// The name of the section in error messages.
     const NAME: &'static str;
-    /// What becomes of it; empty by default.
+    /// The decoded state. Its default value is the empty state.
     type State: Default + PartialEq;
 
-    /// Reads one record, all of it or nothing.
+    /// Reads one record, either completely or not at all.
     ///
     /// # Errors
-    /// [`SnapshotError::Damaged`] if it is none.
+    ///
+    /// Returns [`SnapshotError::Damaged`] if the record is invalid.
     fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError>;
 
-    /// Whether all records were read.
+    /// Returns `true` once all records have been read.
     fn is_whole(&self) -> bool;
 
-    /// What was read.
+    /// Returns the decoded state.
     fn finish(&mut self) -> Self::State;
 
-    /// An error.
+    /// Creates a corruption error for this section.
     fn damaged(what: &str) -> SnapshotError {
         SnapshotError::Damaged(format!("{}: {what}", Self::NAME))
     }
 
-    /// Takes a number.
+    /// Consumes a varint.
     ///
     /// # Errors
-    /// [`SnapshotError::Damaged`] if it is none.
+    ///
+    /// Returns [`SnapshotError::Damaged`] if the encoding is invalid.
     fn number(rest: &mut &[u8]) -> Result<Result<u64, CutOff>, SnapshotError> {
         match varint::take(rest) {
             Taken::Number(number) => Ok(Ok(number)),
@@ -84,7 +88,7 @@ pub(crate) trait Parse: Default {
     }
 }
 
-/// Takes a number of a record, or returns that the record is cut off.
+/// Consumes a varint from a record, or returns early if the record is incomplete.
 macro_rules! take {
     ($rest:expr) => {
         match <Self as $crate::layers::Parse>::number($rest)? {
@@ -95,10 +99,10 @@ macro_rules! take {
 }
 pub(crate) use take;
 
-/// An image on its way into chunks.
+/// Writes a layer's snapshot section into chunks.
 pub(crate) struct ImageWriter<R> {
     records: R,
-    /// What is encoded and in no chunk yet: one record at most.
+    /// Encoded bytes not yet written to a chunk, at most one record.
     pending: Vec<u8>,
     written: usize,
     is_begun: bool,
@@ -118,7 +122,8 @@ impl<R: Records> ImageWriter<R> {
         }
     }
 
-    /// Writes until the chunk is full or all is written. Returns whether more is to come.
+    /// Writes until the chunk is full or the section is complete. Returns `true` if more data
+    /// remains.
     pub(crate) fn fill(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
         if !self.is_begun {
             self.next_record();
@@ -151,17 +156,17 @@ impl<R: Records> ImageWriter<R> {
     }
 }
 
-/// An image on its way out of chunks.
+/// Reads a layer's snapshot section from chunks.
 #[derive(Debug, Default)]
 pub(crate) struct ImageReader<P> {
     parse: P,
-    /// The beginning of a record whose rest is in the next chunk.
+    /// The start of a record that continues in the next chunk.
     pending: Vec<u8>,
     crc: crc32fast::Hasher,
 }
 
 impl<P: Parse> ImageReader<P> {
-    /// Takes the next chunk; the one that ends the image gives the state.
+    /// Consumes the next chunk. Returns the state after the last chunk of the section.
     pub(crate) fn chunk(&mut self, chunk: &[u8]) -> Result<Option<P::State>, SnapshotError> {
         let mut pending = std::mem::take(&mut self.pending);
         let all = match pending.is_empty() {
@@ -205,7 +210,8 @@ impl<P: Parse> ImageReader<P> {
     }
 }
 
-/// Gives a payload to an inner machine, with its reply behind what `reply` has. Returns where that begins.
+/// Applies a payload to an inner machine and appends its reply to `reply`. Returns the offset of
+/// the appended reply.
 pub(crate) fn pass(
     inner: &mut impl StateMachine,
     entry: Apply<'_>,
@@ -213,36 +219,39 @@ pub(crate) fn pass(
     reply: &mut BytesMut,
 ) -> usize {
     let start = reply.len();
-    // The machine wants an empty buffer; it gets the room behind, so that nothing is copied.
+    // The machine expects an empty buffer. Give it the spare capacity to avoid a copy.
     let mut own = reply.split_off(start);
     inner.apply(Apply { payload, ..entry }, &mut own);
     reply.unsplit(own);
     start
 }
 
-/// Snapshots of a machine around another one.
+/// Snapshot and restore logic for a state machine that wraps another.
 #[derive(Debug)]
 pub(crate) struct Layers<P> {
-    /// Whether snapshots without an image of the outer machine belong to the inner one.
+    /// Whether a snapshot without a section for the outer machine is passed to the inner machine.
     takes_bare: bool,
     restoring: Restoring<P>,
-    /// Restorations so far; a stream of an earlier count has failed.
+    /// Number of restores so far. A snapshot stream created at an earlier count fails.
     restorations: Rc<Cell<u64>>,
 }
 
-/// How far a restoration is.
+/// The progress of a restore.
 #[derive(Debug)]
 enum Restoring<P> {
     No,
-    /// No chunk has come.
+    /// No chunk has arrived yet.
     Begun,
     Outer(Box<ImageReader<P>>),
     Inner,
 }
 
 impl<P: Parse> Layers<P> {
-    /// With `takes_bare`, a snapshot without an image of the outer machine belongs to the inner one, and such are taken
-    /// as long as the outer one has no state: others that know nothing of it can read them.
+    /// Creates the snapshot logic of a layer.
+    ///
+    /// With `takes_bare`, a snapshot without a section for the outer machine is passed to the inner
+    /// machine. The section is also omitted from new snapshots while the outer state is empty, so
+    /// that nodes without the layer can read them.
     pub(crate) fn new(takes_bare: bool) -> Self {
         let restorations = Rc::default();
         stack::register(P::MAGIC, takes_bare, &restorations);
@@ -254,7 +263,7 @@ impl<P: Parse> Layers<P> {
         self.takes_bare
     }
 
-    /// A snapshot of the outer machine, whose state is made of these records, and of the inner one.
+    /// Takes a snapshot of the outer machine, encoded by `records`, followed by the inner machine.
     pub(crate) fn snapshot<R: Records>(
         &self,
         outer: &P::State,
@@ -271,7 +280,8 @@ impl<P: Parse> Layers<P> {
         Ok(Box::new(Stream { outer, inner, restorations, begun_at }))
     }
 
-    /// Takes a step of a restoration. `outer` is empty from its beginning on, until its image has come to its end.
+    /// Performs one step of a restore. `outer` is empty from the start of the restore until its
+    /// section has been read.
     pub(crate) fn restore(
         &mut self,
         part: Restore<'_>,
@@ -307,7 +317,7 @@ impl<P: Parse> Layers<P> {
             }
             Restore::End => match std::mem::replace(&mut self.restoring, Restoring::No) {
                 Restoring::Inner => inner.restore(part),
-                // An image of nothing, from before there was an outer machine.
+                // An empty snapshot, taken before the outer machine was added.
                 Restoring::Begun if self.takes_bare => inner.restore(part),
                 Restoring::No => Err(early()),
                 Restoring::Begun | Restoring::Outer(_) => {
@@ -318,7 +328,7 @@ impl<P: Parse> Layers<P> {
     }
 }
 
-/// The outer machine, then the inner one.
+/// A snapshot stream of the outer machine followed by the inner machine.
 struct Stream<R> {
     outer: Option<ImageWriter<R>>,
     inner: Box<dyn SnapshotStream>,

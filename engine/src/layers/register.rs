@@ -1,11 +1,13 @@
-//! A register: one small value beside a state machine, replaced by compare-and-set. The server keeps its users in it.
+//! A register: one small value stored alongside a state machine and replaced by compare-and-set.
+//! The server stores its users in it.
 //!
 //! ```text
 //! entry = 0xC1 | expected version u64 LE | value          reply  = 1 if it was written, else 0
 //! query = 0xC1 | known version u64 LE                     answer = version u64 LE | value, unless that is known
 //! image = "CRG1" | version | length | value | crc32 u32 LE                      its numbers are LEB128
 //! ```
-//! The version counts the writes. A register that was never written leaves no trace in snapshots.
+//!
+//! The version counts the writes. A register that was never written is omitted from snapshots.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -30,25 +32,26 @@ pub struct Content {
 }
 
 impl Content {
-    /// The entry that writes `value`, if the register still has this content.
+    /// Returns an entry that writes `value` if the register still has this version.
     #[must_use]
     pub fn replacement(&self, value: &[u8]) -> Bytes {
         [&[MARK][..], &self.version.to_le_bytes(), value].concat().into()
     }
 
-    /// The query for a newer content.
+    /// Returns a query for newer content.
     #[must_use]
     pub fn query(&self) -> Bytes {
         self.replacement(&[])
     }
 
-    /// The content in an answer to [`Content::query`], if it is a newer one.
+    /// Decodes a response to [`Content::query`] and returns its content if that is newer than
+    /// `self`.
     #[must_use]
     pub fn newer(&self, answer: Bytes) -> Option<Self> {
         Self::decode(answer).filter(|other| other.version > self.version)
     }
 
-    /// The expected version and the new value, if `payload` is an entry of a register.
+    /// Returns the expected version and the new value if `payload` is a register entry.
     #[must_use]
     pub fn of_entry(payload: &Bytes) -> Option<Self> {
         if payload.first() == Some(&MARK) { Self::decode(payload.slice(1..)) } else { None }
@@ -59,9 +62,10 @@ impl Content {
     }
 }
 
-/// Gives a state machine a register; see the [module](self).
+/// Adds a register to a state machine. See the [module](self) documentation.
 ///
-/// The machine's own payloads and queries must not begin with `0xC1`, and its snapshots not with `CRG1`.
+/// The inner machine's payloads and queries must not begin with `0xC1`, and its snapshots must not
+/// begin with `CRG1`.
 #[derive(Debug)]
 pub struct Register<M> {
     machine: M,
@@ -70,17 +74,17 @@ pub struct Register<M> {
 }
 
 impl<M: StateMachine> Register<M> {
-    /// An empty register beside `machine`.
+    /// Wraps `machine` with an empty register.
     pub fn new(machine: M) -> Self {
         Self { machine, content: Content::default(), layers: Layers::new(true) }
     }
 
-    /// The machine inside.
+    /// Returns the inner state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// The content.
+    /// Returns the register's content.
     pub fn content(&self) -> &Content {
         &self.content
     }
@@ -132,7 +136,8 @@ impl<M: StateMachine> StateMachine for Register<M> {
         self.machine.memory_bytes()
     }
 
-    /// The register holds one bounded value, and can always be changed.
+    /// Reports no growth for register writes: the register holds one bounded value and can always
+    /// be changed.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if payload.first() == Some(&MARK) { 0 } else { self.machine.memory_growth(payload) }
     }

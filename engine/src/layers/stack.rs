@@ -1,8 +1,8 @@
-//! Which layers a state machine has, and which changes to them are safe.
+//! Determines which layers a state machine has, and which changes to them are safe.
 //!
-//! A *stack* is a slice of layers, outermost first. Layers register themselves when they are constructed, and `observe`
-//! collects them while the factory runs. A method of `StateMachine` could not do this: an application's wrapper that does
-//! not forward it would hide the layers inside.
+//! A *stack* is a slice of layers, outermost first. Layers register themselves when they are
+//! constructed, and `observe` collects them while the factory runs. A `StateMachine` method would
+//! not work, because an application's wrapper that does not forward it would hide the inner layers.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -13,10 +13,10 @@ use crate::layers::session::SessionReply;
 use crate::layers::timers::TimerReply;
 use crate::layers::{Layer, session, timers};
 
-/// No reply of sessions or timers starts with a lower byte.
+/// The lowest first byte of any session or timer reply.
 const REPLY_BYTE_MIN: u8 = 0xd0;
 
-/// Names a stack in a message.
+/// Formats a stack for use in a message.
 pub(crate) fn describe(stack: &[Layer]) -> String {
     if stack.is_empty() {
         return "no layers".to_owned();
@@ -25,15 +25,15 @@ pub(crate) fn describe(stack: &[Layer]) -> String {
     format!("the layers [{}]", names.join(", "))
 }
 
-/// Returns true if a machine with `new` reads all that one with `old` has written, with the same result: `new` only adds
-/// layers that pass other entries on.
+/// Returns `true` if a machine with the layers `new` can read everything written with `old` and get
+/// the same result. This holds if `new` only adds pass-through layers.
 pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
     let mut old = old.iter().peekable();
     new.iter().all(|layer| old.next_if_eq(&layer).is_some() || !layer.is_strict())
         && old.next().is_none()
 }
 
-/// Returns the layer that dropped `payload` as malformed, if `reply` says so.
+/// Returns the layer that dropped `payload` as malformed, if `reply` indicates that one did.
 #[inline]
 pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Option<Layer> {
     // Such a reply has one byte for each layer that the payload reached.
@@ -46,7 +46,8 @@ pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Optio
 fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {
     let mut reply = whole.clone();
     for &layer in stack {
-        // A layer that passes entries on does not frame their replies. Only the outermost payload is known here.
+        // A pass-through layer does not frame the replies to entries that it forwards. Only the
+        // outermost payload is known here.
         let is_outermost = reply.len() == whole.len();
         let frames = |is_own: bool| layer.is_strict() || (is_outermost && is_own);
         match layer.kind() {
@@ -70,7 +71,7 @@ fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option
     None
 }
 
-/// Explains to a client why `layer` dropped its proposal.
+/// Returns a message for the client that explains why `layer` dropped its proposal.
 pub(crate) fn why_dropped(layer: Layer) -> &'static str {
     match layer {
         Layer::Sessions => {
@@ -88,7 +89,7 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
     }
 }
 
-/// A layer that was constructed, and a reference that tells whether it still exists.
+/// A constructed layer, and a weak reference that shows whether it still exists.
 type Constructed = (Layer, Weak<Cell<u64>>);
 
 thread_local! {
@@ -111,11 +112,12 @@ pub(super) fn register(magic: &[u8], passes_on: bool, alive: &Rc<Cell<u64>>) {
     });
 }
 
-/// Runs `factory`, which must not panic, and returns the stack of the machine that it made.
+/// Runs `factory`, which must not panic, and returns its result together with the stack of the
+/// machine it created.
 pub(crate) fn observe<T>(factory: impl FnOnce() -> T) -> (T, Vec<Layer>) {
     CONSTRUCTED.set(Some(Vec::new()));
     let made = factory();
-    // A layer is constructed after the machine inside it.
+    // Layers are constructed innermost first.
     let all = CONSTRUCTED.take().unwrap_or_default().into_iter().rev();
     (made, all.filter(|(_, alive)| alive.strong_count() > 0).map(|(layer, _)| layer).collect())
 }

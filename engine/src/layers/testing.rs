@@ -1,4 +1,4 @@
-//! What the tests of all images need.
+//! Shared helpers for testing the snapshot sections of layers.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::Debug;
@@ -9,7 +9,7 @@ use crate::SnapshotError;
 use crate::layers::{ImageReader, ImageWriter, Parse, Records};
 use crate::state_machine::ChunkSink;
 
-/// The chunks of an image, cut near `target`. Before each but the first, `between` is called.
+/// Encodes `records` into chunks of about `target` bytes, calling `between` between chunks.
 pub(crate) fn chunks_with(
     records: impl Records,
     target: usize,
@@ -29,12 +29,12 @@ pub(crate) fn chunks_with(
     }
 }
 
-/// The chunks of an image, cut near `target`.
+/// Encodes `records` into chunks of about `target` bytes.
 pub(crate) fn chunks(records: impl Records, target: usize) -> Vec<Vec<u8>> {
     chunks_with(records, target, || {})
 }
 
-/// The state of an image; `None` if it has no end.
+/// Decodes a state from `chunks`. Returns `None` if the section is incomplete.
 pub(crate) fn read<P: Parse>(chunks: &[Vec<u8>]) -> Result<Option<P::State>, SnapshotError> {
     let mut reader = ImageReader::<P>::default();
     let mut state = None;
@@ -45,7 +45,7 @@ pub(crate) fn read<P: Parse>(chunks: &[Vec<u8>]) -> Result<Option<P::State>, Sna
     Ok(state)
 }
 
-/// `state` as it comes back from chunks of several sizes: equal.
+/// Asserts that `state` round-trips with several chunk sizes, and returns the decoded copies.
 pub(crate) fn come_back<P: Parse, R: Records>(
     state: &P::State,
     records: impl Fn(&P::State) -> R,
@@ -65,7 +65,7 @@ where
     [1, 2, 7, 50, 4096].map(cut_near).into()
 }
 
-/// Whatever is changed in `image`, or left out, or added, is noticed.
+/// Asserts that corrupting any byte of `image`, truncating it or appending to it is detected.
 pub(crate) fn assert_changes_are_noticed<P: Parse>(image: &[u8])
 where
     P::State: Debug,

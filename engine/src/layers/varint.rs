@@ -1,8 +1,9 @@
-//! Numbers as LEB128: seven bits to a byte, the lowest first; one form for each number.
+//! LEB128 varints: seven bits per byte, least significant first. Each number has exactly one valid
+//! encoding.
 
 use bytes::BufMut;
 
-/// Bytes of the longest number.
+/// Maximum length of an encoded number, in bytes.
 pub(crate) const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends a number.
@@ -14,18 +15,18 @@ pub(crate) fn put(out: &mut impl BufMut, mut number: u64) {
     out.put_u8(number as u8);
 }
 
-/// What the beginning of some bytes is.
+/// The result of decoding a varint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taken {
-    /// A number; the bytes are behind it now.
+    /// A valid number. The input has been advanced past it.
     Number(u64),
-    /// The beginning of a number.
+    /// The input ends in the middle of a number.
     CutOff,
-    /// No number: longer than it has to be, or than 64 bits.
+    /// The encoding is not the shortest form, or exceeds 64 bits.
     Wrong,
 }
 
-/// Takes a number from the front of some bytes.
+/// Consumes a number from the front of `bytes`.
 pub(crate) fn take(bytes: &mut &[u8]) -> Taken {
     let mut number = 0_u64;
     for (place, byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {

@@ -1,43 +1,48 @@
-//! What to do about a log that grows: which shards to compact, to take a snapshot of, or to write again at
-//! the head of the log, and which segments to give up.
+//! Compaction policy: decides which shards to compact, snapshot or rewrite at the head of the log,
+//! and which segments to free.
 //!
 //! # Levels
-//! How hard it is tried follows from two ratios, whichever gives the higher level. The *target* is what the
-//! log needs anyway: for each shard what it may grow by between two snapshots and what is kept behind them, at
-//! least [`LOG_SEGMENTS_TARGET_MIN`] segments, and at most half of the budget.
+//! The pressure level is derived from two ratios, and the higher result applies. The *target* is
+//! the expected size of the log: the sum over all shards of the allowed growth between two
+//! snapshots and the log retained before a snapshot. It is at least [`LOG_SEGMENTS_TARGET_MIN`]
+//! segments and at most half of the budget.
 //!
-//! | level | log / target | log, snapshots and the next one / budget | log stays for | what pins the oldest segment |
+//! | level | log / target | log, snapshots and the next one / budget | log is retained for | data that pins the oldest segment |
 //! |---|---|---|---|---|
-//! | Normal | up to 1 | | snapshots, `keep_log_bytes`, followers | waits |
-//! | Compact | above 1 | | snapshots, followers | gets snapshots; is rewritten if it is at most 1/8 of it |
-//! | Snapshot | above 2 | 3/4 | snapshots | gets snapshots; is rewritten if it is at most 1/2 of it, or at most 1/2 of the log is alive |
-//! | Refuse | | 1 | snapshots | the same; the caller refuses proposals and entries |
+//! | Normal | up to 1 | | snapshots, `keep_log_bytes`, followers | is left alone |
+//! | Compact | above 1 | | snapshots, followers | is snapshotted; is rewritten if it fills at most 1/8 of the segment |
+//! | Snapshot | above 2 | 3/4 | snapshots | is snapshotted; is rewritten if it fills at most 1/2 of the segment, or at most 1/2 of the log is live |
+//! | Refuse | | 1 | snapshots | the same; the caller rejects proposals and entries |
 //!
-//! While a follower [catches up](Pin::catching_up) from a snapshot, the first ratio raises the level to Compact at most.
-//! So only the budget takes the log away from such a follower.
+//! While a follower [catches up](Pin::catching_up) from a snapshot, the first ratio raises the
+//! level to Compact at most. Only the budget can therefore remove entries that such a follower
+//! needs.
 //!
-//! Above the budget there is a reserve for what goes on at the last level: votes, truncation, bases, and
-//! what is written again. The largest snapshot that may be taken next counts as if it were there: what lets go of the
-//! log must find room itself.
+//! A reserve above the budget covers the writes that continue at the last level: votes,
+//! truncations, bases and rewrites. The largest possible next snapshot is counted as if it already
+//! existed, because the snapshot that frees the log needs space itself.
 //!
 //! # The oldest segment
-//! A log is given up from its oldest segment on, so that is where everything happens. A segment is
-//! *free* when no shard has anything in it: no entry above its base, nor its newest hard state or base.
+//! Segments are freed oldest first, so all work concentrates on the oldest one. A segment is *free*
+//! when it holds no live record of any shard: no entry above the shard's base, and neither its
+//! newest hard state nor its newest base.
 //!
-//! 1. Free segments are trimmed, once all that replaces what was in them is durable.
-//! 2. Shards with runs in the oldest segments are compacted as far as the level allows, if at least a whole
-//!    run goes: a base is one small record.
-//! 3. If that leaves entries in the oldest segment, there are those that a snapshot would let go (applied, and
-//!    newer than the last snapshot) and those that it would not (not applied, or a snapshot is not
-//!    possible now). Few are written again, unless the log gets no further segment and lacks room for them.
-//!    Otherwise the shards with most of the former get snapshots, and the segment waits for them; if there are
-//!    none, the rest is written again as the table says.
+//! 1. Free segments are trimmed once all records that supersede their contents are durable.
+//! 2. Shards with runs in the oldest segments are compacted as far as the level allows, if that
+//!    removes at least one whole run. This only takes a base, which is one small record.
+//! 3. Entries that remain in the oldest segment are of two kinds: entries that a snapshot would
+//!    release (applied, and newer than the last snapshot) and entries that it would not (not
+//!    applied, or no snapshot is possible now). If few entries remain, they are rewritten, unless
+//!    the log cannot get another segment and has no room for them. Otherwise the shards with the
+//!    most entries of the first kind are snapshotted, and the segment waits for those snapshots. If
+//!    there are no such entries, the rest is rewritten according to the table.
 //!
-//! # Why this ends
-//! Each action makes a step that nothing undoes: a base and a snapshot index only grow; what is written again
-//! leaves the oldest segment for good; the current segment is never emptied. What is written again
-//! is bounded by what is written anew, and by the log's target once: see [`Compactor::credit`]. So a log that
-//! nobody writes to comes to rest, also if nothing more can be freed.
+//! # Termination
+//! Every action makes irreversible progress: base and snapshot indexes only grow, rewritten records
+//! leave the oldest segment permanently, and the current segment is never emptied. The rewritten
+//! bytes are bounded by the newly written bytes plus a one-time allowance of the log's target: see
+//! [`Compactor::credit`]. Compaction of an idle log therefore stops, even if no more space can be
+//! freed.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -53,66 +58,71 @@ use crate::log::index::{Index, ShardIndex};
 use crate::log::runs::Run;
 use crate::{LogIndex, ShardId};
 
-/// A segment with records.
+/// A segment that holds records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// The first batch with records.
+    /// Position of the first batch that holds records.
     pub start: Lsn,
-    /// The end of its records.
+    /// Position of the end of the last record.
     pub end: Lsn,
-    /// Bytes of its file.
+    /// Size of the segment file.
     pub bytes: u64,
 }
 
-/// A follower that still needs some of the log.
+/// A follower's request to retain log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pin {
-    /// The first entry it needs.
+    /// The first entry that the follower needs.
     pub index: LogIndex,
-    /// It is waited for until then, on the clock of [`Situation::now`].
+    /// Expiry time of the pin, on the clock of [`Situation::now`].
     pub until: Duration,
 }
 
 impl Pin {
-    /// Creates a pin for a follower that catches up from a snapshot. It holds for as long as the disk budget allows.
+    /// Creates a pin for a follower that catches up from a snapshot. It holds for as long as the
+    /// disk budget allows.
     #[must_use]
     pub fn catching_up(index: LogIndex) -> Self {
         Self { index, until: Duration::MAX }
     }
 }
 
-/// What a replica can say of itself.
+/// The state of a replica, as far as compaction needs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardState {
-    /// Everything up to here is in the state machine.
+    /// Index of the last entry applied to the state machine.
     pub applied: LogIndex,
-    /// The newest snapshot that is durable.
+    /// Index of the newest durable snapshot.
     pub snapshot: LogIndex,
-    /// Its size; 0 if there is none.
+    /// Size of that snapshot; 0 if there is none.
     pub snapshot_bytes: u64,
-    /// What its next one may take, if its state has grown by all of its log since. 0 if it takes none.
+    /// Size of the next snapshot if the state has grown by the size of the log since the last one.
+    /// 0 if the replica takes no snapshots.
     pub next_snapshot_bytes: u64,
-    /// By its log, by the clock, or because somebody asks: one should be taken.
+    /// Whether a snapshot is due because of log growth, age or an explicit request.
     pub snapshot_due: bool,
-    /// One is being taken.
+    /// Whether a snapshot is in progress.
     pub snapshot_running: bool,
-    /// One may be taken: none is running, and none has failed just now.
+    /// Whether a snapshot can be started: none is running and none has failed recently.
     pub snapshot_possible: bool,
-    /// Followers that need some of the log.
+    /// Followers that still need log entries.
     pub pins: Vec<Pin>,
-    /// A [`Action::Rewrite`] of this shard is under way.
+    /// Whether an [`Action::Rewrite`] of this shard is in progress.
     pub rewriting: bool,
-    /// It is unusable: its entries need not be kept. Its hard state and base are.
+    /// Whether the replica is unusable. If so, its entries may be dropped, but its hard state and
+    /// base are kept.
     pub given_up: bool,
 }
 
-/// What the replicas of a core say of themselves. One array and not a tree: with thousands of replicas that is one
-/// large piece of memory, which goes back to the system as a whole.
+/// The states of all replicas of a core.
+///
+/// This is an array rather than a tree so that, with thousands of replicas, it is one large
+/// allocation that is returned to the system as a whole.
 #[derive(Clone, Debug, Default)]
 pub struct ShardStates(Vec<(ShardId, ShardState)>);
 
 impl ShardStates {
-    /// What the replica of `shard` says.
+    /// Returns the state of the replica of `shard`.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&ShardState> {
         let at = self.0.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
@@ -124,8 +134,11 @@ impl ShardStates {
         self.0.iter().flat_map(|(_, state)| &state.pins).any(|pin| pin.until == Duration::MAX)
     }
 
-    /// What the next snapshot may take, whichever it is, and what one of `running` may take that has `written` bytes:
-    /// the next one begins when that is done, and what it replaces may have been smaller.
+    /// Returns the space to reserve for snapshots: the largest possible next snapshot, plus the
+    /// remainder of the snapshot of `running`, of which `written` bytes exist.
+    ///
+    /// Both count because the next snapshot starts when the running one finishes, and the snapshot
+    /// that the running one replaces may be smaller.
     #[must_use]
     pub fn next_snapshot_bytes(&self, running: Option<ShardId>, written: u64) -> u64 {
         let (mut rest, mut next) = (0, 0);
@@ -149,24 +162,26 @@ impl FromIterator<(ShardId, ShardState)> for ShardStates {
     }
 }
 
-/// How much disk there is for a core.
+/// The disk budget of a core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Bytes of new segments.
+    /// Size of new segments.
     pub segment_bytes: u64,
-    /// Segments with records and snapshots, the next one included, may take this much before writes are refused.
+    /// Limit for segments with records plus snapshots, including the next snapshot. Writes are
+    /// rejected once it is reached.
     pub bytes: u64,
-    /// What may be taken on top, by what goes on then.
+    /// Additional space for the work that continues while writes are rejected.
     pub reserve_bytes: u64,
-    /// What a shard's log may grow by between two snapshots, unless the snapshots are larger.
+    /// Allowed growth of a shard's log between two snapshots, unless the snapshots are larger than
+    /// this.
     pub snapshot_log_bytes: u64,
-    /// What is kept of a shard's log behind its newest snapshot.
+    /// Bytes of a shard's log that are retained before its newest snapshot.
     pub keep_log_bytes: u64,
 }
 
 impl Budget {
-    /// Shares out a directory's `disk_bytes_max` (0: no bound), of which `spares` segments are prepared ahead
-    /// and hold nothing.
+    /// Derives the budget from a directory's `disk_bytes_max` (0: unlimited), which must also hold
+    /// `spares` empty, preallocated segments.
     #[must_use]
     pub fn new(
         disk_bytes_max: u64,
@@ -187,133 +202,134 @@ impl Budget {
     }
 }
 
-/// All that a decision rests on.
+/// The inputs of a compaction decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// The time, as in the pins.
+    /// The current time, on the same clock as the pins.
     pub now: Duration,
-    /// What there is to use.
+    /// The disk budget.
     pub budget: &'a Budget,
     /// Segments with records, oldest first, the current one last.
     pub segments: &'a [Segment],
-    /// Bytes of snapshots, also of those under way.
+    /// Total size of snapshots, including those in progress.
     pub snapshot_bytes: u64,
-    /// What the next snapshot, and the one under way, may take on top of them: [`ShardStates::next_snapshot_bytes`].
+    /// Additional space for the running snapshot and the next one:
+    /// [`ShardStates::next_snapshot_bytes`].
     pub next_snapshot_bytes: u64,
-    /// How many snapshots may be begun now.
+    /// Maximum number of snapshots that may be started now.
     pub snapshots_max: usize,
-    /// End of what was appended last.
+    /// End position of the last append.
     pub appended: Lsn,
-    /// The log is durable up to here.
+    /// Position up to which the log is durable.
     pub durable: Lsn,
-    /// Where everything lies.
+    /// Locations of the records.
     pub index: &'a Index,
-    /// The replicas. A shard that the index has and these have not keeps all it has.
+    /// The replica states. A shard that is in the index but is missing here keeps all its records.
     pub shards: &'a ShardStates,
 }
 
-/// Something to do.
+/// A compaction step for the caller to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The segments whose records all lie before this are not needed any more.
+    /// Frees the segments whose records all lie before `before`.
     Trim {
-        /// Where what is needed begins.
+        /// Position of the first record that is still needed.
         before: Lsn,
     },
-    /// The shard's log begins behind `to` from now on: store a base.
+    /// Stores a base, so that the shard's log starts after `to`.
     Compact {
         /// The shard.
         shard: ShardId,
-        /// At most the index of its newest snapshot.
+        /// The new base index. Never exceeds the index of the shard's newest snapshot.
         to: LogIndex,
     },
-    /// Take a snapshot.
+    /// Takes a snapshot.
     Snapshot {
         /// The shard.
         shard: ShardId,
     },
-    /// Write again what is in the oldest segment. Entries that are gone or are replaced by then are to be
-    /// left out: see [`ShardIndex::is_live`].
+    /// Rewrites a shard's records from the oldest segment. The caller must skip entries that have
+    /// been removed or replaced in the meantime: see [`ShardIndex::is_live`].
     Rewrite {
         /// The shard.
         shard: ShardId,
-        /// First and last entry, as kept ones.
+        /// First and last entry to rewrite as kept entries.
         entries: Option<(LogIndex, LogIndex)>,
-        /// The newest hard state.
+        /// Whether to rewrite the newest hard state.
         hard_state: bool,
-        /// The base, without `reset`.
+        /// Whether to rewrite the base (without `reset`).
         base: bool,
     },
 }
 
-/// How near the end of the disk is; see the table of the module.
+/// The level of disk pressure; see the table in the module documentation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Nothing to worry about.
+    /// The log is within its target size.
     #[default]
     Normal,
     /// The log is larger than it needs to be.
     Compact,
-    /// Slow followers are not waited for any more.
+    /// Entries are no longer retained for slow followers.
     Snapshot,
-    /// Nothing is accepted that makes the log grow: neither proposals nor entries of a leader.
+    /// Proposals and entries from a leader are rejected, because they would grow the log.
     Refuse,
 }
 
-/// Decides, and remembers what it takes to do so.
+/// Makes compaction decisions and holds the state needed between them.
 #[derive(Clone, Debug, Default)]
 pub struct Compactor {
-    /// What is needed began at the first position when the log ended at the second: may be trimmed when
-    /// that is durable.
+    /// A pending trim: the position to trim before, and the end of the log when that was computed.
+    /// The trim may run once the second position is durable.
     trim: Option<(Lsn, Lsn)>,
-    /// At the first decision: the end of the log, and what had been written again until then.
+    /// The end of the log and the bytes rewritten so far, at the time of the first decision.
     began_at: Option<(Lsn, u64)>,
 }
 
-/// What to do now.
+/// The result of a compaction decision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// How near the end of the disk is.
+    /// The level of disk pressure.
     pub pressure: Pressure,
-    /// In this order.
+    /// The actions to perform, in order.
     pub actions: Vec<Action>,
 }
 
-/// To make the oldest segment free.
+/// Parameters for freeing the oldest segment.
 struct Task<'a> {
     pressure: Pressure,
     target: u64,
     oldest: &'a Segment,
-    /// It is the first in the log: those before it are trimmed.
+    /// Whether the segment is the first in the log, that is, all earlier ones are trimmed.
     is_next: bool,
-    /// What the log still takes, if it gets no further segment.
+    /// Remaining capacity of the log, if it cannot get another segment.
     room: Option<u64>,
 }
 
-/// What is alive of one shard in the oldest segment.
+/// The live records of one shard in the oldest segment.
 struct Piece<'a> {
     shard: ShardId,
     index: &'a ShardIndex,
     state: &'a ShardState,
-    /// Entries up to here go with a compaction.
+    /// Index up to which compaction removes entries.
     limit: LogIndex,
-    /// What it takes to write the entries again that stay.
+    /// Bytes needed to rewrite the remaining entries.
     bytes: u64,
-    /// What a snapshot would let go of them.
+    /// The part of `bytes` that a snapshot would release.
     snapshot_bytes: u64,
     hard_state: bool,
     base: bool,
 }
 
 impl Compactor {
-    /// What should be done now: at most [`COMPACTION_ACTIONS_MAX`] actions, in the order in which they should
-    /// be done. To be asked again when some of it is done, and now and then.
+    /// Returns up to [`COMPACTION_ACTIONS_MAX`] actions, in the order in which to perform them.
+    /// Call it again after some have completed, and periodically.
     pub fn decide(&mut self, situation: &Situation<'_>) -> Decision {
         self.decide_under(situation, Pressure::Normal)
     }
 
-    /// The same if the level is at least `least`, whatever the ratios say: a log for which the disk has no further segment
-    /// has to free one, however small it is.
+    /// Like `decide`, but with a pressure level of at least `least`, regardless of the ratios. If
+    /// the disk has no room for another segment, even a small log must free one.
     pub fn decide_under(&mut self, situation: &Situation<'_>, least: Pressure) -> Decision {
         self.began_at.get_or_insert((situation.appended, situation.index.kept_bytes()));
         let target = situation.target();
@@ -323,7 +339,7 @@ impl Compactor {
         let needed = situation.needed_from();
         self.trim(situation, needed, &mut actions);
         let sealed = situation.segments.split_last().map_or(&[][..], |(_, sealed)| sealed);
-        // Those that are free go with the next trim.
+        // Skip free segments: the next trim removes them.
         let free = sealed.iter().take_while(|segment| segment.end <= needed).count();
         let sealed = &sealed[free..];
         if let Some(oldest) = sealed.first() {
@@ -341,8 +357,8 @@ impl Compactor {
         Decision { pressure, actions }
     }
 
-    /// Trims what was not needed at some moment, when all that was appended until then is durable: what
-    /// replaces the trimmed records is among it.
+    /// Trims segments that were unneeded at some earlier point, once everything appended up to that
+    /// point is durable. That includes the records that supersede the trimmed ones.
     fn trim(&mut self, situation: &Situation<'_>, needed: Lsn, actions: &mut Vec<Action>) {
         let [oldest, .., current] = situation.segments else { return };
         if oldest.end > needed {
@@ -358,7 +374,8 @@ impl Compactor {
         }
     }
 
-    /// Bytes that may still be written again: as many as were written anew, and the log's target once.
+    /// Returns how many bytes may still be rewritten. The total allowance is the newly written
+    /// bytes plus the log's target.
     fn credit(&self, situation: &Situation<'_>, target: u64) -> u64 {
         let kept_bytes = situation.index.kept_bytes();
         let (began_at, kept_before) = self.began_at.unwrap_or((situation.appended, kept_bytes));
@@ -367,7 +384,7 @@ impl Compactor {
         target.saturating_add(new).saturating_sub(rewritten)
     }
 
-    /// Makes the oldest segment free, by snapshots or by writing again what is alive in it.
+    /// Frees the oldest segment by requesting snapshots or rewriting its live records.
     fn empty(
         &self,
         situation: &Situation<'_>,
@@ -378,7 +395,8 @@ impl Compactor {
         let Task { pressure, target, oldest, is_next, room } = *task;
         let pieces = situation.pieces(pressure, oldest);
         let alive: u64 = pieces.iter().map(|piece| piece.bytes).sum();
-        // A little now and then would take more than it frees: each time, it takes a batch.
+        // Wait for enough credit: each rewrite takes a batch, so many small ones would use more
+        // space than they free.
         let credit = self.credit(situation, target);
         let affordable = credit >= alive.min(REWRITE_BYTES_MAX);
         sometimes!(rewriting_too_dear, !affordable);
@@ -386,9 +404,9 @@ impl Compactor {
         let much = affordable
             && pressure >= Pressure::Snapshot
             && (alive <= oldest.bytes / 2 || situation.is_half_dead(pressure));
-        // Those whose snapshot is under way let go soon; the others get theirs one after the other. It takes
-        // long to do so for many small ones.
-        // But what is written again must not take the room that bases and votes need.
+        // Shards with a running snapshot release their entries soon. The others are snapshotted one
+        // at a time, which is slow for many small shards. However, rewrites must not use the space
+        // that bases and votes need.
         let fits = room.is_none_or(|room| alive <= room / 2);
         let worthwhile = if much && fits { oldest.bytes / 64 } else { 0 };
         if !(few && fits) && pieces.iter().any(|piece| piece.snapshot_bytes > worthwhile) {
@@ -404,7 +422,8 @@ impl Compactor {
             sometimes!(compaction_blocked);
             return;
         }
-        // One segment at a time: what was written again comes on top until its old place is trimmed.
+        // Rewrite one segment at a time: the copies take extra space until the originals are
+        // trimmed.
         if !is_next {
             return;
         }
@@ -439,7 +458,8 @@ impl Piece<'_> {
         self.snapshot_bytes > 0 && self.state.snapshot_possible && !self.state.snapshot_running
     }
 
-    /// The entries to write again first, about `bytes_max` of them in a row, and what all of it takes.
+    /// Returns the consecutive entries to rewrite first, about `bytes_max` in size, and the total
+    /// size of the rewrite.
     fn rewrite(&self, end: Lsn, bytes_max: u64) -> (Option<(LogIndex, LogIndex)>, u64) {
         let flags = u64::from(self.hard_state) + u64::from(self.base);
         let mut bytes = flags * REWRITE_RECORD_BYTES;
@@ -469,13 +489,13 @@ impl<'a> Situation<'a> {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// What the current segment still takes.
+    /// Returns the free space in the current segment.
     fn room(&self) -> u64 {
         let current = self.segments.last();
         current.map_or(0, |current| current.bytes.saturating_sub(current.end.0 - current.start.0))
     }
 
-    /// What the log may take before anything but compaction is done about it.
+    /// Returns the log size above which measures beyond plain compaction are taken.
     fn target(&self) -> u64 {
         let Budget { segment_bytes, bytes, snapshot_log_bytes, keep_log_bytes, .. } = *self.budget;
         let needs = self.index.shards().map(|(shard, _)| {
@@ -503,7 +523,8 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// Where what is needed begins; the end of the log if nothing is.
+    /// Returns the position of the oldest record that is still needed, or the end of the log if
+    /// there is none.
     fn needed_from(&self) -> Lsn {
         let oldest = self.index.shards().filter_map(|(shard, index)| {
             let given_up = self.shards.get(shard).is_some_and(|state| state.given_up);
@@ -513,7 +534,7 @@ impl<'a> Situation<'a> {
         oldest.min().unwrap_or(self.appended)
     }
 
-    /// How far a shard may be compacted.
+    /// Returns the index up to which a shard may be compacted.
     fn limit(&self, index: &ShardIndex, state: &ShardState, pressure: Pressure) -> LogIndex {
         let (base, _) = index.base();
         if state.given_up {
@@ -530,7 +551,7 @@ impl<'a> Situation<'a> {
         limit.max(base)
     }
 
-    /// Compacts the shards that have whole runs before `horizon` to lose.
+    /// Compacts the shards that can drop whole runs before `horizon`.
     fn compact(&self, pressure: Pressure, horizon: Lsn, actions: &mut Vec<Action>) {
         for (shard, index) in self.index.shards() {
             let Some(state) = self.shards.get(shard).filter(|state| !state.given_up) else {
@@ -547,7 +568,7 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// What is alive in the oldest segment, shard by shard.
+    /// Returns the live records in the oldest segment, per shard.
     fn pieces(&self, pressure: Pressure, oldest: &Segment) -> Vec<Piece<'a>> {
         const UNKNOWN: &ShardState = &ShardState {
             applied: LogIndex(0),
@@ -591,7 +612,8 @@ impl<'a> Situation<'a> {
         pieces.filter(|piece| piece.bytes > 0 || piece.hard_state || piece.base).collect()
     }
 
-    /// Whether at most half of the log is alive, so that writing all of that again frees as much.
+    /// Returns whether at most half of the log is live, so that rewriting all live data frees at
+    /// least as much as it writes.
     fn is_half_dead(&self, pressure: Pressure) -> bool {
         let half = self.log_bytes() / 2;
         let mut alive = 0;
@@ -609,7 +631,7 @@ impl<'a> Situation<'a> {
         true
     }
 
-    /// Snapshots that are due by themselves.
+    /// Requests the snapshots that are due regardless of disk pressure.
     fn due_snapshots(&self, snapshots: &mut usize, actions: &mut Vec<Action>) {
         for (shard, _) in self.index.shards() {
             if *snapshots == 0 {
@@ -630,12 +652,14 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// What a run takes when it is written again: it is read and written by itself, in a batch of its own at worst.
+/// Returns the space needed to rewrite a run. Each run is read and written separately, at worst in
+/// its own batch.
 fn rewritten_bytes(run: &Run) -> u64 {
     run.live_bytes() + BLOCK_BYTES as u64
 }
 
-/// How far a shard may be compacted so that about `bytes` of its log stay up to `snapshot`.
+/// Returns the index up to which a shard may be compacted while retaining about `bytes` of log up
+/// to `snapshot`.
 fn keep_from(index: &ShardIndex, snapshot: LogIndex, bytes: u64) -> LogIndex {
     let mut kept = 0;
     for run in index.runs.overlapping(index.base().0.next(), snapshot) {

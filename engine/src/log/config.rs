@@ -1,54 +1,59 @@
-//! How much of its shards' logs a core keeps, where, and when a shard gets a snapshot.
+//! Configuration of log retention, in memory and on disk, and of snapshot scheduling.
 //!
-//! All numbers are of one core, or of one shard where they say so; a node that has a budget as a whole
-//! shares it out over its cores before.
+//! All values apply to one core, or to one shard where stated. A node divides a node-wide budget
+//! among its cores first.
 
 use std::time::Duration;
 
 use crate::limits::{OUTDATED_LOG_BYTES_MIN, OUTDATED_PARTS};
 
-/// Segments that a budget for the disk has room for at least: the current one, the two that the log prepares
-/// ahead unless told otherwise, and some to compact and for snapshots. With fewer, compaction could not
-/// move what is alive out of the oldest segment before the budget is used up.
+/// Minimum disk budget, in segments: the current segment, the two that the log preallocates by
+/// default, and some for compaction and snapshots. With fewer, compaction could not move live
+/// records out of the oldest segment before the budget is exhausted.
 pub const DISK_SEGMENTS_MIN: u64 = 8;
 
-/// Fewest bytes that a limit for transfers may leave per second: a chunk of 2 MiB takes half a minute then,
-/// the longest that its receiver should wait for it.
+/// Minimum rate limit for snapshot transfers, in bytes per second. At this rate a 2 MiB chunk takes
+/// half a minute, which is the longest that the receiver should have to wait.
 pub const TRANSFER_BYTES_PER_S_MIN: u64 = 64 << 10;
 
-/// When a core moves entries from memory to disk alone, takes snapshots, and gives up log.
+/// Settings that control when a core evicts entries from memory, takes snapshots and compacts its
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TierConfig {
-    /// Bytes of entries ([`Entry::cost`](crate::raft::Entry::cost)) of all shards that are kept in memory
-    /// at most; those that are applied and replicated leave earlier.
-    /// Beyond it, the oldest that are durable are forgotten, to be read from their segments when they are
-    /// needed. What is not durable yet comes on top; `uncommitted_bytes_max` and the log's own buffer bound
-    /// that. 0: nothing that is durable is kept.
+    /// Maximum bytes of entries ([`Entry::cost`](crate::raft::Entry::cost)) kept in memory for all
+    /// shards. Entries that are applied and replicated are evicted earlier.
+    ///
+    /// Above this limit, the oldest durable entries are evicted and are read from their segments
+    /// when needed. Entries that are not yet durable come on top; they are bounded by
+    /// `uncommitted_bytes_max` and the log's own buffer. 0 keeps no durable entries in memory.
     pub log_memory_bytes: u64,
-    /// Bytes of this core's directory: segments, prepared ones, snapshots and those under way. When it
-    /// nears, the core compacts, then takes snapshots, then refuses writes. 0: as much as the disk has.
+    /// Maximum size of this core's directory in bytes, including preallocated segments and
+    /// snapshots in progress. As usage approaches the limit, the core compacts, then takes
+    /// snapshots, then rejects writes. 0 uses all available disk space.
     pub disk_bytes_max: u64,
-    /// A shard gets a snapshot when its log since the last one is larger than this, and than that snapshot:
-    /// so snapshots never write more than the log did, however large the state. Bytes, at least 1.
+    /// Log growth in bytes that triggers a snapshot of a shard; at least 1. The growth must also
+    /// exceed the size of the last snapshot, so snapshots never write more than the log did,
+    /// however large the state is.
     pub snapshot_log_bytes: u64,
-    /// A shard whose log has grown gets a snapshot after this time, however little it grew. `None`: never
-    /// for that reason.
+    /// Time after which a shard is snapshotted if its log has grown at all. `None` disables
+    /// time-based snapshots.
     pub snapshot_interval: Option<Duration>,
-    /// Bytes of a shard's log that stay behind its newest snapshot, for followers that are a little
-    /// behind: sending them is cheaper than a snapshot.
+    /// Bytes of a shard's log that are retained before its newest snapshot. For a follower that
+    /// lags slightly, sending these entries is cheaper than sending a snapshot.
     pub keep_log_bytes: u64,
-    /// How long the log stays beyond that for a follower that needs it, since it was heard from last or made
-    /// progress last. After it, the follower gets a snapshot.
+    /// How long further entries are retained for a follower that needs them, measured from its last
+    /// message or its last progress. After that, the follower receives a snapshot.
     pub keep_log_time: Duration,
-    /// Bytes per second that all transfers of snapshots from this core may take together. 0: no limit.
+    /// Combined rate limit for all snapshot transfers from this core, in bytes per second. 0 means
+    /// unlimited.
     pub transfer_bytes_per_s: u64,
-    /// Whether compacted segments are kept as `archive-N` files, which nothing here ever removes or
-    /// counts, instead of being used again.
+    /// Whether compacted segments are kept as `archive-N` files instead of being reused. The engine
+    /// never deletes these files and does not count their size.
     pub archive: bool,
 }
 
 impl Default for TierConfig {
-    /// What a node of one core has by default.
+    /// Returns the defaults for a node with one core.
     fn default() -> Self {
         Self {
             log_memory_bytes: 192 << 20,
@@ -64,7 +69,8 @@ impl Default for TierConfig {
 }
 
 impl TierConfig {
-    /// The first setting that makes no sense by itself or beside the log's options, in words.
+    /// Describes the first setting that is invalid, by itself or in combination with the log's
+    /// options.
     #[must_use]
     pub fn flaw(&self, wal: &coracle_wal::Options) -> Option<String> {
         if self.snapshot_log_bytes == 0 {
@@ -90,8 +96,11 @@ impl TierConfig {
         None
     }
 
-    /// Whether a shard should get a snapshot: its log has grown by `log_bytes` since the last one, which had
-    /// `snapshot_bytes` and is `age` old (for the first one: 0 bytes, since the core's start).
+    /// Returns whether a shard is due for a snapshot.
+    ///
+    /// `log_bytes` is the log growth since the last snapshot, whose size is `snapshot_bytes` and
+    /// whose age is `age`. Before the first snapshot, these are 0 and the time since the core
+    /// started.
     #[must_use]
     pub fn is_snapshot_due(&self, log_bytes: u64, snapshot_bytes: u64, age: Duration) -> bool {
         let grown = log_bytes > self.snapshot_log_bytes.max(snapshot_bytes);
@@ -99,9 +108,11 @@ impl TierConfig {
         grown || (old && log_bytes > 0)
     }
 
-    /// Whether whoever has a snapshot of `snapshot_bytes`, and nothing of the `log_bytes` that came after it, is better
-    /// off with a newer one. An entry is read, among those of all other shards, sent, stored and applied; a snapshot is
-    /// written, read, sent, stored and read.
+    /// Returns whether sending a newer snapshot is cheaper than sending the `log_bytes` of entries
+    /// that follow a snapshot of `snapshot_bytes`.
+    ///
+    /// An entry must be read from among the entries of all other shards, sent, stored and applied.
+    /// A snapshot must be written, read, sent, stored and read again.
     #[must_use]
     pub fn is_outdated(&self, log_bytes: u64, snapshot_bytes: u64) -> bool {
         let little = OUTDATED_LOG_BYTES_MIN.min(self.keep_log_bytes);

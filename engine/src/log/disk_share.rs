@@ -1,22 +1,25 @@
-//! [`DiskShare`]: how the log and the snapshots of a core share the space of its disk.
+//! [`DiskShare`] divides a core's disk space between its log and its snapshots.
 //!
-//! The space is the configured budget, or what the disk has, if that is less: what both take already, and this core's part
-//! of what the file system says is free. So a disk without a budget fills up as a budget does, and what the log needs in
-//! order to give space back is there when the writes are refused: room for the next snapshot on the disk, and for the log
-//! the segments that it has prepared. Those are left to it also if others take all that is free; what the file system says
-//! is a second old at most.
+//! The available space is the configured budget or the disk's capacity, whichever is smaller. The
+//! capacity is the current size of log and snapshots plus this core's share of the free space that
+//! the file system reports, which is at most a second old. A disk without a budget therefore fills
+//! up like a budget does. When writes are rejected, the log still has what it needs to free space:
+//! room on the disk for the next snapshot, and its preallocated segments. It keeps these segments
+//! even if other users take all the free space.
 //!
-//! Each of the two takes space by itself and at any time: the log when it makes a segment, a snapshot when its file
-//! grows. Both ask first, the log its own budget ([`Wal::set_log_bytes_max`]), a snapshot this one ([`Quota`]), which
-//! lowers that of the log by what it grants. So together they are never beyond the budget, not for a moment, but for
-//! single segments that a log can't do without: one to begin with when it is opened, and one for the mark that gives
-//! others back. If they are beyond it, or because it was made smaller, snapshots go on: they are what frees the log. So
-//! they do when the log has taken what was kept for them, as it may while the disk is full for long: then
-//! snapshots may exceed the budget, until they have freed the log.
+//! Log and snapshots allocate independently and at any time: the log when it creates a segment, a
+//! snapshot when its file grows. The log first checks its own budget ([`Wal::set_log_bytes_max`]).
+//! A snapshot first asks this type ([`Quota`]), which lowers the log's budget by the amount
+//! granted. Together they never exceed the budget, even briefly, except for single segments that a
+//! log cannot do without: the first one when it is opened, and one for the mark that frees other
+//! segments. If the budget is exceeded for this reason, or because it was reduced, snapshots
+//! continue, because they free the log. They also continue if the log has used the space reserved
+//! for them, which can happen when the disk stays full for a long time. Snapshots may then exceed
+//! the budget until they have freed the log.
 //!
-//! The next snapshot is what lets go of the log, and must not find that the log has taken its room. So while the log
-//! can do without it, the room for the next snapshot stays free; writes are refused before it is used up, by the
-//! [compactor](crate::log::Compactor)'s levels.
+//! The log can only shrink after the next snapshot, so it must not use that snapshot's space. The
+//! space stays free for as long as the log can do without it, and the
+//! [compactor](crate::log::Compactor)'s levels reject writes before it is used up.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -31,11 +34,11 @@ use crate::limits::{
 };
 use crate::snapshot::{Quota, SnapshotStore};
 
-/// The space of a core's disk. Clones share it.
+/// The disk space of a core. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskShare<D: Disk> {
     wal: Wal<D>,
-    /// What log, snapshots and all small files may take, as configured; 0 for no bound.
+    /// The configured limit for log, snapshots and all small files; 0 means unlimited.
     configured: u64,
     segment_bytes: u64,
     shared: Rc<Shared>,
@@ -43,27 +46,28 @@ pub(crate) struct DiskShare<D: Disk> {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// What snapshots take and the next one will take, as it was told last.
+    /// The last reported size of the existing snapshots plus the next one.
     snapshots_to_be: Cell<u64>,
-    /// What log and snapshots took and might have taken when the disk was asked last. `None` if it does not say.
+    /// Space used by or available to log and snapshots at the last disk check. `None` if the disk
+    /// does not report free space.
     there: Cell<Option<u64>>,
-    /// What was free then.
+    /// Free space at the last disk check.
     free: Cell<u64>,
-    /// Whether writes are refused.
+    /// Whether writes are being rejected.
     refuses: Cell<bool>,
-    /// A snapshot was let beyond the configured budget, and not all of that is given back.
+    /// Whether a snapshot was allowed to exceed the configured budget and usage is still above it.
     exceeds: Cell<bool>,
-    /// When it is asked again. `None` while it is being asked.
+    /// Time of the next disk check. `None` while a check is running.
     look_at: Cell<Option<Duration>>,
 }
 
 impl<D: Disk> DiskShare<D> {
-    /// `disk_bytes_max` is for the whole directory, 0 for no bound.
+    /// Creates a share. `disk_bytes_max` limits the whole directory; 0 means unlimited.
     pub(crate) fn new(wal: Wal<D>, disk_bytes_max: u64, segment_bytes: u64) -> Self {
         Self { wal, configured: disk_bytes_max, segment_bytes, shared: Rc::default() }
     }
 
-    /// What there is for the whole directory; 0 for no bound.
+    /// Returns the effective limit for the whole directory; 0 means unlimited.
     pub(crate) fn disk_bytes_max(&self) -> u64 {
         match (self.configured, self.shared.there.get()) {
             (0, there) => there.unwrap_or(0),
@@ -71,24 +75,26 @@ impl<D: Disk> DiskShare<D> {
         }
     }
 
-    /// Whether the disk has less than was configured.
+    /// Returns whether the disk has less space than the configured budget.
     pub(crate) fn is_short(&self) -> bool {
         let there = self.shared.there.get();
         there.is_some_and(|there| self.configured == 0 || there < self.configured)
     }
 
-    /// Whether next to nothing is free. The log alone does not come to that: it leaves room for the next snapshot.
+    /// Returns whether almost no space is free. The log alone cannot cause this, because it leaves
+    /// room for the next snapshot.
     pub(crate) fn is_taken(&self) -> bool {
         self.is_short() && self.shared.free.get() < small_files_bytes(self.segment_bytes)
     }
 
-    /// What log and snapshots may take. `None`: nobody knows a bound.
+    /// Returns the limit for log and snapshots, or `None` if no limit is known.
     fn bytes_max(&self) -> Option<u64> {
         let configured = bytes_max(self.configured, self.segment_bytes);
         configured.into_iter().chain(self.shared.there.get()).min()
     }
 
-    /// Asks the disk how much is free, of which this core has one of `parts`. What is not known stays as it was.
+    /// Queries the disk's free space, of which this core gets one of `parts` equal shares. Keeps
+    /// the previous values if the disk does not report it.
     pub(crate) async fn look(&self, store: &SnapshotStore<D>, parts: u16) {
         let used = || self.wal.disk_bytes() + store.disk_bytes();
         let before = used();
@@ -103,7 +109,8 @@ impl<D: Disk> DiskShare<D> {
         }
     }
 
-    /// Whether the disk should be asked now. [`DiskShare::looked`] is to follow.
+    /// Returns whether a disk check is due. If so, the caller must call [`DiskShare::looked`] after
+    /// the check.
     pub(crate) fn begins_look(&self, now: Duration) -> bool {
         let known = self.shared.there.get().is_some();
         let due = known && self.shared.look_at.get().is_some_and(|at| now >= at);
@@ -113,24 +120,25 @@ impl<D: Disk> DiskShare<D> {
         due
     }
 
-    /// The disk has answered, or not.
+    /// Schedules the next disk check after one has finished, successfully or not.
     pub(crate) fn looked(&self, now: Duration) {
         self.shared.look_at.set(Some(now + DISK_LOOK_INTERVAL));
     }
 
-    /// Notes whether writes are refused, so that the log grows no more.
+    /// Records whether writes are being rejected, which stops the log from growing.
     pub(crate) fn note_refusing(&self, refuses: bool) {
         self.shared.refuses.set(refuses);
     }
 
-    /// Most bytes that log and snapshots may take now; 0 for no bound. This is the configured budget, or twice that while a
-    /// snapshot frees a log that had taken its room.
+    /// Returns the current upper bound for log and snapshots; 0 means unlimited. This is the
+    /// configured budget, or twice the budget while a snapshot frees a log that has used the
+    /// snapshot's space.
     pub(crate) fn most(&self) -> u64 {
         if self.shared.exceeds.get() { self.configured.saturating_mul(2) } else { self.configured }
     }
 
-    /// Whether a snapshot has no room in the configured budget because the log has it, which gives it back for snapshots
-    /// only. The disk itself has room.
+    /// Returns whether a snapshot fits on the disk but not in the configured budget, because the
+    /// log holds space that only a snapshot can free.
     fn is_taken_by_log(&self, needed: u64, snapshot_bytes: u64, max: u64) -> bool {
         let least = BUDGET_SEGMENTS_MIN * self.segment_bytes;
         self.shared.refuses.get()
@@ -139,8 +147,8 @@ impl<D: Disk> DiskShare<D> {
             && least.saturating_add(snapshot_bytes) <= max
     }
 
-    /// Gives the log what snapshots leave that take `snapshot_bytes`, but for the `next_bytes` of the next one, if the
-    /// log can do without.
+    /// Sets the log's budget to the space left by `snapshot_bytes` of snapshots. Also holds back
+    /// `next_bytes` for the next snapshot, if the log can do without them.
     pub(crate) fn give_log_the_rest(&self, snapshot_bytes: u64, next_bytes: u64) {
         self.shared.snapshots_to_be.set(snapshot_bytes.saturating_add(next_bytes));
         let used = self.wal.disk_bytes().saturating_add(snapshot_bytes);
@@ -150,22 +158,24 @@ impl<D: Disk> DiskShare<D> {
         let Some(most) = self.bytes_max().map(|max| max.saturating_sub(snapshot_bytes)) else {
             return;
         };
-        // Of what is free, the log takes nothing that the snapshot needs: it has its prepared segments.
+        // On a short disk, the log leaves the free space to the snapshot and relies on its
+        // preallocated segments.
         let reserve = if self.is_short() { 0 } else { COMPACTION_RESERVE_SEGMENTS };
         let needed = self.wal.needed_bytes().saturating_add(reserve * self.segment_bytes);
         self.wal.set_log_bytes_max(most.saturating_sub(next_bytes).max(needed).min(most));
     }
 
-    /// Whether snapshots that take `before` may take `snapshot_bytes` altogether. If so, the log may have the rest; if
-    /// not, it gives up what it has in reserve, for the next time.
+    /// Returns whether snapshots may grow from `before` to `snapshot_bytes` in total. If so, the
+    /// log gets the remaining space. If not, the log frees its spare space for the next attempt.
     fn grants(&self, before: u64, snapshot_bytes: u64) -> bool {
         let Some(max) = self.bytes_max() else { return true };
-        // A log on a full disk makes do with what it has.
+        // On a full disk, the log must manage with its current segments.
         let least = if self.is_short() { 0 } else { BUDGET_SEGMENTS_MIN * self.segment_bytes };
         let needed = self.wal.needed_bytes().max(least);
         let log = self.wal.disk_bytes().max(needed);
-        // Manifests take a small part beyond it without asking. That alone must not let a snapshot take all that it wants,
-        // nor keep one away that would free the log.
+        // Manifests can exceed the limit slightly, because they do not ask for space. That alone
+        // must neither allow a snapshot unlimited space nor block a snapshot that would free the
+        // log.
         let small = small_files_bytes(self.segment_bytes);
         let (total, used) = (max.saturating_add(small), needed.saturating_add(before));
         let limit = if used > max { max.saturating_add(small / 2) } else { max };
@@ -187,19 +197,20 @@ impl<D: Disk> DiskShare<D> {
     }
 }
 
-/// What log and snapshots may take of a directory.
+/// Returns the part of a directory's budget that is available to log and snapshots.
 fn bytes_max(disk_bytes_max: u64, segment_bytes: u64) -> Option<u64> {
     let small = small_files_bytes(segment_bytes);
     (disk_bytes_max > 0).then(|| disk_bytes_max.saturating_sub(small))
 }
 
-/// What is left to files that take space without asking.
+/// Returns the space set aside for files that do not ask for space.
 fn small_files_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / SMALL_FILES_SEGMENT_PARTS).max(SMALL_FILES_BYTES_MIN)
 }
 
-/// What a log is opened with beside snapshots that take `snapshot_bytes`. Without a budget it gets one that bounds nothing
-/// yet, for the disk may have less.
+/// Returns the budget with which to open a log, given `snapshot_bytes` of existing snapshots.
+/// Without a configured budget the log gets an effectively unlimited one, which can be lowered
+/// later if the disk has less space.
 pub(crate) fn log_bytes_at_start(
     disk_bytes_max: u64,
     segment_bytes: u64,
@@ -211,7 +222,7 @@ pub(crate) fn log_bytes_at_start(
 }
 
 impl<D: Disk + 'static> DiskShare<D> {
-    /// What snapshots ask.
+    /// Returns the callback through which snapshots request space.
     pub(crate) fn quota(&self) -> Quota {
         let share = self.clone();
         Box::new(move |before, after| share.grants(before, after))
@@ -284,7 +295,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-        /// Appends, background work, trims and snapshots that grow and go, in any order.
+        /// Runs appends, background work, trims, and snapshot growth and deletion in any order.
         #[test]
         fn log_and_snapshots_are_never_beyond_the_budget(
             steps in prop::collection::vec((0..10u8, 0..40u64), 1..400)
@@ -309,7 +320,7 @@ mod tests {
                     0..=4 => {
                         let body = vec![7; 10 << 10];
                         let record = Record { stream: 1, kind: 1, head: &[], body: &body };
-                        let _ = wal.append(&[record]); // or there is no room
+                        let _ = wal.append(&[record]); // may fail for lack of space
                     }
                     5 if number < 20 => work(),
                     6 if number < 10 => wal.trim(wal.durable()),
@@ -320,7 +331,7 @@ mod tests {
                 let log = wal.disk_bytes();
                 prop_assert!(log + snapshots <= max, "log {log}, snapshots {snapshots}");
             }
-            // What the log has promised it can make.
+            // The log can write everything that it has accepted.
             (0..100).for_each(|_| work());
             prop_assert!(wal.disk_bytes() + snapshots <= max);
             prop_assert_eq!(wal.backlog_bytes(), 0);

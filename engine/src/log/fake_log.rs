@@ -1,4 +1,5 @@
-//! A core's log for tests: records in batches and segments, at positions like those of the real one.
+//! A fake log for tests. It stores records in batches and segments, at positions similar to those
+//! of the real log.
 
 use bytes::Bytes;
 use coracle_wal::limits::{BLOCK_BYTES, RECORD_HEADER_BYTES};
@@ -64,7 +65,7 @@ impl FakeLog {
         self.segments.push(FakeSegment { start, end: start, records, summary: None });
     }
 
-    /// Bytes of the current segment that are taken.
+    /// Returns the bytes used in the current segment.
     pub(crate) fn current_bytes(&self) -> u64 {
         self.segments.last().map_or(0, |segment| self.end - segment.start.0)
     }
@@ -77,7 +78,7 @@ impl FakeLog {
         }
     }
 
-    /// Ends the segment, if it has records: the room of a mark and the next header follow.
+    /// Seals the segment if it has records, leaving space for a mark and the next header.
     pub(crate) fn seal(&mut self) -> bool {
         self.end_batch();
         let has_records = self.segments.last().is_some_and(|segment| !segment.records.is_empty());
@@ -87,7 +88,7 @@ impl FakeLog {
         has_records
     }
 
-    /// Appends a group and says where it is, and what the index is to be told.
+    /// Appends a group. Returns the records to report to the index and the group's position.
     pub(crate) fn append(&mut self, shard: ShardId, group: &[Given]) -> (Vec<Appended>, Place) {
         let mut appended = Vec::new();
         for given in group {
@@ -133,7 +134,7 @@ impl FakeLog {
         }
     }
 
-    /// Gives up the segments whose records all lie before `before`.
+    /// Frees the segments whose records all lie before `before`.
     pub(crate) fn trim(&mut self, before: Lsn) {
         let current = self.segments.len() - 1;
         let dead = self.segments[..current].iter().take_while(|segment| segment.end <= before);
@@ -141,7 +142,8 @@ impl FakeLog {
         self.segments.drain(..count);
     }
 
-    /// What a restart finds, by summaries where `by_summary` says so.
+    /// Replays the log as a restart would, using summaries for the segments that `by_summary`
+    /// selects.
     pub(crate) fn recover(
         &self,
         memory_budget: u64,
@@ -173,7 +175,7 @@ impl Stored {
     }
 }
 
-/// An entry whose payload tells which one it is.
+/// Creates an entry whose payload identifies it.
 pub(crate) fn entry(index: u64, term: u64, bytes: usize) -> Entry {
     let mut payload = format!("{index}/{term}").into_bytes();
     payload.resize(bytes.max(payload.len()), b'.');
@@ -181,7 +183,7 @@ pub(crate) fn entry(index: u64, term: u64, bytes: usize) -> Entry {
     Entry { index, term, kind, payload: Bytes::from(payload) }
 }
 
-/// A hard state.
+/// Creates a hard state.
 pub(crate) fn hard_state(term: u64, vote: Option<u64>, commit: u64) -> HardState {
     HardState {
         term: Term(term),

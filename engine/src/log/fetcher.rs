@@ -1,9 +1,10 @@
-//! [`LogFetcher`]: reads entries that are no longer in memory back from the log's segments.
+//! [`LogFetcher`] reads evicted entries back from the log's segments.
 //!
-//! Three kinds of readers need old entries: followers that are far behind, state machines that catch up after a restart
-//! or a burst, and log maintenance, which rewrites the last live entries of an old segment. A reader has one request per
-//! shard under way, for one run of the index, and a bounded number of requests run at once. The result comes back as an
-//! event; no caller blocks.
+//! Three kinds of readers need old entries: followers that lag far behind, state machines that
+//! catch up after a restart or a burst, and log maintenance, which rewrites the last live entries
+//! of an old segment. Each reader has at most one outstanding request per shard, covering one run
+//! of the index, and a bounded number of requests run concurrently. Results are delivered as
+//! events, so no caller blocks.
 //!
 //! ```text
 //! ReadRequest { shard, reader, first..=last of one run, term, position }
@@ -11,24 +12,27 @@
 //! ```
 //!
 //! # One pass for all shards
-//! All shards share the log. After a restart every shard needs what follows its snapshot, each from another position; if
-//! each read by itself, the log would be read once per shard. So requests of the same kind are served in a **sweep** over
-//! the log: the one furthest behind first, together with those close to it. A request ahead of the sweep waits until the
-//! sweep arrives. If the shard served last does not ask again within [`COLD_SWEEP_PATIENCE`], the sweep moves on.
+//! All shards share the log. After a restart, each shard needs the entries after its snapshot,
+//! starting at a different position. Independent reads would scan the log once per shard, so
+//! requests of the same kind are served in one **sweep** over the log: the request with the lowest
+//! position goes first, together with the requests close to it. A request ahead of the sweep waits
+//! until the sweep reaches it. If the shard that was served last makes no new request within
+//! [`COLD_SWEEP_PATIENCE`], the sweep moves on.
 //!
-//! Recently read batches stay in memory for a moment, up to [`COLD_RECENT_BYTES`], so the log is read about once. The
-//! three kinds of readers take turns. Disk readers are shared: a request continues with the one that already stands at
-//! its position, and uses what that has read ahead.
+//! Recently read batches are cached briefly, up to [`COLD_RECENT_BYTES`], so the log is read about
+//! once. The three kinds of readers take turns. Disk readers are shared: a request reuses the one
+//! that is already at its position, including its read-ahead data.
 //!
-//! Fetched entries go to the caller only. Catching up never evicts the newest entries from memory.
+//! Fetched entries go only to the caller, so catching up never evicts the newest entries from
+//! memory.
 //!
 //! # Failures
 //! | error | reason |
 //! |---|---|
-//! | [`ColdError::NotYet`] | the entries were rewritten at the head of the log, and that is not durable yet |
+//! | [`ColdError::NotYet`] | the entries were rewritten at the head of the log, and the copy is not durable yet |
 //! | [`ColdError::Gone`] | the segment was deleted, or the entries moved: look them up again |
 //! | [`ColdError::Damaged`] | the segment is missing or damaged |
-//! | [`ColdError::Failed`] | an error that says nothing about the data, such as too many open files, lasted too long |
+//! | [`ColdError::Failed`] | an error unrelated to the data, such as too many open files, persisted too long |
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -50,83 +54,86 @@ use crate::report::Report;
 use crate::signal::Signal;
 use crate::{LogIndex, NodeId, ShardId, Term};
 
-/// Who reads old entries.
+/// The consumer of a log read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reader {
     /// The state machine.
     Apply,
     /// A follower.
     Follower(NodeId),
-    /// The maintenance of the log.
+    /// Log maintenance, which rewrites entries.
     Rewrite,
 }
 
-/// Asks for entries of one run.
+/// A request for entries of one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadRequest {
     pub(crate) shard: ShardId,
     pub(crate) reader: Reader,
     pub(crate) first: LogIndex,
-    /// Last entry of the run; no more than that is read.
+    /// Last entry of the run. The read never goes beyond it.
     pub(crate) last: LogIndex,
-    /// Term of all of them.
+    /// Term of all the requested entries.
     pub(crate) term: Term,
     /// First byte of a batch at or before the one that holds `first`.
     pub(crate) at: Lsn,
-    /// The byte behind the run.
+    /// Position just past the end of the run.
     pub(crate) end: Lsn,
-    /// Cost of entries after which the read ends.
+    /// Total entry cost at which the read stops.
     pub(crate) bytes_max: usize,
 }
 
 impl ReadRequest {
-    /// Whether `run` has the wanted entry at `next`. Other runs have been overwritten, or were read before.
+    /// Returns whether `run` holds the requested entry at `next`. Other runs have been overwritten
+    /// or were already read.
     fn is_for(&self, next: LogIndex, run: &EntryRun) -> bool {
         (run.first()..=run.last()).contains(&next) && run.term() == self.term
     }
 }
 
-/// Why entries could not be read.
+/// An error from reading evicted entries.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum ColdError {
-    /// They were written again, and the log was durable only up to here.
+    /// The entries were rewritten, and the log was durable only up to this position.
     #[error("where they were written again the log was durable only up to {0}")]
     NotYet(Lsn),
-    /// The segment is no longer there.
+    /// The segment was deleted, or the entries moved.
     #[error("the log does not have them where they were: {0}")]
     Gone(String),
-    /// The segment is damaged, or gone.
+    /// The segment is damaged or missing.
     #[error("{0}")]
     Damaged(String),
-    /// They could not be read for the time being.
+    /// The read failed temporarily.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What became of a [`ReadRequest`]: at least one entry, from `first` on, without gaps.
+/// The outcome of a [`ReadRequest`]. On success it holds at least one entry, starting at `first`,
+/// without gaps.
 #[derive(Debug)]
 pub(crate) struct ColdRead {
     pub(crate) want: ReadRequest,
     pub(crate) result: Result<Runs, ColdError>,
 }
 
-/// Where a reader stopped within a run.
+/// The point within a run at which a reader stopped.
 #[derive(Clone, Copy)]
 struct Cursor {
-    /// The entry that it has not had yet.
+    /// The next entry to read.
     next: LogIndex,
-    /// That entry is in the batch that follows here, or behind.
+    /// Position at or before the batch that holds `next`.
     position: Lsn,
-    /// When it was used last, by count of reads.
+    /// Value of the read counter at the last use.
     used: u64,
 }
 
-/// The batches that were read last.
+/// A cache of recently read batches.
 #[derive(Default)]
 struct Recent {
-    /// By where the search for them began: they are the first with records from there on.
+    /// Keyed by the position where the search started. Each value is the first batch with records
+    /// at or after its key.
     batches: BTreeMap<Lsn, ColdBatch>,
-    /// In the order in which they were read.
+    /// The keys, in the order in which they were read.
     order: VecDeque<Lsn>,
     bytes: usize,
     bytes_max: usize,
@@ -137,7 +144,7 @@ impl Recent {
         Self { bytes_max, ..Self::default() }
     }
 
-    /// The first batch with records from `at` on, if it is here.
+    /// Returns the first batch with records at or after `at`, if it is cached.
     fn get(&self, at: Lsn) -> Option<ColdBatch> {
         let (_, batch) = self.batches.range(..=at).next_back()?;
         (at <= batch.position).then(|| batch.clone())
@@ -160,13 +167,13 @@ impl Recent {
 /// The last read of one kind of reader.
 #[derive(Clone, Copy)]
 struct Sweep {
-    /// Its position, its time, and the shard it was for.
+    /// The position, time and shard of the read.
     at: Lsn,
     since: Duration,
     served: ShardId,
 }
 
-/// The reads that wait.
+/// The pending reads.
 #[derive(Default)]
 struct Queue {
     wants: Vec<ReadRequest>,
@@ -174,9 +181,11 @@ struct Queue {
 }
 
 impl Queue {
-    /// Takes the next read that may begin: of each purpose the one furthest behind, not further ahead of the
-    /// sweep than `span`; of these, the one whose purpose was served longest ago. None beside one of those
-    /// `running` that reads the same part of the log.
+    /// Removes and returns the next read that may start.
+    ///
+    /// Each reader's candidate is its request with the lowest position, which must be within `span`
+    /// of the sweep. Of the candidates, the one whose reader was served longest ago wins. A
+    /// candidate is skipped if a `running` read covers the same part of the log.
     fn next(&mut self, running: &[Lsn], span: u64, now: Duration) -> Option<ReadRequest> {
         let near = |a: Lsn, b: Lsn| a.0.abs_diff(b.0) < span;
         let mut first: BTreeMap<Reader, (Lsn, usize)> = BTreeMap::new();
@@ -207,29 +216,31 @@ impl Queue {
     }
 }
 
-/// The cold reads of a core.
+/// Schedules and performs a core's reads of evicted entries.
 pub(crate) struct LogFetcher<D: Disk> {
     wal: Wal<D>,
-    /// Where the results go.
+    /// Receives the results.
     done: Report<ColdRead>,
-    /// Has the loop call [`LogFetcher::start`] again.
+    /// Wakes the event loop so that it calls [`LogFetcher::start`] again.
     wake: Rc<Signal>,
     queue: RefCell<Queue>,
-    /// Where the reads begin that are under way.
+    /// Start positions of the running reads.
     running: RefCell<Vec<Lsn>>,
     reads: Cell<u64>,
     cursors: RefCell<BTreeMap<(ShardId, Reader), Cursor>>,
-    /// Readers of the log that nobody uses, the last used one last.
+    /// Idle log readers, most recently used last.
     readers: RefCell<Vec<LogReader<D>>>,
     recent: RefCell<Recent>,
-    /// A task will wake the loop when the requests ahead of the sweep have waited long enough.
+    /// Whether a task is scheduled to wake the loop when the requests ahead of the sweep have
+    /// waited long enough.
     looks_again: Cell<bool>,
-    /// When there was something to do last.
+    /// The last time that a read was running.
     busy_at: Cell<Duration>,
 }
 
 impl<D: Disk> LogFetcher<D> {
-    /// `log_memory_bytes` is what entries may take: buffers come on top, in proportion.
+    /// Creates a fetcher. `log_memory_bytes` is the memory budget for entries; the fetcher's
+    /// buffers are additional and proportional to it.
     pub(crate) fn new(
         wal: Wal<D>,
         log_memory_bytes: u64,
@@ -254,13 +265,13 @@ impl<D: Disk> LogFetcher<D> {
         })
     }
 
-    /// Asks for entries. The caller has no other read of the same reader and shard under way.
+    /// Queues a read. The caller must have no other outstanding read for the same reader and shard.
     pub(crate) fn want(&self, want: ReadRequest) {
         assert!(want.first <= want.last, "a read of nothing: {want:?}");
         self.queue.borrow_mut().wants.push(want);
     }
 
-    /// Starts as many reads as may run.
+    /// Starts as many reads as the concurrency limit allows.
     pub(crate) fn start<E: Env<Disk = D>>(self: &Rc<Self>, env: &E) {
         let now = env.now();
         while let Some(want) = self.next(now) {
@@ -270,13 +281,15 @@ impl<D: Disk> LogFetcher<D> {
                 let result = cold.read(&want).await;
                 cold.ended(&want);
                 if let Err(ColdError::Failed(_)) = result {
-                    // The log does not wait for every error, and whoever wants the entries asks again at once.
+                    // Back off: the log does not pause after every error, and the requester retries
+                    // immediately.
                     env_of_task.sleep(COLD_RETRY_PAUSE).await;
                 }
                 cold.done.send(ColdRead { want, result });
             });
         }
-        // The end of a read wakes the loop. If none runs, the next tick may be too late.
+        // A finished read wakes the loop. If no read is running, set a timer, because the next tick
+        // may be too late.
         let waits = self.running.borrow().is_empty() && !self.queue.borrow().wants.is_empty();
         if waits && !self.looks_again.replace(true) {
             let (cold, env_of_task) = (self.clone(), env.clone());
@@ -289,14 +302,14 @@ impl<D: Disk> LogFetcher<D> {
         self.rest(now);
     }
 
-    /// Lets another read begin in place of `want`.
+    /// Removes `want` from the running reads, so that another can start.
     fn ended(&self, want: &ReadRequest) {
         let mut running = self.running.borrow_mut();
         let place = running.iter().position(|at| *at == want.at);
         place.map(|place| running.swap_remove(place));
     }
 
-    /// Takes the next read that may begin, if not as many are under way as may be.
+    /// Takes the next read that may start, unless the concurrency limit is reached.
     fn next(&self, now: Duration) -> Option<ReadRequest> {
         let span = self.recent.borrow().bytes_max as u64;
         let (running, mut queue) = (self.running.borrow(), self.queue.borrow_mut());
@@ -306,7 +319,7 @@ impl<D: Disk> LogFetcher<D> {
         next
     }
 
-    /// Frees its memory after a while without requests.
+    /// Frees the cache and the readers after a period without requests.
     fn rest(&self, now: Duration) {
         if !self.running.borrow().is_empty() {
             self.busy_at.set(now);
@@ -320,7 +333,7 @@ impl<D: Disk> LogFetcher<D> {
         }
     }
 
-    /// Forgets where the readers of a shard stand whose log has changed under them.
+    /// Drops the cursors of a shard whose log has changed.
     pub(crate) fn forget(&self, shard: ShardId) {
         self.cursors.borrow_mut().retain(|(of, _), _| *of != shard);
     }
@@ -347,7 +360,7 @@ impl<D: Disk> LogFetcher<D> {
         Ok(entries)
     }
 
-    /// Keeps a cursor for its next use, in place of the one that was not used for longest.
+    /// Saves a cursor for reuse, evicting the least recently used one if there are too many.
     fn keep(&self, key: (ShardId, Reader), cursor: Cursor) {
         let mut cursors = self.cursors.borrow_mut();
         cursors.insert(key, cursor);
@@ -358,7 +371,8 @@ impl<D: Disk> LogFetcher<D> {
         }
     }
 
-    /// The entries that are wanted, from the batch at `position` on, and where to look for the next one.
+    /// Reads the requested entries, starting at the batch at `position`. Also returns the position
+    /// at which to continue.
     async fn collect(
         &self,
         want: &ReadRequest,
@@ -370,13 +384,13 @@ impl<D: Disk> LogFetcher<D> {
             let durable = self.wal.durable();
             let batch = match self.batch(position).await {
                 Ok(Some(batch)) => batch,
-                // What is left of the run is newer, and not durable yet.
+                // The rest of the run is newer and not durable yet.
                 Ok(None) if !entries.is_empty() => {
                     sometimes!(cold_read_met_end);
                     return Ok((entries, position));
                 }
-                // The index says that it is there, and it was durable when it left the memory; but it was
-                // written again meanwhile, and that is not durable yet.
+                // The entry was durable when it was evicted, but it has been rewritten since, and
+                // the index points to the copy, which is not durable yet.
                 Ok(None) => {
                     sometimes!(cold_read_too_early);
                     return Err(ColdError::NotYet(durable));
@@ -421,7 +435,7 @@ impl<D: Disk> LogFetcher<D> {
         Ok((entries, position))
     }
 
-    /// The first batch with records from `position` on.
+    /// Returns the first batch with records at or after `position`.
     async fn batch(&self, position: Lsn) -> Result<Option<ColdBatch>, ReadError> {
         let recent = self.recent.borrow().get(position);
         if recent.is_some() {
@@ -440,7 +454,7 @@ impl<D: Disk> LogFetcher<D> {
         Ok(batch)
     }
 
-    /// A reader that goes on at `position`: one that stands there or a little before, if there is one.
+    /// Returns a reader at `position`, reusing one that is at or shortly before it if possible.
     fn reader(&self, position: Lsn) -> LogReader<D> {
         let mut readers = self.readers.borrow_mut();
         let skipped = |reader: &LogReader<D>| position.0.checked_sub(reader.position().0);

@@ -1,9 +1,9 @@
-//! The index of a core's log: of every shard where its entries lie, where its log begins, and where its
-//! newest hard state and base are written.
+//! The index of a core's log. For each shard, it tracks the locations of the entries, the start of
+//! the shard's log, and the locations of the newest hard state and base.
 //!
-//! It is told of every record in the order of the log: by the core when it has appended a group
-//! ([`Index::appended`]), by recovery when it reads one ([`Index::record`]) or the summary of a
-//! segment. All give the same index.
+//! Every record is reported to the index in log order: by the core after it appends a group
+//! ([`Index::appended`]), or by recovery when it reads a record ([`Index::record`]) or a segment
+//! summary. All of these produce the same index.
 
 use coracle_wal::Lsn;
 use coracle_wal::limits::RECORD_HEADER_BYTES;
@@ -17,62 +17,62 @@ use crate::raft::{Base, HardState};
 use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId, Term};
 
-/// What is left in the log of one shard, and where.
+/// The locations of one shard's live records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardIndex {
-    /// Its entries.
+    /// The shard's entries.
     pub runs: Runs,
-    /// Position before its first entry; (0, 0) for a log from the beginning.
+    /// Index and term just before the first entry; (0, 0) for a log that was never compacted.
     base: (LogIndex, Term),
     base_at: Option<Lsn>,
     hard_state_at: Option<Lsn>,
 }
 
 impl ShardIndex {
-    /// Position and term before the first entry.
+    /// Returns the index and term just before the first entry.
     #[must_use]
     pub fn base(&self) -> (LogIndex, Term) {
         self.base
     }
 
-    /// Batch of the newest record of the base, if there is one.
+    /// Returns the batch of the newest base record, if any.
     #[must_use]
     pub fn base_at(&self) -> Option<Lsn> {
         self.base_at
     }
 
-    /// Batch of the newest hard state, if there is one.
+    /// Returns the batch of the newest hard state, if any.
     #[must_use]
     pub fn hard_state_at(&self) -> Option<Lsn> {
         self.hard_state_at
     }
 
-    /// The last entry; the base if there is none.
+    /// Returns the index of the last entry, or of the base if there are no entries.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         self.runs.last().unwrap_or(self.base.0)
     }
 
-    /// The term at `index`: that of the entry, or of the base.
+    /// Returns the term of the entry or base at `index`.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 { Some(self.base.1) } else { self.runs.term_at(index) }
     }
 
-    /// The lowest batch that is still needed, for an entry, the hard state or the base. Everything before
-    /// the lowest one of all shards can be given up, once what was appended until now is durable.
+    /// Returns the lowest batch that holds a live entry, hard state or base. The log before the
+    /// minimum over all shards can be freed once everything appended so far is durable.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
         [self.runs.oldest(), self.base_at, self.hard_state_at].into_iter().flatten().min()
     }
 
-    /// Whether an entry that was read from the log, to be written again, is still part of it.
+    /// Returns whether an entry that was read for rewriting is still part of the log.
     #[must_use]
     pub fn is_live(&self, index: LogIndex, term: Term) -> bool {
         self.runs.term_at(index) == Some(term)
     }
 
-    /// Takes entries as they were appended, or written again. What lies at or below the base is ignored.
+    /// Adds appended or rewritten entries. Entries at or below the base are ignored.
     pub(crate) fn take_run(&mut self, run: Run, kept: bool, stretch: Option<Stretch>) {
         let above = self.base.0.next();
         if run.last < above {
@@ -90,8 +90,8 @@ impl ShardIndex {
         self.hard_state_at = Some(at);
     }
 
-    /// Takes a base. One below that which is known is ignored, unless it resets; the same is one that was
-    /// written again.
+    /// Records a base. A base below the current one is ignored unless it is a reset. A base equal
+    /// to the current one is a rewritten copy.
     pub(crate) fn take_base(&mut self, base: Base, at: Option<Lsn>) {
         if base.index < self.base.0 && !base.reset {
             return;
@@ -106,21 +106,21 @@ impl ShardIndex {
     }
 }
 
-/// A record as the index sees it.
+/// The metadata of a record that the index needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
-    /// An entry, new or written again.
+    /// A new or rewritten entry.
     Entry {
-        /// Its place.
+        /// Index of the entry.
         index: LogIndex,
-        /// Its term.
+        /// Term of the entry.
         term: Term,
         /// Length of its payload.
         payload_bytes: usize,
-        /// Written again.
+        /// Whether the entry is a rewritten copy.
         kept: bool,
-        /// It says who belongs to the shard. The start that reads it needs what it says, which summaries do not
-        /// have: a segment with such an entry has none, and is read.
+        /// Whether the entry changes the shard's membership. Recovery needs the payload of such an
+        /// entry, which summaries omit, so its segment gets no summary and is read in full.
         reconfigures: bool,
     },
     /// A hard state.
@@ -130,7 +130,7 @@ pub enum Appended {
 }
 
 impl Appended {
-    /// Bytes of the record in its batch.
+    /// Returns the size of the record in its batch.
     fn record_bytes(&self) -> u64 {
         let payload = match self {
             Self::Entry { payload_bytes, .. } => ENTRY_HEAD_BYTES + payload_bytes,
@@ -145,14 +145,14 @@ impl Appended {
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     trail: Trail,
-    /// Bytes of the records of entries that were written again.
+    /// Total size of the records of rewritten entries.
     kept_bytes: u64,
     shards: ShardMap<ShardIndex>,
     summaries: Summaries,
 }
 
 impl Index {
-    /// What the log holds of a shard.
+    /// Returns the index of one shard.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&ShardIndex> {
         self.shards.get(shard)
@@ -166,24 +166,25 @@ impl Index {
         }
     }
 
-    /// All shards that the log holds anything of.
+    /// Iterates over all shards that have records in the log.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &ShardIndex)> {
         self.shards.iter()
     }
 
-    /// The lowest batch that any shard needs; see [`ShardIndex::oldest`].
+    /// Returns the lowest batch that any shard needs; see [`ShardIndex::oldest`].
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
         self.shards.iter().filter_map(|(_, shard)| shard.oldest()).min()
     }
 
-    /// Bytes of the records of entries that were written again and seen here. Grows.
+    /// Returns the total size of the records of rewritten entries that this index has seen. Never
+    /// decreases.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.kept_bytes
     }
 
-    /// Takes one group of records of one shard, as it was appended: `place` is that of the whole group.
+    /// Adds an appended group of records of one shard. `place` is the position of the whole group.
     pub fn appended(&mut self, shard: ShardId, group: &[Appended], place: Place) {
         let bytes: u64 = group.iter().map(Appended::record_bytes).sum();
         let mut end = place.end.0 - bytes;
@@ -193,7 +194,7 @@ impl Index {
         }
     }
 
-    /// Takes one record.
+    /// Adds one record.
     pub fn record(&mut self, shard: ShardId, record: &Appended, place: Place) {
         let item = match *record {
             Appended::Entry { index, term, kept, reconfigures, .. } => {
@@ -208,7 +209,7 @@ impl Index {
         self.summaries.collect(stretch, item);
     }
 
-    /// Takes the entries of one record. `kept` and `reconfigures` are as in [`Appended::Entry`].
+    /// Adds the entries of one record. `kept` and `reconfigures` are as in [`Appended::Entry`].
     pub(crate) fn entries(&mut self, shard: ShardId, run: Run, kept: bool, reconfigures: bool) {
         let stretch = self.trail.step(Place { batch: run.batch, end: run.end });
         self.kept_bytes += if kept { run.bytes } else { 0 };
@@ -219,12 +220,12 @@ impl Index {
         }
     }
 
-    /// Takes what a summary says.
+    /// Adds an item from a segment summary.
     pub(crate) fn item(&mut self, item: &Item) {
         self.take(item, None);
     }
 
-    /// What comes next does not follow what was seen.
+    /// Marks a gap: the next record does not directly follow the previous one.
     pub(crate) fn interrupt(&mut self) {
         self.trail.interrupt();
         self.shards.values_mut().for_each(|shard| shard.runs.close());
@@ -243,8 +244,9 @@ impl Index {
         self.shards.slot(shard).get_or_insert_default()
     }
 
-    /// The summary of a sealed segment whose records lie from `start` to `end`, if all of them were seen
-    /// and it takes at most `bytes_max`. What was collected up to `end` is forgotten.
+    /// Returns the summary of a sealed segment whose records lie between `start` and `end`, if all
+    /// its records were seen and the summary fits in `bytes_max`. Discards the items collected up
+    /// to `end`.
     pub fn take_summary(&mut self, start: Lsn, end: Lsn, bytes_max: usize) -> Option<Vec<u8>> {
         self.summaries.take(start, end, bytes_max)
     }

@@ -1,5 +1,6 @@
-//! [`LogMaintenance`]: when the state of the log is looked at, and what is remembered from one look to the next. The
-//! [`Compactor`] has the rules; the loop describes the log to it and carries out its decisions.
+//! [`LogMaintenance`] schedules compaction decisions and holds the state needed between them. The
+//! [`Compactor`] implements the policy; the event loop describes the log to it and carries out its
+//! decisions.
 //!
 //! Entries to be rewritten are first read from disk if they are not in memory, one shard at a time.
 
@@ -12,25 +13,26 @@ use crate::limits::{SPARE_REMOVAL_PAUSE, UPKEEP_PAUSE, UPKEEP_SEGMENT_PARTS, UPK
 use crate::log::{Action, Budget, Compactor, Pressure, Segment, Situation};
 use crate::{LogIndex, ShardId};
 
-/// What the maintenance of a core remembers.
+/// The log maintenance state of a core.
 #[derive(Debug)]
 pub(crate) struct LogMaintenance {
     compactor: Compactor,
     budget: Budget,
-    /// Ends of what was appended and of what was durable at the last decision, and when that was.
+    /// The appended position, the durable position and the time of the last decision.
     decided: (Lsn, Lsn, Option<Duration>),
     pressure: Pressure,
-    /// Entries that are being written again: from the first that is not yet, to the last. The first ones
-    /// are being read.
+    /// Queued rewrites: the shard, the next entry to rewrite and the last one. The range at the
+    /// front is being read.
     rewriting: VecDeque<(ShardId, LogIndex, LogIndex)>,
-    /// Something was written again since the last decision: it may be time for the next.
+    /// Whether something was rewritten since the last decision, which may make the next one due.
     again: bool,
-    /// When the newest snapshot of a shard became durable, or was found, in milliseconds since 1970.
+    /// Time at which each shard's newest snapshot became durable or was loaded, in Unix
+    /// milliseconds.
     saved_ms: BTreeMap<ShardId, u64>,
-    /// When the next spare segment may be removed.
+    /// Earliest time at which the next spare segment may be removed.
     spare_goes_at: Duration,
-    /// Bytes of the segments with records at the last decision, and when writes began to be refused. `None` while they
-    /// are not.
+    /// Size of the segments with records at the last decision. `refused_at` is that size when
+    /// writes started to be rejected, or `None` while they are accepted.
     log_bytes: u64,
     refused_at: Option<u64>,
 }
@@ -51,36 +53,40 @@ impl LogMaintenance {
         }
     }
 
-    /// The newest snapshot of a shard became durable, or was found, at this time.
+    /// Records the time at which a shard's newest snapshot became durable or was loaded.
     pub(crate) fn note_snapshot(&mut self, shard: ShardId, unix_ms: u64) {
         self.saved_ms.insert(shard, unix_ms);
     }
 
-    /// Whether nothing may be accepted that makes the log grow, but for what gives space back in the end.
+    /// Returns whether writes that grow the log must be rejected, except those that eventually free
+    /// space.
     pub(crate) fn refuses(&self) -> bool {
         self.pressure == Pressure::Refuse
     }
 
-    /// Whether that has made the log grow by a segment since writes are refused. The rest of the reserve is for what the
-    /// core itself writes to give space back.
+    /// Returns whether space-freeing writes have grown the log by more than a segment since other
+    /// writes started to be rejected. The rest of the reserve is for the core's own space-freeing
+    /// writes.
     pub(crate) fn has_used_reserve(&self) -> bool {
         let segment = self.budget.segment_bytes;
         self.refused_at.is_some_and(|then| self.log_bytes > then.saturating_add(segment))
     }
 
-    /// How full the disk is, as of the last decision.
+    /// Returns the disk pressure as of the last decision.
     pub(crate) fn pressure(&self) -> Pressure {
         self.pressure
     }
 
-    /// How much disk there is for the core, as it was told last.
+    /// Returns the most recently set disk budget.
     pub(crate) fn budget(&self) -> Budget {
         self.budget
     }
 
-    /// Notes how much there is: see [`Budget::new`]. On a disk that has less than was configured, the log's reserve is
-    /// what it has prepared. A segment more stays free there, so that the next snapshot finds room although the log grows
-    /// until that is decided again.
+    /// Updates the disk budget: see [`Budget::new`].
+    ///
+    /// If the disk has less space than configured, the log's preallocated segments serve as its
+    /// reserve. One more segment is then kept free, so that the next snapshot fits even though the
+    /// log grows until the next decision.
     pub(crate) fn bound(&mut self, disk_bytes_max: u64, is_short: bool, spares: usize) {
         let Budget { segment_bytes, snapshot_log_bytes, keep_log_bytes, .. } = self.budget;
         let (max, spares) = match is_short {
@@ -90,21 +96,22 @@ impl LogMaintenance {
         self.budget = Budget::new(max, segment_bytes, spares, snapshot_log_bytes, keep_log_bytes);
     }
 
-    /// Whether a decision is due before the next tick: much was appended since the last one, or what that wanted to have
-    /// written again is.
+    /// Returns whether a decision is due before the next tick, because much was appended since the
+    /// last decision or its rewrites have finished.
     pub(crate) fn is_due_early(&self, appended: Lsn) -> bool {
         let grown = appended.0 - self.decided.0.0;
         let much = grown >= self.budget.segment_bytes / UPKEEP_SEGMENT_PARTS;
         much || (self.again && self.rewriting.is_empty())
     }
 
-    /// The next decision is due now.
+    /// Makes the next decision due immediately.
     pub(crate) fn hurry(&mut self) {
         self.decided = (Lsn(0), Lsn(0), None);
     }
 
-    /// Begins a decision if one is due, and returns whether the log is as it was at the last one. Many shards must not
-    /// cost much, idle or not: [`LogMaintenance::is_due_early`] says when it matters.
+    /// Starts a decision if one is due, and returns whether the log is unchanged since the last
+    /// one. The interval grows with the number of shards, idle or not, to bound the cost;
+    /// [`LogMaintenance::is_due_early`] detects urgent cases.
     pub(crate) fn begin(
         &mut self,
         (appended, durable): (Lsn, Lsn),
@@ -123,7 +130,7 @@ impl LogMaintenance {
         Some(idle)
     }
 
-    /// Whether a spare segment may be removed now. Then the next one waits.
+    /// Returns whether a spare segment may be removed now. If so, delays the next removal.
     pub(crate) fn may_remove_spare(&mut self, now: Duration) -> bool {
         let may = now >= self.spare_goes_at;
         if may {
@@ -132,7 +139,8 @@ impl LogMaintenance {
         may
     }
 
-    /// Decides what to do, at least as `least` asks. With `has_room`, a full disk is no reason to refuse writes.
+    /// Returns the actions to perform, at a pressure level of at least `least`. If `has_room` is
+    /// set, a full disk does not cause writes to be rejected.
     pub(crate) fn decide(
         &mut self,
         situation: &Situation<'_>,
@@ -148,28 +156,31 @@ impl LogMaintenance {
         decision.actions
     }
 
-    /// When the oldest of the newest snapshots became durable, if all of so many shards have one.
+    /// Returns the time of the oldest of the shards' newest snapshots, if all `shards` have a
+    /// snapshot.
     pub(crate) fn oldest_snapshot_ms(&self, shards: usize) -> Option<u64> {
         self.saved_ms.values().min().copied().filter(|_| self.saved_ms.len() >= shards)
     }
 
-    /// Whether entries of a shard are being written again.
+    /// Returns whether entries of a shard are being rewritten.
     pub(crate) fn is_rewriting(&self, shard: ShardId) -> bool {
         self.rewriting.iter().any(|(rewriting, ..)| *rewriting == shard)
     }
 
-    /// Entries of a shard are to be written again. Returns whether they are the first, and may be read now.
+    /// Queues entries of a shard for rewriting. Returns whether they are at the front of the queue
+    /// and may be read now.
     pub(crate) fn rewrite(&mut self, shard: ShardId, first: LogIndex, last: LogIndex) -> bool {
         self.rewriting.push_back((shard, first, last));
         self.rewriting.len() == 1
     }
 
-    /// The entries to be written again next.
+    /// Returns the entries to rewrite next.
     pub(crate) fn rewrites(&self) -> Option<(ShardId, LogIndex, LogIndex)> {
         self.rewriting.front().copied()
     }
 
-    /// Of these, those of `shard` up to `last` were read; all, if `last` is `None`. `false` if there are none any more.
+    /// Advances the front rewrite, which must belong to `shard`, past `read`, or to its end if
+    /// `read` is `None`. Returns `false` if the queue is empty.
     pub(crate) fn rewrote(&mut self, shard: ShardId, read: Option<LogIndex>) -> bool {
         let Some((rewriting, next, last)) = self.rewriting.front_mut() else { return false };
         assert_eq!(*rewriting, shard, "they are read one after the other");
@@ -177,17 +188,17 @@ impl LogMaintenance {
         true
     }
 
-    /// The first entries in the queue were written again.
+    /// Removes the finished rewrite from the front of the queue.
     pub(crate) fn end_rewrite(&mut self) {
         self.rewriting.pop_front();
     }
 
-    /// Something was written again: it may be time for the next decision.
+    /// Records that something was rewritten, which may make the next decision due.
     pub(crate) fn note_written_again(&mut self) {
         self.again = true;
     }
 
-    /// Takes note of a decision.
+    /// Records the outcome of a decision.
     fn note_pressure(&mut self, pressure: Pressure, segments: &[Segment]) {
         self.pressure = pressure;
         self.log_bytes = segments.iter().map(|segment| segment.bytes).sum();

@@ -1,19 +1,22 @@
-//! Which entries are in memory, under one budget for all shards of a core.
+//! Tracks which entries are in memory, under one budget for all shards of a core.
 //!
-//! Of every shard the newest entries are in memory, without a hole up to its last one; what is older lives
-//! in the log only. Entries come in *groups*, in the order of the log, and leave in that order: the oldest
-//! group first, whichever shard it belongs to. So a shard that is quiet keeps nothing from the busy ones for
-//! long, and one follower's catching up, which reads from the log, evicts nothing.
+//! Each shard keeps a contiguous suffix of its log in memory; older entries exist only on disk.
+//! Entries are admitted in *groups*, in log order, and evicted in the same order: oldest group
+//! first, regardless of its shard. An idle shard therefore cannot withhold memory from busy ones
+//! for long. A follower that catches up reads from the log and evicts nothing.
 //!
-//! Only what is durable is evicted, for the rest can be read from nowhere else, and of that only what its shard
-//! can do without. So memory holds at most the budget, what is not durable yet or in use, and one group.
+//! An entry is evicted only if it is durable, because otherwise it could not be read back, and only
+//! if its shard is not using it. Memory use is therefore bounded by the budget, plus the entries
+//! that are not durable or are in use, plus one group.
 //!
-//! The budget is for followers that lag. While none does, entries leave long before it is used, so that new ones go into
-//! memory that the processor still has in its caches. They leave in the same order, because entries of all shards share
-//! allocations: a few that stayed behind would hold much more than they count for.
+//! The budget exists for lagging followers. While no follower lags, entries are evicted long before
+//! the budget is reached, so that new entries reuse memory that is still in the CPU caches. They
+//! are evicted in the same order, because entries of all shards share allocations: a few stragglers
+//! would pin far more memory than they are charged for.
 //!
-//! The bytes of an entry are freed when it is evicted, truncated or compacted away, whichever comes first. The entries of
-//! a run share one buffer, so a run counts in full until its last entry is gone.
+//! An entry's bytes are released when it is evicted, truncated or compacted, whichever comes first.
+//! The entries of a run share one buffer, so a run is charged in full until its last entry is
+//! removed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,29 +27,29 @@ use crate::prefetch::{Depth, prefetch, prefetch_ends};
 use crate::shard_map::ShardMap;
 use crate::{LogIndex, ShardId};
 
-/// What is to leave memory: the entries of a shard up to an index.
+/// An instruction to evict a shard's entries up to an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eviction {
     /// The shard.
     pub shard: ShardId,
-    /// The last index that leaves; all below it have left already or leave with it.
+    /// The last index to evict. All lower entries are evicted with it, or were evicted earlier.
     pub up_to: LogIndex,
-    /// What is freed.
+    /// Bytes freed.
     pub bytes: u64,
 }
 
-/// Entries of one shard that came together.
+/// Entries of one shard that were admitted together.
 #[derive(Clone, Copy, Debug)]
 struct Group {
-    /// Its place in the order of all groups.
+    /// Sequence number among the groups of all shards.
     number: u64,
     last: LogIndex,
     bytes: u64,
-    /// Durable when the log is up to here.
+    /// The group is durable once the log is durable up to this position.
     end: Lsn,
 }
 
-/// What of one shard is in memory.
+/// Accounting for one shard's in-memory entries.
 #[derive(Clone, Debug)]
 struct Held {
     first: LogIndex,
@@ -54,23 +57,23 @@ struct Held {
     next: LogIndex,
     /// The number of entries and the cost of each run, from `first` on.
     runs: VecDeque<(u32, u32)>,
-    /// In order of their indices, which is that of their numbers. They cover all entries.
+    /// Groups covering all entries, sorted by index and thus by sequence number.
     groups: VecDeque<Group>,
 }
 
-/// The entries in memory, by what they cost. The entries themselves are with their shards.
+/// Accounts for the cost of in-memory entries. The shards own the entries themselves.
 #[derive(Clone, Debug)]
 pub struct Memory {
     budget: u64,
     held: u64,
     groups_made: u64,
     order: BTreeMap<u64, ShardId>,
-    /// Boxed, because a shard that sleeps has nothing here.
+    /// Boxed, because a quiescent shard has no value here.
     shards: ShardMap<Box<Held>>,
 }
 
 impl Memory {
-    /// Nothing in memory; `budget` in bytes.
+    /// Creates an empty tracker with a `budget` in bytes.
     #[must_use]
     pub fn new(budget: u64) -> Self {
         Self {
@@ -82,28 +85,29 @@ impl Memory {
         }
     }
 
-    /// Bytes that are in memory.
+    /// Returns the bytes in memory.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.held
     }
 
-    /// Bytes that should be there at most.
+    /// Returns the budget in bytes.
     #[must_use]
     pub fn budget(&self) -> u64 {
         self.budget
     }
 
-    /// The first entry of a shard that is in memory, if one is.
+    /// Returns the index of a shard's first in-memory entry, if any.
     #[must_use]
     pub fn first(&self, shard: ShardId) -> Option<LogIndex> {
         self.shards.get(shard).map(|held| held.first)
     }
 
-    /// Takes in entries from `first` on, each with what it counts for
-    /// ([`Entry::cost`](crate::raft::Entry::cost)), as they are appended to the log, whose end is then
-    /// `end`. They replace what is in memory at or above `first`. If they do not follow what is there, all
-    /// of that leaves, for no holes are kept.
+    /// Admits newly appended entries starting at `first`, given the cost of each
+    /// ([`Entry::cost`](crate::raft::Entry::cost)). `end` is the end of the log after the append.
+    ///
+    /// The entries replace any in-memory entries at or above `first`. If they would leave a gap,
+    /// all the shard's earlier entries are dropped.
     pub fn admit(
         &mut self,
         shard: ShardId,
@@ -150,8 +154,8 @@ impl Memory {
         }
         self.held += bytes;
         let last = held.next.prev();
-        // What comes next from the same shard, with nothing in between, joins the group before: many
-        // small ones would cost more than their entries.
+        // Merge consecutive admissions of the same shard: many small groups would cost more than
+        // their entries.
         if let Some(group) = held.groups.back_mut()
             && group.number == self.groups_made
             && group.bytes + bytes <= MEMORY_GROUP_BYTES_MAX
@@ -166,9 +170,11 @@ impl Memory {
         self.order.insert(number, shard);
     }
 
-    /// The next to leave, while memory holds more than its budget: the oldest that may, of a group whose end
-    /// is durable. `evictable` says of a shard up to which index it can do without; what is beyond stays,
-    /// and newer entries of other shards leave instead. It counts as gone when this returns.
+    /// Returns the next eviction while memory exceeds the budget: the oldest evictable entries of a
+    /// durable group. They are accounted as evicted on return.
+    ///
+    /// `evictable` returns the index up to which a shard's entries may be evicted. Later entries
+    /// stay, and newer entries of other shards are evicted instead.
     pub fn next_eviction(
         &mut self,
         durable: Lsn,
@@ -180,13 +186,13 @@ impl Memory {
         let mut found = None;
         for (&number, &shard) in &self.order {
             let Some(held) = self.shards.get(shard) else { continue };
-            // Behind one that stays, the others of the shard stay, too.
+            // If a group stays, so do the later groups of its shard.
             let Some(group) = held.groups.front().filter(|group| group.number == number) else {
                 continue;
             };
             if group.end > durable {
                 sometimes!(eviction_waits);
-                break; // so do the others, which came later
+                break; // later groups are not durable either
             }
             let up_to = group.last.min(evictable(shard));
             if up_to >= held.first {
@@ -201,8 +207,8 @@ impl Memory {
         Some(Eviction { shard, up_to, bytes: before - self.held })
     }
 
-    /// The oldest group, if its shard is `done` with all of it and it is not among the newest entries. It counts as gone
-    /// when this returns.
+    /// Evicts the oldest group if its shard is `done` with all of it and it is not among the newest
+    /// entries. The group is accounted as evicted on return.
     pub(crate) fn next_unneeded(
         &mut self,
         durable: Lsn,
@@ -231,7 +237,7 @@ impl Memory {
         }
     }
 
-    /// The shard's log was cut: everything from `index` on is gone.
+    /// Removes a shard's entries from `index` on, after its log was truncated.
     pub fn truncate_from(&mut self, shard: ShardId, index: LogIndex) {
         let Some(held) = self.shards.get_mut(shard) else { return };
         while held.next > index
@@ -258,7 +264,7 @@ impl Memory {
         self.forget_if_empty(shard);
     }
 
-    /// Everything up to and including `index` is gone: compacted away, or evicted.
+    /// Removes a shard's entries up to and including `index`, after compaction or eviction.
     pub fn compact_to(&mut self, shard: ShardId, index: LogIndex) {
         let Some(held) = self.shards.get_mut(shard) else { return };
         while held.first <= index
@@ -281,7 +287,7 @@ impl Memory {
         self.forget_if_empty(shard);
     }
 
-    /// Everything of the shard is gone.
+    /// Removes all entries of a shard.
     pub fn reset(&mut self, shard: ShardId) {
         self.compact_to(shard, LogIndex(u64::MAX));
     }

@@ -1,25 +1,28 @@
-//! The log of a core beyond its memory: where the entries of all its shards lie, which of them are in
-//! memory, what a restart makes of them, and when old segments can be given up.
+//! Bookkeeping for a core's log: where the entries of its shards are stored, which of them are in
+//! memory, how they are recovered after a restart, and when old segments can be freed.
 //!
-//! Nothing here does I/O; the core's loop carries out what is decided here.
+//! This module only makes decisions; the core's event loop performs the I/O.
 //!
 //! # Parts
-//! - [`records`](LogRecord): what shards write to the log of their core.
-//! - [`Runs`]: where the entries of one shard lie, for stretches of entries instead of single ones.
-//! - [`Index`]: the runs of all shards of a core, and where their newest hard states and bases are. It is
-//!   told of every record, in the order of the log, when it is appended; recovery tells it the same.
-//! - [`Summaries`](Index::take_summary): what a sealed segment holds, small enough to be kept beside it,
-//!   so that a restart need not read the segment.
-//! - [`Memory`]: which entries are in memory, under one budget for all shards, and which leave it next.
-//! - [`Storage`]: groups of records on their way into the log, and the promises that wait for them.
-//! - [`Recovery`]: records and summaries in, shards out.
-//! - [`Compactor`]: what to compact, to take a snapshot of, to write again and to give up.
+//! - [`records`](LogRecord): the records that shards write to their core's log.
+//! - [`Runs`]: the locations of one shard's entries, tracked per range instead of per entry.
+//! - [`Index`]: the runs of all shards of a core, and the locations of their newest hard states and
+//!   bases. It is updated with every record in log order, both on append and during recovery.
+//! - [`Summaries`](Index::take_summary): a compact description of a sealed segment, stored beside
+//!   it so that a restart need not read the segment.
+//! - [`Memory`]: tracks which entries are in memory, under one budget for all shards, and which to
+//!   evict next.
+//! - [`Storage`]: groups of records waiting to be appended, and the acknowledgements waiting for
+//!   them to become durable.
+//! - [`Recovery`]: rebuilds the shards from records and summaries.
+//! - [`Compactor`]: decides what to compact, snapshot, rewrite and free.
 //!
-//! # Places
-//! A record is found by reading its *batch*, the unit of the log's writes, from the batch's first byte on.
-//! So a run keeps the position of the batch of its first record, and the end of its last record; between
-//! the two lie records of other shards, and maybe entries of the same shard that were replaced. An
-//! entry is known by index and term: whoever reads a run takes those with its term and its indices.
+//! # Positions
+//! A record is found by reading its *batch*, the log's unit of writing, from the first byte. A run
+//! therefore stores the position of its first record's batch and the end of its last record.
+//! Between the two lie records of other shards, and possibly replaced entries of the same shard. An
+//! entry is identified by index and term, so a reader of a run selects the records with the run's
+//! term and indexes.
 
 mod compaction;
 pub(crate) mod config;

@@ -1,37 +1,37 @@
-//! Positions of records, and how it is seen from them that a new segment began.
+//! Record positions, and detection of segment boundaries from them.
 
 use coracle_wal::Lsn;
 use coracle_wal::limits::{BLOCK_BYTES, MARK_RESERVE_BYTES};
 
-/// Where a record is, or several of one batch.
+/// The position of a record, or of several records in one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// First byte of its batch: where reading starts.
+    /// First byte of the batch, where reading starts.
     pub batch: Lsn,
-    /// The byte behind it.
+    /// Position just past the record.
     pub end: Lsn,
 }
 
-/// A part of the log without the boundary of a segment in it, named by the batch it begins with.
+/// A part of the log that contains no segment boundary, identified by its first batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stretch(pub Lsn);
 
-/// Least distance between the last batch with records of a segment and the first of the next: the block
-/// kept for a mark, and the next segment's header.
+/// Minimum distance between a segment's last batch with records and the next segment's first: the
+/// block reserved for a mark plus the next segment's header.
 const BOUNDARY_BYTES_MIN: u64 = MARK_RESERVE_BYTES + BLOCK_BYTES as u64;
 
-/// Follows the records of a core's log and tells when a new segment may have begun.
+/// Detects possible segment boundaries in the sequence of a core's records.
 ///
-/// A batch follows the one before at once, or behind a mark of one block; at the boundary of two
-/// segments, the distance is larger. Several marks in a row may be taken for a boundary, too. This
-/// costs a run more and nothing else.
+/// Within a segment, a batch follows the previous one directly or after a one-block mark. At a
+/// segment boundary the distance is larger. Several consecutive marks may be mistaken for a
+/// boundary, which only costs an extra run.
 #[derive(Clone, Debug, Default)]
 pub struct Trail {
     last: Option<(Stretch, Place)>,
 }
 
 impl Trail {
-    /// Takes the place of the next record.
+    /// Advances to the next record and returns its stretch.
     pub fn step(&mut self, place: Place) -> Stretch {
         let stretch = match self.last {
             Some((stretch, last)) => {
@@ -49,7 +49,7 @@ impl Trail {
         stretch
     }
 
-    /// The next record begins a new stretch: what lies between was not seen.
+    /// Starts a new stretch at the next record, because the records in between were not seen.
     pub fn interrupt(&mut self) {
         self.last = None;
     }
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(trail.step(place(4096, 4300)), first, "the same batch");
         assert_eq!(trail.step(place(8192, 12_288)), first, "the next batch");
         assert_eq!(trail.step(place(16_384, 16_400)), first, "behind a mark");
-        // The batch ends at 20480; a mark's block and a header lie between at least.
+        // The batch ends at 20480; at least a mark's block and a header lie in between.
         let second = trail.step(place(28_672, 28_700));
         assert_eq!(second, Stretch(Lsn(28_672)));
         trail.interrupt();

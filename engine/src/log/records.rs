@@ -1,17 +1,19 @@
-//! How a shard's entries and hard state are kept as records of the core's log, and read back.
+//! Encoding and decoding of a shard's entries and hard state as records of the core's log.
 //!
-//! The stream of a record is its shard. Kinds and bytes: `docs/log-records.md`.
+//! A record's stream is its shard. See `docs/log-records.md` for the record kinds and their layout.
 //!
-//! The log is append-only, so truncation is implied: an [entry](LogRecord::Entry) at an index that was
-//! seen before replaces that entry and all after it. The newest hard state counts. Hard state and entries
-//! that depend on it go into one group, hard state first, so that no crash can keep the entries alone.
+//! The log is append-only, so truncation is implicit: an [entry](LogRecord::Entry) at an index that
+//! was seen before replaces that entry and all later ones. The newest hard state wins. A hard state
+//! and the entries that depend on it are written in one group, hard state first, so that a crash
+//! cannot preserve only the entries.
 //!
-//! Several entries of one term are stored as one *run* record, which means the same as a record for each of them.
+//! Several entries of one term are stored as one *run* record, which is equivalent to one record
+//! per entry.
 //!
-//! A log that is trimmed loses its oldest records. What they held that still counts is written again
-//! before: entries as [kept](LogRecord::Kept) ones, which fill their place and truncate nothing, hard
-//! state and base as they are, but for `reset`: a base that is written again says nothing about the
-//! entries above it.
+//! Trimming removes the oldest records, so the live ones among them are rewritten first. Entries
+//! are rewritten as [kept](LogRecord::Kept) entries, which fill their index and truncate nothing.
+//! Hard state and base are rewritten unchanged, except that `reset` is cleared: a rewritten base
+//! does not affect the entries above it.
 
 use coracle_wal::{ColdRecord, Record, RecordView};
 use thiserror::Error;
@@ -37,7 +39,7 @@ const STANDING_RETURNING: u8 = 1;
 pub(crate) const ENTRY_HEAD_BYTES: usize = 17;
 const RUN_HEAD_BYTES: usize = 20;
 pub(crate) const HARD_STATE_BYTES: usize = 33;
-/// A hard state without a standing, as earlier versions wrote it.
+/// Size of a hard state without the voting status, as written by earlier versions.
 const HARD_STATE_BYTES_OLD: usize = 24;
 const BASE_BYTES: usize = 17;
 
@@ -94,7 +96,7 @@ pub(crate) fn single_record(record: &LogRecord<'_>) -> Option<(u8, Vec<u8>)> {
     Some((number, [&head_of(term, index, kind)[..], payload].concat()))
 }
 
-/// The record of a hard state.
+/// Encodes a hard state.
 pub(crate) fn hard_state_head(state: &HardState) -> [u8; HARD_STATE_BYTES] {
     let mut head = [0; HARD_STATE_BYTES];
     head[..8].copy_from_slice(&state.term.0.to_le_bytes());
@@ -109,7 +111,8 @@ pub(crate) fn hard_state_head(state: &HardState) -> [u8; HARD_STATE_BYTES] {
     head
 }
 
-/// Returns the record of `run`, whose head was made by [`run_head`]. `kept` marks entries that are rewritten.
+/// Returns the record of `run`, whose head was made by [`run_head`]. `kept` marks entries that are
+/// rewritten.
 #[inline]
 pub(crate) fn run_record<'a>(
     shard: ShardId,
@@ -126,12 +129,12 @@ pub(crate) fn run_record<'a>(
     Record { stream: shard.0, kind, head, body: run.buffer() }
 }
 
-/// The log record of a hard state whose head was made by [`hard_state_head`].
+/// Returns the log record of a hard state whose head was made by [`hard_state_head`].
 pub(crate) fn hard_state_record(shard: ShardId, head: &[u8]) -> Record<'_> {
     Record { stream: shard.0, kind: KIND_HARD_STATE, head, body: &[] }
 }
 
-/// The fixed part of a base's record.
+/// Encodes a base.
 pub(crate) fn base_head(base: &Base) -> [u8; BASE_BYTES] {
     let mut head = [0; BASE_BYTES];
     head[..8].copy_from_slice(&base.term.0.to_le_bytes());
@@ -140,7 +143,7 @@ pub(crate) fn base_head(base: &Base) -> [u8; BASE_BYTES] {
     head
 }
 
-/// The log record of a base whose head was made by [`base_head`].
+/// Returns the log record of a base whose head was made by [`base_head`].
 pub(crate) fn base_record(shard: ShardId, head: &[u8]) -> Record<'_> {
     Record { stream: shard.0, kind: KIND_BASE, head, body: &[] }
 }
@@ -154,44 +157,44 @@ pub enum ReplayError {
          {bytes} bytes): was the data written by a newer version?"
     )]
     Unknown {
-        /// Shard it belongs to.
+        /// The record's shard.
         shard: ShardId,
         /// Kind byte.
         kind: u8,
-        /// Length of its payload.
+        /// Length of the record's payload.
         bytes: usize,
     },
 }
 
-/// A record of a core's log, without a copy of its payload.
+/// A decoded record of a core's log that borrows its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogRecord<'a> {
-    /// An entry. It replaces the one at its index, if there is one, and all after that.
+    /// An entry. It replaces any existing entry at its index and all later entries.
     Entry {
-        /// Its term.
+        /// Term of the entry.
         term: Term,
-        /// Its place.
+        /// Index of the entry.
         index: LogIndex,
-        /// What it is for.
+        /// Kind of the entry.
         kind: EntryKind,
-        /// What was proposed.
+        /// The proposed data.
         payload: &'a [u8],
     },
-    /// The hard state from here on.
+    /// The shard's new hard state.
     HardState(HardState),
-    /// An entry that was written before, at the same index and with the same term, and is written
-    /// again because the log loses the segment it was in. It truncates nothing.
+    /// A copy of an earlier entry with the same index and term, rewritten because its segment is
+    /// being freed. It truncates nothing.
     Kept {
-        /// Its term.
+        /// Term of the entry.
         term: Term,
-        /// Its place.
+        /// Index of the entry.
         index: LogIndex,
-        /// What it is for.
+        /// Kind of the entry.
         kind: EntryKind,
-        /// What was proposed.
+        /// The proposed data.
         payload: &'a [u8],
     },
-    /// Where the shard's log begins from here on.
+    /// The new start of the shard's log.
     Base(Base),
 }
 
@@ -201,13 +204,13 @@ pub(crate) struct RunRecord<'a> {
     pub(crate) term: Term,
     pub(crate) first: LogIndex,
     count: u32,
-    /// The entries are rewritten ones.
+    /// Whether the entries are rewritten copies.
     pub(crate) kept: bool,
     packed: &'a [u8],
 }
 
 impl<'a> RunRecord<'a> {
-    /// Returns `None` unless `payload` is that of a valid run record.
+    /// Decodes a run record. Returns `None` if the record is not a valid run.
     pub(crate) fn decode(kind: u8, payload: &'a [u8]) -> Option<Self> {
         if kind != KIND_RUN && kind != KIND_KEPT_RUN {
             return None;
@@ -255,11 +258,11 @@ pub(crate) fn run_of(record: &ColdRecord) -> Option<EntryRun> {
     Some(Entry { term, index, kind, payload: share(payload) }.into())
 }
 
-/// Reads any record of a core's log. A run yields one item for each of its entries, and other records yield one item. The
-/// [`stream`](RecordView::stream) of the record is the shard.
+/// Decodes any record of a core's log. A run yields one item per entry, and other records yield one
+/// item. The record's [`stream`](RecordView::stream) is the shard.
 ///
 /// # Errors
-/// [`ReplayError::Unknown`] for what this version has not written.
+/// [`ReplayError::Unknown`] if this version cannot have written the record.
 pub fn decode_records<'a>(
     record: &RecordView<'a>,
 ) -> Result<impl Iterator<Item = LogRecord<'a>> + use<'a>, ReplayError> {
@@ -268,10 +271,10 @@ pub fn decode_records<'a>(
     Ok(single.into_iter().chain(run.into_iter().flat_map(RunRecord::entries)))
 }
 
-/// Reads a record that is not a run. Use [`decode_records`] for logs that may have runs.
+/// Decodes a record that is not a run. Use [`decode_records`] for logs that may contain runs.
 ///
 /// # Errors
-/// [`ReplayError::Unknown`] for a run, and for what this version has not written.
+/// [`ReplayError::Unknown`] if the record is a run or this version cannot have written it.
 pub fn decode_record<'a>(record: &RecordView<'a>) -> Result<LogRecord<'a>, ReplayError> {
     let payload = record.payload;
     decode(record.kind, payload).ok_or(ReplayError::Unknown {
@@ -281,7 +284,7 @@ pub fn decode_record<'a>(record: &RecordView<'a>) -> Result<LogRecord<'a>, Repla
     })
 }
 
-/// Reads a record's payload; `None` for what this version has not written.
+/// Decodes a record's payload. Returns `None` if this version cannot have written it.
 pub(crate) fn decode(kind: u8, payload: &[u8]) -> Option<LogRecord<'_>> {
     match kind {
         KIND_ENTRY => decode_entry(payload),
@@ -301,7 +304,8 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// The term that every payload starts with. As on the wire, it leaves room for elections.
+/// Reads the term at the start of a payload. As on the wire, the term is capped to leave room for
+/// further elections.
 fn term_at(payload: &[u8]) -> Option<Term> {
     u64_at(payload, 0).filter(|term| *term <= TERM_MAX).map(Term)
 }
@@ -320,8 +324,8 @@ fn decode_entry(payload: &[u8]) -> Option<LogRecord<'_>> {
     }
     Some(LogRecord::Entry {
         term: term_at(payload)?,
-        // Index 0 is the place before the first entry: no log has one there. Nor at the end of the range,
-        // behind which there is no next one.
+        // Index 0 precedes the first entry, and `u64::MAX` has no successor, so neither is a valid
+        // entry index.
         index: LogIndex(u64_at(payload, 8).filter(|index| (1..u64::MAX).contains(index))?),
         kind,
         payload: proposed,
@@ -354,7 +358,7 @@ fn decode_base(payload: &[u8]) -> Option<Base> {
     }
     Some(Base {
         term: term_at(payload)?,
-        // An index has one above it.
+        // The index must have a successor.
         index: LogIndex(u64_at(payload, 8).filter(|index| *index < u64::MAX)?),
         reset: match payload[16] {
             0 => false,
@@ -362,7 +366,7 @@ fn decode_base(payload: &[u8]) -> Option<Base> {
             _ => return None,
         },
     })
-    // Before the first entry there is no term: that is a log that was begun anew.
+    // A base at index 0 marks a log that was restarted from scratch, and must have term 0.
     .filter(|base| base.index > LogIndex(0) || base.term == Term(0))
 }
 
@@ -392,7 +396,7 @@ mod tests {
         [&[record.kind][..], &record.stream.to_le_bytes(), &payload].concat()
     }
 
-    /// The bytes that `docs/log-records.md` describes: kind, stream, payload.
+    /// Checks the bytes described in `docs/log-records.md`: kind, stream, payload.
     #[test]
     fn the_format_of_records_is_that_of_version_1() {
         let shard = ShardId(7);
@@ -462,7 +466,7 @@ mod tests {
         assert_eq!(decode(KIND_HARD_STATE, &head), Some(LogRecord::HardState(state)));
     }
 
-    /// Index 0 came in front of entry 1; a term at the end of its range overflowed at the next election.
+    /// Index 0 would precede entry 1, and the maximum term would overflow at the next election.
     #[test]
     fn numbers_that_no_log_has_are_refused() {
         let refused = |kind, payload: &[u8]| assert_eq!(decode(kind, payload), None, "{payload:?}");

@@ -1,36 +1,37 @@
-//! What a restart makes of the records of a core's log.
+//! Rebuilds the shards of a core from its log after a restart.
 //!
-//! Records and summaries of segments come in the order of the log. The log may begin anywhere, for its oldest
-//! segments are given up; what still counts of them was written again before. So for each shard:
+//! Records and segment summaries are replayed in log order. The log may start at any point, because
+//! its oldest segments are freed after their live records have been rewritten. For each shard:
 //!
-//! | what comes | what it does |
+//! | record | effect |
 //! |---|---|
-//! | entry above the base | replaces what is at its index and all above; leaves a hole if it is beyond the end |
-//! | kept entry above the base | fills its place; contradicts the log if another term is there |
-//! | entry at or below the base | nothing |
-//! | hard state | is the newest |
-//! | base | removes what is at or below it; with `reset`, everything, and the log begins there, also if it began later before |
+//! | entry above the base | replaces the entry at its index and all later ones; leaves a hole if it is beyond the end |
+//! | kept entry above the base | fills its index; is a contradiction if the index already has another term |
+//! | entry at or below the base | none |
+//! | hard state | replaces the previous hard state |
+//! | base | removes the entries at or below it; with `reset`, removes all entries and starts the log there, even below the previous base |
 //!
-//! At the end, the newest snapshot of the shard, at S with term T, is held against it:
+//! Finally, the log is compared with the shard's newest snapshot, which has index S and term T:
 //!
-//! | the log | what is done |
+//! | the log | outcome |
 //! |---|---|
-//! | begins at or behind S, without a hole | goes on as it is |
-//! | begins before S, without a hole, has T at S | goes on as it is; S is committed |
-//! | has a hole at or before S, has T at S | begins at S: the snapshot has what is missing |
-//! | ends before S, or has another term at S | is dropped, and begins at S: that snapshot was being installed |
-//! | has nothing at S, and an entry of term T behind it | begins at S: a leader's entries of one term agree |
+//! | starts at or after S, without a hole | is used unchanged |
+//! | starts before S, without a hole, has T at S | is used unchanged; S is committed |
+//! | has a hole at or before S, has T at S | starts at S: the snapshot covers the missing entries |
+//! | ends before S, or has another term at S | is dropped, and starts at S: the snapshot was being installed |
+//! | has no entry at S, and an entry of term T after it | starts at S: entries of one term come from one leader and agree |
 //! | has a hole anywhere else | the shard is unusable |
-//! | begins behind 0, and there is no snapshot as new as that | the shard is unusable |
-//! | its terms decrease | the shard is unusable |
-//! | a part of the log is damaged, and something of the shard may have been there | the shard is unusable |
-//! | an earlier start found it unusable, and it was not begun anew since | the shard is unusable, unless [`Recovery::trust_marked`] |
+//! | has a base above 0, and no snapshot reaches that base | the shard is unusable |
+//! | has decreasing terms | the shard is unusable |
+//! | has a damaged part that may have held records of the shard | the shard is unusable |
+//! | was marked unusable by an earlier start, and was not reset since | the shard is unusable, unless [`Recovery::trust_marked`] |
 //!
-//! A shard that is unusable is a matter of its own: the others go on. Its hard state is still
-//! there, so that its votes are kept.
+//! An unusable shard does not affect the others. Its hard state is retained, so that its votes are
+//! preserved.
 //!
-//! The newest entries that fit the memory budget are in memory, as they were before: oldest first, in the
-//! order of the log, over all shards. Entries that a summary names, rewritten entries and runs of several are not.
+//! As before the restart, the newest entries that fit the memory budget are kept in memory; older
+//! ones are evicted in log order across all shards. Entries covered by a summary, rewritten entries
+//! and runs of several entries are not loaded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -49,14 +50,14 @@ use crate::raft::membership::Configuration;
 use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
 use crate::{LogIndex, ShardId, Term};
 
-/// What to do about a shard whose log is damaged.
+/// Advice for the operator when a shard's log is damaged.
 const WAY_OUT: &str =
     "restore this shard from its peers; without any, `coraclectl recover` keeps what is left of it";
 
-/// Why one shard can't be brought up from the log. The others are not concerned.
+/// The reason why one shard cannot be recovered from the log. Other shards are not affected.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ShardError {
-    /// Entries are missing, and no snapshot has what they did.
+    /// Entries are missing, and no snapshot covers them.
     #[error(
         "the log of shard {shard} has a gap: entry {found} follows {after}, and no snapshot covers \
          what is between; {WAY_OUT}"
@@ -66,10 +67,10 @@ pub enum ShardError {
         shard: ShardId,
         /// Last entry before the gap, or the base.
         after: LogIndex,
-        /// First entry behind it.
+        /// First entry after the gap.
         found: LogIndex,
     },
-    /// The log was compacted behind the newest snapshot that can be read.
+    /// The log was compacted beyond the newest readable snapshot.
     #[error(
         "the log of shard {shard} begins behind {base}, but its newest intact snapshot is {}; \
          {WAY_OUT}", newest.map_or("none".to_owned(), |index| format!("at {index}"))
@@ -77,9 +78,9 @@ pub enum ShardError {
     SnapshotMissing {
         /// The shard.
         shard: ShardId,
-        /// Where its log begins.
+        /// The base of the shard's log.
         base: LogIndex,
-        /// The newest snapshot.
+        /// Index of the newest intact snapshot, if any.
         newest: Option<LogIndex>,
     },
     /// An entry has a lower term than the one before it.
@@ -90,14 +91,14 @@ pub enum ShardError {
     TermsDecrease {
         /// The shard.
         shard: ShardId,
-        /// The entry.
+        /// Index of the entry.
         index: LogIndex,
-        /// Its term.
+        /// Term of the entry.
         term: Term,
-        /// The term before it.
+        /// Term of the preceding entry.
         before: Term,
     },
-    /// A part of the core's log is damaged, and the shard may have had something there.
+    /// Part of the core's log is damaged and may have held records of the shard.
     #[error(
         "what shard {shard} had before position {behind} of its core's log may be incomplete: a part of the \
          log is damaged; {WAY_OUT}"
@@ -105,16 +106,16 @@ pub enum ShardError {
     LogDamaged {
         /// The shard.
         shard: ShardId,
-        /// Where the last damaged part ends.
+        /// End of the last damaged part.
         behind: Lsn,
     },
-    /// An earlier start found the shard damaged, and it was not begun anew since.
+    /// An earlier start marked the shard as damaged, and it has not been reset since.
     #[error("an earlier start found shard {shard} damaged; {WAY_OUT}")]
     FoundBefore {
         /// The shard.
         shard: ShardId,
     },
-    /// What was written again, or a base, is not what was there.
+    /// A rewritten entry or a base has a different term than the existing entry at its index.
     #[error(
         "the log of shard {shard} contradicts itself: entry {index} had term {own} and now has {found}; \
          {WAY_OUT}"
@@ -122,86 +123,89 @@ pub enum ShardError {
     Contradiction {
         /// The shard.
         shard: ShardId,
-        /// The entry.
+        /// Index of the entry.
         index: LogIndex,
-        /// The term it had.
+        /// The entry's original term.
         own: Term,
-        /// The term that the later record gives it.
+        /// The term in the later record.
         found: Term,
     },
 }
 
-/// What the log holds of one shard, ready to go on with.
+/// The recovered state of a usable shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
     /// The newest hard state; its commit index lies within the log.
     pub hard_state: HardState,
-    /// The same as it is in the log, to be written again so: a snapshot may have moved the commit index above to
-    /// where the log without `unstored` has no entries.
+    /// The hard state as stored in the log, which is the version to use for rewriting. A snapshot
+    /// may have raised the commit index of `hard_state` to an index that the log lacks until
+    /// `unstored` is appended.
     pub recorded: HardState,
-    /// Position and term before the first entry.
+    /// Index and term just before the first entry.
     pub base: (LogIndex, Term),
     /// First index of each term above the base.
     pub terms: Vec<(LogIndex, Term)>,
-    /// The last entry; the base if there is none.
+    /// Index of the last entry, or of the base if there are no entries.
     pub last: LogIndex,
-    /// The newest entries, up to the last one; those that are in memory.
+    /// The in-memory entries, a suffix of the log.
     pub entries: Vec<Entry>,
-    /// What entries above the base say about who belongs to the shard, also those that are not in memory.
+    /// The configurations in entries above the base, including entries that are not in memory.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// A base that a snapshot gave and the log does not have yet: to be appended before anything else of
-    /// the shard.
+    /// A base derived from a snapshot that is not in the log yet. It must be appended before any
+    /// other record of the shard.
     pub unstored: Option<Base>,
 }
 
 impl RecoveredShard {
-    /// Term of the last entry, or of the base.
+    /// Returns the term of the last entry, or of the base.
     #[must_use]
     pub fn last_term(&self) -> Term {
         self.terms.last().map_or(self.base.1, |(_, term)| *term)
     }
 }
 
-/// A shard that cannot go on.
+/// A shard that could not be recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unusable {
-    /// Why.
+    /// The reason.
     pub error: ShardError,
-    /// Its newest hard state: the term and vote it must not go back behind.
+    /// The shard's newest hard state, whose term and vote must not regress.
     pub hard_state: HardState,
 }
 
-/// What a restart found.
+/// The result of recovery.
 #[derive(Debug)]
 pub struct Recovered {
-    /// Every shard of which the log or the snapshots have anything.
+    /// Every shard that has log records or a snapshot.
     pub shards: BTreeMap<ShardId, Result<RecoveredShard, Unusable>>,
-    /// Where everything lies; of unusable shards, too, whose records stay.
+    /// Locations of all records, including those of unusable shards, which are retained.
     pub index: Index,
-    /// What is in memory.
+    /// Accounting for the in-memory entries.
     pub memory: Memory,
 }
 
 #[derive(Debug, Default)]
 struct Pending {
     hard_state: HardState,
-    /// Batch of the newest record that says where the log ends: an entry, or a base that resets.
+    /// Batch of the newest record that determines the end of the shard's log: an entry or a
+    /// resetting base.
     ended_at: Lsn,
     entries: VecDeque<Entry>,
-    /// By index and term, which name an entry: those that are not in the log any more are left out at the end.
+    /// Keyed by the entry's index and term. Entries that are no longer in the log are filtered out
+    /// at the end.
     configurations: BTreeMap<(LogIndex, Term), Configuration>,
     error: Option<ShardError>,
 }
 
-/// Collects what the log of a core holds.
+/// Replays a core's log and collects the state of its shards.
 #[derive(Debug)]
 pub struct Recovery {
     index: Index,
     memory: Memory,
     shards: BTreeMap<ShardId, Pending>,
-    /// Parts of the log before this are damaged.
+    /// End of the last damaged part of the log.
     damaged_before: Option<Lsn>,
-    /// Shards that are only looked at: see [`Recovery::leave`].
+    /// Shards that are checked but not started: see [`Recovery::leave`].
     left: BTreeSet<ShardId>,
     /// See [`Recovery::trust_marked`].
     trusts_marked: bool,
@@ -209,7 +213,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Nothing yet; entries of `memory_budget` bytes are kept in memory.
+    /// Creates an empty recovery that keeps up to `memory_budget` bytes of entries in memory.
     #[must_use]
     pub fn new(memory_budget: u64) -> Self {
         Self {
@@ -223,29 +227,33 @@ impl Recovery {
         }
     }
 
-    /// Parts of the log are damaged; the last of them ends at `behind`, and intact records follow there.
+    /// Records that parts of the log are damaged. The last damaged part ends at `behind`, where
+    /// intact records resume.
     pub fn damaged(&mut self, behind: Lsn) {
         self.damaged_before = self.damaged_before.max(Some(behind));
     }
 
-    /// The shard does not go on in this process, although nothing is wrong with it: if [`Recovery::finish`] finds it
-    /// whole, the index stays as the log has it.
+    /// Marks a shard that this process will not start, even if it is healthy. If
+    /// [`Recovery::finish`] finds the shard intact, it leaves the shard's index exactly as the log
+    /// describes it.
     pub fn leave(&mut self, shard: ShardId) {
         self.left.insert(shard);
     }
 
-    /// A shard that an earlier start marked as damaged is whole if nothing is wrong with it now. That can be told where
-    /// damage does not go away by itself, or somebody vouches for it: programs up to version 0.1 set the mark also when a
-    /// state machine refused a snapshot, with which nothing was wrong.
+    /// Accepts a shard that an earlier start marked as damaged, if it passes all checks now.
     ///
-    /// They also gave up the entries of such a shard, with the oldest segments. So the entry that was appended last must
-    /// still lie where it was appended: then everything behind it does, too, and a hole would show what is missing before.
+    /// This is safe only if damage cannot disappear by itself, or if the caller vouches for the
+    /// data. Versions up to 0.1 also set the mark when a state machine rejected an intact snapshot.
+    ///
+    /// Those versions also freed the entries of such a shard along with the oldest segments. The
+    /// last appended entry must therefore still be at its original position. Then all later records
+    /// are present too, and any missing earlier entries show up as a hole.
     pub fn trust_marked(&mut self) {
         self.trusts_marked = true;
     }
 
-    /// Takes the next record, which is in the batch at `batch`. After the first one that can't be read,
-    /// the rest is ignored.
+    /// Replays the next record, which is in the batch at `batch`. After a record that cannot be
+    /// decoded, all further records are ignored.
     pub fn record(&mut self, record: &RecordView<'_>, batch: Lsn) {
         if self.error.is_some() {
             return;
@@ -263,8 +271,8 @@ impl Recovery {
         }
     }
 
-    /// Takes the summary of a segment with the records from `start` to `end`, instead of these. `false` if
-    /// it was not understood; nothing has changed then.
+    /// Replays a segment's summary in place of its records, which lie between `start` and `end`.
+    /// Returns `false` and changes nothing if the summary cannot be decoded.
     pub fn summary(&mut self, start: Lsn, end: Lsn, bytes: &[u8]) -> bool {
         let Some(items) = summary::decode(bytes, start, end) else {
             sometimes!(summary_refused);
@@ -335,7 +343,7 @@ impl Recovery {
         self.index.record(shard, &appended, place);
     }
 
-    /// Keeps what an entry above the base says about who belongs to the shard.
+    /// Records the configuration in a reconfiguration entry above the base.
     fn note_configuration(&mut self, shard: ShardId, record: &LogRecord<'_>, base: LogIndex) {
         let (LogRecord::Entry { term, index, kind, payload }
         | LogRecord::Kept { term, index, kind, payload }) = *record
@@ -354,7 +362,7 @@ impl Recovery {
         self.shards.entry(shard).or_default()
     }
 
-    /// Takes an entry into memory, and lets go what does not fit any more.
+    /// Loads an entry into memory and evicts the entries that no longer fit.
     fn remember(&mut self, shard: ShardId, entry: Entry, end: Lsn) {
         let (index, cost) = (entry.index, entry.cost());
         self.memory.admit(shard, index, [cost], end);
@@ -365,7 +373,8 @@ impl Recovery {
         }
     }
 
-    /// Brings the entries of a shard in line with what memory counts; `new` was just added at the end.
+    /// Drops the entries of a shard that the memory tracker no longer counts. `new` is the index of
+    /// an entry that was just appended.
     fn follow_memory(&mut self, shard: ShardId, new: Option<LogIndex>) {
         let first = self.memory.first(shard);
         let entries = &mut self.shards.entry(shard).or_default().entries;
@@ -387,10 +396,11 @@ impl Recovery {
         }
     }
 
-    /// Entries from `first` to `last` lie in the log, but are not in memory: nothing before them may be.
+    /// Handles entries `first` to `last`, which are in the log but are not loaded. No earlier entry
+    /// may then stay in memory.
     fn leave_out(&mut self, shard: ShardId, first: LogIndex, last: LogIndex, kept: bool) {
         let next = self.pending(shard).entries.back().map(|entry| entry.index.next());
-        // What is in memory stays there when it is written again.
+        // In-memory entries stay in memory when they are rewritten.
         if !kept || next.is_some_and(|next| last >= next) {
             self.memory.reset(shard);
             self.follow_memory(shard, None);
@@ -425,7 +435,7 @@ impl Recovery {
         }
         pending.configurations.retain(|(index, _), _| *index > base.index && !base.reset);
         if base.reset {
-            // Whatever contradicted itself before is gone.
+            // A reset discards any earlier contradiction.
             pending.error = None;
             pending.ended_at = at;
             self.memory.reset(shard);
@@ -435,10 +445,12 @@ impl Recovery {
         self.follow_memory(shard, None);
     }
 
-    /// What became of every shard. `snapshots` are the newest intact ones: index and term.
+    /// Returns the outcome for every shard. `snapshots` holds the index and term of each shard's
+    /// newest intact snapshot.
     ///
     /// # Errors
-    /// [`ReplayError`] if a record was not written by this version: nothing of the log is to be trusted.
+    /// [`ReplayError`] if this version cannot have written one of the records. No part of the log
+    /// can be trusted then.
     pub fn finish(
         mut self,
         snapshots: &BTreeMap<ShardId, (LogIndex, Term)>,
@@ -449,7 +461,7 @@ impl Recovery {
         for shard in snapshots.keys() {
             self.pending(*shard);
         }
-        // What comes next goes to a new segment.
+        // Further records go to a new segment.
         self.index.interrupt();
         let mut shards = BTreeMap::new();
         for (shard, mut pending) in std::mem::take(&mut self.shards) {
@@ -542,8 +554,8 @@ impl coracle_wal::Replay for Recovery {
     }
 }
 
-/// Holds a shard's log against its newest snapshot, as the table above says. Gives the base that the log
-/// has now and should be told of.
+/// Reconciles a shard's log with its newest snapshot, following the table in the module
+/// documentation. Returns the new base, if one must be appended to the log.
 fn settle(
     shard: ShardId,
     index: &mut ShardIndex,
@@ -589,16 +601,17 @@ fn settle(
     Ok(unstored)
 }
 
-/// Whether all that counts of a shard lies behind a damaged part of the log, so that nothing that may have
-/// been there matters. What it had there is of four kinds:
+/// Checks that all live records of a shard lie after the damaged part of the log, so that the lost
+/// records cannot matter. A lost record is one of:
 ///
-/// - a hard state: there is a newer one;
+/// - a hard state: a newer one must exist;
 /// - a base: it is below the first entry, or there is a hole;
-/// - an entry that still counts: it would leave a hole, or be behind the last entry; there is a newer record
-///   that says where the log ends (the entries above that were written again do not);
-/// - an entry, or a base that resets, that replaced others: these count no more, for all that do are newer.
+/// - a live entry: it would leave a hole or lie after the last entry, so a newer record must
+///   determine the end of the log (rewritten entries do not);
+/// - an entry or resetting base that replaced other entries: the replaced entries cannot be live,
+///   because all live entries are newer.
 ///
-/// A snapshot takes the place of older entries if that helps; then its base is given.
+/// If it helps, a snapshot stands in for the older entries, and its base is returned.
 fn outlive(
     index: &mut ShardIndex,
     snapshot: Option<(LogIndex, Term)>,

@@ -1,23 +1,24 @@
-//! Where the entries of one shard lie in the log of its core, by runs.
+//! The locations of one shard's entries in its core's log, tracked as runs.
 //!
-//! A run is a stretch of consecutive entries of one term in the order of the log. A new one begins when the
-//! term or the segment changes, when the shard's own bytes in it exceed [`RUN_BYTES_MAX`], or when it would
-//! reach over more than [`RUN_SPAN_BYTES_MAX`] of the log. So the index grows with bytes, not with entries,
-//! and to find one entry means reading a bounded part of the log.
+//! A run is a range of consecutive entries of one term, stored in log order. A new run starts when
+//! the term or the segment changes, when the shard's own bytes in the run exceed [`RUN_BYTES_MAX`],
+//! or when the run would span more than [`RUN_SPAN_BYTES_MAX`] of the log. The index therefore
+//! grows with bytes rather than entries, and finding one entry requires reading only a bounded part
+//! of the log.
 //!
 //! ```text
 //! log      | 4 5 |   other shards   | 6 7 | 8' 9' | 8 9 |      8', 9': term 1; 8, 9: term 2
 //! runs     [4..7 term 1, from the batch of 4]         [8..9 term 2, from the batch of 8]
 //! ```
-//! The live entries of a run become fewer when the log is truncated or compacted, or when they are written
-//! again elsewhere. What they count for in bytes then is their share by number: exact for entries of one
-//! size, and independent of the order in which they went.
+//! A run loses live entries when the log is truncated or compacted, or when entries are rewritten
+//! elsewhere. Its live bytes are then prorated by entry count. This is exact for entries of equal
+//! size and does not depend on the order of removal.
 //!
-//! Most shards have few runs, and a core has thousands of shards. So up to [`RUNS_FEW_MAX`] of them lie in one vector,
-//! which is searched from end to end; more of them in trees.
+//! Most shards have few runs, and a core has thousands of shards. Up to [`RUNS_FEW_MAX`] runs are
+//! therefore stored in one vector that is searched linearly; more are stored in trees.
 //!
-//! Order by index is order in the log, but for entries that were written again. During recovery there may
-//! be holes: entries whose first writing was trimmed and whose second comes later.
+//! Index order matches log order, except for rewritten entries. During recovery there may be holes,
+//! where an entry's original was trimmed and its copy has not been replayed yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,27 +29,27 @@ use crate::log::place::{Place, Stretch};
 use crate::prefetch::prefetch;
 use crate::{LogIndex, Term};
 
-/// Consecutive entries of one shard and one term, and where they lie.
+/// Consecutive entries of one shard and one term, and their location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// First live entry.
     pub first: LogIndex,
     /// Last live entry.
     pub last: LogIndex,
-    /// Term of all of them.
+    /// Term of all the entries.
     pub term: Term,
     /// Reading starts at this batch.
     pub batch: Lsn,
-    /// The byte behind the last record.
+    /// Position just past the last record.
     pub end: Lsn,
-    /// Entries written, live or not.
+    /// Number of entries written, live or not.
     pub(crate) written: u64,
-    /// Bytes of their records, without what batches add.
+    /// Size of the records of all written entries, excluding batch overhead.
     pub(crate) bytes: u64,
 }
 
 impl Run {
-    /// Entries from `first` to `last`, as they were written at `place`: `bytes` of records.
+    /// Creates a run of entries `first` to `last`, written at `place` as `bytes` of records.
     #[must_use]
     pub fn new(first: LogIndex, last: LogIndex, term: Term, place: Place, bytes: u64) -> Self {
         assert!(first.0 > 0 && first <= last, "a run has entries: {first} to {last}");
@@ -56,20 +57,20 @@ impl Run {
         Self { first, last, term, batch, end, written: last.0 - first.0 + 1, bytes }
     }
 
-    /// How many live entries it has.
+    /// Returns the number of live entries.
     #[must_use]
     pub fn entries(&self) -> u64 {
         self.last.0 - self.first.0 + 1
     }
 
-    /// Bytes of records that its live entries count for.
+    /// Returns the live entries' share of the record bytes.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         let share = u128::from(self.bytes) * u128::from(self.entries()) / u128::from(self.written);
         u64::try_from(share).expect("no more than its bytes")
     }
 
-    /// Whether `next`, written behind this run in the same stretch, goes on with it.
+    /// Returns whether `next`, written after this run in the same stretch, can be merged into it.
     pub(crate) fn takes(&self, next: &Self) -> bool {
         next.first == self.last.next()
             && next.term == self.term
@@ -77,7 +78,7 @@ impl Run {
             && next.end.0 - self.batch.0 <= RUN_SPAN_BYTES_MAX
     }
 
-    /// Takes in what [`Run::takes`] has allowed.
+    /// Merges `next`, which [`Run::takes`] must have accepted.
     pub(crate) fn extend(&mut self, next: &Self) {
         self.last = next.last;
         self.end = next.end;
@@ -86,7 +87,7 @@ impl Run {
     }
 }
 
-/// The run that the next entry may go on with.
+/// The run that the next entry may extend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Open {
     stretch: Stretch,
@@ -94,25 +95,25 @@ struct Open {
     first: LogIndex,
 }
 
-/// Many runs.
+/// Storage for a large number of runs.
 #[derive(Clone, Debug, Default)]
 struct Trees {
-    /// By first index; they do not overlap.
+    /// Non-overlapping runs, keyed by first index.
     runs: BTreeMap<LogIndex, Run>,
-    /// The same by position: batch and first index.
+    /// The same runs ordered by position, as batch and first index.
     places: BTreeSet<(Lsn, LogIndex)>,
 }
 
-/// Where the entries of one shard lie.
+/// The locations of one shard's entries.
 #[derive(Clone, Debug, Default)]
 pub struct Runs {
-    /// Few runs, by first index; they do not overlap. None while there are trees.
+    /// Non-overlapping runs, sorted by first index. Empty while `many` is in use.
     few: Vec<Run>,
     many: Option<Box<Trees>>,
     open: Option<Open>,
 }
 
-/// In whichever form the runs are kept.
+/// Equality does not depend on how the runs are stored.
 impl PartialEq for Runs {
     fn eq(&self, other: &Self) -> bool {
         self.open == other.open && self.iter().eq(other.iter())
@@ -130,8 +131,8 @@ impl Trees {
 }
 
 impl Runs {
-    /// Takes entries that were appended. They replace what is at or above their first index. With a
-    /// stretch, they may go on with the run before; without, they are a run of their own.
+    /// Adds appended entries, replacing any at or above their first index. If `stretch` is given,
+    /// they may extend the previous run; otherwise they form a new run.
     pub fn append(&mut self, run: Run, stretch: Option<Stretch>) {
         if self.last().is_some_and(|last| last >= run.first) {
             self.truncate_from(run.first);
@@ -139,7 +140,7 @@ impl Runs {
         self.place(run, stretch, false);
     }
 
-    /// Takes entries that were written again: they lie here from now on, and nothing else changes.
+    /// Moves rewritten entries to their new location. Other entries are not affected.
     pub fn relocate(&mut self, run: Run, stretch: Option<Stretch>) {
         self.cut(run.first, run.last);
         self.place(run, stretch, true);
@@ -165,7 +166,7 @@ impl Runs {
         *self = Self::default();
     }
 
-    /// No entry goes on with a run that is there.
+    /// Prevents further entries from extending an existing run.
     pub(crate) fn close(&mut self) {
         self.open = None;
     }
@@ -222,7 +223,7 @@ impl Runs {
         }
     }
 
-    /// Those that begin at or below `last`, by index.
+    /// Iterates in index order over the runs that start at or below `last`.
     fn up_to(&self, last: LogIndex) -> impl DoubleEndedIterator<Item = &Run> {
         let few = &self.few[..self.few.partition_point(|run| run.first <= last)];
         let many = self.many.iter().flat_map(move |trees| trees.runs.range(..=last));
@@ -233,8 +234,8 @@ impl Runs {
         self.up_to(last).next_back().copied()
     }
 
-    /// Removes the entries from `first` to `last`. What is left of a run at either side stays, as a run
-    /// that is not gone on with.
+    /// Removes the entries from `first` to `last`. The rest of a run on either side is kept but can
+    /// no longer be extended.
     fn cut(&mut self, first: LogIndex, last: LogIndex) {
         while let Some(run) = self.last_up_to(last)
             && run.last >= first
@@ -252,31 +253,31 @@ impl Runs {
         }
     }
 
-    /// The run that holds `index`. Its entry is in the log between the run's `batch` and `end`.
+    /// Returns the run that holds `index`. The entry lies between the run's `batch` and `end`.
     #[must_use]
     pub fn locate(&self, index: LogIndex) -> Option<Run> {
         self.last_up_to(index).filter(|run| run.last >= index)
     }
 
-    /// The term of the entry at `index`.
+    /// Returns the term of the entry at `index`.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.locate(index).map(|run| run.term)
     }
 
-    /// The first entry.
+    /// Returns the index of the first entry.
     #[must_use]
     pub fn first(&self) -> Option<LogIndex> {
         self.iter().next().map(|run| run.first)
     }
 
-    /// The last entry.
+    /// Returns the index of the last entry.
     #[must_use]
     pub fn last(&self) -> Option<LogIndex> {
         self.iter().next_back().map(|run| run.last)
     }
 
-    /// The lowest batch that is still needed.
+    /// Returns the lowest batch that is still needed.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
         match &self.many {
@@ -285,31 +286,31 @@ impl Runs {
         }
     }
 
-    /// All runs, by index.
+    /// Iterates over all runs in index order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Run> {
         let many = self.many.iter().flat_map(|trees| trees.runs.values());
         self.few.iter().chain(many)
     }
 
-    /// How many runs there are.
+    /// Returns the number of runs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.many.as_ref().map_or(self.few.len(), |trees| trees.runs.len())
     }
 
-    /// Whether there is no entry.
+    /// Returns whether there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The runs that have entries from `first` to `last`, from the last one down.
+    /// Iterates in descending order over the runs that have entries between `first` and `last`.
     pub fn overlapping(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Run> {
         let below = self.up_to(last).rev();
         below.take_while(move |run| run.last >= first)
     }
 
-    /// The runs that begin in a part of the log, from `start` up to but not at `end`, by position.
+    /// Iterates in log order over the runs that start in `start..end`.
     pub fn between(&self, start: Lsn, end: Lsn) -> impl Iterator<Item = &Run> {
         let from = (start, LogIndex(0));
         let to = (end.max(start), LogIndex(0));
@@ -323,13 +324,13 @@ impl Runs {
         few.into_iter().chain(many)
     }
 
-    /// Bytes of the live entries in a part of the log; see [`Runs::between`].
+    /// Returns the size of the live entries in a part of the log; see [`Runs::between`].
     #[must_use]
     pub fn live_bytes(&self, start: Lsn, end: Lsn) -> u64 {
         self.between(start, end).map(Run::live_bytes).sum()
     }
 
-    /// The first hole above `base`, as the entry before it and the one behind it.
+    /// Returns the first hole above `base`, as the indexes just before and just after it.
     #[must_use]
     pub fn hole(&self, base: LogIndex) -> Option<(LogIndex, LogIndex)> {
         let mut after = base;
@@ -342,7 +343,7 @@ impl Runs {
         None
     }
 
-    /// The first index of each term, in order.
+    /// Returns the first index of each term, in order.
     #[must_use]
     pub fn terms(&self) -> Vec<(LogIndex, Term)> {
         let mut terms: Vec<(LogIndex, Term)> = Vec::new();

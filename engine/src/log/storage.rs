@@ -1,11 +1,13 @@
-//! Groups of records on their way into the log, and promises that wait until the log is durable. Also the in-memory state
-//! of the log: the [`Index`] has the position of each record, [`Memory`] the entries that are still in memory.
+//! Queues groups of records for the log, and holds acknowledgements back until the log is durable.
+//! Also owns the log's in-memory state: the [`Index`] has the position of each record, and
+//! [`Memory`] tracks the entries that are still in memory.
 //!
 //! # Order
-//! Groups of one shard enter the log in order. Groups of different shards do not wait for each other when the disk is full:
-//! entries that do not fit must not block votes, or the bases that let the log free space. A base also overtakes groups of
-//! its own shard, unless it concerns their entries. Part of the log's last reserve is closed to entries and kept for these
-//! records.
+//! Groups of one shard enter the log in order. Groups of different shards do not wait for each
+//! other when the disk is full: entries that do not fit must not block votes, or the bases that let
+//! the log free space. A base also overtakes groups of its own shard, unless it covers their
+//! entries. Part of the log's last reserve is kept for these records and is not available to
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Context;
@@ -26,34 +28,35 @@ use crate::raft::{
 };
 use crate::{LogIndex, NodeId, ShardId};
 
-/// A message and whom it goes to.
+/// A recipient and the message for it.
 pub type Addressed = (NodeId, Message);
 
-/// Something to do once the log is durable up to a position.
+/// Work that is deferred until the log is durable up to some position.
 #[derive(Debug)]
 pub struct PendingSync {
-    /// Whose it is.
+    /// The shard that is waiting.
     pub shard: ShardId,
-    /// What Raft is told with `Event::Durable`, if the group had anything to write.
+    /// The mark to pass to Raft in `Event::Durable`, if the group wrote anything.
     pub mark: Option<WriteMark>,
-    /// What may be sent then.
+    /// Messages to send once the records are durable.
     pub messages: Vec<Addressed>,
 }
 
-/// What one turn of one shard gave, with the promises that rest on it; or what is written again.
+/// The records from one turn of one shard, with the work that waits for them; or records being
+/// rewritten.
 struct Group {
     base: Option<Base>,
     hard_state: Option<HardState>,
     runs: Runs,
-    /// The entries are in the log already.
+    /// Whether the entries are copies of entries already in the log.
     kept: bool,
     promise: PendingSync,
 }
 
-/// What of a shard is to be written again, at the log's head.
+/// Records of a shard to rewrite at the head of the log.
 #[derive(Debug, Default)]
 pub struct Again {
-    /// Where its log begins.
+    /// The base of the shard's log.
     pub base: Option<Base>,
     /// The newest hard state.
     pub hard_state: Option<HardState>,
@@ -63,35 +66,35 @@ pub struct Again {
 
 /// In-memory index of the records in the log.
 struct Books {
-    /// End of the last record, also if the log has refused the rest of its group.
+    /// End of the last appended record, even if the log rejected the rest of its group.
     appended: Lsn,
-    /// Where they are.
+    /// Locations of the records.
     index: Index,
-    /// Which entries are in memory.
+    /// Accounting for the in-memory entries.
     memory: Memory,
     /// The newest hard state of each shard.
     hard_states: BTreeMap<ShardId, HardState>,
 }
 
-/// The log of a core as its loop uses it.
+/// The event loop's interface to a core's log.
 pub struct Storage<D: Disk> {
     wal: Wal<D>,
-    /// Groups that the log refused for now, in order.
+    /// Groups that the log has temporarily rejected, in order.
     refused: VecDeque<Group>,
-    /// The log has no room for the oldest of them.
+    /// Whether the oldest rejected group is waiting for disk space.
     lacks_space: bool,
     /// Ordered by position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
-    /// Empty message lists of kept promises, for reuse.
+    /// Empty message lists of completed syncs, for reuse.
     spare_lists: Vec<Vec<Addressed>>,
-    /// Runs of several entries may be written as one record.
+    /// Whether runs of several entries may be written as one record.
     writes_runs: bool,
     books: Books,
     limits: Limits,
 }
 
 impl<D: Disk> Storage<D> {
-    /// `index`, `memory` and `hard_states` are what was recovered.
+    /// Creates the storage from the recovered `index`, `memory` and `hard_states`.
     pub fn new(
         wal: Wal<D>,
         index: Index,
@@ -112,45 +115,47 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// The log itself.
+    /// Returns the underlying log.
     #[must_use]
     pub fn wal(&self) -> &Wal<D> {
         &self.wal
     }
 
-    /// Whether the log takes what is new. If not, nothing more should be accepted.
+    /// Returns whether the log is accepting new records. If not, the caller should stop accepting
+    /// writes.
     pub fn is_accepting(&self) -> bool {
         self.refused.is_empty()
     }
 
-    /// Whether the log owes so much that nothing more may come that could add to it.
+    /// Returns whether so many groups are waiting that the caller must stop all input that could
+    /// add more.
     pub fn is_overdue(&self) -> bool {
         self.refused.len() >= self.limits.groups_refused_max
     }
 
-    /// Whether something that was appended, or waits to be, is not durable yet.
+    /// Returns whether any appended or queued group is not durable yet.
     pub fn is_busy(&self) -> bool {
         !(self.refused.is_empty() && self.pending_syncs.is_empty())
     }
 
-    /// End of what was appended last.
+    /// Returns the end position of the last append.
     pub fn appended(&self) -> Lsn {
         self.books.appended
     }
 
-    /// How many groups the log has refused for now, and how many promises wait for it.
+    /// Returns the numbers of temporarily rejected groups and of pending syncs.
     pub fn waiting(&self) -> (usize, usize) {
         (self.refused.len(), self.pending_syncs.len())
     }
 
-    /// Takes the durable part of a shard's ready.
+    /// Takes the parts of a shard's `Ready` that must be stored or must wait for storage.
     pub fn take(&mut self, shard: ShardId, ready: &mut Ready) {
         let runs = ready.entries.drain(..).map(EntryRun::from).collect();
         self.take_with_runs(shard, runs, ready);
     }
 
-    /// Sets whether runs are written as one record. Older releases cannot read such records, so by default each entry
-    /// gets its own.
+    /// Sets whether runs are written as one record. Older releases cannot read such records, so by
+    /// default each entry gets its own.
     pub(crate) fn allow_run_records(&mut self, is_allowed: bool) {
         self.writes_runs = is_allowed;
     }
@@ -163,7 +168,8 @@ impl<D: Disk> Storage<D> {
         if !writes && ready.after_durable.is_empty() {
             return;
         }
-        // What these replace is gone from memory, also while the log does not take them.
+        // Drop the replaced entries from memory now, even if the log cannot accept the new records
+        // yet.
         match (&base, runs.first()) {
             (Some(Base { reset: true, .. }), _) => self.books.memory.reset(shard),
             (_, Some(run)) => self.books.memory.truncate_from(shard, run.first()),
@@ -181,7 +187,7 @@ impl<D: Disk> Storage<D> {
         self.push(Group { base, hard_state, runs, kept: false, promise });
     }
 
-    /// Returns `runs` with one item for each record.
+    /// Splits `runs` as needed, so that each item becomes one record.
     #[inline]
     fn writable(&self, runs: Runs) -> Runs {
         if self.writes_runs || runs.iter().all(|run| run.len() == 1) {
@@ -190,7 +196,7 @@ impl<D: Disk> Storage<D> {
         runs.iter().flat_map(EntryRun::entries).map(EntryRun::from).collect()
     }
 
-    /// Takes back a promise whose messages have been sent, to reuse its memory.
+    /// Reuses the memory of a completed sync whose messages have been sent.
     #[inline]
     pub(crate) fn recycle(&mut self, promise: PendingSync) {
         if promise.messages.capacity() > 0 && promise.messages.is_empty() {
@@ -198,8 +204,9 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Writes again what the log is about to lose, as it is in the log: ahead of groups that wait, for it may
-    /// be what makes room for them. `false` if the log has no room for it either.
+    /// Rewrites, unchanged, records whose segment is about to be freed. They overtake waiting
+    /// groups, because the rewrite may be what frees space for those groups. Returns `false` if the
+    /// log has no room.
     pub fn write_again(&mut self, shard: ShardId, again: Again) -> bool {
         let runs = again.entries.into_iter().map(EntryRun::from).collect();
         self.append_again(shard, again.base, again.hard_state, runs)
@@ -230,7 +237,7 @@ impl<D: Disk> Storage<D> {
         outcome.is_ok()
     }
 
-    /// Gives back the memory of queues that a burst has made long, and that are empty.
+    /// Shrinks queues that grew during a burst and are now empty.
     pub fn give_back(&mut self) {
         give_back(&mut self.pending_syncs);
         give_back(&mut self.refused);
@@ -240,28 +247,29 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// The newest hard state of a shard that the log has taken.
+    /// Returns the newest hard state of a shard that the log has accepted.
     pub fn hard_state(&self, shard: ShardId) -> Option<HardState> {
         self.books.hard_states.get(&shard).copied()
     }
 
-    /// Where the records of the log are.
+    /// Returns the index of record locations.
     pub fn index(&self) -> &Index {
         &self.books.index
     }
 
-    /// Bytes of entries in memory.
+    /// Returns the bytes of entries in memory.
     pub fn memory_bytes(&self) -> u64 {
         self.books.memory.bytes()
     }
 
-    /// The next entries that have to leave memory, of those up to where `evictable` says that a shard
-    /// can do without.
+    /// Returns the next entries to evict. `evictable` returns the index up to which a shard's
+    /// entries may be evicted.
     pub fn next_eviction(&mut self, evictable: impl Fn(ShardId) -> LogIndex) -> Option<Eviction> {
         self.books.memory.next_eviction(self.wal.durable(), evictable)
     }
 
-    /// The oldest entries in memory, if `done` says that their shard has no more use for them.
+    /// Evicts the oldest in-memory entries, if `done` reports that their shard no longer needs
+    /// them.
     pub(crate) fn next_unneeded(
         &mut self,
         done: impl FnOnce(ShardId) -> LogIndex,
@@ -269,12 +277,12 @@ impl<D: Disk> Storage<D> {
         self.books.memory.next_unneeded(self.wal.durable(), done)
     }
 
-    /// The entries of a shard up to `index`, which are durable, leave memory.
+    /// Evicts a shard's entries up to `index`, which must be durable.
     pub fn leave_memory(&mut self, shard: ShardId, index: LogIndex) {
         self.books.memory.compact_to(shard, index);
     }
 
-    /// Gives the log the summary of each segment that was sealed since.
+    /// Passes the log a summary of each segment that was sealed since the last call.
     pub fn summarize(&mut self) {
         while let Some(sealed) = self.wal.take_sealed() {
             let bytes_max = self.wal.summary_bytes_max();
@@ -296,15 +304,15 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Appends what the log has not taken yet, as far as it does now.
+    /// Appends as many of the rejected groups as the log now accepts.
     pub fn retry(&mut self) {
         self.lacks_space = false;
         self.append_from(0);
     }
 
-    /// The same from one group on.
+    /// Appends the queued groups, starting at position `at` in the queue.
     fn append_from(&mut self, mut at: usize) {
-        // Shards with a group that the log has no room for: what follows of them waits.
+        // Shards with a group that does not fit in the log. Their later groups must wait too.
         let mut waiting: BTreeSet<ShardId> =
             self.refused.iter().take(at).map(|group| group.promise.shard).collect();
         while let Some(group) = self.refused.get_mut(at) {
@@ -315,7 +323,7 @@ impl<D: Disk> Storage<D> {
                 continue;
             }
             match append(&self.wal, group, &mut self.books, self.limits.append_group_bytes_max) {
-                // If there was nothing to write, the promise rests on what was appended before.
+                // If there was nothing to write, the sync waits for the earlier appends.
                 Ok(()) => {}
                 Err(error @ AppendError::TooLarge { .. }) => {
                     unreachable!("a group is bounded below the size of a batch: {error}")
@@ -327,7 +335,8 @@ impl<D: Disk> Storage<D> {
                     at += 1;
                     continue;
                 }
-                // Full for now, or over for good: the loop looks at the failure itself.
+                // The log is temporarily full or has stopped permanently. The event loop checks for
+                // failure itself.
                 Err(_) => {
                     sometimes!(group_refused);
                     return;
@@ -340,8 +349,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Appends the base of a group ahead of groups of its shard that wait for room: it may be what makes it. Not if it takes
-    /// the place of what they bring.
+    /// Appends a group's base ahead of the same shard's groups that are waiting for space, because
+    /// the base may free that space. Does nothing if the base supersedes records of those groups.
     fn append_base_ahead(&mut self, at: usize) {
         let Group { base: Some(base @ Base { reset: false, .. }), promise, .. } = &self.refused[at]
         else {
@@ -359,8 +368,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Whether the log became durable further than the oldest promise; if not, `cx` is woken when it
-    /// does, or when the log fails.
+    /// Returns whether the oldest pending sync is durable. If not, `cx` is woken when the log makes
+    /// progress or fails.
     pub fn poll_progress(&self, cx: &mut Context<'_>) -> bool {
         match self.pending_syncs.front() {
             Some((lsn, _)) if *lsn <= self.wal.durable() => true,
@@ -380,7 +389,7 @@ impl<D: Disk> Storage<D> {
         self.books.memory.prefetch(shard, depth);
     }
 
-    /// The next promise that may be kept now.
+    /// Removes and returns the next pending sync whose records are durable.
     pub fn next_synced(&mut self) -> Option<PendingSync> {
         let durable = self.wal.durable();
         match self.pending_syncs.front() {
@@ -392,8 +401,10 @@ impl<D: Disk> Storage<D> {
     }
 }
 
-/// Appends a group in pieces that fit a batch: base and hard state first. What was appended leaves the
-/// group, so that it can be continued after an error. `books` count it at once: records that it replaces must stay in the
+/// Appends a group in pieces that fit a batch, starting with the base and hard state.
+///
+/// Appended records are removed from the group, so that the append can resume after an error. Each
+/// piece is recorded in `books` immediately, because the records that it replaces must stay in the
 /// log until it is durable.
 fn append<D: Disk>(
     wal: &Wal<D>,
@@ -403,7 +414,7 @@ fn append<D: Disk>(
 ) -> Result<(), AppendError> {
     let shard = group.promise.shard;
     while group.base.is_some() || group.hard_state.is_some() || !group.runs.is_empty() {
-        // The cost of entries is a little more than their records take.
+        // The cost of entries slightly exceeds the size of their records.
         let piece = (cost_of(&group.runs) > bytes_max)
             .then(|| fitting(group.runs.iter().cloned(), bytes_max).0);
         let runs = piece.as_ref().unwrap_or(&group.runs);
@@ -428,7 +439,7 @@ fn append<D: Disk>(
     Ok(())
 }
 
-/// Appends records of one shard atomically, and enters them in the books.
+/// Appends records of one shard atomically and adds them to `books`.
 fn append_records<D: Disk>(
     wal: &Wal<D>,
     shard: ShardId,
@@ -461,7 +472,7 @@ fn append_records<D: Disk>(
         let located = Run::new(run.first(), run.last(), run.term(), place, bytes);
         index.entries(shard, located, kept, run.kind() == EntryKind::Reconfiguration);
     }
-    // Entries of groups that had to wait may have come into memory after Raft gave them up.
+    // A delayed group may have admitted entries to memory after Raft had already dropped them.
     match base {
         Some(Base { reset: true, .. }) => memory.reset(shard),
         Some(Base { index, .. }) => memory.compact_to(shard, index),
@@ -476,8 +487,8 @@ fn append_records<D: Disk>(
     Ok(())
 }
 
-/// The hard state as it is stored before `runs`: its commit index must not name entries that are
-/// not in the log yet, for a crash may come before they are.
+/// Returns the hard state to store before `runs`. Its commit index must not refer to entries that
+/// are not in the log yet, because a crash may occur before they are written.
 fn hint(state: HardState, runs: &[EntryRun]) -> HardState {
     let before = runs.first().map_or(state.commit, |run| run.first().prev());
     HardState { commit: state.commit.min(before), ..state }

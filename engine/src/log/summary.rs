@@ -1,11 +1,11 @@
-//! What a sealed segment holds, in short, so that a restart need not read it.
+//! Compact descriptions of sealed segments, which let a restart skip reading them.
 //!
-//! A summary is a list of items in the order of the log: runs of entries, bases, and of each shard that
-//! has one in the segment the newest hard state. Whoever takes the items one by one has the same index as
-//! one who takes the segment's records one by one, for runs are cut by the same rule here and there. Only
-//! the payloads are not in memory then. The bytes: `docs/log-records.md`.
+//! A summary is a list of items in log order: runs of entries, bases, and the newest hard state of
+//! each shard that has one in the segment. Replaying the items produces the same index as replaying
+//! the segment's records, because both split runs by the same rule. The only difference is that no
+//! payloads are loaded. See `docs/log-records.md` for the format.
 //!
-//! A summary is an accelerator. One that is not understood is as good as none: the records are read.
+//! A summary is only an optimization. If it cannot be decoded, the records are read instead.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,10 +27,10 @@ const TAG_HARD_STATE: u8 = 2;
 const TAG_BASE: u8 = 3;
 const TAG_BASE_RESET: u8 = 4;
 
-/// A part of a summary.
+/// One item of a summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Item {
-    /// Entries, new or written again.
+    /// New or rewritten entries.
     Run { shard: ShardId, run: Run, kept: bool },
     /// The newest hard state, and its batch.
     HardState { shard: ShardId, state: HardState, at: Lsn },
@@ -54,10 +54,10 @@ struct Part {
     stretch: Stretch,
     /// Runs and bases.
     items: Vec<Item>,
-    /// The item with the run that the next entry of a shard may go on with.
+    /// For each shard, the item whose run the next entry may extend.
     open: ShardMap<usize>,
     hard_states: BTreeMap<ShardId, Item>,
-    /// It has what no summary can say.
+    /// Whether the stretch has a record that a summary cannot represent.
     spoiled: bool,
 }
 
@@ -66,12 +66,12 @@ struct Part {
 pub(crate) struct Summaries {
     parts: VecDeque<Part>,
     count: usize,
-    /// Stretches that begin before this were given up.
+    /// Stretches that start before this position were discarded.
     lost_before: Lsn,
 }
 
 impl Summaries {
-    /// Takes an item of one record.
+    /// Adds the item for one record.
     pub(crate) fn collect(&mut self, stretch: Stretch, item: Item) {
         if stretch.0 < self.lost_before {
             return;
@@ -91,7 +91,8 @@ impl Summaries {
         }
     }
 
-    /// The stretch, of which an item was just collected, has a record whose content a start needs.
+    /// Marks the stretch of the last collected item as holding a record whose payload recovery
+    /// needs.
     pub(crate) fn spoil(&mut self, stretch: Stretch) {
         if let Some(part) = self.parts.back_mut().filter(|part| part.stretch == stretch) {
             part.spoiled = true;
@@ -110,7 +111,7 @@ impl Summaries {
         }
     }
 
-    /// The summary of the segment with the records from `start` to `end`; see
+    /// Returns the summary of the segment whose records lie between `start` and `end`; see
     /// [`Index::take_summary`](super::Index::take_summary).
     pub(crate) fn take(&mut self, start: Lsn, end: Lsn, bytes_max: usize) -> Option<Vec<u8>> {
         let (mut items, mut spoiled) = (Vec::new(), false);
@@ -125,7 +126,7 @@ impl Summaries {
         }
         sometimes!(summary_spoiled, spoiled);
         if items.is_empty() || spoiled {
-            return None; // not seen: that is not the same as nothing there
+            return None; // an unseen segment is not an empty one
         }
         let bytes = (start >= self.lost_before).then(|| encode(start, &items));
         let bytes = bytes.filter(|bytes| bytes.len() <= bytes_max);
@@ -139,7 +140,7 @@ impl Part {
         self.items.len() + self.hard_states.len()
     }
 
-    /// Whether there is one item more now.
+    /// Adds an item. Returns `false` if it was merged into an existing item or replaced one.
     fn collect(&mut self, item: Item) -> bool {
         let shard = item.shard();
         match &item {
@@ -207,8 +208,8 @@ fn encode(start: Lsn, items: &[Item]) -> Vec<u8> {
     bytes
 }
 
-/// Reads a summary of the segment with the records from `start` to `end`. `None` if this version did
-/// not write it for this segment.
+/// Decodes the summary of the segment whose records lie between `start` and `end`. Returns `None`
+/// if this version did not write it for this segment.
 pub(crate) fn decode(bytes: &[u8], start: Lsn, end: Lsn) -> Option<Vec<Item>> {
     let (&version, rest) = bytes.split_first()?;
     let (origin, rest) = rest.split_first_chunk::<8>()?;
@@ -272,7 +273,7 @@ impl Reader<'_> {
                 let term = self.term()?;
                 let place = Place { batch: at, end: self.position(at)? };
                 let bytes = self.number()?;
-                // What the records take lies within what the run reaches over.
+                // The records must fit within the span of the run.
                 if bytes > place.end.0 - at.0 || more >= bytes {
                     return None;
                 }

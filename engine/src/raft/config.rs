@@ -1,4 +1,4 @@
-//! What a replica is told at start: who it is, who votes, and its limits.
+//! The startup settings of a replica: its id, the initial voters and its limits.
 
 use std::time::Duration;
 
@@ -16,61 +16,75 @@ use crate::{LogIndex, NodeId, Term};
 pub struct Config {
     /// This node.
     pub id: NodeId,
-    /// The voters of the shard before its first entry, at most [`VOTERS_MAX`]; the same on all nodes for ever, also
-    /// when others vote by now. What the log or a snapshot says counts more. Empty on a node that joins later:
-    /// then the leader tells it who belongs to the shard.
+    /// The shard's initial voters, at most [`VOTERS_MAX`]. Must be the same on all nodes and never
+    /// change, even after reconfigurations.
+    ///
+    /// A configuration in the log or a snapshot takes precedence. Empty on a node that joins later,
+    /// which learns the configuration from the leader.
     pub voters: Vec<NodeId>,
-    /// A follower that hears nothing for this long, times a random factor of 1 to 2, campaigns; a
-    /// leader that does not hear from a majority for this long steps down.
+    /// A follower campaigns after this much silence, times a random factor of 1 to 2. A leader
+    /// steps down after this long without contact with a majority.
     pub election_timeout: Duration,
     /// How often a leader sends heartbeats; at most a third of the election timeout.
     pub heartbeat_interval: Duration,
-    /// Append messages to one follower that may be unacknowledged.
+    /// Maximum unacknowledged append messages to one follower.
     pub inflight_messages_max: usize,
-    /// Bytes of entries to one follower that may be unacknowledged.
+    /// Maximum unacknowledged bytes of entries to one follower.
     pub inflight_bytes_max: usize,
-    /// Bytes of entries in one append message to begin with, and the least that signs of loss leave.
+    /// Initial bytes of entries per append message, and the lower bound when message loss shrinks
+    /// the size.
     pub append_bytes_min: usize,
-    /// Bytes of entries in one append message (one entry is always allowed).
+    /// Maximum bytes of entries in one append message. A single entry is always allowed.
     pub append_bytes_max: usize,
     /// Bytes of entries a leader accepts beyond its commit index before it refuses proposals.
     pub uncommitted_bytes_max: usize,
-    /// Largest payload of one proposal; the owner of the replica lets no larger one in.
+    /// Largest payload of one proposal. The replica's owner must enforce this.
     pub payload_bytes_max: usize,
-    /// Batches of reads that may wait for confirmation.
+    /// Maximum read batches awaiting confirmation.
     pub read_batches_max: usize,
-    /// Bytes of entries that are asked for at once when they have to be read for a follower.
+    /// Maximum bytes of evicted entries fetched at once for a follower.
     pub fetch_bytes_max: usize,
-    /// Set if nothing at all was found on disk: a number drawn at random that tells this start from all
-    /// others. The replica then finds out whether it is new or has lost its data, which takes an answer of
-    /// every other voter, or a leader that speaks to it; [`VotingStatus`](super::VotingStatus) tells what follows. `None` with
-    /// an empty log is the operator's word that this replica has never promised anything.
+    /// A random number that identifies this start, set if no data was found on disk.
+    ///
+    /// The replica then determines whether it is new or has lost its data, which requires a reply
+    /// from every other voter or contact from a leader. See [`VotingStatus`](super::VotingStatus)
+    /// for the consequences. `None` with an empty log is the operator's assurance that this replica
+    /// has never voted or acknowledged anything.
     pub blank: Option<u64>,
-    /// Whether the cluster is known to be new. A blank replica becomes a member only then, and only if all other voters
-    /// are blank, too; [`Event::Founding`](super::Event::Founding) says so later. In a cluster that exists, a blank replica
-    /// has lost its data, or joins, and waits for a leader.
+    /// Whether the cluster is known to be new. [`Event::Founding`](super::Event::Founding) can set
+    /// this later.
+    ///
+    /// A blank replica becomes a member directly only if the cluster is new and all other voters
+    /// are blank too. In an existing cluster, a blank replica has lost its data or is joining, and
+    /// waits for a leader.
     pub founding: bool,
-    /// Set if what was found on disk is damaged, so that this replica may lack what it acknowledged: a number
-    /// as for `blank`. The log given with it begins anew, at 0 or at a snapshot. The replica takes no part and
-    /// stores nothing until a leader is heard; then it gives up the old log and comes back as one that lost its
-    /// data. So nothing is given up while it may be the last copy.
+    /// A random number as for `blank`, set if the data on disk is damaged, so that acknowledged
+    /// entries may be missing.
+    ///
+    /// The supplied log must be empty, starting at 0 or at a snapshot. The replica does not
+    /// participate and stores nothing until a leader contacts it. It then discards the old log and
+    /// rejoins as a replica that has lost its data. Data that may be the last copy is therefore
+    /// never discarded.
     pub damaged: Option<u64>,
-    /// Whether a leader may answer reads without a round while it knows by the clock that nobody else leads. The
-    /// same on all voters; `None` rests on no clock. The head of `lease.rs` has the rules.
+    /// Enables lease reads, which a leader answers without a heartbeat round while its clock shows
+    /// that no other leader can exist. Must be the same on all voters. With `None`, safety does not
+    /// depend on clocks. See `lease.rs` for the rules.
     pub lease: Option<LeaseConfig>,
-    /// Leader priority of this replica: -[`PRIORITY_MAX`] to [`PRIORITY_MAX`], usually 0. One
-    /// below 0 campaigns later; a leader hands over to a replica that has more than it has itself.
+    /// Leader priority of this replica, from -[`PRIORITY_MAX`] to [`PRIORITY_MAX`], usually 0. A
+    /// replica with a negative priority campaigns later. A leader transfers leadership to a replica
+    /// of higher priority.
     pub priority: i8,
-    /// Whether a shard with nothing to do falls asleep. Then the owner of this replica has to say when a node has
-    /// fallen silent: see `quiescence.rs`.
+    /// Whether an idle shard quiesces. If set, the replica's owner must report nodes that fall
+    /// silent. See `quiescence.rs`.
     pub quiesce: bool,
-    /// Seeds the election timeouts and the names of questions (`reads.rs`). May be the same on all nodes, for the node's
-    /// id is mixed in, but another one at each start.
+    /// Seed for election timeouts and read index request ids (`reads.rs`). It may be the same on
+    /// all nodes, because the node id is mixed in, but must differ on each start.
     pub random_seed: u64,
 }
 
 impl Config {
-    /// The settings with default limits, an election timeout of 500 ms and heartbeats every 100 ms.
+    /// Creates settings with default limits, a 500 ms election timeout and a 100 ms heartbeat
+    /// interval.
     #[must_use]
     pub fn new(id: NodeId, voters: Vec<NodeId>, random_seed: u64) -> Self {
         Self {
@@ -99,7 +113,7 @@ impl Config {
     /// Checks the settings against each other and against the limits.
     ///
     /// # Errors
-    /// [`StartError::Config`] with what is wrong and what is allowed.
+    /// Returns [`StartError::Config`] with the invalid setting and its allowed values.
     pub fn validate(&self) -> Result<(), StartError> {
         let fail = |what: String| Err(StartError::Config(what));
         if self.id.0 == 0 || self.voters.len() > VOTERS_MAX {
@@ -171,7 +185,7 @@ pub enum StartError {
     /// The settings contradict each other or a limit.
     #[error("bad Raft configuration: {0}")]
     Config(String),
-    /// Two neighbouring entries of the stored log do not follow each other.
+    /// Two adjacent entries of the stored log are not consecutive.
     #[error(
         "the stored log is damaged: entry {after} (term {after_term}) is followed by entry {found} \
          (term {found_term}); restore this replica from a copy"
@@ -186,15 +200,15 @@ pub enum StartError {
         /// Its term.
         found_term: Term,
     },
-    /// The runs of terms of the stored log are not those of a log.
+    /// The term boundaries of the stored log are inconsistent.
     #[error(
         "the stored log is damaged: term {term} is said to begin at {index} in a log from {base} to \
          {last}; restore this replica from a copy"
     )]
     TermsBroken {
-        /// Where the run begins.
+        /// The index at which the term begins.
         index: LogIndex,
-        /// Its term.
+        /// The term.
         term: Term,
         /// Base of the log.
         base: LogIndex,
@@ -212,7 +226,7 @@ pub enum StartError {
         /// Term of the last entry.
         last: Term,
     },
-    /// The stored hard state knows of committed entries that the stored log does not have.
+    /// The stored commit index is beyond the end of the stored log.
     #[error(
         "the stored log ends at {last}, but entries up to {commit} are known to be committed: the \
          log has lost entries; restore this replica from a copy"

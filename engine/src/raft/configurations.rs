@@ -1,23 +1,23 @@
-//! The configurations along a log: which one was in force where, and how an entry carries one.
+//! The history of configurations in a log, and the encoding of configuration entries.
 //!
-//! An entry of kind [`EntryKind::Reconfiguration`](super::EntryKind::Reconfiguration) holds the whole
-//! configuration that follows from the change, not the change: so the newest such entry of a log says who
-//! belongs to the shard, whatever came before it, and a replica that begins in the middle, behind a
-//! snapshot or with a blank disk, needs no history. It is in force from the moment it is in the log (Raft
-//! thesis, 4.1), committed or not, and is not any more when it is cut off again. So the log keeps what was in force
-//! before, as far back as it may be asked for: down to its base.
+//! An entry of kind [`EntryKind::Reconfiguration`](super::EntryKind::Reconfiguration) holds the
+//! complete resulting configuration rather than the change. The newest such entry therefore defines
+//! the shard's members by itself, and a replica that starts from a snapshot or a blank disk needs
+//! no history. A configuration takes effect as soon as it is appended (Raft thesis, 4.1), committed
+//! or not, and is reverted if its entry is truncated. The log therefore keeps all earlier
+//! configurations back to its base.
 //!
 //! ```text
 //!   index           base ........ 17 ............ 23 ............ last
 //!   in force        base's        17's            23's
 //!                                                  ^ cut from 20 on: 17's again
 //! ```
-//! The configuration at the base is that of the snapshot that ends there, or, from the beginning, the one that
-//! the replica was started with; an empty one if it is to join others.
+//! The configuration at the base comes from the snapshot that ends there. Without a snapshot it is
+//! the replica's initial configuration, which is empty for a joining replica.
 //!
-//! The bytes, all of them: version u8 (1), counts of incoming voters, outgoing voters, learners and next
-//! learners, a u8 each, auto leave u8 (0 or 1), then the nodes in this order, a little-endian u64 each, in
-//! every set rising.
+//! The encoding is: a version `u8` (1); the counts of incoming voters, outgoing voters, learners
+//! and next learners, one `u8` each; an auto-leave `u8` (0 or 1); and then the node ids of those
+//! sets in the same order, each a little-endian `u64`, ascending within each set.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,13 +32,13 @@ const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 6;
 
 impl Configuration {
-    /// The payload of the entry that puts this configuration in force: at most
+    /// Encodes this configuration as an entry payload of at most
     /// [`CONFIGURATION_BYTES_MAX`](crate::limits::CONFIGURATION_BYTES_MAX) bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let sets = [self.incoming(), self.outgoing(), self.learners(), self.learners_next()];
         let mut bytes = vec![VERSION];
-        bytes.extend(sets.iter().map(|set| set.len() as u8)); // limited when it was made
+        bytes.extend(sets.iter().map(|set| set.len() as u8)); // bounded at construction
         bytes.push(u8::from(self.auto_leave()));
         for node in sets.iter().flat_map(|set| set.iter()) {
             bytes.extend_from_slice(&node.0.to_le_bytes());
@@ -46,7 +46,8 @@ impl Configuration {
         bytes.into()
     }
 
-    /// Reads such a payload; `None` if these are not exactly the bytes of a configuration with voters.
+    /// Decodes an entry payload. Returns `None` unless it is exactly the encoding of a
+    /// configuration with voters.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
         let (head, mut rest) = payload.split_first_chunk::<HEAD_BYTES>()?;
@@ -77,7 +78,7 @@ impl Configuration {
 }
 
 impl Entry {
-    /// The configuration that this entry puts in force, if it is of that kind and whole.
+    /// Returns the configuration in this entry, if it is a valid reconfiguration entry.
     #[must_use]
     pub fn configuration(&self) -> Option<Configuration> {
         let reconfigures = self.kind == EntryKind::Reconfiguration;
@@ -88,16 +89,18 @@ impl Entry {
 /// The configurations of one log, from its base on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Configurations {
-    /// In force before the first of `changes`, and the index from which it is known to be.
+    /// The configuration before the first of `changes`, and the index from which it is known to
+    /// apply.
     base: (LogIndex, Arc<Configuration>),
-    /// Index of each later entry that put one in force.
+    /// Each later configuration, with the index of its entry.
     changes: VecDeque<(LogIndex, Arc<Configuration>)>,
-    /// Grows with every difference.
+    /// Incremented on every change.
     version: u64,
 }
 
 impl Configurations {
-    /// Those of a log that was recovered: in force at `index`, and what later entries say.
+    /// Restores the history of a recovered log from the configuration at `index` and the later
+    /// configuration entries.
     pub(super) fn restore(
         index: LogIndex,
         configuration: Configuration,
@@ -108,7 +111,7 @@ impl Configurations {
         Self { base: (index, Arc::new(configuration)), changes, version: 0 }
     }
 
-    /// Keeps what is in force only once in memory if it is the same as in `other`.
+    /// Shares the current configuration's allocation with `other` if the two are equal.
     pub(super) fn share_with(&mut self, other: &Self) {
         let known = other.changes.back().map_or(&other.base.1, |(_, configuration)| configuration);
         let own = self.changes.back_mut().map_or(&mut self.base.1, |(_, own)| own);
@@ -117,49 +120,50 @@ impl Configurations {
         }
     }
 
-    /// Gives back memory that is not used.
+    /// Frees unused memory.
     pub(super) fn rest(&mut self) {
         self.changes.shrink_to_fit();
     }
 
-    /// Whether nobody has said yet what is in force at the base.
+    /// Returns true if the configuration at the base has not been set.
     pub(super) fn is_unknown(&self) -> bool {
         *self.base.1 == Configuration::default()
     }
 
-    /// What is in force at the base.
+    /// Sets the configuration at the base.
     pub(super) fn begin_with(&mut self, configuration: Configuration) {
         self.base.1 = Arc::new(configuration);
         self.version += 1;
     }
 
-    /// The one in force at the end of the log.
+    /// Returns the configuration at the end of the log.
     pub(super) fn current(&self) -> &Configuration {
         self.changes.back().map_or(&self.base.1, |(_, configuration)| configuration)
     }
 
-    /// The entry that put it in force; the base if that is older.
+    /// Returns the index of the current configuration's entry, or the base index if the entry is
+    /// older.
     pub(super) fn current_index(&self) -> LogIndex {
         self.changes.back().map_or(self.base.0, |(index, _)| *index)
     }
 
-    /// The one in force at `index`; below the base that of the base.
+    /// Returns the configuration at `index`. Below the base, returns the base's configuration.
     pub(super) fn at(&self, index: LogIndex) -> &Configuration {
         let place = self.changes.partition_point(|(at, _)| *at <= index);
         place.checked_sub(1).map_or(&self.base.1, |place| &self.changes[place].1)
     }
 
-    /// How many changes there are above the base.
+    /// Returns the number of changes above the base.
     pub(super) fn count(&self) -> usize {
         self.changes.len()
     }
 
-    /// Differs whenever the one in force may be another one.
+    /// Returns a counter that changes whenever the current configuration may have changed.
     pub(super) fn version(&self) -> u64 {
         self.version
     }
 
-    /// An entry was appended.
+    /// Records an appended entry, if it holds a configuration.
     pub(super) fn append(&mut self, entry: &Entry) {
         if let Some(configuration) = entry.configuration() {
             self.changes.push_back((entry.index, Arc::new(configuration)));
@@ -167,7 +171,7 @@ impl Configurations {
         }
     }
 
-    /// Entries from `index` on are gone.
+    /// Reverts the configurations from `index` on.
     pub(super) fn truncate_from(&mut self, index: LogIndex) {
         while self.changes.back().is_some_and(|(at, _)| *at >= index) {
             sometimes!(configuration_undone);
@@ -176,7 +180,7 @@ impl Configurations {
         }
     }
 
-    /// The log begins behind `index`.
+    /// Moves the base up to `index`.
     pub(super) fn compact_to(&mut self, index: LogIndex) {
         while self.changes.front().is_some_and(|(at, _)| *at <= index) {
             self.base = self.changes.pop_front().expect("there is a first one");
@@ -184,7 +188,8 @@ impl Configurations {
         self.base.0 = self.base.0.max(index);
     }
 
-    /// The log ends at `index`, and begins behind it.
+    /// Resets the history for an empty log based at `index`, keeping the configuration at that
+    /// index.
     pub(super) fn begin_anew(&mut self, index: LogIndex) {
         let configuration = self.at(index).clone();
         self.version += u64::from(configuration != *self.current());
@@ -192,7 +197,7 @@ impl Configurations {
         self.changes.clear();
     }
 
-    /// A snapshot says what is in force at `index`, where the log ends, and begins behind it.
+    /// Resets the history for an empty log based at `index`, with a snapshot's configuration.
     pub(super) fn reset(&mut self, index: LogIndex, configuration: Configuration) {
         let differs = configuration != *self.current();
         sometimes!(configuration_from_snapshot, differs);

@@ -1,4 +1,4 @@
-//! Roles, terms and votes: how a replica becomes leader and stops being it.
+//! Leader election: roles, terms and votes.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -46,8 +46,9 @@ impl Raft {
         }
     }
 
-    /// Whether a leader was heard so recently that nobody else is to be helped to depose it. A leader
-    /// hears itself: it steps down by itself once it can't reach a majority.
+    /// Returns true if there was leader contact so recently that this replica must not help depose
+    /// the leader. Always true on a leader, which steps down by itself if it cannot reach a
+    /// majority.
     pub(super) fn hears_leader(&self) -> bool {
         match self.role {
             Role::Leader => true,
@@ -60,14 +61,14 @@ impl Raft {
 
     fn hears_majority(&self) -> bool {
         let since = self.now.saturating_sub(self.config.election_timeout);
-        // The node of one that sleeps stands for it.
+        // For a quiescent follower, node heartbeats count as contact.
         let heard = |peer: &Peer| peer.progress.asleep || peer.progress.member_contact >= since;
         let own = self.config.id;
         let hears = |node| node == own || self.peer(node).is_some_and(|at| heard(&self.peers[at]));
         self.quorum_config().has_quorum(hears)
     }
 
-    /// Enters `term` (which may be the present one) as a follower of `leader`.
+    /// Becomes a follower of `leader` in `term`, which may be the current term.
     pub(super) fn become_follower(
         &mut self,
         term: Term,
@@ -92,7 +93,7 @@ impl Raft {
         self.restart_election_timer();
     }
 
-    /// Asks whether an election could be won; a single voter need not ask.
+    /// Starts a pre-vote. A sole voter skips it and becomes a candidate.
     fn campaign(&mut self, ready: &mut Ready) {
         if self.is_only_voter() {
             self.become_candidate(false, ready);
@@ -117,14 +118,19 @@ impl Raft {
         }
     }
 
-    /// Enters the next term and asks for votes, when term, own vote and log are durable.
+    /// Enters the next term, and requests votes once the term, this replica's vote and the log are
+    /// durable.
     ///
-    /// `transfer`: because the leader of the present term wants it. Then requests also leave at once, so that voters store
-    /// their votes while this replica stores its own. A candidate that crashes meanwhile forgets the term, and may
-    /// campaign in it again with another log; the answers to its early requests name the first candidacy and do not count
-    /// in the second. Voters that can't name it answer the requests that come when the own vote is durable. Nothing
-    /// leaves early if log and present term are not durable: who has voted for a log could refuse the shorter one that a
-    /// crash leaves, and its vote would be lost for the term.
+    /// `transfer` is set if the current leader requested the election. Requests are then also sent
+    /// immediately, so that voters persist their votes while this replica persists its own. A
+    /// candidate that crashes in between forgets the term, and may campaign in it again with a
+    /// different log. Replies to its early requests name the first candidacy, so they do not count
+    /// in the second. Voters that cannot name a candidacy answer only the requests sent after this
+    /// replica's vote is durable.
+    ///
+    /// No request is sent early unless the log and the current term are durable. Otherwise a voter
+    /// that had voted for the log could reject the shorter log left by a crash, and its vote would
+    /// be lost for the term.
     pub(super) fn become_candidate(&mut self, transfer: bool, ready: &mut Ready) {
         let at_once = transfer && self.is_durable(self.log.last_index());
         self.term = Term(self.term.0 + 1);
@@ -170,13 +176,14 @@ impl Raft {
         self.mark_at(self.log.committed())
     }
 
-    /// The same of an entry that was committed some time ago.
+    /// Returns the commit mark of an earlier committed entry.
     pub(super) fn mark_at(&self, index: LogIndex) -> CommitMark {
         CommitMark { index, term: self.log.term_at(index).unwrap_or_default() }
     }
 
-    /// Commits what a peer knows to be committed, if it is the same entry here. A leader counts for itself; who has lost
-    /// its data may not have what it seems to have.
+    /// Advances the commit index to a peer's commit mark, if the local log has the same entry. A
+    /// leader computes its own commit index, and a replica that has lost data cannot trust its log,
+    /// so both ignore the mark.
     pub(super) fn learn_committed(&mut self, mark: CommitMark, ready: &mut Ready) {
         let has_it = self.log.term_at(mark.index) == Some(mark.term);
         let learns = has_it && self.role != Role::Leader && self.standing == VotingStatus::Member;
@@ -198,10 +205,13 @@ impl Raft {
         self.needed |= !up_to_date && !self.hears_leader();
     }
 
-    /// Whether this replica has just asked the same, and goes first. If two granted each other their pre-votes, both would
-    /// vote for themselves in the next term, and that election would be lost: another timeout without a leader, for
-    /// some of the shards that a dead node led. Of two with equal logs the one with the larger id goes first; not for
-    /// long, for there may be others without whom only the other one can win.
+    /// Returns true if this replica has just started its own pre-vote and wins the tie-break
+    /// against `other`.
+    ///
+    /// If two replicas granted each other's pre-votes, both would vote for themselves and split the
+    /// election. Some of the shards that a dead node led would then be leaderless for another
+    /// timeout. With equal logs the larger id wins, but only briefly, because `other` may be the
+    /// only one that can reach a majority.
     fn asks_before(&self, other: NodeId, m: &PreVote) -> bool {
         let asked = self.election_due.saturating_sub(self.election_timeout);
         self.role == Role::PreCandidate
@@ -234,7 +244,7 @@ impl Raft {
         };
         let (term, committed, candidacy) = (self.term, self.commit_mark(), m.candidacy);
         if free && candidacy.is_some() && candidacy == self.candidacy {
-            sometimes!(vote_under_way); // asked early, and again when that is no more
+            sometimes!(vote_under_way); // the regular request that follows an early one
             return;
         }
         if free && self.is_up_to_date(m.last_term, m.last_index) {
@@ -266,16 +276,17 @@ impl Raft {
         }
     }
 
-    /// Whether a vote was given to this candidacy, and not to another one of this replica in the same term: one that it
-    /// forgot when it crashed or lost its disk. A voter that can't name it is asked only when the own vote is durable.
+    /// Returns true if a vote is for the current candidacy, and not for an earlier one in the same
+    /// term that was lost in a crash or with the disk. A voter that cannot name the candidacy is
+    /// asked only after this replica's vote is durable.
     fn answers_candidacy(&self, m: &VoteReply) -> bool {
         let own = m.candidacy.is_none() || m.candidacy == self.candidacy;
         sometimes!(vote_for_earlier_candidacy, !own);
         own
     }
 
-    /// Whether a log that ends so is at least as good as this replica's: a later last term wins, then
-    /// the longer log (Raft paper, 5.4.1).
+    /// Returns true if a log with this last entry is at least as up to date as the local log: the
+    /// later last term wins, then the longer log (Raft paper, 5.4.1).
     fn is_up_to_date(&self, last_term: Term, last_index: LogIndex) -> bool {
         (last_term, last_index) >= (self.log.last_term(), self.log.last_index())
     }
@@ -291,7 +302,7 @@ impl Raft {
         }
     }
 
-    /// The first answer of each voter counts.
+    /// Records a vote. Only each voter's first reply counts.
     fn record_vote(&mut self, from: NodeId, granted: bool) {
         if from == self.config.id {
             self.own_vote.get_or_insert(granted);
@@ -300,8 +311,8 @@ impl Raft {
         }
     }
 
-    /// The own vote must be in before anything is won, even if others make a majority: only then is
-    /// the term known to be durable here.
+    /// Counts the votes. Winning requires this replica's own vote even if the others form a
+    /// majority, because only that vote shows that the term is durable here.
     fn tally(&self) -> VoteResult {
         let result = self.quorum_config().vote(|node| match node {
             own if own == self.config.id => self.own_vote,
@@ -314,7 +325,8 @@ impl Raft {
         result
     }
 
-    /// Draws a timeout of 1 to 2 times the configured one, longer for a replica of low priority, and starts it.
+    /// Restarts the election timer with a random timeout of 1 to 2 times the configured one, or
+    /// longer for a replica of low priority.
     pub(super) fn restart_election_timer(&mut self) {
         let base = self.config.election_timeout;
         let fraction = (self.next_random() >> 32) as u32;

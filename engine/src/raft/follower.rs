@@ -1,4 +1,4 @@
-//! The receiving side of replication: what a follower takes from a leader, and what it promises.
+//! The follower side of replication: handles appends and heartbeats, and acknowledges them.
 
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, EntryKind, Heartbeat, HeartbeatReply, Message, VotingStatus,
@@ -9,8 +9,8 @@ use crate::raft::run::{EntryRun, Runs};
 use crate::{LogIndex, NodeId};
 
 impl Raft {
-    /// Takes `from` as the leader of the present term and restarts the election timer. `false` if
-    /// that can't be.
+    /// Accepts `from` as the leader of the current term and restarts the election timer. Reports a
+    /// fault and returns `false` if the term has another leader.
     pub(super) fn follow(&mut self, from: NodeId, ready: &mut Ready) -> bool {
         if self.leader.is_some_and(|leader| leader != from) {
             Self::fault(ready, Fault::TwoLeaders { from, term: self.term });
@@ -42,7 +42,7 @@ impl Raft {
             self.reject(from, m, ready);
             return;
         }
-        // What this message proves equal to the leader's log; only so much is acknowledged.
+        // Acknowledge only the prefix that this message proves equal to the leader's log.
         let proven = runs.last().map_or(m.prev_index, EntryRun::last);
         if !self.take_entries(from, runs, ready) {
             return;
@@ -66,7 +66,7 @@ impl Raft {
             return;
         }
         let (index, last) = (m.commit, self.log.last_index());
-        // The leader may go by what was acknowledged before this replica lost its data.
+        // The leader may rely on acknowledgements from before this replica lost its data.
         let lost = self.standing != VotingStatus::Member;
         sometimes!(commit_of_lost_log, lost && index > last);
         if index > last && !lost {
@@ -83,15 +83,16 @@ impl Raft {
         ready.send(from, Message::HeartbeatReply(reply));
     }
 
-    /// Whether the log up to `index` and the term are durable, so that both may be promised at once.
+    /// Returns true if the term and the log up to `index` are durable, so both can be acknowledged
+    /// immediately.
     pub(super) fn is_durable(&self, index: LogIndex) -> bool {
         index <= self.log.durable()
             && !self.log.is_being_replaced()
             && self.durable_term == self.term
     }
 
-    /// Appends what the log does not have yet. Entries are cut only where a term differs: a message
-    /// that arrives late and ends earlier than the log must not shorten it.
+    /// Appends the entries that the log lacks. Truncates only where a term differs, because a
+    /// delayed message that ends before the end of the log must not shorten it.
     fn take_entries(&mut self, from: NodeId, runs: Runs, ready: &mut Ready) -> bool {
         for mut run in runs {
             let (mut index, theirs) = (run.first().max(self.log.base_index().next()), run.term());
@@ -124,10 +125,11 @@ impl Raft {
         true
     }
 
-    /// Says that the entry before those sent is not here, and where the logs can agree at best: not
-    /// above the own end, nor where the own term is later than the leader's at that place.
+    /// Rejects an append whose preceding entry does not match. The hint is the highest index at
+    /// which the logs can agree: within the local log, and with a term no later than the leader's
+    /// `prev_term`.
     fn reject(&self, from: NodeId, m: &Append, ready: &mut Ready) {
-        // A correct leader has what is committed, so it agrees with the base at least.
+        // A correct leader has all committed entries, so the logs agree at least at the base.
         let base = (self.log.base_index(), self.log.base_term());
         let (hint_index, hint_term) =
             self.log.last_at_most(m.prev_index, m.prev_term).unwrap_or(base);
@@ -164,8 +166,8 @@ mod tests {
     use crate::Term;
     use crate::raft::{Config, Entry, Envelope, Event, HardState, RaftLog};
 
-    /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader of `term` has entries
-    /// of term 1 up to `fork`, and its own after that.
+    /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader
+    /// of `term` has entries of term 1 up to `fork`, and its own after that.
     fn append(term: u64, fork: u64, (prev, count, run_max): (u64, u64, usize)) -> Envelope {
         let term_at = |index: u64| Term(if index <= fork { index.min(1) } else { term });
         let indexes: Vec<u64> = (prev + 1..=prev + count).collect();
@@ -185,7 +187,7 @@ mod tests {
     }
 
     proptest! {
-        /// The appends overlap, repeat, leave gaps and conflict, at any place inside a run.
+        /// The appends overlap, repeat, leave gaps and conflict, at any position inside a run.
         #[test]
         fn a_follower_treats_runs_like_their_entries(
             fork in 0..8_u64,

@@ -1,4 +1,4 @@
-//! The sending side of replication: proposals, append messages and their answers, commit, reads.
+//! The leader side of replication: proposals, appends and their replies, commit, and reads.
 
 use bytes::Bytes;
 
@@ -27,8 +27,8 @@ impl Raft {
         }
     }
 
-    /// Decides how many of the first requests the log can take, given the cost of each. A request is taken whole or not at
-    /// all, and one without entries costs 0.
+    /// Decides how many of the first requests the log can take, given the cost of each. A request
+    /// is taken whole or not at all, and one without entries costs 0.
     pub(crate) fn admit(&self, costs: impl Iterator<Item = usize>) -> Proposed {
         let (term, first) = (self.term, self.log.last_index().next());
         let outcome = |accepted, refusal| Proposed { term, first, accepted, refusal };
@@ -41,7 +41,8 @@ impl Raft {
         }
         let (mut accepted, mut uncommitted) = (0, self.uncommitted);
         for cost in costs {
-            // An idle leader takes anything, or a limit below one payload would refuse it for ever.
+            // With nothing uncommitted, accept any size. Otherwise a payload above the limit could
+            // never be accepted.
             if uncommitted > 0 && cost > 0 && uncommitted + cost > self.config.uncommitted_bytes_max
             {
                 return outcome(accepted, Some(Refusal::UncommittedLimit));
@@ -51,7 +52,8 @@ impl Raft {
         outcome(accepted, None)
     }
 
-    /// Appends and sends proposals that [`Raft::admit`] has just accepted. Otherwise like [`Raft::handle`].
+    /// Appends and sends proposals that [`Raft::admit`] has just accepted. Otherwise like
+    /// [`Raft::handle`].
     pub(crate) fn propose(&mut self, proposals: impl Iterator<Item = Payloads>, ready: &mut Ready) {
         assert_eq!(self.role, Role::Leader, "only a leader admits proposals");
         let before = self.begin_step();
@@ -69,8 +71,8 @@ impl Raft {
         self.end_step(before, ready);
     }
 
-    /// Appends one entry to the leader's own log. It counts for the commit index only once it is
-    /// durable here, like everywhere.
+    /// Appends one entry to the leader's log. As on followers, it counts towards the commit index
+    /// only once it is durable.
     pub(super) fn append_own(&mut self, kind: EntryKind, payload: Bytes) {
         let index = self.log.last_index().next();
         let entry = Entry { term: self.term, index, kind, payload };
@@ -84,8 +86,8 @@ impl Raft {
         }
     }
 
-    /// Sends a follower all that it lacks and its window allows, as far as it is in memory. What is not
-    /// is asked for, or offered as a snapshot.
+    /// Sends a follower the entries that it lacks, as far as its window allows. Evicted entries are
+    /// fetched from disk, and compacted entries cause a snapshot offer.
     pub(super) fn replicate_to(&mut self, place: usize, ready: &mut Ready) {
         loop {
             let progress = &self.peers[place].progress;
@@ -107,15 +109,15 @@ impl Raft {
                 self.fetch(place, ready);
                 return;
             } else {
-                // Nothing is read for a question that can be asked without.
+                // Probe with an empty append to avoid a disk read.
                 sometimes!(probe_without_entries);
                 self.send_append(place, Runs::new(), 0, ready);
             }
         }
     }
 
-    /// Sends a follower these entries of that cost, which begin at its `next`; without any, it is only the
-    /// question whether it has what comes before. That must not lie below the base.
+    /// Sends a follower `runs`, which cost `bytes` and start at its `next`. An empty append only
+    /// checks the preceding entry, which must not be below the log's base.
     pub(super) fn send_append(
         &mut self,
         place: usize,
@@ -136,7 +138,8 @@ impl Raft {
         ready.send(peer.id, Message::Append(append));
     }
 
-    /// Asks a follower whether it has what comes before its `next`. Not while it needs a snapshot.
+    /// Sends an empty append to check that a follower has the entry before its `next`. Does nothing
+    /// unless the follower is in the replicate state.
     pub(super) fn send_question(&mut self, place: usize, ready: &mut Ready) {
         let progress = &self.peers[place].progress;
         if progress.state == State::Replicate && progress.next > self.log.base_index() {
@@ -175,10 +178,10 @@ impl Raft {
                     sometimes!(returning_lost_acknowledged, !anew);
                     let last = self.log.last_index();
                     progress.start_anew(incarnation, last);
-                    progress.next = prev_index.min(last).next(); // this answer says more
+                    progress.next = prev_index.min(last).next(); // this reply gives a better starting point
                 }
-                // Both sides skip: none of ours above the result has a term the follower can have. What
-                // lies below the base can't be told apart any more.
+                // Skip entries on both sides: no local entry above the result has a term that the
+                // follower can have. Terms below the base are no longer known.
                 let base = self.log.base_index();
                 let agree = self.log.last_at_most(hint_index, hint_term);
                 let agree = agree.map_or(hint_index.min(base.prev()), |(index, _)| index);
@@ -192,8 +195,8 @@ impl Raft {
         self.replicate_to(place, ready);
     }
 
-    /// Commits what a majority has on disk. Only entries of the own term are counted; those before
-    /// them are committed along (Raft paper, 5.4.2 and figure 8).
+    /// Commits the entries that are durable on a majority. Only entries of the current term are
+    /// counted; earlier entries commit with them (Raft paper, 5.4.2 and figure 8).
     pub(super) fn advance_commit(&mut self, ready: &mut Ready) {
         if self.role != Role::Leader {
             return;
@@ -212,7 +215,8 @@ impl Raft {
         }
     }
 
-    /// Heartbeats of the periodic kind: they also find out who has fallen silent.
+    /// Sends the periodic heartbeats, and marks followers that have not replied since the last
+    /// ones.
     pub(super) fn send_periodic_heartbeats(&mut self, ready: &mut Ready) {
         for peer in &mut self.peers {
             peer.progress.quiet = !peer.progress.answered;
@@ -232,7 +236,8 @@ impl Raft {
         self.note_round_sent();
         let (term, round) = (self.term, self.reads.round());
         for peer in self.peers.iter().filter(|peer| !peer.progress.asleep) {
-            // Not beyond what the follower has acknowledged: above it, its log may still differ.
+            // Cap the commit index at the follower's match index, because its log may differ above
+            // that.
             let commit = self.log.committed().min(peer.progress.matched);
             ready.send(peer.id, Message::Heartbeat(Heartbeat { term, commit, round }));
         }
@@ -265,12 +270,12 @@ impl Raft {
         self.mend(place, ready);
     }
 
-    /// The follower is alive, yet answered no append for a whole heartbeat interval although it lacks
-    /// entries: what was sent may be lost. A probe goes again; in replicate state an empty append
-    /// asks for the last position sent, and its rejection says where to begin again.
+    /// Recovers from lost appends when a live follower lacks entries but has answered no append for
+    /// a whole heartbeat interval. In the probe state, the probe is resent. In the replicate state,
+    /// an empty append checks the last index sent, and a rejection shows where to resume.
     ///
-    /// A member that was readmitted just now may have all entries, and have acknowledged the last of them before it was a
-    /// member. That does not count, so it is asked once more.
+    /// A newly readmitted member may have acknowledged all entries before it became a member. Those
+    /// acknowledgements do not count, so it is asked again.
     fn mend(&mut self, place: usize, ready: &mut Ready) {
         let last = self.log.last_index();
         let progress = &mut self.peers[place].progress;
@@ -301,7 +306,7 @@ impl Raft {
         let Some(place) = self.peer(node) else { return };
         if self.role == Role::Leader {
             let progress = &mut self.peers[place].progress;
-            progress.unreachable(); // whatever the old connection carried is gone
+            progress.unreachable(); // messages on the old connection are lost
             progress.resume();
             self.replicate_to(place, ready);
         }
@@ -326,8 +331,9 @@ impl Raft {
         self.begin_read_round(ready);
     }
 
-    /// Begins a round of confirmation for the reads that wait, if none is under way. Until an entry
-    /// of the own term is committed, the commit index may be older than that of an earlier leader.
+    /// Starts a confirmation round for pending reads, unless one is in progress. Waits until an
+    /// entry of the current term is committed, because until then the commit index may trail an
+    /// earlier leader's.
     pub(super) fn begin_read_round(&mut self, ready: &mut Ready) {
         if !self.may_confirm_reads() || !self.reads.begin(self.log.committed()) {
             return;
@@ -339,7 +345,7 @@ impl Raft {
         }
     }
 
-    /// Whether the commit index is as new as that of all leaders before.
+    /// Returns true if the commit index is at least that of all earlier leaders.
     pub(super) fn may_confirm_reads(&self) -> bool {
         self.log.committed() >= self.term_start
     }

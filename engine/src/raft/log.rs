@@ -1,5 +1,5 @@
-//! A replica's log as Raft sees it: where each term begins, the newest entries, and the named cursors
-//! that move over them.
+//! The Raft view of a replica's log: the term boundaries, the newest entries, and the cursors over
+//! them.
 //!
 //! ```text
 //!   index      base | base+1 ........ | first in memory ........ last
@@ -9,16 +9,17 @@
 //!   base <= committed <= last          base <= durable <= last
 //!   first in memory <= durable + 1, or base + 1
 //! ```
-//! `committed` may be ahead of `durable`: a majority of others can have an entry on disk before this
-//! replica does.
+//! `committed` may be ahead of `durable`, because an entry can become durable on a majority of
+//! other replicas first.
 //!
-//! What lies at or below the base is part of a snapshot and was *compacted* away. What lies between the
-//! base and the first entry in memory was *evicted*: it is durable, and its owner reads it from disk when
-//! somebody needs it. Terms never decrease along the log, so the first index of each term gives the term of every
-//! entry, however long the log is. Entries in memory are held as [`EntryRun`]s, which are split where a cursor needs it.
+//! Entries at or below the base are covered by a snapshot and have been *compacted*. Entries
+//! between the base and the first entry in memory have been *evicted*: they are durable, and the
+//! owner reads them from disk on demand. Terms never decrease along the log, so the first index of
+//! each term determines the term of every entry. Entries in memory are held as [`EntryRun`]s, which
+//! are split at cursors as needed.
 //!
-//! Entries that were never durable can't be evicted. So whatever is cut from the end and has not reached
-//! the disk is in memory, but a cut may go below the first entry in memory: then none is left there.
+//! Only durable entries can be evicted, so all other entries are in memory. A truncation may reach
+//! below the first entry in memory, which leaves no entries in memory.
 
 use std::collections::VecDeque;
 
@@ -44,30 +45,32 @@ pub struct RaftLog {
     first_in_memory: LogIndex,
     /// [`Entry::cost`] of all entries in memory.
     memory: usize,
-    /// Where each configuration begins.
+    /// The configuration history.
     configurations: Configurations,
-    /// The owner has been given the entries up to here to store.
+    /// The last index that was handed to the owner for storing.
     handed_out: LogIndex,
     durable: LogIndex,
     committed: LogIndex,
-    /// How often entries were overwritten.
+    /// The number of times that entries were overwritten.
     rewrites: u64,
-    /// The lowest index that ever was; see [`RaftLog::mark_durable`].
+    /// The lowest index that was ever overwritten. See [`RaftLog::mark_durable`].
     rewritten_from: LogIndex,
-    /// What `rewrites` came to when the log was last replaced by a snapshot, if that is not known to be
-    /// durable yet.
+    /// The value of `rewrites` after a snapshot last replaced the log, until that replacement is
+    /// known to be durable.
     reset: Option<u64>,
 }
 
 impl RaftLog {
-    /// The log as recovered from disk, all of it durable: it follows `(base_index, base_term)` and ends
-    /// at `last`. `terms` has the first index of each term run above the base, `entries` the newest
-    /// entries, up to `last`; it may be empty.
+    /// Restores a log that was recovered from disk and is entirely durable.
+    ///
+    /// The log follows `(base_index, base_term)` and ends at `last`. `terms` lists the first index
+    /// of each term above the base. `entries` holds the newest entries up to `last`, and may be
+    /// empty.
     ///
     /// # Errors
-    /// [`StartError::TermsBroken`] when the runs can't be those of a log from the base to `last`,
-    /// [`StartError::LogBroken`] when an entry does not follow the one before, or has another term than
-    /// its run.
+    /// Returns [`StartError::TermsBroken`] if `terms` does not describe a log from the base to
+    /// `last`, and [`StartError::LogBroken`] if an entry does not follow its predecessor or its
+    /// term contradicts `terms`.
     pub fn restore(
         base_index: LogIndex,
         base_term: Term,
@@ -129,9 +132,8 @@ impl RaftLog {
         Ok(log)
     }
 
-    /// The log with the configurations that were recovered with it: the one in force at `index`, from a
-    /// snapshot, and all that later entries of the log say, also entries that are not in memory. In
-    /// the order of the log.
+    /// Sets the recovered configurations: a snapshot's `configuration` at `index`, and those of all
+    /// later entries in log order, including evicted entries.
     #[must_use]
     pub fn with_configurations(
         mut self,
@@ -143,10 +145,11 @@ impl RaftLog {
         self
     }
 
-    /// A log whose entries are all in memory: they follow `(base_index, base_term)`, and are durable.
+    /// Creates a log from durable entries that follow `(base_index, base_term)`, and keeps them all
+    /// in memory.
     ///
     /// # Errors
-    /// [`StartError::LogBroken`] when an entry does not follow the one before.
+    /// Returns [`StartError::LogBroken`] if an entry does not follow its predecessor.
     pub fn in_memory(
         base_index: LogIndex,
         base_term: Term,
@@ -171,7 +174,7 @@ impl RaftLog {
         Self::restore(base_index, base_term, terms, after, entries)
     }
 
-    /// A log without entries.
+    /// Creates an empty log.
     #[must_use]
     pub fn empty() -> Self {
         Self {
@@ -191,12 +194,12 @@ impl RaftLog {
         }
     }
 
-    /// Keeps what is the same as in `other` only once in memory.
+    /// Shares allocations with `other` where the contents are equal.
     pub(super) fn share_with(&mut self, other: &Self) {
         self.configurations.share_with(&other.configurations);
     }
 
-    /// Nothing is appended for a while: gives back the memory for that.
+    /// Frees spare capacity while the log is idle.
     pub(super) fn rest(&mut self) {
         self.terms.shrink_to_fit();
         self.runs.shrink_to_fit();
@@ -208,38 +211,40 @@ impl RaftLog {
         prefetch_ends(&self.runs);
     }
 
-    /// Position before the first entry.
+    /// Returns the index before the first entry.
     #[must_use]
     pub fn base_index(&self) -> LogIndex {
         self.base.0
     }
 
-    /// Term at the base.
+    /// Returns the term at the base.
     #[must_use]
     pub fn base_term(&self) -> Term {
         self.base.1
     }
 
-    /// The first index of each term above the base, in order.
+    /// Returns the first index of each term above the base, in order.
     pub fn terms(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.terms.iter().copied()
     }
 
-    /// Who belongs to the shard at the end of the log.
+    /// Returns the configuration at the end of the log.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
         self.configurations.current()
     }
 
-    /// The entry that put [`RaftLog::configuration`] in force, or the base if that is older.
+    /// Returns the index of the entry that holds [`RaftLog::configuration`], or the base index if
+    /// that entry is older.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {
         self.configurations.current_index()
     }
 
-    /// Who belonged to the shard at `index`, which is not below the base. Nobody, on a replica that joins and whose
-    /// log has not come to an entry that says it: what it is to say in a snapshot is not known then, and
-    /// none may be taken.
+    /// Returns the configuration at `index`, which must not be below the base.
+    ///
+    /// On a joining replica it is empty until the log contains a configuration entry. No snapshot
+    /// may be taken at such an index, because its configuration is unknown.
     #[must_use]
     pub fn configuration_at(&self, index: LogIndex) -> &Configuration {
         self.configurations.at(index)
@@ -249,57 +254,59 @@ impl RaftLog {
         &self.configurations
     }
 
-    /// What is in force from the beginning, if nothing else is known.
+    /// Sets the initial configuration, unless one is already known.
     pub(super) fn begin_with(&mut self, initial: Configuration) {
         if self.configurations.is_unknown() {
             self.configurations.begin_with(initial);
         }
     }
 
-    /// Index of the last entry; the base when there is none.
+    /// Returns the index of the last entry, or the base index if there is none.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.last
     }
 
-    /// Term of the last entry; that of the base when there is none.
+    /// Returns the term of the last entry, or the base term if there is none.
     #[must_use]
     pub fn last_term(&self) -> Term {
         self.terms.back().map_or(self.base.1, |(_, term)| *term)
     }
 
-    /// Index of the oldest entry in memory; one beyond the last when there is none.
+    /// Returns the index of the oldest entry in memory, or the index after the last entry if none
+    /// is in memory.
     #[must_use]
     pub fn first_in_memory(&self) -> LogIndex {
         self.first_in_memory
     }
 
-    /// [`Entry::cost`] of all entries in memory, bytes.
+    /// Returns the total [`Entry::cost`] of the entries in memory, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory
     }
 
-    /// Everything up to here is durable on this replica.
+    /// Returns the index up to which the log is durable on this replica.
     #[must_use]
     pub fn durable(&self) -> LogIndex {
         self.durable
     }
 
-    /// Everything up to here is committed.
+    /// Returns the commit index.
     #[must_use]
     pub fn committed(&self) -> LogIndex {
         self.committed
     }
 
-    /// Whether there is no entry, and never was: also the base is at 0.
+    /// Returns true if the log has no entries and its base is 0.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.last == LogIndex(0)
     }
 
-    /// Returns the entry at `index`, if it is in memory as a run of one. That holds for all entries that came through
-    /// [`Raft::step`](super::Raft::step). [`RaftLog::get`] also finds entries in longer runs.
+    /// Returns the entry at `index`, if it is in memory as a single-entry run. All entries that
+    /// came through [`Raft::step`](super::Raft::step) are stored that way. [`RaftLog::get`] also
+    /// finds entries in longer runs.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         self.overlapping(index, index).next()?.as_entry()
@@ -311,7 +318,7 @@ impl RaftLog {
         self.runs(index, index).next()?.as_entry().cloned()
     }
 
-    /// The term at `index`: that of the entry, in memory or not, or of the base.
+    /// Returns the term of the entry or base at `index`. Works for evicted entries too.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 {
@@ -320,7 +327,7 @@ impl RaftLog {
         if index < self.base.0 || index > self.last {
             return None;
         }
-        // Most questions are about the newest term.
+        // Most lookups are in the newest term.
         let (first, term) = *self.terms.back()?;
         if index >= first {
             return Some(term);
@@ -376,29 +383,31 @@ impl RaftLog {
         low
     }
 
-    /// Returns true if entries were appended that the owner has not been given to store.
+    /// Returns true if appended entries have not yet been handed to the owner for storing.
     #[inline]
     pub(crate) fn has_unstored(&self) -> bool {
         self.handed_out < self.last
     }
 
-    /// Hands out the entries that were appended since the last call. They replace stored entries from their first index on.
+    /// Hands out the entries that were appended since the last call. They replace stored entries
+    /// from their first index on.
     #[inline]
     pub(super) fn take_unstored(&mut self) -> impl Iterator<Item = EntryRun> {
         let first = std::mem::replace(&mut self.handed_out, self.last).next();
         self.runs(first, self.last)
     }
 
-    /// The last position at or below `index` whose term is at most `term`: where a log that has
-    /// `term` at `index` can agree with this one at best. `None` if that lies below the base.
+    /// Returns the last position at or below `index` whose term is at most `term`, or `None` if it
+    /// is below the base. A log that has `term` at `index` cannot agree with this log beyond that
+    /// position.
     pub(super) fn last_at_most(&self, index: LogIndex, term: Term) -> Option<(LogIndex, Term)> {
         let index = index.min(self.last);
         let own = self.term_at(index)?;
         if own <= term {
             return Some((index, own));
         }
-        // Terms never decrease along the log; the place is the end of a run that lies below `index`,
-        // whose term is too high.
+        // The term at `index` is too high, and terms never decrease, so the result is the end of an
+        // earlier term.
         let place = self.terms.partition_point(|(_, other)| *other <= term);
         match (place.checked_sub(1), self.terms.get(place)) {
             (Some(run), Some((next, _))) => Some((next.prev(), self.terms[run].1)),
@@ -420,7 +429,7 @@ impl RaftLog {
         self.runs.push_back(run);
     }
 
-    /// How often entries were overwritten so far.
+    /// Returns the number of times that entries were overwritten.
     #[must_use]
     pub fn rewrites(&self) -> u64 {
         self.rewrites
@@ -456,7 +465,7 @@ impl RaftLog {
         self.check();
     }
 
-    /// Forgets the payloads of entries up to `index`, which its owner can read from disk.
+    /// Evicts the entries up to `index`, which the owner can read from disk.
     pub(super) fn evict_to(&mut self, index: LogIndex) {
         assert!(index <= self.durable, "evict {index}: only what is durable, {}", self.durable);
         while self.first_in_memory <= index
@@ -472,7 +481,8 @@ impl RaftLog {
         }
     }
 
-    /// Moves the base to `index`, which is committed and durable: what lies at or below it is gone.
+    /// Moves the base to `index`, which must be committed and durable, and discards the entries up
+    /// to it.
     pub(super) fn compact_to(&mut self, index: LogIndex) {
         assert!(index <= self.committed, "compact {index}: committed up to {}", self.committed);
         let term = self.term_at(index).expect("the log reaches from base to committed");
@@ -489,20 +499,22 @@ impl RaftLog {
         self.check();
     }
 
-    /// Replaces everything by a snapshot at `(index, term)`, which is committed. What was handed out before
-    /// says nothing about this log any more, and until what is handed out from here on is reported durable
-    /// the log [is being replaced](Self::is_being_replaced).
+    /// Replaces the log with a snapshot at the committed position `(index, term)`.
+    ///
+    /// Earlier writes no longer apply to this log. The log [is being
+    /// replaced](Self::is_being_replaced) until a later write is reported durable.
     pub(super) fn reset_to(&mut self, index: LogIndex, term: Term) {
         assert!(index > self.committed, "reset to {index}, committed {}", self.committed);
         self.begin_anew(index, term);
     }
 
-    /// What the snapshot says that the log was [replaced](Self::reset_to) by.
+    /// Sets the configuration of the snapshot that [replaced](Self::reset_to) the log.
     pub(super) fn configure(&mut self, configuration: Configuration) {
         self.configurations.reset(self.base.0, configuration);
     }
 
-    /// As [`reset_to`](Self::reset_to), also at a lower index: what was behind it can't be read any more.
+    /// Like [`reset_to`](Self::reset_to), but also allows a lower index, for when the entries after
+    /// it have become unreadable.
     pub(super) fn begin_anew(&mut self, index: LogIndex, term: Term) {
         self.base = (index, term);
         self.terms.clear();
@@ -516,19 +528,19 @@ impl RaftLog {
         self.reset = Some(self.rewrites);
     }
 
-    /// Whether the log was replaced by a snapshot, and that is not known to be durable.
+    /// Returns true if a snapshot replaced the log and the replacement is not known to be durable.
     #[must_use]
     pub fn is_being_replaced(&self) -> bool {
         self.reset.is_some()
     }
 
-    /// Notes that what was handed out up to `index` is durable; `rewrites` is what
-    /// [`RaftLog::rewrites`] said at that time.
+    /// Records that the entries handed out up to `index` are durable. `rewrites` is the value of
+    /// [`RaftLog::rewrites`] when they were handed out.
     ///
-    /// What was handed out before the last overwriting counts only below the lowest index ever
-    /// overwritten: (1, 5), overwritten by (2, 5), overwritten by (1, 5) again, must not count as
-    /// durable because the first of the three writes is. What lies between is made up for by the
-    /// report of the overwriting itself. A replacement by a snapshot overwrites all that follows it.
+    /// A report from before the last overwrite counts only below the lowest index ever overwritten.
+    /// For example, if (1, 5) is overwritten by (2, 5) and then by (1, 5) again, the first write
+    /// must not make the third count as durable. The report of the overwrite itself covers the
+    /// skipped range. A snapshot replacement overwrites everything after the snapshot.
     pub(super) fn mark_durable(&mut self, index: LogIndex, rewrites: u64) {
         sometimes!(durable_beyond_log, index > self.last);
         let mut index = index.min(self.last);

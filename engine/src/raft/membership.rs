@@ -1,9 +1,9 @@
-//! Who belongs to a shard, and how that changes: joint consensus with learners (Raft thesis, 4.2.1 and 4.3).
+//! Shard membership and its changes: joint consensus with learners (Raft thesis, 4.2.1 and 4.3).
 //!
-//! A [`Configuration`] has voters, who elect and commit, and learners, who only receive. A change of
-//! at most one voter can be made in one step, because any majority before it shares a node with
-//! any majority after it. Anything larger goes through a **joint** configuration: while it lasts, elections
-//! and commits need a majority of the new voters (*incoming*) and one of the old voters (*outgoing*).
+//! A [`Configuration`] has voters, which elect and commit, and learners, which only receive
+//! entries. A change of at most one voter takes one step, because any majority before it intersects
+//! any majority after it. Larger changes go through a **joint** configuration, in which elections
+//! and commits need a majority of both the new voters (*incoming*) and the old voters (*outgoing*).
 //!
 //! ```text
 //!               one voter, or learners only
@@ -15,16 +15,16 @@
 //!   voters=(2 4 5)&&(1 2 3) learners_next=(1) ...
 //! ```
 //!
-//! A voter that becomes a learner during a joint configuration must keep its vote until the outgoing half is
-//! gone, and a node is never both. So it waits in *learners next*, and becomes a learner when the joint
-//! configuration is left.
+//! A voter that is demoted in a joint configuration must keep its vote until the outgoing half is
+//! removed, and a node is never both voter and learner. It therefore waits in *learners next*, and
+//! becomes a learner when the joint configuration ends.
 //!
-//! # What the caller does
-//! A [`Reconfiguration`] is an entry of the log. A replica moves to [`Configuration::after`] when it takes the
-//! entry into effect; the result depends on nothing but the configuration before and the entry, so that all
-//! replicas come to the same. One change may be under way at a time: the next one is proposed only
-//! after the last one is committed. If [`Configuration::auto_leave`] says so, the leader proposes
-//! [`Reconfiguration::Leave`] itself once the joint configuration is committed.
+//! # Usage
+//! A [`Reconfiguration`] is a log entry. When the entry takes effect, a replica moves to
+//! [`Configuration::after`]. The result depends only on the previous configuration and the entry,
+//! so all replicas agree. Only one change may be in progress: the next is proposed only after the
+//! previous one is committed. If [`Configuration::auto_leave`] is set, the leader proposes
+//! [`Reconfiguration::Leave`] once the joint configuration is committed.
 //!
 //! ```
 //! use coracle_engine::NodeId;
@@ -49,32 +49,32 @@ use crate::limits::{LEARNERS_MAX, VOTERS_MAX};
 use crate::raft::quorum::{VoteResult, joint_committed, joint_vote};
 use crate::{LogIndex, NodeId};
 
-/// A few nodes, sorted, each once.
+/// A small sorted set of nodes.
 ///
-/// A sorted array and not a tree: it has at most [`VOTERS_MAX`] or [`LEARNERS_MAX`] ids, and it is walked on
-/// every acknowledgement.
+/// It is an array rather than a tree, because it has at most [`VOTERS_MAX`] or [`LEARNERS_MAX`] ids
+/// and is scanned on every acknowledgement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeSet(Vec<NodeId>);
 
 impl NodeSet {
-    /// The nodes in the order of their ids.
+    /// Iterates over the nodes in ascending order of id.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = NodeId> + ExactSizeIterator {
         self.0.iter().copied()
     }
 
-    /// Whether `node` is one of them.
+    /// Returns true if the set contains `node`.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.0.binary_search(&node).is_ok()
     }
 
-    /// How many there are.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -96,7 +96,7 @@ impl NodeSet {
         self.iter().all(|node| !other.contains(node))
     }
 
-    /// How many nodes are in one of the two sets and not in the other.
+    /// Returns the size of the symmetric difference of the two sets.
     fn difference(&self, other: &Self) -> usize {
         let only = |a: &Self, b: &Self| a.iter().filter(|node| !b.contains(*node)).count();
         only(self, other) + only(other, self)
@@ -122,75 +122,78 @@ impl fmt::Display for NodeSet {
     }
 }
 
-/// One step of a change. What is already so stays so: adding a voter twice or removing a stranger is
-/// no error, because a proposal may be repeated. Node 0 is nobody; a step that names it does nothing.
+/// One step of a membership change.
+///
+/// Steps are idempotent, because a proposal may be repeated: adding a voter twice or removing a
+/// non-member is not an error. Node id 0 is reserved, and a step that names it does nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The node votes from now on; a learner is promoted.
+    /// Adds the node as a voter, or promotes it if it is a learner.
     AddVoter(NodeId),
-    /// The node only receives from now on; a voter is demoted.
+    /// Adds the node as a learner, or demotes it if it is a voter.
     AddLearner(NodeId),
-    /// The node no longer belongs to the shard.
+    /// Removes the node from the shard.
     Remove(NodeId),
 }
 
-/// How a change is made.
+/// The way in which a membership change is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// In one step if there is one change, otherwise jointly; the leader leaves by itself.
+    /// Applies a single change in one step. Several changes use a joint configuration, which the
+    /// leader leaves automatically.
     #[default]
     Auto,
-    /// Jointly in any case; the leader leaves by itself.
+    /// Always uses a joint configuration, which the leader leaves automatically.
     Joint,
-    /// Jointly in any case, until somebody proposes [`Reconfiguration::Leave`].
+    /// Always uses a joint configuration, which lasts until [`Reconfiguration::Leave`] is proposed.
     JointUntilLeft,
 }
 
-/// What a log entry says about the configuration.
+/// A change of a shard's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reconfiguration {
-    /// Makes these changes, in this order, as one.
+    /// Applies several changes atomically, in order.
     Change {
         /// The changes.
         changes: Vec<Change>,
-        /// How.
+        /// Whether to use a joint configuration, and how to leave it.
         transition: Transition,
     },
     /// Ends the joint configuration: only the incoming voters remain.
     Leave,
 }
 
-/// Why a configuration can't be changed so. It stays what it was.
+/// An invalid configuration change. The configuration is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ChangeError {
-    /// Another change is under way.
+    /// Another change is in progress.
     #[error("the configuration is already joint; leave it before the next change")]
     AlreadyJoint,
-    /// There is nothing to leave.
+    /// There is no joint configuration to leave.
     #[error("the configuration is not joint, there is nothing to leave")]
     NotJoint,
-    /// There would be nobody to elect a leader.
+    /// No voter would remain.
     #[error("the change removes all voters")]
     NoVoters,
-    /// A configuration without voters has no majority that could decide on a joint one.
+    /// A configuration without voters has no majority that could commit a joint configuration.
     #[error("a configuration without voters can't become joint")]
     NothingToJoin,
-    /// Majorities before and after need not share a node.
+    /// Majorities before and after the change might not intersect.
     #[error("{changed} voters change at once; more than one needs a joint configuration")]
     NeedsJoint {
-        /// How many voters come or go.
+        /// The number of voters added or removed.
         changed: usize,
     },
-    /// See [`VOTERS_MAX`].
+    /// The result would exceed [`VOTERS_MAX`].
     #[error("{voters} voters, at most {VOTERS_MAX} are allowed")]
     TooManyVoters {
-        /// How many there would be.
+        /// The resulting number of voters.
         voters: usize,
     },
-    /// See [`LEARNERS_MAX`].
+    /// The result would exceed [`LEARNERS_MAX`].
     #[error("{learners} learners, at most {LEARNERS_MAX} are allowed")]
     TooManyLearners {
-        /// How many there would be, those that are still voters included.
+        /// The resulting number of learners, including future learners that still vote.
         learners: usize,
     },
     /// The parts of a stored or received configuration contradict each other.
@@ -198,14 +201,15 @@ pub enum ChangeError {
     Contradiction(&'static str),
 }
 
-/// Who belongs to a shard. The default has nobody: that of a replica that has not been told yet.
+/// The members of a shard. The default is empty, as on a replica that has not learned its
+/// configuration yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     incoming: NodeSet,
     /// Empty unless joint.
     outgoing: NodeSet,
     learners: NodeSet,
-    /// Outgoing voters that are learners after the joint configuration.
+    /// Outgoing voters that become learners when the joint configuration ends.
     learners_next: NodeSet,
     auto_leave: bool,
 }
@@ -213,33 +217,33 @@ pub struct Configuration {
 /// The parts of a [`Configuration`], as they are stored and sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
-    /// The voters; while joint, the new ones.
+    /// The voters, or the new voters of a joint configuration.
     pub incoming: NodeSet,
-    /// While joint, the old voters; otherwise empty.
+    /// The old voters of a joint configuration. Otherwise empty.
     pub outgoing: NodeSet,
-    /// Nodes that only receive.
+    /// Nodes that receive entries but do not vote.
     pub learners: NodeSet,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: NodeSet,
-    /// While joint: the leader leaves by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
 impl Configuration {
-    /// A plain configuration of these voters.
+    /// Creates a non-joint configuration with these voters.
     ///
     /// # Errors
-    /// [`ChangeError::NoVoters`] and [`ChangeError::TooManyVoters`].
+    /// Returns [`ChangeError::NoVoters`] or [`ChangeError::TooManyVoters`].
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Result<Self, ChangeError> {
         let incoming: NodeSet = voters.into_iter().filter(|node| node.0 != 0).collect();
         Self { incoming, ..Self::default() }.checked()
     }
 
-    /// A configuration out of its parts, which come from a disk or another node and may be wrong.
+    /// Validates parts from disk or from another node, and builds a configuration from them.
     ///
     /// # Errors
-    /// [`ChangeError::Contradiction`] when no sequence of changes leads there, otherwise as for
-    /// [`Configuration::after`].
+    /// Returns [`ChangeError::Contradiction`] if no sequence of changes can produce the parts.
+    /// Other errors are as for [`Configuration::after`].
     pub fn from_parts(parts: Parts) -> Result<Self, ChangeError> {
         let Parts { incoming, outgoing, learners, learners_next, auto_leave } = parts;
         let configuration = Self { incoming, outgoing, learners, learners_next, auto_leave };
@@ -252,18 +256,18 @@ impl Configuration {
         configuration.checked()
     }
 
-    /// The parts, to be stored or sent.
+    /// Returns the parts, for storing or sending.
     #[must_use]
     pub fn into_parts(self) -> Parts {
         let Self { incoming, outgoing, learners, learners_next, auto_leave } = self;
         Parts { incoming, outgoing, learners, learners_next, auto_leave }
     }
 
-    /// The configuration after an entry takes effect.
+    /// Returns the configuration after an entry takes effect.
     ///
     /// # Errors
-    /// [`ChangeError`] when the change is not allowed. All replicas refuse the same, so that an entry
-    /// that is refused changes nothing anywhere.
+    /// Returns [`ChangeError`] if the change is not allowed. All replicas reject the same changes,
+    /// so a rejected entry has no effect on any of them.
     pub fn after(&self, entry: &Reconfiguration) -> Result<Self, ChangeError> {
         match entry {
             Reconfiguration::Leave => self.leave_joint(),
@@ -275,7 +279,8 @@ impl Configuration {
         }
     }
 
-    /// Makes changes in one step. All together may change at most one voter, and any learners.
+    /// Applies changes in one step. In total they may change at most one voter, and any number of
+    /// learners.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -291,7 +296,8 @@ impl Configuration {
         Ok(after)
     }
 
-    /// Makes changes as a joint configuration: the present voters become the outgoing half.
+    /// Applies changes by entering a joint configuration. The current voters become the outgoing
+    /// half.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -305,10 +311,11 @@ impl Configuration {
         Self { outgoing: self.incoming.clone(), auto_leave, ..self.clone() }.changed(changes)
     }
 
-    /// Ends a joint configuration. Exactly the incoming voters remain; who waited to become a learner does.
+    /// Ends a joint configuration. Only the incoming voters remain voters, and the next learners
+    /// become learners.
     ///
     /// # Errors
-    /// [`ChangeError::NotJoint`].
+    /// Returns [`ChangeError::NotJoint`] if the configuration is not joint.
     pub fn leave_joint(&self) -> Result<Self, ChangeError> {
         if !self.is_joint() {
             return Err(ChangeError::NotJoint);
@@ -321,69 +328,71 @@ impl Configuration {
         .checked()
     }
 
-    /// Whether decisions need two majorities.
+    /// Returns true if decisions need two majorities.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether the leader is to propose [`Reconfiguration::Leave`] by itself.
+    /// Returns true if the leader should propose [`Reconfiguration::Leave`] automatically.
     #[must_use]
     pub fn auto_leave(&self) -> bool {
         self.auto_leave
     }
 
-    /// The voters; while joint, the new ones.
+    /// Returns the voters, or the new voters of a joint configuration.
     #[must_use]
     pub fn incoming(&self) -> &NodeSet {
         &self.incoming
     }
 
-    /// The old voters while joint, otherwise nobody.
+    /// Returns the old voters of a joint configuration, or an empty set.
     #[must_use]
     pub fn outgoing(&self) -> &NodeSet {
         &self.outgoing
     }
 
-    /// Who only receives.
+    /// Returns the learners.
     #[must_use]
     pub fn learners(&self) -> &NodeSet {
         &self.learners
     }
 
-    /// Outgoing voters that will be learners.
+    /// Returns the outgoing voters that will become learners.
     #[must_use]
     pub fn learners_next(&self) -> &NodeSet {
         &self.learners_next
     }
 
-    /// Whether the vote of `node` counts, in either half: whether it may campaign.
+    /// Returns true if `node` votes in either half, and so may campaign.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.incoming.contains(node) || self.outgoing.contains(node)
     }
 
-    /// Whether `node` receives entries.
+    /// Returns true if `node` is a voter or a learner.
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(node)
     }
 
-    /// All whose votes count, in the order of their ids.
+    /// Returns the voters of both halves.
     #[must_use]
     pub fn voters(&self) -> NodeSet {
         self.incoming.iter().chain(self.outgoing.iter()).collect()
     }
 
-    /// All that a leader replicates to (itself included, if it belongs to the shard), in the order of their
-    /// ids. While joint, voters that go are among them: they vote until the end.
+    /// Returns all voters and learners. This includes the outgoing voters of a joint configuration,
+    /// which vote until it ends.
     #[must_use]
     pub fn members(&self) -> NodeSet {
         self.incoming.iter().chain(self.outgoing.iter()).chain(self.learners.iter()).collect()
     }
 
-    /// The highest index that is durable on enough voters, given what each of them has acknowledged. With
-    /// no voters at all that is `u64::MAX`: a replica without a configuration must not ask.
+    /// Returns the highest index that is durable on a quorum, given each voter's match index.
+    ///
+    /// Without voters the result is `u64::MAX`, so a replica without a configuration must not call
+    /// this.
     #[must_use]
     pub fn committed(&self, mut matched: impl FnMut(NodeId) -> LogIndex) -> LogIndex {
         let (mut incoming, mut outgoing) = ([LogIndex(0); VOTERS_MAX], [LogIndex(0); VOTERS_MAX]);
@@ -396,17 +405,19 @@ impl Configuration {
         joint_committed(&mut incoming[..self.incoming.len()], &mut outgoing[..self.outgoing.len()])
     }
 
-    /// What a vote has come to, given the answer of each voter, or `None` for one that has not answered.
+    /// Returns the result of a vote. `answer` gives each voter's reply, or `None` if it has not
+    /// replied.
     pub fn vote(&self, answer: impl Fn(NodeId) -> Option<bool>) -> VoteResult {
         joint_vote(self.incoming.iter().map(&answer), self.outgoing.iter().map(&answer))
     }
 
-    /// Whether the voters of which `is_in` says yes can decide: for check-quorum and read rounds.
+    /// Returns true if the voters that satisfy `is_in` form a quorum. Used for check-quorum and
+    /// read rounds.
     pub fn has_quorum(&self, is_in: impl Fn(NodeId) -> bool) -> bool {
         self.vote(|node| Some(is_in(node))) == VoteResult::Won
     }
 
-    /// Makes the changes without asking how many voters they change.
+    /// Applies the changes without limiting how many voters they affect.
     fn changed(&self, changes: &[Change]) -> Result<Self, ChangeError> {
         let mut after = self.clone();
         for change in changes {
@@ -439,14 +450,15 @@ impl Configuration {
         }
     }
 
-    /// Removes a node, except from the outgoing voters, which stay as they are till the end.
+    /// Removes a node from all sets except the outgoing voters, which are fixed until the joint
+    /// configuration ends.
     fn remove(&mut self, node: NodeId) {
         self.incoming.remove(node);
         self.learners.remove(node);
         self.learners_next.remove(node);
     }
 
-    /// Lets a configuration out only if it keeps to the limits.
+    /// Returns the configuration if it is within the limits.
     fn checked(self) -> Result<Self, ChangeError> {
         if self.incoming.is_empty() {
             return Err(ChangeError::NoVoters);
@@ -455,7 +467,7 @@ impl Configuration {
         if voters > VOTERS_MAX {
             return Err(ChangeError::TooManyVoters { voters });
         }
-        // Both kinds, or a joint configuration could be entered that can't be left.
+        // Count both kinds, or a joint configuration could be entered that cannot be left.
         let learners = self.learners.len() + self.learners_next.len();
         if learners > LEARNERS_MAX {
             return Err(ChangeError::TooManyLearners { learners });
@@ -464,7 +476,7 @@ impl Configuration {
         Ok(self)
     }
 
-    /// What holds for every configuration.
+    /// Returns the first violated invariant, if any.
     fn contradiction(&self) -> Option<&'static str> {
         let sets = [&self.incoming, &self.outgoing, &self.learners, &self.learners_next];
         let rules = [
@@ -483,7 +495,7 @@ impl Configuration {
     }
 }
 
-/// As etcd writes it: `voters=(2 3)&&(1 2) learners=(4) learners_next=(1) autoleave`.
+/// Uses etcd's format: `voters=(2 3)&&(1 2) learners=(4) learners_next=(1) autoleave`.
 impl fmt::Display for Configuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "voters={}", self.incoming)?;

@@ -1,4 +1,4 @@
-//! What replicas of one shard say to each other, and what a log is made of.
+//! Raft messages and log entries.
 
 use std::num::NonZeroU64;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{LogIndex, NodeId, Term};
 
-/// What an entry is for.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// Proposed by the application; given to its state machine.
@@ -14,29 +14,29 @@ pub enum EntryKind {
     /// Appended by a new leader so that it has an entry of its own term to commit. Empty; never
     /// given to a state machine.
     Noop,
-    /// Takes a replica that had lost its data back among those that vote and count; see
-    /// [`Readmission`]. Never given to a state machine.
+    /// Restores the voting status of a replica that had lost its data. See [`Readmission`]. Never
+    /// given to a state machine.
     Readmission,
-    /// Says who belongs to the shard from here on: a whole
-    /// [`Configuration`](crate::raft::membership::Configuration), encoded. Never given to a state machine.
+    /// Holds the shard's complete new [`Configuration`](crate::raft::membership::Configuration),
+    /// encoded. Never given to a state machine.
     Reconfiguration,
 }
 
-/// Payload of an entry of kind [`EntryKind::Readmission`]. The replica that commits an entry with its
-/// own id and its present incarnation is a [`VotingStatus::Member`] from then on.
+/// The payload of an [`EntryKind::Readmission`] entry. A replica becomes a [`VotingStatus::Member`]
+/// when it commits an entry with its own id and current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readmission {
     /// The replica.
     pub node: NodeId,
-    /// What it called itself when it came back without data.
+    /// The random id that the replica chose when it restarted without data.
     pub incarnation: u64,
 }
 
 impl Readmission {
-    /// Bytes of the payload.
+    /// The size of the payload in bytes.
     pub const BYTES: usize = 16;
 
-    /// The payload: node and incarnation, little-endian.
+    /// Encodes the node and the incarnation, both little-endian.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = [0; Self::BYTES];
@@ -45,7 +45,7 @@ impl Readmission {
         Bytes::copy_from_slice(&bytes)
     }
 
-    /// Reads a payload; `None` if it is of another length.
+    /// Decodes a payload. Returns `None` if its length is wrong.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
         let (node, incarnation) = payload.split_first_chunk()?;
@@ -59,71 +59,75 @@ impl Readmission {
 #[deprecated = "renamed to VotingStatus"]
 pub type Standing = VotingStatus;
 
-/// Whether a replica votes and counts.
+/// Whether a replica votes and counts towards quorums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VotingStatus {
-    /// It does.
+    /// The replica votes and counts towards quorums.
     #[default]
     Member,
-    /// It has lost its data, and with them what it had promised: it takes entries and snapshots, but neither
-    /// votes nor counts until it is readmitted under this name, chosen at random when it came back.
+    /// The replica is recovering after losing its data, including its votes and acknowledgements.
+    ///
+    /// It accepts entries and snapshots, but neither votes nor counts towards quorums until it is
+    /// readmitted. The value is its incarnation, chosen at random when it restarted.
     Returning(u64),
 }
 
 impl VotingStatus {
-    /// As [`VotingStatus::Returning`], of a replica that was found damaged: what the log has of it is not to be
-    /// trusted, until it is begun anew. No incarnation is 0. Only in hard states.
+    /// The [`VotingStatus::Returning`] value of a damaged replica, whose log cannot be trusted
+    /// until it is reset. No real incarnation is 0. Used only in hard states.
     pub const DAMAGED: Self = Self::Returning(0);
 }
 
-/// One entry of a shard's log. Cloning copies no payload: it counts one more reference.
+/// One entry of a shard's log. Clones share the payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Term of the leader that appended it.
     pub term: Term,
-    /// Its place in the log.
+    /// The entry's index in the log.
     pub index: LogIndex,
-    /// What it is for.
+    /// The kind of entry.
     pub kind: EntryKind,
-    /// What was proposed.
+    /// The proposed data.
     pub payload: Bytes,
 }
 
 impl Entry {
-    /// Bytes this entry counts for in windows and limits: its payload and a flat charge, so that
-    /// a flood of tiny entries is bounded, too.
+    /// Returns the size that counts towards windows and limits: the payload plus a fixed overhead,
+    /// which also bounds floods of tiny entries.
     #[must_use]
     pub fn cost(&self) -> usize {
         self.payload.len() + crate::limits::ENTRY_COST_BYTES
     }
 }
 
-/// What must survive a crash besides the entries.
+/// The state, besides the entries, that must survive a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term this replica has taken part in.
     pub term: Term,
-    /// Whom it voted for in that term.
+    /// The candidate that this replica voted for in `term`.
     pub vote: Option<NodeId>,
-    /// An index known to be committed. A hint that lets a restarted replica apply early; it is
-    /// written along when something else is, never for its own sake.
+    /// An index known to be committed. This is a hint that lets a restarted replica apply entries
+    /// early, and is only stored along with other writes.
     pub commit: LogIndex,
-    /// Whether it may vote and count.
+    /// Whether the replica may vote and count towards quorums.
     pub standing: VotingStatus,
 }
 
-/// An entry that its sender knows to be committed, in any term. Whoever has that entry has everything before it, too,
-/// and knows as much then. Elections carry it: after one, nobody has to wait for the first commit of the new leader
-/// to learn what was committed before.
+/// An entry that the sender knows to be committed, in any term.
+///
+/// A replica that has this entry also has all earlier entries, and can commit them. Election
+/// messages carry the mark, so replicas learn the previous commit index without waiting for the new
+/// leader's first commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommitMark {
-    /// Its index; 0 if nothing is committed.
+    /// The entry's index, or 0 if nothing is committed.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
 }
 
-/// Asks whether a vote would be granted, without touching anybody's term (Raft thesis, 9.6).
+/// Asks whether a vote would be granted, without changing any replica's term (Raft thesis, 9.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreVote {
     /// The term the sender would campaign in: its own plus one.
@@ -132,7 +136,7 @@ pub struct PreVote {
     pub last_index: LogIndex,
     /// Term of the sender's last entry.
     pub last_term: Term,
-    /// What the sender knows to be committed.
+    /// The sender's last committed entry.
     pub committed: CommitMark,
 }
 
@@ -143,7 +147,7 @@ pub struct PreVoteReply {
     pub term: Term,
     /// Whether the voter would grant its vote.
     pub granted: bool,
-    /// What the sender knows to be committed.
+    /// The sender's last committed entry.
     pub committed: CommitMark,
 }
 
@@ -156,20 +160,24 @@ pub struct Vote {
     pub last_index: LogIndex,
     /// Term of the sender's last entry.
     pub last_term: Term,
-    /// The leader of the term before has told the sender to campaign ([`TimeoutNow`]): to be answered although
-    /// that leader is heard.
+    /// Whether the previous term's leader asked the sender to campaign ([`TimeoutNow`]). If so,
+    /// voters answer even though they are in contact with that leader.
     pub transfer: bool,
-    /// What the sender knows to be committed.
+    /// The sender's last committed entry.
     pub committed: CommitMark,
-    /// Names the candidacy: a random number, another one for each. `None` from a node of protocol version 5 or earlier.
+    /// A random id that is unique to this candidacy. `None` from nodes with protocol version 5 or
+    /// earlier.
     pub candidacy: Option<NonZeroU64>,
-    /// The sender's own vote is not durable yet: a crash may take it back, and with it this candidacy.
+    /// Whether the request was sent before the sender's own vote was durable. A crash may then undo
+    /// the vote and this candidacy.
     pub early: bool,
 }
 
 impl Vote {
-    /// Whether only an answer that names the candidacy may count. A voter that can't name it must not get this request:
-    /// it gets another one when the sender's own vote is durable.
+    /// Returns true if only a reply that echoes the candidacy may count.
+    ///
+    /// Such a request must not be sent to a voter that cannot echo it. That voter gets another
+    /// request once the sender's own vote is durable.
     #[must_use]
     pub fn needs_candidacy(&self) -> bool {
         self.early
@@ -183,14 +191,14 @@ pub struct VoteReply {
     pub term: Term,
     /// Whether the vote is granted; if so, the vote is durable.
     pub granted: bool,
-    /// What the sender knows to be committed.
+    /// The sender's last committed entry.
     pub committed: CommitMark,
     /// [`Vote::candidacy`] of the request.
     pub candidacy: Option<NonZeroU64>,
 }
 
-/// Entries that follow `(prev_term, prev_index)` (Raft paper, AppendEntries). Empty to ask whether
-/// the receiver has that position.
+/// Entries that follow `(prev_term, prev_index)` (Raft paper, AppendEntries). An empty append
+/// checks whether the receiver has that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
     /// The leader's term.
@@ -199,26 +207,26 @@ pub struct Append {
     pub prev_index: LogIndex,
     /// Term of the entry before the first one sent.
     pub prev_term: Term,
-    /// The leader's commit index; counts only up to what this message proves.
+    /// The leader's commit index. It applies only up to the last index that this message proves to
+    /// match.
     pub commit: LogIndex,
     /// Consecutive entries from `prev_index + 1` on.
     pub entries: Vec<Entry>,
 }
 
-/// What became of an [`Append`].
+/// The result of an [`Append`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
     /// The receiver's log equals the leader's up to and including `matched`, durably.
     Accepted {
-        /// Last position that the answered message proved.
+        /// The last index that the append proved to match.
         matched: LogIndex,
     },
     /// The receiver has no entry `(prev_term, prev_index)`.
     Rejected {
         /// `prev_index` of the message that is refused.
         prev_index: LogIndex,
-        /// The last position of the receiver that can possibly agree with the leader: none above it
-        /// does.
+        /// The highest index at which the receiver's log can agree with the leader's.
         hint_index: LogIndex,
         /// Term of the receiver's entry at `hint_index`.
         hint_term: Term,
@@ -230,9 +238,9 @@ pub enum AppendOutcome {
 pub struct AppendReply {
     /// The receiver's term, which is the leader's.
     pub term: Term,
-    /// What became of the message.
+    /// The result of the append.
     pub outcome: AppendOutcome,
-    /// Whether it counts for the commit index.
+    /// The sender's voting status, which decides whether the reply counts towards the commit index.
     pub standing: VotingStatus,
 }
 
@@ -247,41 +255,44 @@ pub struct Heartbeat {
     pub round: u64,
 }
 
-/// Answers a [`Heartbeat`]. Promises nothing about the log, so it never waits for the disk. With
-/// round 0 it is also the answer to any message of an earlier term: it says which term it is.
+/// Answers a [`Heartbeat`]. It acknowledges no entries, so it never waits for the disk. With round
+/// 0, it also reports the current term in response to any message from an earlier term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatReply {
     /// The receiver's term. Higher than the leader's when the leader is deposed.
     pub term: Term,
     /// The round of the heartbeat that is answered; 0 confirms nothing.
     pub round: u64,
-    /// Whether it counts for reads and for the leader's majority.
+    /// The sender's voting status, which decides whether the reply counts for reads and
+    /// check-quorum.
     pub standing: VotingStatus,
-    /// For how long the sender helps nobody to depose the leader, in milliseconds on its clock from when it got
-    /// the heartbeat; 0 if it promises nothing. See [`LeaseConfig`](super::LeaseConfig).
+    /// The time for which the sender will not help depose the leader, in milliseconds on its own
+    /// clock from receipt of the heartbeat. 0 means no promise. See
+    /// [`LeaseConfig`](super::LeaseConfig).
     pub quiet_ms: u32,
-    /// Leader priority of the sender; the least there is if it does not want to at all. See
+    /// The sender's leader priority, or the minimum value if it declines leadership. See
     /// [`Config::priority`](super::Config::priority).
     pub priority: i8,
 }
 
-/// Tells a follower that lacks what the leader's log no longer has to fetch a snapshot. Like a heartbeat
-/// it comes from the leader of its term, and is repeated with heartbeats until the follower has what it
-/// needs. The follower's owner pulls the snapshot over a connection of its own.
+/// Asks a follower to fetch a snapshot, because it needs entries that the leader has compacted.
+///
+/// Only the term's leader sends it, and repeats it with each heartbeat until the follower has
+/// caught up. The follower's owner pulls the snapshot over a separate connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The leader's term.
     pub term: Term,
-    /// The last index that the snapshot has.
+    /// The last index that the snapshot covers.
     pub index: LogIndex,
     /// Term of the entry at that index.
     pub snapshot_term: Term,
 }
 
-/// Tells a follower that has the leader's whole log to campaign at once (Raft thesis, 3.10).
+/// Asks a follower that has the leader's whole log to campaign immediately (Raft thesis, 3.10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutNow {
-    /// The leader's term. In a later one it says nothing.
+    /// The leader's term. The message is ignored in later terms.
     pub term: Term,
 }
 
@@ -289,10 +300,11 @@ pub struct TimeoutNow {
 #[deprecated = "renamed to BootstrapProbe"]
 pub type Census = BootstrapProbe;
 
-/// A replica without any data asks the others whether the cluster is new. Belongs to no term.
+/// Sent by a replica without data to ask its peers whether the cluster is new. It belongs to no
+/// term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootstrapProbe {
-    /// What the sender calls itself since it found nothing on its disk.
+    /// The random id that the sender chose when it found its disk empty.
     pub incarnation: u64,
 }
 
@@ -303,21 +315,22 @@ pub type CensusReply = BootstrapProbeReply;
 /// Answers a [`BootstrapProbe`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootstrapProbeReply {
-    /// The term of whoever answers. Not the term of a leader: nobody enters it by this message alone.
+    /// The sender's term. It does not imply a leader, and this message alone never advances the
+    /// receiver's term.
     pub term: Term,
-    /// Whether its log has no entry and never had one.
+    /// Whether the sender's log has always been empty.
     pub empty: bool,
-    /// The incarnation of the question.
+    /// The incarnation from the probe.
     pub incarnation: u64,
 }
 
-/// Tells a follower that the shard is at rest: it may fall asleep. Like a heartbeat it comes from the leader of its
-/// term.
+/// Notifies a follower that the shard is idle and that it may quiesce. Only the term's leader sends
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quiesce {
     /// The leader's term.
     pub term: Term,
-    /// Where the leader's log ends, and up to where it is committed.
+    /// The leader's last index, which is also its commit index.
     pub last: LogIndex,
 }
 
@@ -326,18 +339,19 @@ pub struct Quiesce {
 pub struct Quiesced {
     /// The sender's term.
     pub term: Term,
-    /// Where the sender's log ends.
+    /// The sender's last index.
     pub last: LogIndex,
-    /// Whether it sleeps.
+    /// Whether the sender is quiescent.
     pub asleep: bool,
 }
 
-/// Asks the leader up to where the sender has to apply before it may answer reads: see `reads.rs`.
+/// Asks the leader for the index up to which the sender must apply before it serves reads. See
+/// `reads.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
-    /// The term that the receiver leads, as far as the sender knows.
+    /// The term in which the sender believes the receiver to be leader.
     pub term: Term,
-    /// Names the question. No other one of this sender has it, nor had it in an earlier life.
+    /// The request id. It is unique for this sender, even across restarts.
     pub id: u64,
     /// Whether the sender counts for reads.
     pub standing: VotingStatus,
@@ -350,7 +364,7 @@ pub struct ReadIndexReply {
     pub term: Term,
     /// [`ReadIndex::id`].
     pub id: u64,
-    /// An entry that is committed. Everything that was committed when the question was sent is it, or lies before it.
+    /// A committed entry at or after everything that was committed when the request was sent.
     pub committed: CommitMark,
 }
 
@@ -392,13 +406,13 @@ pub enum Message {
 }
 
 impl Message {
-    /// Whether it carries entries of the log.
+    /// Returns true if the message carries log entries.
     #[must_use]
     pub fn has_entries(&self) -> bool {
         matches!(self, Self::Append(append) if !append.entries.is_empty())
     }
 
-    /// The term the message carries; 0 for one that belongs to none.
+    /// Returns the message's term, or 0 if it belongs to no term.
     #[must_use]
     pub fn term(&self) -> Term {
         match self {

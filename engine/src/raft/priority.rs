@@ -1,21 +1,22 @@
 //! Leader priorities, and replicas that decline to lead.
 //!
-//! A replica has a small number ([`Config::priority`](super::Config::priority), 0 unless set), which it tells with
-//! each answer to a heartbeat; nobody else needs to be configured with it. It is advice, not a rule: whoever can
-//! lead does, if there is nobody better.
-//! - A replica **below 0 waits longer** before it campaigns: an election timeout more for each step. So others
-//!   go first while there are others, and it still leads when there are none.
-//! - A leader that sees a voter of **higher priority** than its own which has all that is committed hands over to
-//!   it, at a heartbeat; if that fails, not again for [`PRIORITY_PAUSE_TIMEOUTS`] election timeouts, so that a voter
-//!   which can't lead does not cost a pause of the proposals all the time.
-//! - Whoever leads without a preference of its owner's ([`Event::TransferLeadership`](super::Event::TransferLeadership)
-//!   to nobody in particular) hands over to the highest priority among those that are near the end of the log.
-//! - A replica that **declines** ([`Raft::decline`]), because its node is about to stop or its disk takes nothing, is
-//!   never chosen, ignores the order to campaign, and waits like one of the lowest priority. If it leads, it is its
-//!   owner who hands over.
+//! Each replica has a priority ([`Config::priority`](super::Config::priority), 0 by default). It
+//! reports the priority in every heartbeat reply, so other nodes need no configuration for it.
+//! Priority is advisory: any eligible replica leads if no better one is available.
 //!
-//! Two replicas of equal priority leave each other alone, and each goes by what the other one says of itself:
-//! leadership can't go to and fro between them.
+//! - A replica with a **negative priority** waits one extra election timeout per step before it
+//!   campaigns. Other replicas go first, but it still leads if there are none.
+//! - At a heartbeat, a leader transfers leadership to a voter of **higher priority** that has all
+//!   committed entries. After a failure it waits for [`PRIORITY_PAUSE_TIMEOUTS`] election timeouts,
+//!   so that a voter that cannot lead does not keep pausing proposals.
+//! - A transfer without a target ([`Event::TransferLeadership`](super::Event::TransferLeadership)
+//!   with `None`) picks the highest priority among the followers that are nearly caught up.
+//! - A replica **declines** leadership ([`Raft::decline`]) when its node is about to stop or its
+//!   disk has stalled. It is never chosen, ignores requests to campaign, and waits as if it had the
+//!   lowest priority. If it is leader, its owner must start the transfer.
+//!
+//! Replicas of equal priority never transfer to each other, and each uses the priority that the
+//! other reports, so leadership cannot oscillate.
 
 use std::time::Duration;
 
@@ -25,23 +26,27 @@ use crate::raft::progress::State;
 use crate::raft::ready::{Ready, TransferRefusal};
 use crate::raft::replica::Raft;
 
-/// What a replica says that declines to lead.
+/// The priority reported by a replica that declines leadership.
 const DECLINED: i8 = i8::MIN;
 
 impl Raft {
-    /// From now on this replica does not want to lead, until [`Raft::stand_again`]. Not stored.
+    /// Declines leadership until [`Raft::stand_again`] is called. This is not persisted.
     pub fn decline(&mut self) {
         self.priority = DECLINED;
     }
 
-    /// What made it decline is over. If it sleeps it wakes, so that the leader hears of it.
+    /// Stops declining leadership. Wakes a quiescent replica, so that the leader learns of the
+    /// change.
     pub fn stand_again(&mut self, ready: &mut Ready) {
         self.priority = self.wanted_priority;
         self.wake_to_tell(ready);
     }
 
-    /// From now on this replica has another priority: -[`PRIORITY_MAX`] to [`PRIORITY_MAX`]. One that declines
-    /// goes on declining, and has it when it stands again. If it sleeps it wakes, so that others hear of it. Not stored.
+    /// Sets the priority, clamped to the range from -[`PRIORITY_MAX`] to [`PRIORITY_MAX`]. This is
+    /// not persisted.
+    ///
+    /// On a declining replica, the priority takes effect when it stops declining. Otherwise a
+    /// quiescent replica wakes, so that its peers learn of the change.
     pub fn set_priority(&mut self, priority: i8, ready: &mut Ready) {
         self.wanted_priority = priority.clamp(-PRIORITY_MAX, PRIORITY_MAX);
         if !self.declines() {
@@ -50,25 +55,25 @@ impl Raft {
         }
     }
 
-    /// The priority that this replica tells others.
+    /// Returns the priority that this replica reports.
     #[must_use]
     pub fn priority(&self) -> i8 {
         self.priority
     }
 
-    /// Whether it was told to decline.
+    /// Returns true if this replica declines leadership.
     #[must_use]
     pub fn declines(&self) -> bool {
         self.priority == DECLINED
     }
 
-    /// How much longer than others this replica waits before it campaigns.
+    /// Returns the extra delay before this replica campaigns.
     pub(super) fn patience(&self) -> Duration {
         let steps = (-i32::from(self.priority)).clamp(0, i32::from(PRIORITY_MAX));
         self.config.election_timeout * steps.unsigned_abs()
     }
 
-    /// Whether a peer lets itself be chosen.
+    /// Returns `place` unless that peer declines leadership.
     pub(super) fn is_willing(&self, place: usize) -> Result<usize, TransferRefusal> {
         match self.peers[place].progress.priority {
             DECLINED => Err(TransferRefusal::Declines { node: self.peers[place].id }),
@@ -76,13 +81,14 @@ impl Raft {
         }
     }
 
-    /// Whether a peer has, or is being sent, nearly everything.
+    /// Returns true if a peer is replicating and has all committed entries.
     pub(super) fn is_near(&self, place: usize) -> bool {
         let progress = &self.peers[place].progress;
         progress.state == State::Replicate && progress.matched >= self.log.committed()
     }
 
-    /// With periodic heartbeats: to whom this leader should hand over because of its priority.
+    /// Returns a voter of higher priority to transfer leadership to, if any. Called with each
+    /// periodic heartbeat.
     pub(super) fn preferred_successor(&mut self) -> Option<NodeId> {
         let settled = self.log.committed() >= self.term_start && self.transfer.is_none();
         if !settled || self.now < self.preferred_due {

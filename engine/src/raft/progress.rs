@@ -1,22 +1,24 @@
-//! What a leader knows about one follower, and how much it may send to it.
+//! A leader's replication progress and flow control for one follower.
 //!
 //! A follower is in one of three states:
-//! * **probe**: where the logs agree is unknown. One message at a time asks for one position.
-//! * **replicate**: the follower took the last probe. Messages are sent ahead of their answers, as
-//!   far as a window of messages and bytes allows; `next` runs ahead of `matched`. Entries that are not
-//!   in memory are asked for, one *fetch* at a time, and sent when they come.
-//! * **snapshot**: the follower lacks what the leader's log no longer has (`next <= base`). Nothing is sent
-//!   but heartbeats and the offer of a snapshot. The snapshot offered stays the same while the follower
-//!   is heard of, however long it takes to fetch, for otherwise a follower that takes longer than the
-//!   leader needs for its next snapshot would begin anew for ever. Only what the follower acknowledges
-//!   ends the state, and only if it reaches the base: neither a rejection, nor a late acknowledgement, nor
-//!   a lost connection says anything about the snapshot.
 //!
-//! Two positions say what a follower has. `matched` is where sending goes on; `counted` is what it has
-//! acknowledged *as a member*, and the commit index is made of nothing else: see `returning.rs`.
+//! * **probe**: the point at which the logs agree is unknown. One message at a time tests one
+//!   position.
+//! * **replicate**: the follower accepted the last probe. Messages are pipelined within a window of
+//!   messages and bytes, so `next` runs ahead of `matched`. Evicted entries are requested one
+//!   *fetch* at a time, and sent when they arrive.
+//! * **snapshot**: the follower needs compacted entries (`next <= base`). It gets only heartbeats
+//!   and a snapshot offer. The offer stays the same while the follower responds, because a follower
+//!   that is slower than the leader's snapshot interval would otherwise restart forever. Only an
+//!   acknowledgement that reaches the base ends this state. Rejections, late acknowledgements and
+//!   lost connections say nothing about the snapshot.
 //!
-//! The size of a message's batch follows the connection like TCP's congestion window: each full batch
-//! that is acknowledged adds a step, each sign of loss halves it.
+//! Two indexes track a follower. `matched` determines where sending continues. `counted` is the
+//! index that it acknowledged *as a member*, and is the only input to the commit index. See
+//! `returning.rs`.
+//!
+//! The batch size adapts like TCP's congestion window: each acknowledged full batch adds a step,
+//! and each sign of loss halves it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,25 +31,26 @@ use crate::{LogIndex, NodeId, Term};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// `waiting`: a probe is under way, nothing more is sent until its answer or a heartbeat's.
+    /// `waiting` is set while a probe is in flight. Nothing more is sent until the probe or a
+    /// heartbeat is answered.
     Probe {
         waiting: bool,
     },
     Replicate,
-    /// `offer`: index and term of the snapshot that the follower was told to fetch; none while it is
-    /// silent, or none is there.
+    /// `offer` is the index and term of the offered snapshot. It is `None` while the follower is
+    /// silent or no snapshot is available.
     Snapshot {
         offer: Option<(LogIndex, Term)>,
     },
 }
 
-/// Entries that are read from disk for a follower.
+/// The state of the disk read for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fetching {
     Idle,
-    /// From this index on.
+    /// A fetch from this index is in progress.
     Since(LogIndex),
-    /// It failed, and is not tried before the next periodic heartbeat.
+    /// The fetch failed, and is retried at the next periodic heartbeat.
     Failed,
 }
 
@@ -55,9 +58,9 @@ pub(super) enum Fetching {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Readmitting {
     pub(super) incarnation: u64,
-    /// The entry.
+    /// The index of the entry.
     pub(super) index: LogIndex,
-    /// Periodic heartbeats since the follower could know that it is committed.
+    /// Periodic heartbeats since the follower could have learned that the entry is committed.
     pub(super) beats: u32,
 }
 
@@ -71,38 +74,40 @@ struct Inflight {
 
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
-    /// Up to here the follower has acknowledged, durably.
+    /// The highest index that the follower has acknowledged as durable.
     pub(super) matched: LogIndex,
-    /// Up to here it has done so as a member. Never more than `matched`, but for acknowledgements that
-    /// come late.
+    /// The highest index that the follower has acknowledged as a member. It exceeds `matched` only
+    /// through late acknowledgements.
     pub(super) counted: LogIndex,
-    /// What is sent next.
+    /// The next index to send.
     pub(super) next: LogIndex,
     pub(super) state: State,
-    /// When something was last heard from it.
+    /// The time of the last message from the follower.
     pub(super) contact: Duration,
-    /// When something was last heard from it as a member.
+    /// The time of the last message from the follower as a member.
     pub(super) member_contact: Duration,
-    /// Its incarnation, if it has lost its data and is not readmitted.
+    /// The follower's incarnation, if it has lost its data and is not readmitted yet.
     pub(super) returning: Option<u64>,
-    /// What the commit index was at an earlier heartbeat: a returning follower that has got there keeps
-    /// pace.
+    /// The commit index at an earlier heartbeat. A recovering follower that has reached it is
+    /// keeping up.
     pub(super) goal: Option<LogIndex>,
     pub(super) readmitting: Option<Readmitting>,
     pub(super) fetching: Fetching,
-    /// It has installed the offered snapshot, and has not yet been sent all the entries after it.
+    /// Whether the follower has installed the offered snapshot, but has not yet been sent all later
+    /// entries.
     pub(super) follows_snapshot: bool,
-    /// The newest round of reads it has confirmed.
+    /// The newest read round that the follower has confirmed.
     pub(super) round: u64,
-    /// The newest round of heartbeats in answer to which it keeps quiet; see `lease.rs`.
+    /// The newest heartbeat round that the follower answered with a lease promise. See `lease.rs`.
     pub(super) quiet_round: u64,
-    /// It said that it sleeps, and was not woken since.
+    /// Whether the follower reported that it is quiescent, and has not been woken since.
     pub(super) asleep: bool,
-    /// What it said last about how much it should lead.
+    /// The leader priority that the follower last reported.
     pub(super) priority: i8,
-    /// An append was answered since the last periodic heartbeat.
+    /// Whether an append was answered since the last periodic heartbeat.
     pub(super) answered: bool,
-    /// Nothing was answered between the last two periodic heartbeats: what is under way may be lost.
+    /// Whether no append was answered between the last two periodic heartbeats, so messages in
+    /// flight may be lost.
     pub(super) quiet: bool,
     inflight: Inflight,
     batch_bytes: usize,
@@ -110,7 +115,7 @@ pub(super) struct Progress {
     batch_bytes_min: usize,
 }
 
-/// What a replica knows that does not lead.
+/// The progress that a non-leader holds for its peers.
 const NOTHING: Progress = Progress {
     matched: LogIndex(0),
     counted: LogIndex(0),
@@ -148,7 +153,7 @@ impl Empty for Progress {
 }
 
 impl Progress {
-    /// The state at the beginning of a term: only a probe can tell where the logs agree.
+    /// Creates the progress for the start of a term, when a probe must find where the logs agree.
     pub(super) fn new(last_index: LogIndex, now: Duration, config: &Config) -> Self {
         Self {
             next: last_index.next(),
@@ -160,12 +165,12 @@ impl Progress {
         }
     }
 
-    /// Nothing is under way: gives back the memory for that.
+    /// Frees the spare capacity of the in-flight window.
     pub(super) fn rest(&mut self) {
         self.inflight.messages.shrink_to_fit();
     }
 
-    /// A look at it.
+    /// Returns the follower's status.
     pub(super) fn status(&self, id: NodeId, membership: Membership) -> FollowerStatus {
         FollowerStatus {
             id,
@@ -182,7 +187,8 @@ impl Progress {
         }
     }
 
-    /// How many bytes of entries the next message may have; `None` if nothing may be sent now.
+    /// Returns the bytes of entries that the next message may carry, or `None` if nothing may be
+    /// sent now.
     pub(super) fn budget(&self, config: &Config) -> Option<usize> {
         match self.state {
             State::Probe { waiting: true } | State::Snapshot { .. } => None,
@@ -198,7 +204,7 @@ impl Progress {
         }
     }
 
-    /// Notes that entries up to `last` of this many bytes were sent.
+    /// Records that entries up to `last`, of `bytes` in total, were sent.
     pub(super) fn sent(&mut self, last: LogIndex, bytes: usize) {
         match &mut self.state {
             State::Probe { waiting } => *waiting = true,
@@ -213,13 +219,13 @@ impl Progress {
         }
     }
 
-    /// How many bytes of entries may be asked for now.
+    /// Returns the bytes of entries that may be fetched now.
     pub(super) fn fetch_budget(&self, config: &Config) -> usize {
         let room = config.inflight_bytes_max.saturating_sub(self.inflight.bytes);
         room.min(config.fetch_bytes_max)
     }
 
-    /// The log no longer has what the follower lacks; it is offered this snapshot.
+    /// Enters the snapshot state with `offer`, because the follower needs compacted entries.
     pub(super) fn needs_snapshot(&mut self, offer: Option<(LogIndex, Term)>) {
         self.inflight.messages.clear();
         self.inflight.bytes = 0;
@@ -228,8 +234,10 @@ impl Progress {
         self.state = State::Snapshot { offer };
     }
 
-    /// The follower has lost all that it had acknowledged. It is sent the last entry of the log, if it is
-    /// not sent older ones already: an idle leader has nothing else to ask it with.
+    /// Resets the progress of a follower that has lost all acknowledged entries.
+    ///
+    /// The next probe carries the last entry of the log, unless older entries are already being
+    /// sent, because an idle leader has nothing else to probe with.
     pub(super) fn start_anew(&mut self, incarnation: u64, last_index: LogIndex) {
         (self.matched, self.counted) = (LogIndex(0), LogIndex(0));
         self.returning = Some(incarnation);
@@ -241,7 +249,7 @@ impl Progress {
         }
     }
 
-    /// The follower has everything up to `matched`; the leader's log begins at `base`.
+    /// Handles an acknowledgement up to `matched`. `base` is the base of the leader's log.
     pub(super) fn accepted(&mut self, matched: LogIndex, base: LogIndex, config: &Config) {
         let old = matched < self.matched;
         self.matched = self.matched.max(matched);
@@ -260,7 +268,7 @@ impl Progress {
                 self.state = State::Replicate;
                 self.next = self.matched.next();
             }
-            // It has the snapshot, but the log has been compacted beyond it meanwhile.
+            // The follower has the snapshot, but the log has since been compacted beyond it.
             State::Snapshot { offer: Some((index, _)) } if matched >= index => {
                 sometimes!(snapshot_outrun);
                 self.next = self.matched.next();
@@ -272,11 +280,11 @@ impl Progress {
         }
     }
 
-    /// The follower does not have the entry at `prev`, and nothing above `agree` that agrees.
-    /// Returns whether the answer is about what is now under way, so that `next` went back.
+    /// Handles a rejection: the follower lacks the entry at `prev`, and the logs do not agree above
+    /// `agree`. Returns true if the rejection is current and `next` moved back.
     ///
-    /// A follower that rejects even what it has acknowledged has lost it. Asking again at once would go
-    /// on for ever at the speed of the network: nothing more is sent before it is heard of otherwise.
+    /// A follower that rejects an index that it had acknowledged has lost data. An immediate retry
+    /// would loop at network speed, so nothing more is sent until another message arrives from it.
     pub(super) fn rejected(&mut self, prev: LogIndex, agree: LogIndex) -> bool {
         let current = prev > self.matched
             && match self.state {
@@ -293,12 +301,14 @@ impl Progress {
         true
     }
 
-    /// The connection was lost, and with it whatever was under way. Nothing is sent before the
-    /// follower is heard of again. A probe that was not answered asks for the same place again:
-    /// before the first answer `matched` is 0, and going back there would send the whole log.
+    /// Handles a lost connection, which loses all messages in flight. Nothing is sent until the
+    /// follower responds again.
+    ///
+    /// An unanswered probe is repeated at the same index. `matched` is 0 before the first reply, so
+    /// going back to it would send the whole log.
     pub(super) fn unreachable(&mut self) {
         if let State::Snapshot { .. } = self.state {
-            return; // what it has fetched of the snapshot is not lost
+            return; // the partially pulled snapshot is kept
         }
         if self.state == State::Replicate {
             self.next = self.matched.next();
@@ -307,7 +317,7 @@ impl Progress {
         self.state = State::Probe { waiting: true };
     }
 
-    /// Lets the next probe go although the last one was not answered.
+    /// Allows the next probe although the last one is unanswered.
     pub(super) fn resume(&mut self) {
         if let State::Probe { waiting } = &mut self.state {
             *waiting = false;
@@ -328,7 +338,7 @@ impl Progress {
         {
             self.inflight.messages.pop_front();
             self.inflight.bytes -= bytes;
-            // Only a batch that made use of its size shows that the size is good.
+            // Grow only after a batch that used more than half of the current size.
             if bytes * 2 > self.batch_bytes {
                 self.batch_bytes =
                     (self.batch_bytes + self.batch_bytes_min).min(config.append_bytes_max);

@@ -1,48 +1,59 @@
-//! Shards with nothing to do cost nothing: their replicas fall asleep, and neither tick nor send.
+//! Quiescence: the replicas of an idle shard stop ticking and sending, so the shard costs nothing.
 //!
-//! Off unless [`Config::quiesce`](super::Config::quiesce) is set, for it lays a duty on the replica's owner:
-//! to notice that a node has fallen silent, and to say so ([`Event::PeerSuspected`], [`Event::PeerDoubted`]).
+//! Disabled unless [`Config::quiesce`](super::Config::quiesce) is set, because it requires the
+//! replica's owner to detect and report silent nodes ([`Event::PeerSuspected`],
+//! [`Event::PeerDoubted`]).
 //!
 //! # Protocol
-//! A leader whose shard is **at rest** ([`Raft::is_at_rest`]: all of its log is durable, committed and acknowledged
-//! by every member; no read, transfer or change of members is under way, nobody returns, leaves or should rather
-//! lead) for [`QUIESCE_BEATS`] heartbeat intervals sends [`Quiesce`] with its next heartbeats. A follower whose log
-//! ends and is committed there, durably, **falls asleep** and says so ([`Quiesced`]); it hears nothing more from the
-//! leader, as the others go on getting heartbeats. When all members sleep, the leader does, too. A member that was
-//! silent for [`QUIESCE_ABSENT_TIMEOUTS`] election timeouts is not waited for, if a majority sleeps.
+//! A shard is **idle** ([`Raft::is_at_rest`]) if the leader's whole log is durable, committed and
+//! acknowledged by every member; no read, transfer or reconfiguration is in progress; and no member
+//! is recovering, leaving or preferred as leader. After [`QUIESCE_BEATS`] idle heartbeat intervals,
+//! the leader sends [`Quiesce`] with its heartbeats. A follower whose log is durable and committed
+//! up to the same last index **quiesces** and replies with [`Quiesced`]. It gets no more
+//! heartbeats, while the other followers still do. When all members are quiescent, the leader
+//! quiesces too. If a majority is quiescent, the leader does not wait for a member that has been
+//! silent for [`QUIESCE_ABSENT_TIMEOUTS`] election timeouts.
 //!
-//! **Asleep** a replica does not act on ticks; its owner may leave them out, but must send one with the time before
-//! any other event. For a sleeping follower, the leader's *node* stands for the leader: it counts as heard as long as
-//! the owner does not suspect the node. So does a sleeping follower for its leader.
+//! A **quiescent** replica ignores ticks. Its owner may skip them, but must send a tick before any
+//! other event. Node liveness replaces shard heartbeats: a quiescent follower considers its leader
+//! alive unless the owner suspects the leader's *node*, and the leader treats quiescent followers
+//! in the same way.
 //!
-//! **It wakes** by every event but ticks and notices of durability. A leader that wakes sends heartbeats at once, and
-//! those wake the followers; whoever slept counts as heard at that moment. A follower that wakes by anything but its
-//! leader tells the leader so (a [`Quiesced`] that says no), which wakes it. Then:
-//! - *because its leader's node is suspected*: its election timer runs, newly drawn, from when the node was last
-//!   heard. So the death of a node is noticed as early as if all shards had had heartbeats, and the elections are
-//!   spread over an election timeout like those. It claims to hear no leader.
-//! - *by anything else*: it claims to hear its leader for [`WAKING_INTERVALS`] heartbeat intervals, long enough for
-//!   the leader to be woken and heard, and its election timer starts afresh.
+//! A replica **wakes** on any event except ticks and durability reports. A leader that wakes sends
+//! heartbeats immediately, which wake the followers, and treats its quiescent followers as just
+//! contacted. A follower that is woken by anything but its leader sends a negative [`Quiesced`],
+//! which wakes the leader. The follower's timers then depend on the cause:
 //!
-//! # Why this is safe
-//! Everything that Raft promises holds whenever ticks come, and if they never come: to sleep is to be slow.
-//! [`Quiesce`] and [`Quiesced`] move no log, vote, commit index or round of reads; like all messages they carry a
-//! term. **Leases** are the exception, for they rest on time, and they have no part in this. A leader's lease lasts
-//! from the sending of a round of *heartbeats*; asleep it sends none, so the lease ends by the clock, and the first
-//! read after that takes a round. That a follower's node is heard extends nothing. A follower owes quiet from its
-//! last answer to a heartbeat: it needs ticks until that time is over ([`Raft::needs_ticks`]), asleep or not, and
-//! neither waking nor a suspicion shortens it.
+//! - *The leader's node is suspected.* A new random election timeout runs from the last contact
+//!   with that node. A dead node is therefore detected as early as with per-shard heartbeats, and
+//!   the elections are likewise spread over an election timeout. The follower no longer considers
+//!   the leader alive.
+//! - *Any other cause.* The follower considers its leader alive for [`WAKING_INTERVALS`] heartbeat
+//!   intervals, long enough for the leader to wake and respond. Its election timer restarts.
 //!
-//! # Why nothing hangs
-//! - **The leader's node dies, or its link breaks**: it is suspected, and its followers wake.
-//! - **A follower's node dies**: the leader wakes, and goes on with heartbeats to whoever may be back.
-//! - **A wake-up gets lost**: an awake follower without heartbeats campaigns; its questions wake all that sleep. A
-//!   learner can't, and a leader may have been deposed by others without this follower's knowledge, or have halted:
-//!   so the owners of two nodes compare which replicas of one sleep behind leaders on the other, by shard and term,
-//!   with each sign of life. What does not agree for a while is *doubted*: the follower's side wakes all that sleep
-//!   behind that node, and tells the node the terms they are in.
-//! - **A process starts again**: the link to it is a new one, and [`Event::PeerReachable`] wakes what slept behind
-//!   the old.
+//! # Safety
+//! Raft's guarantees do not depend on when ticks arrive, or whether they do, so a quiescent replica
+//! is just a slow one. [`Quiesce`] and [`Quiesced`] change no log, vote, commit index or read
+//! round, and carry a term like all messages. **Leases** do depend on time, and quiescence does not
+//! affect them. A lease starts when a round of *heartbeats* is sent. A quiescent leader sends none,
+//! so its lease expires and the next read needs a round. Contact with a follower's node does not
+//! extend a lease. A follower's lease promise runs from its last heartbeat reply. The follower
+//! needs ticks until the promise ends ([`Raft::needs_ticks`]), even while quiescent, and neither
+//! waking nor a suspicion shortens it.
+//!
+//! # Liveness
+//! - **The leader's node dies, or its connection breaks**: the node is suspected, and its followers
+//!   wake.
+//! - **A follower's node dies**: the leader wakes, and keeps sending heartbeats in case the node
+//!   returns.
+//! - **A wakeup is lost**: an active follower without heartbeats campaigns, and its requests wake
+//!   all quiescent replicas. But a learner cannot campaign, and a leader may have halted or been
+//!   deposed without this follower's knowledge. So with each node heartbeat, the owners on two
+//!   nodes compare, by shard and term, which followers on one node are quiescent under leaders on
+//!   the other. After a lasting mismatch the peer is *doubted*: the followers' side wakes all
+//!   quiescent followers of that node, and reports their terms to it.
+//! - **A process restarts**: it has a new connection, and [`Event::PeerReachable`] wakes the
+//!   replicas that depended on the old one.
 
 use std::time::Duration;
 
@@ -53,29 +64,32 @@ use crate::raft::progress::State;
 use crate::raft::ready::{Event, Ready, Role};
 use crate::raft::replica::Raft;
 
-/// How far a replica has got with falling asleep.
+/// A replica's progress towards quiescence.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quiescence {
     asleep: bool,
-    /// A leader's periodic heartbeats since its shard came to rest.
+    /// The number of periodic heartbeats that the leader has sent since the shard became idle.
     beats: u32,
 }
 
 impl Raft {
-    /// Whether this replica sleeps: ticks say nothing to it.
+    /// Returns true if this replica is quiescent, and so ignores ticks.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         self.quiescence.asleep
     }
 
-    /// Whether ticks may not be left out: it is awake, or owes quiet for a while yet.
+    /// Returns true if ticks must not be skipped: the replica is active, or its lease promise has
+    /// not ended.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !self.quiescence.asleep || self.owes_quiet()
     }
 
-    /// Nodes behind or before which this replica sleeps: a follower's leader, if it sleeps; those members that
-    /// a leader knows to sleep, whether it does itself or not. The two ends of each pair should agree.
+    /// Returns the nodes that this replica is quiescent with. Both ends of each pair should agree.
+    ///
+    /// For a quiescent follower this is its leader. For a leader, quiescent or not, it is the
+    /// members that reported being quiescent.
     pub fn sleeps_with(&self) -> impl Iterator<Item = NodeId> {
         let leader = self.leader.filter(|_| self.role == Role::Follower && self.quiescence.asleep);
         let leads = self.role == Role::Leader;
@@ -83,7 +97,7 @@ impl Raft {
         leader.into_iter().chain(members.map(|peer| peer.id))
     }
 
-    /// Whether news of `node` concern this replica while it sleeps.
+    /// Returns true if events about `node` matter to this replica while it is quiescent.
     #[must_use]
     pub fn depends_on(&self, node: NodeId) -> bool {
         match self.role {
@@ -92,7 +106,7 @@ impl Raft {
         }
     }
 
-    /// Whether nothing is to be done that a leader's ticks would do.
+    /// Returns true if the shard is idle, so the leader's ticks have no work to do.
     fn is_at_rest(&self) -> bool {
         let last = self.log.last_index();
         let configuration = self.configuration();
@@ -107,7 +121,8 @@ impl Raft {
             && configuration.is_voter(self.config.id)
             && self.peers.iter().all(|peer| {
                 let progress = &peer.progress;
-                // Where nothing is to be sent, a probe stays open.
+                // A follower stays in the probe state if there is nothing to send, so allow that
+                // state.
                 let snapshot = matches!(progress.state, State::Snapshot { .. });
                 let has_all = progress.counted == last && !snapshot;
                 let rather =
@@ -119,13 +134,14 @@ impl Raft {
             })
     }
 
-    /// Whether somebody who was last heard then is not to be waited for.
+    /// Returns true if a member whose last contact was at `contact` has been silent too long to
+    /// wait for.
     fn is_absent(&self, contact: Duration) -> bool {
         self.now >= contact + self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS
     }
 
-    /// With each periodic heartbeat, before it is sent: whether the shard is about to fall asleep. Then those who
-    /// sleep already are not to be sent heartbeats.
+    /// Counts idle heartbeat intervals. Called before each periodic heartbeat. While the shard is
+    /// idle, quiescent followers get no heartbeats.
     pub(super) fn count_beat(&mut self) {
         if self.is_at_rest() {
             self.quiescence.beats = self.quiescence.beats.saturating_add(1);
@@ -134,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// A leader has something to do, or to wait for: it expects the same of its followers.
+    /// Cancels quiescing on a busy leader, and treats all followers as active.
     fn stay_awake(&mut self) {
         self.quiescence.beats = 0;
         for peer in &mut self.peers {
@@ -142,7 +158,8 @@ impl Raft {
         }
     }
 
-    /// With each periodic heartbeat, after it was sent.
+    /// Asks active followers to quiesce once the shard has been idle long enough. Called after each
+    /// periodic heartbeat.
     pub(super) fn put_to_sleep(&mut self, ready: &mut Ready) {
         if self.quiescence.beats < QUIESCE_BEATS {
             return;
@@ -168,7 +185,7 @@ impl Raft {
         }
     }
 
-    /// The leader wants this replica to sleep.
+    /// Handles the leader's request to quiesce.
     pub(super) fn on_quiesce(&mut self, from: NodeId, m: Quiesce, ready: &mut Ready) {
         if !self.follow(from, ready) {
             return;
@@ -188,7 +205,7 @@ impl Raft {
         ready.send(to, Message::Quiesced(reply));
     }
 
-    /// A follower sleeps, or wants its leader to be awake.
+    /// Handles a follower's report that it is quiescent, or its request to wake the leader.
     pub(super) fn on_quiesced(&mut self, from: NodeId, m: Quiesced) {
         let Some(place) = self.peer(from) else { return };
         if self.role != Role::Leader {
@@ -205,7 +222,7 @@ impl Raft {
         }
     }
 
-    /// Before anything else: wakes this replica if the event is one that does.
+    /// Wakes this replica if the event requires it. Called before the event is handled.
     pub(super) fn wake_for(&mut self, event: &Event, ready: &mut Ready) {
         let leads = self.role == Role::Leader;
         let wakes = match event {
@@ -225,7 +242,7 @@ impl Raft {
             | Event::ReadIndex { .. }
             | Event::LeaseRead { .. }
             | Event::TransferLeadership { .. } => leads,
-            // A follower's leader is to be awake, or to be missed.
+            // A follower must wake its leader, or detect that the leader is gone.
             Event::AskReadIndex { .. }
             | Event::Installed { .. }
             | Event::Fetched { .. }
@@ -244,7 +261,7 @@ impl Raft {
 
     fn is_woken_by(&self, from: NodeId, message: &Message) -> bool {
         match message {
-            // Part of falling asleep, and late answers: they must not wake a leader.
+            // The quiesce handshake and late replies must not wake a leader.
             Message::Quiesce(m) => m.term != self.term,
             Message::ReadIndexReply(m) => m.term > self.term,
             Message::Quiesced(m) => m.term != self.term || (self.role == Role::Leader && !m.asleep),
@@ -263,7 +280,7 @@ impl Raft {
         let mut others = false;
         for peer in self.peers.iter_mut().filter(|peer| peer.progress.asleep) {
             let progress = &mut peer.progress;
-            // Its node was not suspected until now.
+            // The follower's node has not been suspected, so it counts as contacted now.
             (progress.contact, progress.member_contact) = (now, now);
             (progress.answered, progress.quiet) = (true, false);
             others = true;
@@ -284,7 +301,7 @@ impl Raft {
                 self.leader_contact = Duration::ZERO;
                 self.rouse_leader(ready);
             }
-            // It says what there is to say.
+            // The leader is already awake.
             Event::Message { from, .. } if Some(*from) == self.leader => {
                 self.restart_election_timer();
             }
@@ -292,7 +309,7 @@ impl Raft {
         }
     }
 
-    /// Wakes a follower that has reason to think that its leader is well.
+    /// Wakes a follower that has no reason to suspect its leader.
     fn wake_to_wait(&mut self, ready: &mut Ready) {
         self.restart_election_timer();
         let claimed = self.config.heartbeat_interval * WAKING_INTERVALS;
@@ -301,8 +318,8 @@ impl Raft {
         self.rouse_leader(ready);
     }
 
-    /// A follower that sleeps has something to tell with its answers to heartbeats, or a leader something to decide by
-    /// those of others.
+    /// Wakes the replica so that heartbeats flow again: a follower has a change to report in its
+    /// replies, or a leader needs the replies for a decision.
     pub(super) fn wake_to_tell(&mut self, ready: &mut Ready) {
         if self.role == Role::Leader {
             self.wake_leader(ready);
@@ -317,7 +334,8 @@ impl Raft {
         }
     }
 
-    /// Nothing was heard of a node since `heard`: whoever waits for it waits no longer than that allows.
+    /// Handles a node that has been silent since `heard`, by running the timeouts that depend on it
+    /// from that time.
     pub(super) fn on_suspected(&mut self, node: NodeId, heard: Duration) {
         match self.role {
             Role::Leader => {
@@ -335,7 +353,8 @@ impl Raft {
         }
     }
 
-    /// Somebody sleeps who should not, or the other way round, and `node` does not know: it is told the term.
+    /// Handles a quiescence mismatch with `node` by reporting that this replica is active, with its
+    /// term.
     pub(super) fn on_doubted(&mut self, node: NodeId, ready: &mut Ready) {
         if self.role != Role::Leader && self.peer(node).is_some() {
             self.tell_sleep(node, false, ready);

@@ -1,31 +1,32 @@
-//! Quorum arithmetic: what a set of voters, or two sets in joint consensus, has committed or decided.
+//! Quorum arithmetic: commit indexes and vote results for one set of voters, or for two in joint
+//! consensus.
 //!
-//! Pure functions over small slices, without state, so that tables of other implementations can be
-//! run against them.
+//! These are pure functions over small slices, so test tables from other implementations can be run
+//! against them.
 
 use crate::LogIndex;
 
-/// What a vote has come to.
+/// The result of a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
-    /// Neither won nor lost: votes are missing that could still decide it.
+    /// The outstanding votes can still decide the result.
     Pending,
-    /// A majority refused, or so many that a majority can't be reached any more.
+    /// So many voters refused that a majority can no longer be reached.
     Lost,
     /// A majority granted.
     Won,
 }
 
-/// How many of `voters` make a majority.
+/// Returns the size of a majority of `voters`.
 #[must_use]
 pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The highest index that a majority has reached, given the index of each voter (0 for a voter that
-/// has reported nothing). The order of `matched` is changed.
+/// Returns the highest index that a majority has reached, given each voter's index (0 if it has
+/// reported none). Reorders `matched`.
 ///
-/// No voters at all have "committed everything", so that an empty half of a joint configuration
+/// An empty set counts as having committed everything, so the empty half of a joint configuration
 /// does not restrict the other half.
 #[must_use]
 pub fn majority_committed(matched: &mut [LogIndex]) -> LogIndex {
@@ -35,13 +36,14 @@ pub fn majority_committed(matched: &mut [LogIndex]) -> LogIndex {
     kth_largest(matched, majority(matched.len()))
 }
 
-/// The highest index that majorities of both halves of a joint configuration have reached.
+/// Returns the highest index that majorities of both halves of a joint configuration have reached.
 #[must_use]
 pub fn joint_committed(incoming: &mut [LogIndex], outgoing: &mut [LogIndex]) -> LogIndex {
     majority_committed(incoming).min(majority_committed(outgoing))
 }
 
-/// The result of a vote among all voters: `Some(granted)`, or `None` for one that has not answered.
+/// Returns the result of a vote. Each item is `Some(granted)`, or `None` for a voter that has not
+/// replied.
 ///
 /// A vote without voters is won, for the same reason as in [`majority_committed`].
 #[must_use]
@@ -65,7 +67,8 @@ pub fn majority_vote(votes: impl IntoIterator<Item = Option<bool>>) -> VoteResul
     }
 }
 
-/// The result of a vote in a joint configuration: won only if both halves are, lost if either is.
+/// Returns the result of a vote in a joint configuration: won if both halves are won, and lost if
+/// either is lost.
 #[must_use]
 pub fn joint_vote(
     incoming: impl IntoIterator<Item = Option<bool>>,
@@ -78,9 +81,10 @@ pub fn joint_vote(
     }
 }
 
-/// The `k`-th largest value (`1 <= k <= len`), by selecting only the first `k`. Comparing and exchanging without a
-/// branch: this runs on every acknowledgement, in an order that no processor predicts. See `raft/commit_index` among
-/// the benchmarks.
+/// Returns the `k`-th largest value (`1 <= k <= len`) by partial selection sort.
+///
+/// The compare-and-swap is branch-free, because this runs on every acknowledgement with
+/// unpredictable input. See the `raft/commit_index` benchmark.
 fn kth_largest(values: &mut [LogIndex], k: usize) -> LogIndex {
     for place in 0..k {
         let mut largest = values[place];

@@ -1,36 +1,39 @@
-//! Linearizable reads without log entries (Raft thesis, 6.4): which reads wait, and for which round.
+//! Linearizable reads without log entries (Raft thesis, 6.4): tracks pending reads and their
+//! heartbeat rounds.
 //!
-//! A read may be answered from the state at the commit index once a majority has confirmed, *after*
-//! the read arrived, that the leader still leads. One round of heartbeats with one number serves all
-//! reads that arrived before it began; reads that arrive while it is under way wait for the next one.
-//! An answer counts for the round whose number it carries and all before, so that an answer that was
-//! delayed can't confirm a read that came after it.
+//! A read may be served from the state at the commit index once a majority has confirmed the leader
+//! *after* the read arrived. One numbered heartbeat round serves all reads that arrived before it
+//! began. Reads that arrive during a round wait for the next one. A reply counts only for its own
+//! round and earlier ones, so a delayed reply cannot confirm a later read.
 
-//!
 //! # Reads on other replicas
-//! Any replica may answer a read from its own state, once that holds what was committed when the read came
-//! (Raft thesis, 6.4, at its end). One that doesn't lead *asks* the leader of its term ([`ReadIndex`]), and the leader
-//! treats the question like a read of its own: the answer ([`ReadIndexReply`]) has the commit index at the begin of a
-//! round that began after the question had come. Whatever was committed before the question was **sent** lies at that
-//! index or before it. When it has applied so much, the replica may answer. What the answer is worth does not
-//! depend on when it arrives, but for this: the time that goes with it is that of the question.
+//! Any replica may serve a read from its own state once it has applied everything that was
+//! committed when the read arrived (Raft thesis, end of 6.4). A non-leader sends a [`ReadIndex`]
+//! request to the leader of its term, which treats the request like a local read. The
+//! [`ReadIndexReply`] carries the commit index at the start of a round that began after the request
+//! arrived. That index covers everything that was committed before the request was **sent**. The
+//! replica may serve the read once it has applied that index. A reply stays valid however late it
+//! arrives, but it proves freshness only as of the time of the request.
 //!
-//! - **One question at a time.** A newer one takes the place of the older one, here and at the leader, which so keeps
-//!   two of each replica at most: one in the round under way, and one that waits for the next.
-//! - **An answer counts for its own question.** Frames come late, twice, or out of an earlier life of the
-//!   process; so ids begin at random with each start and are not used twice. An answer to an earlier question is not
-//!   wrong, but it is older than the time of the present one.
-//! - **Who asks stands for the round.** It was in the leader's term when it sent the question, as it says, so it had not
-//!   voted in a later one; that is what an answer to a heartbeat says, of a moment that is late enough for the reads it
-//!   asks for. If leader and asker are a quorum, as with three voters, the answer needs no round. Whoever has
-//!   lost its data can't know how it has voted, and does not stand for anything.
-//! - **The answer names the entry with its term.** A replica that has that entry learns that it is committed, as it does
-//!   from votes, and need not wait for the next append or heartbeat.
-//! - **A question ends without an answer** when term or leader change. Its loss nobody notices here: the owner asks
-//!   again. A leader that hears one of an earlier term tells the sender its own.
+//! - **One request at a time.** A newer request replaces the older one, both here and on the
+//!   leader. The leader therefore holds at most two per replica: one in the current round, and one
+//!   waiting for the next.
+//! - **A reply counts only for its own request.** Frames may be late, duplicated, or from before a
+//!   restart, so ids start at a random value on each start and are never reused. A reply to an
+//!   earlier request is not wrong, but it predates the current request.
+//! - **The requester counts towards the round.** Its request shows that it was in the leader's
+//!   term, and so had not voted in a later one. A heartbeat reply proves the same, and the request
+//!   is recent enough for the reads that it covers. If the leader and the requester form a quorum,
+//!   as with three voters, no round is needed. A replica that has lost its data does not know how
+//!   it voted, so it does not count.
+//! - **The reply names the entry's index and term.** A replica that has that entry learns that it
+//!   is committed, as it does from votes, without waiting for the next append or heartbeat.
+//! - **A request fails** when the term or the leader changes. A lost request is not detected here;
+//!   the owner must retry. A leader that receives a request from an earlier term replies with its
+//!   own term.
 //!
-//! Learners may ask, and so may replicas that return: what they have applied is as right as elsewhere. The questions of
-//! strangers, and of replicas that were removed, are not answered.
+//! Learners and recovering replicas may also send requests, because their applied state is as
+//! correct as any other. Requests from non-members, including removed replicas, are ignored.
 
 use std::time::Duration;
 
@@ -39,7 +42,7 @@ use crate::raft::ready::{Ready, Role};
 use crate::raft::replica::Raft;
 use crate::{LogIndex, NodeId, Term};
 
-/// Who waits for a round.
+/// A reader waiting for a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reader {
     /// This replica's owner.
@@ -48,18 +51,18 @@ pub(super) enum Reader {
     Peer { node: NodeId, id: u64 },
 }
 
-/// What a replica has asked its leader.
+/// A pending read index request to the leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Question {
-    /// The owner's name for it.
+    /// The owner's id for the request.
     owner_id: u64,
-    /// Its name in messages.
+    /// The request's id in messages.
     id: u64,
     term: Term,
     leader: NodeId,
 }
 
-/// The name of a replica's first question. `seed` is another one at each start.
+/// Returns the id of a replica's first read index request. `seed` differs on each start.
 pub(super) fn first_question(seed: u64) -> u64 {
     seed.rotate_left(17).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -68,7 +71,7 @@ pub(super) fn first_question(seed: u64) -> u64 {
 pub(super) struct Reads {
     /// Number of the newest round of heartbeats; counted within the term.
     round: u64,
-    /// The round that confirms, or has confirmed, reads last.
+    /// The latest round that was started to confirm reads.
     reading: u64,
     /// Commit index when that round began.
     index: LogIndex,
@@ -78,7 +81,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Takes in a read of the owner; `false` if `max` wait already.
+    /// Queues a read from the owner. Returns `false` if `max` are already pending.
     pub(super) fn push(&mut self, id: u64, max: usize) -> bool {
         if self.of_owner() >= max {
             return false;
@@ -87,39 +90,41 @@ impl Reads {
         true
     }
 
-    /// Nothing waits: gives back the memory for that.
+    /// Frees spare capacity.
     pub(super) fn rest(&mut self) {
         self.confirming.shrink_to_fit();
         self.waiting.shrink_to_fit();
     }
 
-    /// Takes in a question of another replica, in the place of one that waits.
+    /// Queues another replica's request, replacing any request of that replica that waits for the
+    /// next round.
     fn push_question(&mut self, node: NodeId, id: u64) {
         self.waiting.retain(|reader| !matches!(reader, Reader::Peer { node: n, .. } if *n == node));
         self.waiting.push(Reader::Peer { node, id });
     }
 
-    /// How many of the owner wait.
+    /// Returns the number of the owner's pending reads.
     pub(super) fn of_owner(&self) -> usize {
         let all = self.confirming.iter().chain(&self.waiting);
         all.filter(|reader| matches!(reader, Reader::Owner { .. })).count()
     }
 
-    /// How many reads and questions wait.
+    /// Returns the number of pending reads, including requests from peers.
     pub(super) fn pending(&self) -> usize {
         self.confirming.len() + self.waiting.len()
     }
-    /// Number of the newest round.
+    /// Returns the number of the newest round.
     pub(super) fn round(&self) -> u64 {
         self.round
     }
 
-    /// The round whose answers confirm reads.
+    /// Returns the round whose replies confirm the current reads.
     pub(super) fn reading(&self) -> u64 {
         self.reading
     }
 
-    /// Number of the newest round of reads that a majority has confirmed; 0 before the first of a term.
+    /// Returns the newest read round that a majority has confirmed, or 0 if there is none in this
+    /// term.
     pub(super) fn confirmed_round(&self) -> u64 {
         self.confirmed
     }
@@ -133,7 +138,8 @@ impl Reads {
         !self.confirming.is_empty()
     }
 
-    /// Begins a round for all reads that wait, unless one is under way. Returns whether it did.
+    /// Starts a round for all waiting reads, unless one is in progress. Returns true if it started
+    /// one.
     pub(super) fn begin(&mut self, commit: LogIndex) -> bool {
         if self.is_confirming() || self.waiting.is_empty() {
             return false;
@@ -145,19 +151,20 @@ impl Reads {
         true
     }
 
-    /// The commit index when the newest round of reads began.
+    /// Returns the commit index at the start of the newest read round.
     pub(super) fn index(&self) -> LogIndex {
         self.index
     }
 
-    /// Ends the round under way: its reads may be answered from the state at [`Reads::index`].
+    /// Ends the current round and returns its readers, which may be served from the state at
+    /// [`Reads::index`].
     pub(super) fn confirmed(&mut self) -> impl Iterator<Item = Reader> {
         self.confirmed = self.reading;
         self.confirming.drain(..)
     }
 
-    /// Ends everything: no read can be answered any more. A new term counts its rounds anew. Who has asked from
-    /// elsewhere notices by itself.
+    /// Fails all pending reads, and resets the round numbers for a new term. Peers detect the
+    /// failure of their requests themselves.
     pub(super) fn fail(&mut self, failed: &mut Vec<u64>) {
         sometimes!(reads_lost, self.pending() > 0);
         let all = self.confirming.drain(..).chain(self.waiting.drain(..));
@@ -170,7 +177,7 @@ impl Reads {
 }
 
 impl Raft {
-    /// The owner wants a proof of how new this replica's state is, whether it leads or not.
+    /// Handles the owner's request for a read index, on a leader or a follower.
     pub(super) fn on_ask_read_index(&mut self, id: u64, now: Duration, ready: &mut Ready) {
         if self.role == Role::Leader {
             return self.on_lease_read(id, now, ready);
@@ -188,7 +195,7 @@ impl Raft {
         ready.send(leader, Message::ReadIndex(ReadIndex { term, id: question.id, standing }));
     }
 
-    /// Another replica wants to know up to where it has to apply.
+    /// Handles a read index request from another replica.
     pub(super) fn on_question(&mut self, from: NodeId, m: ReadIndex, ready: &mut Ready) {
         if self.role != Role::Leader {
             return;
@@ -206,7 +213,7 @@ impl Raft {
         self.begin_read_round(ready);
     }
 
-    /// The leader has answered.
+    /// Handles the leader's reply to a read index request.
     pub(super) fn on_question_answered(&mut self, m: ReadIndexReply, ready: &mut Ready) {
         let Some(question) = self.question.take_if(|question| question.id == m.id) else {
             sometimes!(answer_outdated);
@@ -216,7 +223,7 @@ impl Raft {
         ready.read_states.push((question.owner_id, m.committed.index));
     }
 
-    /// After each step: nobody answers a question any more that was asked of another leader, or in another term.
+    /// Fails the pending request if the leader or the term has changed. Called after each step.
     pub(super) fn drop_lost_question(&mut self, ready: &mut Ready) {
         let now = (self.term, self.leader);
         let lost = |question: &mut Question| now != (question.term, Some(question.leader));

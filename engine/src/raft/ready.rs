@@ -1,4 +1,4 @@
-//! What goes into a replica's Raft core and what comes out.
+//! The inputs and outputs of a replica's Raft core.
 
 use std::time::Duration;
 
@@ -11,38 +11,41 @@ use crate::raft::message::{Entry, HardState, Message};
 use crate::raft::reconfigure::Readiness;
 use crate::{LogIndex, NodeId, Term};
 
-/// Something that happened.
+/// An input to the Raft core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Time has passed. `now` is on the clock of [`Raft::new`](super::Raft::new) and never goes back.
-    /// Drives elections, heartbeats and check-quorum: send one at least every half of the heartbeat
-    /// interval.
+    /// Advances the clock, which drives elections, heartbeats and check-quorum. Send a tick at
+    /// least twice per heartbeat interval.
+    ///
+    /// `now` is on the same clock as in [`Raft::new`](super::Raft::new), and never decreases.
     Tick {
-        /// The time.
+        /// The current time.
         now: Duration,
     },
     /// All proposals of one turn. [`Ready::proposed`] has their positions, or the refusal.
     Propose {
-        /// Their payloads, each at most [`PAYLOAD_BYTES_MAX`](crate::limits::PAYLOAD_BYTES_MAX).
+        /// The payloads, each at most [`PAYLOAD_BYTES_MAX`](crate::limits::PAYLOAD_BYTES_MAX).
         payloads: Vec<Bytes>,
     },
-    /// Somebody wants to change who belongs to the shard. What became of it is in
-    /// [`Ready::reconfigured`].
+    /// Requests a change of the shard's membership. [`Ready::reconfigured`] has the result.
     Reconfigure {
         /// The change.
         change: Reconfiguration,
-        /// Refuse it if a node that gets a vote would hold up commits (see
-        /// [`Raft::readiness`](super::Raft::readiness)), or if the voters that answer now would be no majority
-        /// afterwards. Without this, a new voter counts from the first moment, and nothing is committed that needs
-        /// it before it has caught up; nothing **ever**, if it joins with a blank disk and the others
-        /// alone are no majority, for then its readmission can't be committed either.
+        /// Whether to refuse the change if a new voter would delay commits (see
+        /// [`Raft::readiness`](super::Raft::readiness)), or if the currently responsive voters
+        /// would no longer be a majority.
+        ///
+        /// Without this check, a new voter counts immediately, and commits that need it wait until
+        /// it has caught up. If it joins with a blank disk and the other voters are not a majority,
+        /// **nothing ever commits again**, because its readmission cannot commit either.
         only_if_ready: bool,
     },
-    /// The cluster is new: a blank replica may become a member of it. See [`Config::founding`](super::Config::founding).
+    /// Reports that the cluster is new, so a blank replica may become a member. See
+    /// [`Config::founding`](super::Config::founding).
     Founding,
-    /// A message arrived, from a peer or, out of [`Ready::after_durable`], from this replica.
+    /// A message from a peer, or from this replica through [`Ready::after_durable`].
     Message {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
         /// The message.
         message: Message,
@@ -50,9 +53,9 @@ pub enum Event {
     /// The batch that carried this mark ([`Ready::write_mark`]), and all before it, are
     /// durable. Reports may come late, in any order, or only for the newest of several batches.
     Durable(WriteMark),
-    /// A batch of reads wants to know from which state it may be answered.
+    /// Requests the index from which a batch of reads may be served.
     ReadIndex {
-        /// The caller's name for the batch; comes back in [`Ready::read_states`] or
+        /// The caller's id for the batch. It is returned in [`Ready::read_states`] or
         /// [`Ready::reads_failed`].
         id: u64,
     },
@@ -61,25 +64,27 @@ pub enum Event {
     LeaseRead {
         /// As in [`Event::ReadIndex`].
         id: u64,
-        /// The time, read from the clock of the ticks *after* the reads of the batch had come in.
+        /// The time on the tick clock, read *after* the batch's reads arrived.
         now: Duration,
     },
-    /// Like [`Event::ReadIndex`] or, with leases, [`Event::LeaseRead`], but on any replica: one that doesn't lead asks its
-    /// leader. Then no more than one of these is under way: a newer one ends the one before, which fails. The
-    /// question or its answer may get lost, and nothing comes back: the caller asks again after a while.
+    /// Like [`Event::ReadIndex`], or [`Event::LeaseRead`] with leases, but works on any replica.
+    ///
+    /// A non-leader asks its leader, and has at most one request in flight: a newer request makes
+    /// the previous one fail. If the request or its reply is lost, there is no result, so the
+    /// caller must retry after a timeout.
     AskReadIndex {
         /// As in [`Event::ReadIndex`].
         id: u64,
         /// As in [`Event::LeaseRead`].
         now: Duration,
     },
-    /// Leadership is to be handed over: see [`TransferOutcome`] for how that ends. Proposals are refused while
-    /// the successor gets the rest of the log ([`Refusal::Transferring`]).
+    /// Starts a leadership transfer, which ends with a [`TransferOutcome`]. Proposals are refused
+    /// while the target catches up ([`Refusal::Transferring`]).
     TransferLeadership {
-        /// The caller's name for it; comes back in [`Ready::transfers`], exactly once unless the replica is
-        /// dropped before.
+        /// The caller's id for the transfer. It is returned in [`Ready::transfers`] exactly once,
+        /// unless the replica is dropped first.
         id: u64,
-        /// Who is to lead; `None` for the follower that can do so soonest.
+        /// The target, or `None` for the follower that can take over soonest.
         to: Option<NodeId>,
     },
     /// A connection to this peer is up again.
@@ -87,63 +92,68 @@ pub enum Event {
         /// The peer.
         node: NodeId,
     },
-    /// The connection to this peer was lost, and whatever was under way with it.
+    /// The connection to this peer was lost, along with any messages in flight.
     PeerUnreachable {
         /// The peer.
         node: NodeId,
     },
-    /// Nothing was heard of this peer for so long that it may be gone. Needed only by replicas that may fall asleep
-    /// ([`Config::quiesce`](super::Config::quiesce)), for whom the peer's node stands.
+    /// This peer has been silent for so long that it may be down. Only needed with
+    /// [`Config::quiesce`](super::Config::quiesce), because quiescent replicas rely on node
+    /// liveness.
     PeerSuspected {
         /// The peer.
         node: NodeId,
-        /// When something was last heard of its node, on the clock of the ticks.
+        /// The time of the last contact with the peer's node, on the tick clock.
         heard: Duration,
     },
-    /// This node and the peer do not agree on which replicas sleep. As [`Event::PeerSuspected`], for replicas that
-    /// may fall asleep.
+    /// This node and the peer disagree about which replicas are quiescent. Like
+    /// [`Event::PeerSuspected`], only needed with quiescence.
     PeerDoubted {
         /// The peer.
         node: NodeId,
     },
-    /// A snapshot of this replica's own state is durable. At start, before anything else: the newest one
-    /// that there is. One that goes beyond what this replica knows to be committed moves its commit
-    /// index; one beyond its log replaces the log (both happen only at start).
+    /// A snapshot of this replica's state is durable. At startup, step this first, with the newest
+    /// snapshot.
+    ///
+    /// A snapshot beyond the commit index advances the commit index, and one beyond the end of the
+    /// log replaces the log. Both happen only at startup.
     Snapshot {
-        /// The last index that the snapshot has.
+        /// The last index that the snapshot covers.
         index: LogIndex,
         /// Term of the entry at that index.
         term: Term,
-        /// Who belonged to the shard at that index.
+        /// The configuration at that index.
         configuration: Configuration,
     },
-    /// The snapshot of [`Ready::offered`] is durable here, and the state machine has it.
+    /// The snapshot from [`Ready::offered`] is locally durable, and the state machine has been
+    /// restored from it.
     Installed {
-        /// The last index that the snapshot has.
+        /// The last index that the snapshot covers.
         index: LogIndex,
         /// Term of the entry at that index.
         term: Term,
-        /// Who belonged to the shard at that index.
+        /// The configuration at that index.
         configuration: Configuration,
     },
-    /// What a [`Fetch`] asked for. The entries follow each other from `first` on.
+    /// The result of a [`Fetch`]: consecutive entries from `first` on.
     Fetched {
         /// [`Fetch::to`].
         to: NodeId,
         /// [`Fetch::first`].
         first: LogIndex,
-        /// At least one.
+        /// The entries. There is at least one.
         entries: Vec<Entry>,
     },
-    /// What a [`Fetch`] asked for could be read, but the follower lacks so much that the newest snapshot of this
-    /// replica is cheaper for both.
+    /// The entries of a [`Fetch`] are readable, but the follower is so far behind that sending the
+    /// newest snapshot is cheaper for both sides.
     SnapshotPreferred {
         /// [`Fetch::to`].
         to: NodeId,
         /// [`Fetch::first`].
         first: LogIndex,
     },
-    /// What a [`Fetch`] asked for can't be had now. It is asked for again at a later heartbeat.
+    /// The entries of a [`Fetch`] are currently unavailable. The fetch is retried at a later
+    /// heartbeat.
     FetchFailed {
         /// [`Fetch::to`].
         to: NodeId,
@@ -152,31 +162,33 @@ pub enum Event {
     },
 }
 
-/// Asks for entries that are not in memory, for a follower that lacks them. The answer is
-/// [`Event::Fetched`], [`Event::SnapshotPreferred`] or [`Event::FetchFailed`]. Per follower one is under way at a
-/// time; after a change of leadership one may be forgotten, and its answer, if it comes, is ignored.
+/// A request to read evicted entries for a follower. Answer it with [`Event::Fetched`],
+/// [`Event::SnapshotPreferred`] or [`Event::FetchFailed`].
+///
+/// At most one fetch per follower is in progress. After a leadership change a fetch may be dropped,
+/// and a late answer is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
     /// The follower.
     pub to: NodeId,
-    /// The first entry wanted; above the base of the log.
+    /// The first entry to read. It is above the base of the log.
     pub first: LogIndex,
-    /// [`Entry::cost`] of what is wanted at most, but always at least one entry.
+    /// The maximum total [`Entry::cost`] to read. At least one entry must be returned.
     pub bytes_max: usize,
 }
 
-/// Where a log begins from now on.
+/// The new start of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
     /// Position before the first entry.
     pub index: LogIndex,
     /// Term at that position.
     pub term: Term,
-    /// Whether all entries that were stored before are gone, also those above `index`.
+    /// Whether all previously stored entries are discarded, including those above `index`.
     pub reset: bool,
 }
 
-/// What a replica is at the moment.
+/// The current role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Follows a leader, or waits for one.
@@ -185,14 +197,14 @@ pub enum Role {
     PreCandidate,
     /// Asks for votes.
     Candidate,
-    /// Leads.
+    /// Leads the shard.
     Leader,
 }
 
-/// Who leads, as far as this replica knows. Not stored.
+/// A replica's role and its view of the leader. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoftState {
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
     /// The leader of `term`, if known.
     pub leader: Option<NodeId>,
@@ -200,26 +212,27 @@ pub struct SoftState {
     pub term: Term,
 }
 
-/// Names a batch that is to be written; given back in [`Event::Durable`].
+/// Identifies a batch of writes. It is passed back in [`Event::Durable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteMark {
     /// The term this replica was in when it handed the batch out.
     pub term: Term,
     /// The last index of the log at that moment.
     pub index: LogIndex,
-    /// How often this replica had overwritten entries at that moment. An entry that was overwritten
-    /// and came back has its old term and index; this tells the first writing from the second.
+    /// The number of times that this replica had overwritten entries at that moment. An entry that
+    /// is overwritten and then restored has the same term and index, and this count distinguishes
+    /// the two writes.
     pub rewrites: u64,
 }
 
-/// What became of the proposals of one [`Event::Propose`].
+/// The result of one [`Event::Propose`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposed {
     /// Term of the accepted entries.
     pub term: Term,
     /// Index of the first accepted entry; the others follow.
     pub first: LogIndex,
-    /// How many were accepted, counted from the front.
+    /// The number of proposals accepted, counted from the first.
     pub accepted: usize,
     /// Why the others were refused. They are not in the log.
     pub refusal: Option<Refusal>,
@@ -230,92 +243,92 @@ pub struct Proposed {
 pub enum Refusal {
     /// This replica does not lead.
     NotLeader {
-        /// Who does, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Too many bytes wait to be committed.
+    /// The limit on uncommitted bytes was reached.
     UncommittedLimit,
-    /// Leadership is being handed over. Within an election timeout either somebody else leads, or this replica
-    /// takes proposals again: the owner may keep them until then.
+    /// A leadership transfer is in progress. Within an election timeout, either another replica
+    /// leads or this one accepts proposals again. The owner may hold proposals until then.
     Transferring {
-        /// To whom.
+        /// The target of the transfer.
         to: NodeId,
     },
 }
 
-/// What became of an [`Event::TransferLeadership`].
+/// The result of an [`Event::TransferLeadership`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferOutcome {
-    /// The chosen replica leads.
+    /// The target is now leader.
     Done {
-        /// Who that is.
+        /// The new leader.
         leader: NodeId,
     },
-    /// It did not get there within an election timeout; this replica goes on leading.
+    /// The target did not take over within an election timeout. This replica remains leader.
     TimedOut {
-        /// Who was to lead.
+        /// The target.
         to: NodeId,
     },
-    /// This replica does not lead any more, but neither does the chosen one, as far as is known.
+    /// This replica is no longer leader, and the target is not known to have taken over.
     Lost {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// It was not begun, or given up because the chosen replica must not lead.
+    /// The transfer was not started, or was aborted because the target must not lead.
     Refused(TransferRefusal),
 }
 
-/// Why leadership is not handed over.
+/// Why a leadership transfer was refused.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TransferRefusal {
     /// This replica does not lead.
     #[error("this replica does not lead; ask the one that does")]
     NotLeader {
-        /// Who does, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Another transfer is under way. It ends within an election timeout.
+    /// Another transfer is in progress. It ends within an election timeout.
     #[error("leadership is already being handed over to node {to}; wait for that")]
     UnderWay {
-        /// To whom.
+        /// The target of that transfer.
         to: NodeId,
     },
     /// The node has no vote in this shard.
     #[error("node {node} is not a voter of this shard")]
     NotAVoter {
-        /// Which one.
+        /// The node.
         node: NodeId,
     },
     /// The node has lost its data and is not readmitted yet.
     #[error("node {node} has lost its data and does not count yet; wait until it is readmitted")]
     Returning {
-        /// Which one.
+        /// The node.
         node: NodeId,
     },
-    /// Nothing was heard of the node for an election timeout.
+    /// The node has been silent for an election timeout.
     #[error("node {node} has not responded lately; check that it is up and connected")]
     Silent {
-        /// Which one.
+        /// The node.
         node: NodeId,
     },
-    /// The node's owner does not want it to lead, most likely because it is about to stop.
+    /// The node declines leadership, most likely because it is about to stop.
     #[error("node {node} declines to lead")]
     Declines {
-        /// Which one.
+        /// The node.
         node: NodeId,
     },
-    /// No other voter counts and was heard lately.
+    /// No other voter is eligible and has responded recently.
     #[error("no other replica can lead")]
     NobodyElse,
 }
 
-/// Where a change of the configuration is in the log. It is made when the entry of this term at this index is
-/// committed; if another entry gets there, it was not.
+/// The log position of a configuration change. The change succeeds if the entry with this term and
+/// index commits, and fails if another entry commits at the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reconfigured {
     /// Term of the entry.
     pub term: Term,
-    /// Its place.
+    /// Index of the entry.
     pub index: LogIndex,
 }
 
@@ -325,30 +338,30 @@ pub enum ReconfigureRefusal {
     /// This replica does not lead.
     #[error("this replica does not lead the shard")]
     NotLeader {
-        /// Who does, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The leader has not committed an entry of its own term yet: an earlier leader may have begun
-    /// another change that it does not know of. Soon to be tried again.
+    /// The leader has not committed an entry in its term yet, so it may be unaware of a change that
+    /// an earlier leader started. Retry shortly.
     #[error("the leader has not committed anything in its term yet; try again")]
     TermNotCommitted,
-    /// Leadership is being handed over; the next leader takes the change.
+    /// A leadership transfer is in progress. Send the change to the next leader.
     #[error("leadership is being handed over to node {to}; ask it, or try again")]
     Transferring {
-        /// To whom.
+        /// The target of the transfer.
         to: NodeId,
     },
     /// An earlier change is not committed yet.
     #[error("the change at entry {index} is not committed yet; wait for it")]
     UnderWay {
-        /// Its entry.
+        /// The index of that change.
         index: LogIndex,
     },
-    /// The change leads nowhere.
+    /// The change is invalid.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// A node that is to join the shard, or to get a vote, is no member of the cluster, as far as the address book of this
-    /// node says: the others could not reach it.
+    /// A node that would join the shard or become a voter is not in this node's member table, so
+    /// the other replicas could not reach it.
     #[error(
         "node {node} is not a member of the cluster, or this node has not heard of it yet; add it to the cluster first \
          (coraclectl add, or NodeHandle::add_member), or try again"
@@ -357,15 +370,15 @@ pub enum ReconfigureRefusal {
         /// The node.
         node: NodeId,
     },
-    /// A node that gets a vote can't hold pace yet.
+    /// A node that would become a voter cannot keep up yet.
     #[error("node {node} is not ready to vote: {readiness}")]
     NotReady {
         /// The node.
         node: NodeId,
-        /// What it lacks.
+        /// The reason why it is not ready.
         readiness: Readiness,
     },
-    /// The voters that answer now would be no majority afterwards.
+    /// The currently responsive voters would not be a majority after the change.
     #[error(
         "too few of the voters that would be left answer now: nothing could be committed; bring them \
          back first, or change less"
@@ -376,7 +389,7 @@ pub enum ReconfigureRefusal {
         "the log already holds {changes} configuration changes; take a snapshot of the shard first"
     )]
     TooMany {
-        /// How many.
+        /// The number of changes in the log.
         changes: usize,
     },
 }
@@ -385,18 +398,18 @@ pub enum ReconfigureRefusal {
 /// cluster has lost acknowledged data or is misconfigured; the shard should stop and say so.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Fault {
-    /// A leader wants an entry replaced that is committed.
+    /// A leader tried to overwrite a committed entry.
     #[error(
         "node {from} wants committed entry {index} (term {own}) replaced by one of term {theirs}"
     )]
     ConflictBelowCommit {
-        /// The leader that asks for it.
+        /// The leader.
         from: NodeId,
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
-        /// Its term here.
+        /// The term of the local entry.
         own: Term,
-        /// Its term there.
+        /// The term of the leader's entry.
         theirs: Term,
     },
     /// Two nodes lead the same term.
@@ -407,12 +420,12 @@ pub enum Fault {
         /// The term.
         term: Term,
     },
-    /// A leader says that this replica has acknowledged entries which it does not have.
+    /// A leader claims that this replica acknowledged entries that it does not have.
     #[error("node {from} takes entry {index} for acknowledged here, but the log ends at {last}")]
     AckedEntriesMissing {
         /// The leader.
         from: NodeId,
-        /// What it says was acknowledged.
+        /// The index that the leader considers acknowledged.
         index: LogIndex,
         /// The end of the log.
         last: LogIndex,
@@ -422,10 +435,10 @@ pub enum Fault {
     ImpossibleAck {
         /// The follower.
         from: NodeId,
-        /// What it acknowledges.
+        /// The acknowledged index or round.
         position: u64,
     },
-    /// A leader offers a snapshot that can't be.
+    /// A leader offered a snapshot with an impossible index or term.
     #[error(
         "node {from} offers a snapshot at index {index}, term {term}, which no leader can have"
     )]
@@ -445,7 +458,7 @@ pub enum Fault {
         /// The snapshot's term.
         term: Term,
     },
-    /// The entries of an append message do not follow each other.
+    /// The entries of an append message are not consecutive.
     #[error("the entries that node {from} sent after {index} are out of order")]
     BrokenAppend {
         /// The sender.
@@ -455,57 +468,59 @@ pub enum Fault {
     },
 }
 
-/// What the core wants done. The caller owns it, does what it says after one or several steps, and
-/// clears it; its buffers are reused.
+/// The work that the Raft core requests. The caller owns it, processes it after one or more steps,
+/// and then clears it. Its buffers are reused.
 ///
-/// Several steps may be gathered before acting, with at most one [`Event::Propose`] and one
-/// [`Event::Reconfigure`] among them.
+/// The steps that share one `Ready` may include at most one [`Event::Propose`] and one
+/// [`Event::Reconfigure`].
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// Where the log begins from now on. To be stored in the same batch as `hard_state` and `entries`,
-    /// before both.
+    /// The new start of the log. Store it in the same batch as `hard_state` and `entries`, before
+    /// both.
     pub base: Option<Base>,
-    /// To store, in the same batch as `entries` or before.
+    /// The hard state to store, in the same batch as `entries` or earlier.
     pub hard_state: Option<HardState>,
-    /// To append to the stored log. If the first one's index is not past its end, the stored log is
-    /// cut there first.
+    /// Entries to append to the stored log. If they overlap it, first truncate the stored log at
+    /// their first index.
     pub entries: Vec<Entry>,
-    /// Present if `base`, `hard_state` or `entries` are: to be given back in [`Event::Durable`].
+    /// The mark to pass back in [`Event::Durable`]. Present if there is a `base`, a `hard_state` or
+    /// any `entries`.
     pub write_mark: Option<WriteMark>,
-    /// To send at once.
+    /// Messages to send immediately.
     pub messages: Vec<(NodeId, Message)>,
-    /// To send once `base`, `hard_state` and `entries` of this batch, and all batches before, are durable.
-    /// May be addressed to this replica itself.
+    /// Messages to send once this batch's `base`, `hard_state` and `entries`, and all earlier
+    /// batches, are durable. They may be addressed to this replica.
     pub after_durable: Vec<(NodeId, Message)>,
     /// The new commit index: entries up to it may be applied.
     pub committed: Option<LogIndex>,
     /// Entries to be read for followers.
     pub fetches: Vec<Fetch>,
-    /// A snapshot that this replica needs: who offers it, its index and its term. Repeated with every
-    /// heartbeat until the log has what it has. Ends with [`Event::Installed`].
+    /// A snapshot that this replica needs: the offering node, the index and the term. It is
+    /// repeated with every heartbeat until the log covers that index. Finish with
+    /// [`Event::Installed`].
     pub offered: Option<(NodeId, LogIndex, Term)>,
     /// Reads that may be answered once everything up to the index is applied.
     pub read_states: Vec<(u64, LogIndex)>,
-    /// Reads that can't be answered: this replica does not lead (any more), or too many wait. Of
-    /// [`Event::AskReadIndex`]: no leader is known, or it is another one than was asked.
+    /// Reads that failed because this replica is not leader or too many reads are pending. An
+    /// [`Event::AskReadIndex`] fails if no leader is known or the leader has changed.
     pub reads_failed: Vec<u64>,
-    /// Transfers of leadership that have ended.
+    /// Leadership transfers that have ended.
     pub transfers: Vec<(u64, TransferOutcome)>,
-    /// Present when role, leader or term have changed. A caller that led until now must end its
-    /// pending proposals with an unknown outcome.
+    /// Present when the role, leader or term has changed. If the replica has lost leadership, the
+    /// caller must fail its pending proposals with an unknown outcome.
     pub soft_state: Option<SoftState>,
     /// The answer to [`Event::Propose`].
     pub proposed: Option<Proposed>,
     /// The answer to [`Event::Reconfigure`].
     pub reconfigured: Option<Result<Reconfigured, ReconfigureRefusal>>,
-    /// Present when another configuration is in force, with what it is now: an entry that changes it was
-    /// appended, or cut off again, or a snapshot says so. Its members are to be connected to.
+    /// The new configuration, if an append, a truncation or a snapshot has changed it. The caller
+    /// must connect to its members.
     pub configuration: Option<Configuration>,
-    /// Present when something arrived that can't be; see [`Fault`].
+    /// Present when an input violated a protocol invariant. See [`Fault`].
     pub fault: Option<Fault>,
 }
 
-/// Nothing to do.
+/// The empty `Ready`.
 const NOTHING: Ready = Ready {
     base: None,
     hard_state: None,
@@ -534,7 +549,7 @@ impl Empty for Ready {
 }
 
 impl Ready {
-    /// Forgets everything, keeps the buffers.
+    /// Clears all fields, keeping the allocations.
     pub fn clear(&mut self) {
         self.base = None;
         self.hard_state = None;
@@ -555,7 +570,7 @@ impl Ready {
         self.fault = None;
     }
 
-    /// Whether there is nothing to do.
+    /// Returns true if there is nothing to do.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.base.is_none()

@@ -1,9 +1,10 @@
-//! Changes of who belongs to the shard, while it runs.
+//! Membership changes of a running shard.
 //!
-//! What a change comes to is in [`membership`](crate::raft::membership), where it is in force in `configurations.rs`. Here
-//! is who may make one, when, and what follows.
+//! [`membership`](crate::raft::membership) defines the result of a change, and `configurations.rs`
+//! tracks where in the log it applies. This module decides when a change is allowed, and handles
+//! its consequences.
 //!
-//! # A change
+//! # The life of a change
 //! ```text
 //! asked for -> checked -> appended, in force ---------------> committed -> done
 //!                          |                                   | joint, auto leave: the leader appends Leave
@@ -12,62 +13,75 @@
 //!                          v
 //!                         undone
 //! ```
-//! - **In force when appended**, on every replica (thesis, 4.1). A leader counts by the newest configuration of its
-//!   log, and sends to its members.
-//! - **One at a time.** The next one waits until the last one is committed, and a joint configuration takes nothing
-//!   but Leave. So the configurations of any two logs are at most one change apart above what is
-//!   committed, and their majorities share a node.
-//! - **Not before the leader has committed an entry of its own term.** Else two leaders, each with a change
-//!   of one voter that is not committed, could both go by majorities that share nobody (Ongaro, raft-dev,
-//!   2015). The own entry makes sure that no older change can still win.
-//! - **Leave** is appended by whoever leads when the joint configuration is committed and says *auto leave*, in the
-//!   term in which it has committed something. Once it is in the log the configuration is joint no more,
-//!   so that there is no second one, also not by a later leader, who has it in its log or has cut it off.
+//! - **A change takes effect when it is appended**, on every replica (thesis, 4.1). A leader
+//!   computes quorums from the newest configuration in its log, and replicates to its members.
+//! - **Changes happen one at a time.** The next change waits until the previous one is committed,
+//!   and a joint configuration accepts only Leave. The configurations of any two logs are therefore
+//!   at most one change apart above the commit index, and their majorities intersect.
+//! - **The leader must first commit an entry in its own term.** Otherwise two leaders, each with an
+//!   uncommitted single-voter change, could use disjoint majorities (Ongaro, raft-dev, 2015). The
+//!   committed entry ensures that no older change can still win.
+//! - **Leave** is appended by the current leader once a joint configuration with *auto leave* is
+//!   committed and the leader has committed an entry in its term. The configuration stops being
+//!   joint when Leave is appended, so there is never a second Leave: a later leader either has the
+//!   entry or has truncated it.
 //!
-//! # Who is asked, who answers
-//! Votes, pre-votes and what a leader sends are answered **whoever sends them**, member of one's own configuration or
-//! not: that may be an old one. Say 4 joins (1 2 3), and 1, 3 and 4 commit that. When 1 stops, 2 has never heard of
-//! 4, and only 3 and 4 have the entry; if 2 answered neither vote nor append of 4, and 4 were the better log,
-//! nobody would lead. Nor does it matter whether the one who *answers* is a voter by its own
-//! configuration: a learner whose promotion is committed without it must vote. It is the candidate who counts, by its
-//! own configuration, and safety depends on nothing else. Answers of others than one's own members are ignored.
+//! # Messages from non-members
+//! A replica answers vote requests, pre-vote requests and leader messages **from any sender**,
+//! because its own configuration may be outdated. Suppose that 4 joins (1 2 3), and 1, 3 and 4
+//! commit the change. If 1 stops, only 3 and 4 have the entry, and 2 does not know 4. If 4 had the
+//! better log and 2 ignored its vote requests and appends, no leader could be elected.
 //!
-//! # Who campaigns
-//! A voter of the newest configuration, **and any replica that is needed**: one that had to refuse a pre-vote because
-//! its own log is better, while it hears no leader. A replica that is no voter may be the only one that can be
-//! elected (thesis, 4.2.2): 1 leads (1 2), appends its own removal and crashes. 2 has the shorter log and needs the vote
-//! of 1, which refuses. So 1 campaigns, without counting its own vote, is elected by 2, commits its removal and steps
-//! down. A learner gets there when the leader that promotes it stops and a later leader, which does not know of the
-//! promotion, sends it one more entry and stops, too. A pre-vote that is refused allows one campaign.
+//! A replica also answers if its own configuration does not list it as a voter, because a learner
+//! whose promotion was committed without it must vote. The candidate counts the votes under its own
+//! configuration, and safety depends on nothing else. Replies from non-members are ignored.
 //!
-//! The commit index has no part in this. After a restart it is only a lower bound, which may lie before several
-//! configurations that are long committed.
+//! # Campaigning
+//! Voters of the newest configuration campaign, and so does **any replica that is needed**: one
+//! that has no leader contact and had to refuse a pre-vote because its own log is better. Each such
+//! refusal allows one campaign.
 //!
-//! *Somebody is elected* as long as those that run and can reach each other make a majority of the newest committed
-//! configuration C, and of the newest one in each of their logs. First, one of them is a voter by its own log: C is on a
-//! majority of C, so one voter of C that runs has it, and at most one configuration after it. That one differs by one voter,
-//! or is joint and has all of them, or is the half that a joint C is left for; in each case the majorities share a
-//! voter of it. Second, who campaigns wins, or one that it asks has a better log and campaigns next. The best log wins.
+//! A non-voter may be the only electable replica (thesis, 4.2.2). Suppose that 1 leads (1 2),
+//! appends its own removal and crashes. 2 has the shorter log and needs the vote of 1, which
+//! refuses. So 1 campaigns without counting its own vote, is elected by 2, commits its removal and
+//! steps down. A learner can be in the same position if the leader that promotes it stops, and a
+//! later leader without the promotion sends it one more entry and then also stops.
 //!
-//! A removed replica that does not know it goes on asking whether it would win; a replica that hears a leader does not
-//! answer. A leader keeps on sending to a node it removes until that knows, or for [`LEAVING_BEATS`] heartbeats.
+//! The commit index plays no part in this. After a restart it is only a lower bound, and may
+//! precede several configurations that were committed long ago.
 //!
-//! # Nodes that join
-//! A node that is to join starts with no voters configured and a blank disk. It is then
-//! [asking](crate::raft::returning), has nobody to ask, and stores nothing until a leader speaks; from then on it is a
-//! returning replica like any other, which neither votes nor counts before its readmission is committed. So a node
-//! id that was here before, was removed and lost its disk, does not vote twice in a term either: the argument in
-//! `returning.rs` is about a replica, not about its being a member. In short: until the readmission e is committed in
-//! term c, the shard does what it would do if the replica had crashed for good, also with votes and
-//! acknowledgements of its former self that are still under way; changes of members are part of that, and leaders
-//! after c have e. What comes back with e has all that is before e, and votes from c on only.
+//! *A leader is elected* as long as the running, connected replicas form a majority of the newest
+//! committed configuration C, and of the newest configuration in each of their logs. First, one of
+//! them is a voter according to its own log. C is on a majority of C, so a running voter of C has
+//! it, followed by at most one more configuration. That configuration differs from C by one voter,
+//! or is joint and contains all of C's voters, or is the half that remains of a joint C. In each
+//! case the majorities share one of its voters. Second, a replica that campaigns either wins, or
+//! asks a replica with a better log, which campaigns next. The best log wins.
+//!
+//! A replica that is unaware of its removal keeps sending pre-votes, which replicas with leader
+//! contact ignore. A leader keeps replicating to a removed node until the node has the removal, or
+//! for [`LEAVING_BEATS`] heartbeats.
+//!
+//! # Joining nodes
+//! A joining node starts with a blank disk and no configured voters. It is in the [probing
+//! state](crate::raft::returning) but has no peers to probe, and stores nothing until a leader
+//! contacts it. It is then an ordinary recovering replica, which neither votes nor counts until its
+//! readmission is committed.
+//!
+//! A node id that was removed, lost its disk and rejoins therefore cannot vote twice in a term
+//! either, because the argument in `returning.rs` does not depend on the replica being a member. In
+//! short: until the readmission e is committed in term c, the shard behaves as if the replica had
+//! crashed permanently, even with its earlier votes and acknowledgements still in flight. This
+//! includes membership changes, and all leaders after c have e. The readmitted replica has all
+//! entries before e, and votes only from term c on.
 //!
 //! # Voters that are not ready
-//! A voter that lacks much of the log counts as soon as the change is in the log. If the others alone are no majority,
-//! commits wait until it has caught up, perhaps for a snapshot of hours. So make it a learner first, and a voter when
-//! [`Raft::readiness`] says `Ready`; [`Event::Reconfigure`](super::Event::Reconfigure) can insist on it. A node that
-//! joins with a blank disk must come so, unless the others alone are a majority afterwards: it counts only when its
-//! readmission is committed, and that may need its own vote.
+//! A new voter counts as soon as the change is in the log, however far behind it is. If the other
+//! voters are not a majority, commits wait until it catches up, which can take hours with a
+//! snapshot. Add it as a learner first, and promote it when [`Raft::readiness`] returns `Ready`;
+//! [`Event::Reconfigure`](super::Event::Reconfigure) can enforce this. A node with a blank disk
+//! must join this way unless the other voters remain a majority, because it counts only after its
+//! readmission commits, which might otherwise need its own vote.
 
 use std::fmt;
 
@@ -79,22 +93,22 @@ use crate::raft::ready::{Ready, ReconfigureRefusal, Reconfigured, Role};
 use crate::raft::replica::{Peer, Raft};
 use crate::{LogIndex, NodeId};
 
-/// Whether a node can be given a vote without holding up commits, as its leader sees it.
+/// The leader's view of whether a node can become a voter without delaying commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It keeps pace, or is a voter already.
+    /// The node is keeping up, or is already a voter.
     Ready,
-    /// It is no member: make it a learner first.
+    /// The node is not a member. Add it as a learner first.
     Stranger,
-    /// Nothing was heard of it for an election timeout.
+    /// The node has been silent for an election timeout.
     Silent,
-    /// It joins, or has lost its data, and is not taken back yet.
+    /// The node is joining or has lost its data, and is not readmitted yet.
     Returning,
-    /// It needs a snapshot, or it is not known what it has.
+    /// The node needs a snapshot, or its log position is unknown.
     Catching,
-    /// It lacks committed entries.
+    /// The node lacks too many committed entries.
     Behind {
-        /// How many.
+        /// The number of committed entries that it lacks.
         entries: u64,
     },
 }
@@ -116,47 +130,48 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// What a node is to a leader.
+/// A node's role in the leader's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
-    /// It votes and counts.
+    /// The node votes and counts towards quorums.
     Voter,
-    /// It only receives.
+    /// The node only receives entries.
     Learner,
-    /// It was removed, and is told so.
+    /// The node was removed, and is being notified.
     Leaving,
 }
 
-/// A node that was removed and may not know it.
+/// A removed node that may be unaware of its removal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaving {
-    /// The entry that removed it.
+    /// The index of the entry that removed the node.
     index: LogIndex,
-    /// Periodic heartbeats since that is committed.
+    /// Periodic heartbeats since the removal was committed.
     beats: u32,
 }
 
 impl Raft {
-    /// Who belongs to the shard: the newest configuration in the log, committed or not.
+    /// Returns the newest configuration in the log, committed or not.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
         self.log.configuration()
     }
 
-    /// Whether [`Raft::configuration`] is committed, as far as is known here.
+    /// Returns true if [`Raft::configuration`] is known to be committed.
     #[must_use]
     pub fn is_configuration_committed(&self) -> bool {
         self.log.configuration_index() <= self.log.committed()
     }
 
-    /// Whether this replica alone decides, in both halves of a joint configuration: nobody would answer it.
+    /// Returns true if this replica alone is a quorum, in both halves of a joint configuration.
     #[must_use]
     pub fn is_only_voter(&self) -> bool {
         let (own, configuration) = (self.config.id, self.log.configuration());
         configuration.is_voter(own) && configuration.has_quorum(|node| node == own)
     }
 
-    /// Whether `node` can be given a vote; asked of a leader. Others know nobody.
+    /// Returns whether `node` can become a voter. Call this on the leader; other replicas report
+    /// every non-voter as a non-member.
     #[must_use]
     pub fn readiness(&self, node: NodeId) -> Readiness {
         if self.log.configuration().is_voter(node) {
@@ -183,12 +198,12 @@ impl Raft {
         }
     }
 
-    /// The configuration that decides about votes, commits and reads.
+    /// Returns the configuration that defines the quorums for votes, commits and reads.
     pub(super) fn quorum_config(&self) -> &Configuration {
         self.log.configuration()
     }
 
-    /// Whether this replica may ask for votes: see "Who campaigns" above.
+    /// Returns true if this replica may campaign. See "Campaigning" in the module documentation.
     pub(super) fn may_campaign(&self) -> bool {
         let configuration = self.log.configuration();
         configuration.is_voter(self.config.id)
@@ -205,7 +220,7 @@ impl Raft {
         ready.reconfigured = Some(after.map(|after| self.append_configuration(&after, ready)));
     }
 
-    /// What a change leads to, or why it is refused.
+    /// Returns the configuration that results from a change, or the reason for refusing it.
     fn check_change(
         &self,
         change: &Reconfiguration,
@@ -235,7 +250,7 @@ impl Raft {
         }
         let since = self.now.saturating_sub(self.config.election_timeout);
         let answers = |node| match self.peer(node) {
-            // It has answered, in this term and not long ago.
+            // The peer has replied recently in this term.
             Some(place) => {
                 let progress = &self.peers[place].progress;
                 progress.counted > LogIndex(0) && progress.member_contact >= since
@@ -262,11 +277,11 @@ impl Raft {
         self.append_own(EntryKind::Reconfiguration, configuration.encode());
         self.follow_configuration(ready);
         self.replicate_to_all(ready);
-        self.confirm_reads(ready); // those who did not answer may not be needed any more
+        self.confirm_reads(ready); // the new quorum may not need the peers that have not replied
         Reconfigured { term: self.term, index: self.log.last_index() }
     }
 
-    /// After each step: brings the peers in line with the configuration in force, if that is another one now.
+    /// Updates the peers if the configuration has changed. Called after each step.
     pub(super) fn follow_configuration(&mut self, ready: &mut Ready) {
         let version = self.log.configurations().version();
         if version == self.configured {
@@ -284,7 +299,7 @@ impl Raft {
             peer.leaving.get_or_insert_with(|| Box::new(Leaving { index, beats: 0 }));
             leads
         });
-        // The first message to a new member is the entry that makes it one.
+        // The first append to a new member carries the entry that adds it.
         let before = LogIndex(self.log.last_index().0.saturating_sub(1));
         for id in configuration.members().iter().filter(|id| *id != self.config.id) {
             if let Err(place) = self.peers.binary_search_by_key(&id, |peer| peer.id) {
@@ -298,7 +313,8 @@ impl Raft {
         ready.configuration = Some(configuration.clone());
     }
 
-    /// After each step of a leader: what follows when the configuration in force is committed.
+    /// Acts on a committed configuration: leaves a joint configuration, or steps down if this
+    /// leader is no longer a voter. Called after each step.
     pub(super) fn settle_configuration(&mut self, ready: &mut Ready) {
         let committed = self.log.committed();
         if self.role != Role::Leader || committed < self.term_start {
@@ -317,7 +333,7 @@ impl Raft {
             }
         } else if !configuration.is_voter(self.config.id) {
             sometimes!(removed_leader_stepped_down);
-            self.send_heartbeats(ready); // the others learn that it is committed
+            self.send_heartbeats(ready); // announces the commit
             if self.transfer.is_none()
                 && let Ok(place) = self.best_successor()
             {
@@ -330,8 +346,8 @@ impl Raft {
         }
     }
 
-    /// With each periodic heartbeat, which has just been sent: who knows that it was removed, or does not
-    /// want to know, is sent nothing more.
+    /// Stops replicating to removed nodes that have received their removal or have timed out.
+    /// Called after each periodic heartbeat.
     pub(super) fn let_leaving_go(&mut self) {
         let committed = self.log.committed();
         self.peers.retain_mut(|peer| {
@@ -344,7 +360,7 @@ impl Raft {
         });
     }
 
-    /// What a node is in the configuration in force.
+    /// Returns a node's role in the current configuration.
     pub(super) fn membership_of(&self, node: NodeId) -> Membership {
         let configuration = self.log.configuration();
         if configuration.is_voter(node) {

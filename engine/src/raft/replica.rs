@@ -1,4 +1,4 @@
-//! The state of one replica, and where each event goes.
+//! The state of one replica, and its event dispatch.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::{LogIndex, NodeId, Term};
 /// One replica of one shard. See the [module](super) for the protocol and the caller's duties.
 #[derive(Clone, Debug)]
 pub struct Raft {
-    /// One for all replicas of a core, see [`Raft::share_with`]: without what differs between them.
+    /// The settings without their per-replica fields, shared by all replicas of a core. See
+    /// [`Raft::share_with`].
     pub(super) config: Arc<Config>,
     pub(super) log: RaftLog,
     pub(super) term: Term,
@@ -37,30 +38,31 @@ pub struct Raft {
     pub(super) durable_term: Term,
     /// State of the generator that draws election timeouts.
     pub(super) random: u64,
-    /// The timeout drawn for this stay in the present role.
+    /// The randomized election timeout for the current role.
     pub(super) election_timeout: Duration,
-    /// When to campaign unless something is heard before. Unused by a leader.
+    /// The time at which to campaign, absent leader contact. Unused on a leader.
     pub(super) election_due: Duration,
-    /// When the leader was last heard.
+    /// The time of the last message from the leader.
     pub(super) leader_contact: Duration,
-    /// When a leader sends its next heartbeats.
+    /// The time of a leader's next heartbeats.
     pub(super) heartbeat_due: Duration,
-    /// The candidacy, its own or another's, that it voted for last since it started; see
+    /// The last candidacy, possibly its own, that this replica voted for since it started. See
     /// [`Vote::candidacy`](super::Vote::candidacy).
     pub(super) candidacy: Option<NonZeroU64>,
-    /// Somebody needed the vote of this replica and could not have it; see [`may_campaign`](Raft::may_campaign).
+    /// Whether this replica refused a pre-vote because its log is better, and so may have to
+    /// campaign. See [`may_campaign`](Raft::may_campaign).
     pub(super) needed: bool,
-    /// This replica's vote in the election or pre-election under way.
+    /// This replica's vote in the current election or pre-vote.
     pub(super) own_vote: Option<bool>,
-    /// The other members, in the order of their ids, and on a leader those that it has removed and that may
-    /// not know yet. Who of them counts, the configuration says.
+    /// The other members, sorted by id. On a leader this includes removed nodes that may be unaware
+    /// of their removal. The configuration determines which peers vote.
     pub(super) peers: Vec<Peer>,
-    /// The version of the configurations that `peers` are in line with.
+    /// The configuration version that `peers` reflects.
     pub(super) configured: u64,
     pub(super) reads: Reads,
-    /// What this replica has asked its leader.
+    /// The pending read index request to the leader.
     pub(super) question: Option<Question>,
-    /// Name of its next question; drawn at the start.
+    /// The id of the next read index request. Randomized at startup.
     pub(super) question_id: u64,
     /// [`Entry::cost`] of all entries beyond the commit index. Kept by a leader only.
     pub(super) uncommitted: usize,
@@ -68,24 +70,24 @@ pub struct Raft {
     pub(super) term_start: LogIndex,
     /// The newest durable snapshot of this replica: index and term.
     pub(super) snapshot: Option<(LogIndex, Term)>,
-    /// Offers wait for a newer snapshot than that; see [`Raft::hold_offers`].
+    /// Whether offers wait for a newer snapshot. See [`Raft::hold_offers`].
     pub(super) offers_held: bool,
-    /// Whether this replica votes and counts; see [`may_vote`](Raft::may_vote) for one that does not
-    /// know yet.
+    /// Whether this replica votes and counts towards quorums. See [`may_vote`](Raft::may_vote) for
+    /// a replica whose status is still undetermined.
     pub(super) standing: VotingStatus,
-    /// While a replica that found nothing on its disk does not know whether the cluster is new.
+    /// Present while a blank or damaged replica has not determined its voting status.
     pub(super) asking: Option<Box<Asking>>,
-    /// The entry in the log that readmits this replica.
+    /// The index of the entry that readmits this replica.
     pub(super) readmission: Option<LogIndex>,
     pub(super) lease: Lease,
     pub(super) quiescence: Quiescence,
-    /// What it tells others; see `priority.rs`.
+    /// The priority reported to peers. See `priority.rs`.
     pub(super) priority: i8,
-    /// What its owner wants that to be, when it does not decline.
+    /// The configured priority, which applies unless the replica declines leadership.
     pub(super) wanted_priority: i8,
-    /// When a leader looks again for a replica of higher priority.
+    /// The earliest time at which a leader looks for a replica of higher priority again.
     pub(super) preferred_due: Duration,
-    /// While leadership is handed over.
+    /// The leadership transfer in progress, if any.
     pub(super) transfer: Option<Box<Transfer>>,
     /// The entries of the appends in [`Ready::messages`], by the position of their message.
     pub(super) attached: OnDemand<Vec<(usize, Runs)>>,
@@ -101,15 +103,15 @@ impl Empty for Vec<(usize, Runs)> {
 /// The state before a step, to find out what the step has changed.
 type Before = (Term, Option<NodeId>, SoftState);
 
-/// Another member, as this replica sees it.
+/// This replica's view of another member.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    /// Its answer in the election or pre-election under way.
+    /// The peer's reply in the current election or pre-vote.
     pub(super) vote: Option<bool>,
-    /// What a leader knows about it; means nothing unless leading.
+    /// The peer's replication progress. Meaningful only on a leader.
     pub(super) progress: OnDemand<Progress>,
-    /// It was removed.
+    /// Present if the peer was removed.
     pub(super) leaving: Option<Box<Leaving>>,
 }
 
@@ -119,54 +121,55 @@ impl Peer {
     }
 }
 
-/// A look at a replica, for metrics and inspection.
+/// The status of a replica, for metrics and inspection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     /// Role, leader and term.
     pub soft: SoftState,
     /// End of the log.
     pub last_index: LogIndex,
-    /// Durable on this replica up to here.
+    /// The index up to which the local log is durable.
     pub durable: LogIndex,
-    /// Committed up to here.
+    /// The commit index.
     pub commit: LogIndex,
     /// Bytes beyond the commit index; 0 unless leading.
     pub uncommitted_bytes: usize,
 }
 
-/// What a leader knows of a follower.
+/// A leader's view of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerStatus {
     /// The follower.
     pub id: NodeId,
-    /// Whether it counts.
+    /// The follower's role in the configuration.
     pub membership: Membership,
-    /// It has acknowledged everything up to here.
+    /// The highest index that the follower has acknowledged.
     pub matched: LogIndex,
-    /// What it is sent next.
+    /// The next index to send.
     pub next: LogIndex,
-    /// Whether entries are sent ahead of their acknowledgements.
+    /// Whether entries are pipelined without waiting for acknowledgements.
     pub replicating: bool,
-    /// Whether it needs a snapshot before it can be sent entries; see [`Raft::offered`].
+    /// Whether the follower needs a snapshot before it can receive entries. See [`Raft::offered`].
     pub snapshot: bool,
-    /// Its incarnation, if it has lost its data and does not count.
+    /// The follower's incarnation, if it has lost its data and does not count towards quorums.
     pub returning: Option<u64>,
-    /// Append messages that are not acknowledged.
+    /// The number of unacknowledged append messages.
     pub inflight_messages: usize,
-    /// Cost of the entries in them.
+    /// The cost of the entries in the unacknowledged messages.
     pub inflight_bytes: usize,
-    /// When something was last heard of it, on the clock of the ticks.
+    /// The time of the last message from the follower, on the tick clock.
     pub contact: Duration,
-    /// The newest round of reads that it has confirmed; 0 if none of this term.
+    /// The newest read round that the follower has confirmed, or 0 if there is none in this term.
     pub round: u64,
 }
 
 impl Raft {
-    /// A replica with the state that was recovered from disk, all of it durable. `now` is the time on
-    /// the clock that ticks will carry.
+    /// Creates a replica from its recovered state, which must be durable. `now` is the current time
+    /// on the tick clock.
     ///
     /// # Errors
-    /// [`StartError`] when the configuration is bad, or hard state and log contradict each other.
+    /// Returns [`StartError`] if `config` is invalid, or if the hard state and the log contradict
+    /// each other.
     pub fn new(
         config: Config,
         hard_state: HardState,
@@ -190,7 +193,8 @@ impl Raft {
         let initial = initial.map_err(|flaw| StartError::Config(flaw.to_string()))?;
         let mut log = log;
         log.begin_with(initial);
-        // It says so to whoever hears from it; it stores that with the end of its old log.
+        // A damaged replica reports this status immediately, but stores it only when it discards
+        // its old log.
         let standing = config.damaged.map_or(standing, VotingStatus::Returning);
         if log.last_term() > term {
             return Err(StartError::TermBehindLog { term, last: log.last_term() });
@@ -244,13 +248,13 @@ impl Raft {
         raft.log.commit_to(commit);
         raft.restart_election_timer();
         if raft.is_only_voter() {
-            raft.election_due = now; // nobody to wait for
+            raft.election_due = now; // no other voter to wait for
         }
         Ok(raft)
     }
 
-    /// Keeps what is the same as in `other`, settings and configuration, only once in memory. For the replicas
-    /// of one core: there are many.
+    /// Shares the settings and the configuration with `other` if they are equal. This saves memory
+    /// across the many replicas of a core.
     pub fn share_with(&mut self, other: &Self) {
         if self.config == other.config {
             self.config = other.config.clone();
@@ -258,7 +262,7 @@ impl Raft {
         self.log.share_with(&other.log);
     }
 
-    /// It will have nothing to do for a while: gives back the memory that it can do without.
+    /// Frees spare memory. Call this when the replica will be idle for a while.
     pub fn rest(&mut self) {
         self.log.rest();
         self.reads.rest();
@@ -301,7 +305,7 @@ impl Raft {
         }
     }
 
-    /// Takes in one event and adds to `ready` what is to be done.
+    /// Handles one event, and adds the resulting work to `ready`.
     pub fn step(&mut self, event: Event, ready: &mut Ready) {
         self.handle(event, ready);
         for run in self.log.take_unstored() {
@@ -312,8 +316,8 @@ impl Raft {
         }
     }
 
-    /// Like [`Raft::step`], but puts no entries into `ready`. The owner gets them as runs from [`Raft::take_unstored`]
-    /// and [`Raft::take_attached`].
+    /// Like [`Raft::step`], but puts no entries into `ready`. The owner gets them as runs from
+    /// [`Raft::take_unstored`] and [`Raft::take_attached`].
     pub(crate) fn handle(&mut self, event: Event, ready: &mut Ready) {
         match event {
             Event::Message { from, message } => self.receive(from, message.into(), ready),
@@ -341,13 +345,14 @@ impl Raft {
         self.log.take_unstored().collect()
     }
 
-    /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its message.
+    /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its
+    /// message.
     #[inline]
     pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
         (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
     }
 
-    /// Clears `ready`, and forgets the entries that belong to it.
+    /// Clears `ready`, and drops the entries that belong to it.
     pub(crate) fn discard(&mut self, ready: &mut Ready) {
         self.take_unstored();
         self.attached.free();
@@ -415,37 +420,37 @@ impl Raft {
         }
     }
 
-    /// The current term.
+    /// Returns the current term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// What this replica is.
+    /// Returns the current role.
     #[must_use]
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// Who leads, if known.
+    /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Index of the first entry of the term that it leads; `None` unless it leads.
+    /// Returns the index of the first entry of this leader's term, or `None` on a non-leader.
     #[must_use]
     pub fn term_start(&self) -> Option<LogIndex> {
         (self.role == Role::Leader).then_some(self.term_start)
     }
 
-    /// Everything up to here is committed.
+    /// Returns the commit index.
     #[must_use]
     pub fn commit(&self) -> LogIndex {
         self.log.committed()
     }
 
-    /// Index of the last entry.
+    /// Returns the index of the last entry.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.log.last_index()
@@ -462,13 +467,13 @@ impl Raft {
         self.log.range(first, last)
     }
 
-    /// The log, to look at.
+    /// Returns the log.
     #[must_use]
     pub fn log(&self) -> &RaftLog {
         &self.log
     }
 
-    /// What would have to be stored now.
+    /// Returns the current hard state.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         HardState {
@@ -479,13 +484,13 @@ impl Raft {
         }
     }
 
-    /// Role, leader and term.
+    /// Returns the role, leader and term.
     #[must_use]
     pub fn soft_state(&self) -> SoftState {
         SoftState { role: self.role, leader: self.leader, term: self.term }
     }
 
-    /// A look at this replica.
+    /// Returns the status of this replica.
     #[must_use]
     pub fn status(&self) -> Status {
         Status {
@@ -497,39 +502,41 @@ impl Raft {
         }
     }
 
-    /// The settings it was started with; but for [`Config::blank`], [`Config::damaged`] and [`Config::random_seed`],
-    /// which are not kept.
+    /// Returns the startup settings, except [`Config::blank`], [`Config::damaged`] and
+    /// [`Config::random_seed`], which are not kept.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// The newest term that is known to be stored durably here.
+    /// Returns the newest term that is known to be durable on this replica.
     #[must_use]
     pub fn durable_term(&self) -> Term {
         self.durable_term
     }
 
-    /// Batches of reads of the owner that wait for confirmation.
+    /// Returns the number of the owner's read batches that await confirmation.
     #[must_use]
     pub fn reads_pending(&self) -> usize {
         self.reads.of_owner()
     }
 
-    /// Questions of other replicas that wait for confirmation: two of each at most.
+    /// Returns the number of read index requests from peers that await confirmation. There are at
+    /// most two per peer.
     #[must_use]
     pub fn questions_pending(&self) -> usize {
         self.reads.pending() - self.reads.of_owner()
     }
 
-    /// The newest round of reads of this term that a majority has confirmed, as a leader counts; 0 if none.
+    /// Returns the newest read round of this leader's term that a majority has confirmed, or 0 if
+    /// there is none.
     #[must_use]
     pub fn confirmed_round(&self) -> u64 {
         self.reads.confirmed_round()
     }
 
-    /// What is known about each other member, and about those that are being removed, in the order of their
-    /// ids; nothing unless leading.
+    /// Returns the status of each other member, including those being removed, in order of id.
+    /// Empty on a non-leader.
     pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> {
         let leads = self.role == Role::Leader;
         let peers = self.peers.iter().filter(move |_| leads);
@@ -574,8 +581,8 @@ impl Raft {
         }
     }
 
-    /// Whether a message is to be taken from a node that is no member, as far as is known here: what
-    /// asks for something is. See `reconfigure.rs`.
+    /// Returns true if a message from a non-member should be handled. Requests are handled, and
+    /// replies are not. See `reconfigure.rs`.
     fn hears_strangers(&self, from: NodeId, message: &Message) -> bool {
         let asks = matches!(
             message,
@@ -592,10 +599,12 @@ impl Raft {
         asks && from != self.config.id
     }
 
-    /// A message of an earlier term has no effect here, but its sender must learn of our term: a
-    /// leader to step down, a candidate to catch up. The answer carries nothing but the term. If the
-    /// sender has got there by itself meanwhile, and perhaps leads, a vote, a rejection or a round
-    /// taken over from the old message would be mistaken for an answer to a new one.
+    /// Answers a message from an earlier term with the current term, so that a leader steps down or
+    /// a candidate catches up. The message has no other effect.
+    ///
+    /// The reply carries only the term. The sender may have reached this term in the meantime,
+    /// perhaps as leader, and would mistake a vote, rejection or round copied from the old message
+    /// for a reply to a new one.
     fn answer_outdated(&self, from: NodeId, message: &Message, ready: &mut Ready) {
         if let Message::PreVote(_)
         | Message::Vote(_)
@@ -613,16 +622,17 @@ impl Raft {
         }
     }
 
-    /// A message of a later term: enters that term if the message proves that it has begun. Returns
-    /// whether the message is to be handled at all.
+    /// Enters the later term of a message, if the message proves that the term has begun. Returns
+    /// true if the message should be handled.
     fn enter_term_of(&mut self, from: NodeId, message: &Message, ready: &mut Ready) -> bool {
         let leader = match message {
-            // Only asks about a term that may never come.
+            // A pre-vote is for a term that may never begin.
             Message::PreVote(_) => {
                 return !self.hears_leader();
             }
             Message::PreVoteReply(m) if m.granted => return true,
-            // A replica that was cut off must not depose a leader whom others hear (thesis, 4.2.3).
+            // A partitioned replica must not depose a leader that others are in contact with
+            // (thesis, 4.2.3).
             Message::Vote(m) if self.hears_leader() && !m.transfer => {
                 return false;
             }
@@ -645,9 +655,10 @@ impl Raft {
         self.advance_commit(ready);
     }
 
-    /// Sends `message` once everything handed out so far is durable. If this step wants nothing
-    /// stored, the hard state is stored again: the log is written in order, so that the message
-    /// then waits for earlier batches, too.
+    /// Sends `message` once all writes handed out so far are durable.
+    ///
+    /// If this step has nothing to store, the hard state is stored again. The log is written in
+    /// order, so the message then also waits for earlier batches.
     pub(super) fn send_after_durable(&self, to: NodeId, message: Message, ready: &mut Ready) {
         if !self.stores_entries(ready) {
             self.store_hard_state(ready);
@@ -668,10 +679,10 @@ impl Raft {
         self.peers.iter().position(|peer| peer.id == id)
     }
 
-    /// Moves the commit index of whoever may: a leader by counting, a follower by what it is told.
+    /// Advances the commit index, from a leader's quorum count or from a message to a follower.
     ///
-    /// A leader's cost of what is not committed is that of the entries in memory. They are all those that
-    /// were in memory when its term began, and its own: see [`Raft::evict_to`].
+    /// A leader's uncommitted cost covers the uncommitted entries in memory: all that were in
+    /// memory when its term began, and its own. See [`Raft::evict_to`].
     pub(super) fn commit_to(&mut self, index: LogIndex, ready: &mut Ready) {
         if index <= self.log.committed() {
             return;

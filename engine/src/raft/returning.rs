@@ -1,90 +1,106 @@
-//! Replicas that come back without their data.
+//! Recovery of replicas that restart without their data.
 //!
-//! A replica whose disk is gone has forgotten whom it voted for and what it acknowledged. If it went on as
-//! if nothing had been, it could vote a second time in a term, or help to elect a leader without entries
-//! that are committed because it had them. So it takes part without a say until the others have taken
-//! it back.
+//! A replica that has lost its disk has forgotten its votes and acknowledgements. If it continued
+//! normally, it could vote twice in a term, or help elect a leader that lacks entries whose commit
+//! depended on it. It therefore participates without voting or counting until the other replicas
+//! readmit it.
 //!
 //! # Rules
-//! **Blank.** A replica that finds nothing at all on its disk ([`Config::blank`](super::Config::blank))
-//! does not know whether the cluster is new. It asks all other voters, again with each heartbeat interval. An
-//! answer says whether its sender's log is *empty* (no entry, and never one) and its term. Until it
-//! knows, it stores nothing, enters no term, and ignores all but these answers and what a leader sends.
-//! - Everybody else is empty: it is a **member**. It enters the newest term among the answers as one that
-//!   has voted in it, and stores that.
-//! - Somebody is not empty, or a leader sends it something: it is **returning**, under a number drawn at random
-//!   at this start, its *incarnation*. It stores that before anything else.
-//! - A single voter has nobody to ask, and is a member.
+//! **Blank.** A replica that finds no data on its disk ([`Config::blank`](super::Config::blank))
+//! does not know whether the cluster is new. It probes all other voters every heartbeat interval.
+//! Each reply carries the sender's term, and whether its log is *empty*, meaning that it never had
+//! an entry. Until the outcome is known, the replica stores nothing, enters no term, and ignores
+//! everything except these replies and messages from a leader.
 //!
-//! It becomes a member only if the cluster is known to be new ([`Config::founding`](super::Config::founding)), which the
-//! voters can't tell by themselves: they may all have lost their data in a cluster that has other voters by now. Otherwise
-//! it waits for a leader.
+//! - If all other voters are empty, it becomes a **member**. It enters the newest term among the
+//!   replies as if it had voted in it, and stores that.
+//! - If any voter is not empty, or a leader contacts it, it becomes **recovering** (`Returning`)
+//!   under its *incarnation*, a random number chosen at this start. It stores that before anything
+//!   else.
+//! - A sole voter has no peers to probe, and becomes a member.
 //!
-//! **Damaged.** A replica that may lack a part of what it acknowledged, but knows its term and vote
-//! ([`Config::damaged`](super::Config::damaged)), is as one that is blank, but asks nobody: it was here before.
-//! When a leader sends it something, it gives up what is left of its log and is returning. Found damaged while it
-//! runs, it first waits for a durable snapshot of what it has applied: its log will begin behind that, and what a
-//! member has must outlive it.
+//! It becomes a member this way only if the cluster is known to be new
+//! ([`Config::founding`](super::Config::founding)). The voters cannot determine this themselves,
+//! because they may all have lost their data in a cluster that has other voters by now. Otherwise
+//! the replica waits for a leader.
 //!
-//! **Returning.** It takes entries and snapshots and acknowledges them, and says in each answer that it is
-//! returning. It neither votes nor campaigns nor answers pre-votes, after a restart, too. It takes no commit
-//! index from heartbeats: that goes by what was acknowledged, perhaps before the loss. Appends say what they prove.
+//! **Damaged.** A replica that knows its term and vote, but may lack acknowledged entries
+//! ([`Config::damaged`](super::Config::damaged)), behaves like a blank one. It sends no probes,
+//! because it knows that the cluster exists. When a leader contacts it, it discards the rest of its
+//! log and becomes recovering. If the damage is found at runtime, it first waits for a durable
+//! snapshot of its applied state, because its new log starts after that state and a member's data
+//! must survive a crash.
 //!
-//! **The leader** counts for commits, reads and check-quorum only answers that say "member". When a follower
-//! turns out to be returning, sending begins anew with what it has. Once it keeps pace, the leader appends a
-//! [`Readmission`] of that incarnation; again if it does not take notice.
+//! **Recovering.** The replica accepts and acknowledges entries and snapshots, and marks every
+//! reply as recovering. It does not vote, campaign or answer pre-votes, even after a restart. It
+//! ignores the commit index in heartbeats, which may be based on acknowledgements from before the
+//! loss. The commit index in an append applies only to what the append proves.
 //!
-//! **Readmitted.** A returning replica that commits the Readmission of itself in its present incarnation is a
-//! member. One that names another incarnation says nothing.
+//! **The leader** counts only replies marked "member" for commits, reads and check-quorum. When it
+//! finds that a follower is recovering, it restarts replication from the follower's actual log.
+//! Once the follower keeps up, the leader appends a [`Readmission`] for that incarnation, and
+//! repeats it if the follower does not notice.
 //!
-//! # Why this is safe
-//! Let V lose its data; V' is what comes back. Let there be n voters, and majorities of m, so 2m > n. At most as
-//! many are lost or returning at a time as leave a majority; first, only V is. Messages from V, and messages that were
-//! meant for V, may arrive at any time later.
+//! **Readmitted.** A recovering replica becomes a member when it commits a Readmission for its
+//! current incarnation. A Readmission for another incarnation has no effect.
 //!
-//! *While V' returns*, it is as if V had crashed: it gives no vote, and nothing that it acknowledges is
-//! counted. Late votes and acknowledgements of V are true: V had given them, and would have kept them if it had
-//! only stopped. A leader that still counts what V had acknowledged commits what V *had*; any later
-//! leader is elected by m of the other n - 1, and the commit had m - 1 of those besides V: 2m - 1 > n - 1, so they
-//! share one that is not V. It also means that if the leader forgets what V acknowledged, or hears of it later,
-//! nothing depends on it. But an acknowledgement of V' must not count, not even for what V' has on its disk: a
-//! vote that V gave in a later term may still be under way, and nobody would know of the entry.
+//! # Safety argument
+//! Let V lose its data and restart as V'. Let there be n voters and majorities of m, so 2m > n.
+//! Assume that the replicas that are neither lost nor recovering always form a majority, and at
+//! first that only V is lost. Messages from V, and messages addressed to V, may arrive at any later
+//! time.
 //!
-//! *What was meant for V* says nothing to V' that is not so. Before V' has heard of a leader it learns from it only that
-//! there is one. A commit index was acknowledged by V or is proven by the message, and V' does not go by the former until it
-//! has e, behind which nothing lies that V had acknowledged. Votes for V name a candidacy of V, and V' never leads a
-//! term that V led: it campaigns in terms after c only, and V was not elected in one of those, by the next argument.
+//! *While V' is recovering*, the shard behaves as if V had crashed: V' does not vote, and its
+//! acknowledgements do not count. Delayed votes and acknowledgements from V are valid, because V
+//! gave them and would have honored them had it merely stopped. A leader that still counts V's
+//! acknowledgements commits entries that V *had*. Any later leader is elected by m of the other n -
+//! 1 voters, and the commit involved m - 1 of those. Since 2m - 1 > n - 1, the two sets share a
+//! voter other than V. It therefore does not matter whether the leader forgets V's acknowledgements
+//! or receives them late. But acknowledgements from V' must not count, even for entries on its
+//! disk: a vote that V gave in a later term may still be in flight, and could elect a leader
+//! without the entry.
 //!
-//! *When V' is readmitted* by an entry e, committed in term c by m of the others, M, who acknowledged it in c. e was
-//! appended after the loss, as it names V'. Any majority Q that V was part of shares a replica X with M
-//! that is not V (as above).
-//! - **Double votes.** Say V had voted for A in term t, before the loss, so A was a candidate without e, and the vote
-//!   counts for that candidacy only: a later one of A in the same term, after a crash, may have e. V' votes
-//!   only in terms from c on. If t > c: were A elected by Q, X had voted for A. If that was after X had acknowledged
-//!   e, then, as in the paper (5.4.3), A would have had e: A's log would be at least as good as one that
-//!   has an entry of term c at or after e. If before, X would not have acknowledged anything in c. So A never leads,
-//!   and whoever else is elected in t is the only one. If t = c: if A leads c, then e is in a later
-//!   place than anything A had as a candidate, and of term c (an e of an earlier term would have been in its log
-//!   at the election); V' has e, so no candidate of c, whose log has no entry of c, gets its vote.
-//!   If another one leads c, X has voted for it and so not for A.
-//! - **Lost acknowledgements.** Let N be committed in term u with V's acknowledgement, by Q. If u > c: the
-//!   leader of u was elected before the loss, and one of M had voted for it and could not acknowledge e in c
-//!   after that. If u <= c, leaders of c have N, by
-//!   the first argument. N is before e in their log: e was appended after the loss, when N was there
-//!   already; an entry below N of an earlier term than N's would have been in the log of N's leader when it
-//!   appended N, before the loss. So V', which has the log up to e, has N.
-//! - **Reads.** A round that V answered was answered before V could help to elect anybody newer; V' answers count
-//!   only from e on, when it is in term c or later and votes like everybody else.
+//! *Messages addressed to V* cannot mislead V'. Before V' has found a leader, they only show that
+//! one exists. A commit index is either based on V's acknowledgements or proven by the message. V'
+//! ignores the first kind until it has its readmission entry e, which follows everything that V
+//! acknowledged. Votes for V name a candidacy of V. V' never leads a term that V led, because it
+//! campaigns only in terms after c, and the next argument shows that V was not elected in any of
+//! those.
 //!
-//! From e on V' is as good as V was, and the next one may be lost. If several are lost, the argument holds
-//! one after the other: an M may have readmitted replicas, whose terms are not before their own e's, so that
-//! candidates with an old vote of theirs are excluded already.
+//! *V' is readmitted* by the entry e, committed in term c by a set M of m other voters that
+//! acknowledged it in c. e names V', so it was appended after the loss. As above, any majority Q
+//! that included V shares a replica X other than V with M.
 //!
-//! *A new cluster.* V' is a member by the answers of all others, given after the loss: all were empty. Nobody led
-//! with V's help, for a leader's log is not empty, and nothing was acknowledged by V that somebody needs. But V may
-//! have voted for a candidate that will win. The candidate was in that term when it asked V, so its answer
-//! names that term or a later one, and V' gives no vote up to there. A majority of answers is not enough:
-//! the only replica with an entry that V had helped to commit may be the one that was not asked.
+//! - **Double votes.** Suppose that V voted for A in term t before the loss, so A was a candidate
+//!   without e. The vote counts only for that candidacy; a later candidacy of A in the same term,
+//!   after a crash, may have e. V' votes only in terms from c on. If t > c and Q elected A, then X
+//!   voted for A. If X voted after acknowledging e, then A would have e, as in the paper (5.4.3),
+//!   because A's log would be at least as up to date as one with an entry of term c at or after e.
+//!   If X voted earlier, it would not have acknowledged anything in c. So A never leads, and any
+//!   other leader elected in t is the only one. If t = c and A leads c, then e follows everything
+//!   that A had as a candidate, and has term c (an e from an earlier term would have been in A's
+//!   log at the election). V' has e, so it votes for no candidate of c, whose log has no entry of
+//!   term c. If another replica leads c, then X voted for that replica and not for A.
+//! - **Lost acknowledgements.** Let Q commit N in term u with V's acknowledgement. If u > c, the
+//!   leader of u was elected before the loss with the vote of a replica in M, which could not then
+//!   have acknowledged e in c. If u <= c, the leader of c has N, by the first argument. N precedes
+//!   e in its log: e was appended after the loss, when N already existed, and an entry below N with
+//!   an earlier term would have been in the log of N's leader when it appended N, before the loss.
+//!   V' has the log up to e, so it has N.
+//! - **Reads.** V answered any round before it could help elect a newer leader. Replies from V'
+//!   count only after e, when it is in term c or later and votes like any other replica.
+//!
+//! After e, V' is as reliable as V was, and another replica may be lost. If several are lost, the
+//! argument applies to each in turn. M may then contain readmitted replicas, whose terms are at
+//! least those of their own readmissions, so candidates that hold one of their old votes are
+//! already excluded.
+//!
+//! *A new cluster.* V' becomes a member because all other voters reported empty logs after the
+//! loss. No leader was elected with V's help, because a leader's log is not empty, and no replica
+//! depends on an acknowledgement from V. V may still have voted for a candidate that will win. That
+//! candidate was in the term when it asked V, so its reply names that term or a later one, and V'
+//! does not vote up to that term. Replies from a majority would not be enough: the only replica
+//! with an entry that V helped to commit might be the one that did not reply.
 
 use std::time::Duration;
 
@@ -100,22 +116,23 @@ use crate::raft::ready::{Base, Ready, Role};
 use crate::raft::replica::Raft;
 use crate::{LogIndex, NodeId, Term};
 
-/// What a blank or damaged replica has heard so far.
+/// The state of a blank or damaged replica until its voting status is determined.
 #[derive(Clone, Debug)]
 pub(super) struct Asking {
     incarnation: u64,
-    /// It is damaged: it was here before, and only waits for a leader.
+    /// Whether the replica is damaged. If so, it sends no probes and only waits for a leader.
     damaged: bool,
-    /// The cluster is new, so it may be a member.
+    /// Whether the cluster is new, so that the replica may become a member directly.
     founding: bool,
-    /// When it asks again.
+    /// The time of the next probe.
     due: Duration,
-    /// Who is known to be empty, and the term it was in.
+    /// The peers that reported an empty log, with their terms.
     empty: Vec<(NodeId, Term)>,
 }
 
 impl Asking {
-    /// A single voter of a new cluster has nobody to ask, and nobody who could know more.
+    /// Returns the initial state of a blank or damaged replica. The sole voter of a new cluster has
+    /// no peers to probe, and gets `None`.
     pub(super) fn begin(config: &Config, now: Duration) -> Option<Self> {
         let damaged = config.damaged.is_some();
         let founds_alone = config.founding && config.voters == [config.id];
@@ -126,20 +143,20 @@ impl Asking {
 }
 
 impl Raft {
-    /// Whether this replica votes and counts; `None` while it does not know.
+    /// Returns this replica's voting status, or `None` while it is undetermined.
     #[must_use]
     pub fn standing(&self) -> Option<VotingStatus> {
         self.asking.is_none().then_some(self.standing)
     }
 
-    /// Whether what was found of it is damaged, and nothing of that is given up yet: its log is still on disk.
+    /// Returns true if this replica is damaged and has not yet discarded its log on disk.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.asking.as_ref().is_some_and(|asking| asking.damaged)
     }
 
-    /// Whether it is damaged and deaf until there is a durable snapshot
-    /// ([`Event::Snapshot`](super::Event::Snapshot)) of what its log is to begin behind.
+    /// Returns true if this replica is damaged and ignores leaders until a durable snapshot
+    /// ([`Event::Snapshot`](super::Event::Snapshot)) covers the base of its new log.
     #[must_use]
     pub fn awaits_snapshot(&self) -> bool {
         self.is_damaged() && !self.base_is_in_snapshot()
@@ -149,15 +166,18 @@ impl Raft {
         self.log.base_index() <= self.snapshot.map_or(LogIndex(0), |(index, _)| index)
     }
 
-    /// What the log has behind `index`, which the state machine has, can't be read any more: from here on this
-    /// replica is as one that was found damaged, with a log that begins behind `index`. `incarnation` is as in
-    /// [`Config::damaged`](super::Config::damaged). What `effects` holds of earlier steps must be gone.
+    /// Marks this replica as damaged because its log is unreadable after `index`, which the state
+    /// machine has applied.
     ///
-    /// What it has promised holds until then, as that of a replica that stopped: whatever is durable may
-    /// still be said.
+    /// The replica then behaves as if it had been found damaged at startup, with an empty log based
+    /// at `index`. `incarnation` is as in [`Config::damaged`](super::Config::damaged). `ready` must
+    /// not hold work from earlier steps.
+    ///
+    /// Its earlier votes and acknowledgements stay valid, like those of a replica that stopped, so
+    /// messages about durable state may still be sent.
     ///
     /// # Panics
-    /// If it is the only voter, or `index` is below the base.
+    /// Panics if this replica is the only voter, or if `index` is below the base.
     pub fn become_damaged(&mut self, index: LogIndex, incarnation: u64, ready: &mut Ready) {
         sometimes!(damaged_while_running);
         assert!(!self.is_only_voter(), "nobody else has what the only voter lacks");
@@ -177,12 +197,13 @@ impl Raft {
         ready.soft_state = Some(self.soft_state());
     }
 
-    /// Whether it may vote, campaign and lead.
+    /// Returns true if this replica may vote, campaign and lead.
     pub(super) fn may_vote(&self) -> bool {
         self.standing() == Some(VotingStatus::Member)
     }
 
-    /// The time of a replica that may not vote: it asks, or notices that no leader is heard.
+    /// Handles a tick on a replica that may not vote: forgets a silent leader, and sends bootstrap
+    /// probes when due.
     pub(super) fn ask_whether_new(&mut self, ready: &mut Ready) {
         if self.leader.is_some() && self.now >= self.election_due {
             self.leader = None;
@@ -199,7 +220,8 @@ impl Raft {
         }
     }
 
-    /// Handles what belongs to no term, and says whether a message is to be handled further.
+    /// Handles bootstrap probes and their replies, and filters other messages by voting status.
+    /// Returns true if the message needs further handling.
     pub(super) fn listens_to(
         &mut self,
         from: NodeId,
@@ -210,7 +232,8 @@ impl Raft {
             Message::Census(m) => self.on_census(from, *m, ready),
             Message::CensusReply(m) => self.on_census_reply(from, *m, ready),
             Message::Append(_) | Message::Heartbeat(_) | Message::SnapshotOffer(_) => {
-                // One of an earlier term may lead no more; it learns of ours and does not count as a leader.
+                // A sender from an earlier term may no longer lead. It is sent the current term,
+                // and is not treated as a leader.
                 if self.awaits_snapshot() {
                     sometimes!(damaged_without_snapshot);
                     return false;
@@ -268,7 +291,7 @@ impl Raft {
         self.found_if_all_are_blank(ready);
     }
 
-    /// The cluster is new.
+    /// Handles the report that the cluster is new.
     pub(super) fn on_founding(&mut self, ready: &mut Ready) {
         if let Some(asking) = self.asking.as_mut().filter(|own| !own.damaged) {
             asking.founding = true;
@@ -276,9 +299,10 @@ impl Raft {
         }
     }
 
-    /// A blank replica becomes a member of a new cluster once all other voters are known to be empty.
+    /// Makes a blank replica a member of a new cluster once all other voters have reported empty
+    /// logs.
     fn found_if_all_are_blank(&mut self, ready: &mut Ready) {
-        // One that joins is told by a leader who belongs to the shard.
+        // A joining replica instead learns the configuration from a leader.
         let Some(asking) = self.asking.as_ref().filter(|own| {
             own.founding
                 && self.config.voters.contains(&self.config.id)
@@ -292,11 +316,12 @@ impl Raft {
             sometimes!(blank_gives_up_vote);
             (self.term, self.vote) = (newest, Some(self.config.id));
         }
-        // From now on its disk says that it has been here: had it to ask again, others might not be empty.
+        // Persist the membership, because peers might no longer be empty if this replica probed
+        // again after a restart.
         self.store_hard_state(ready);
         self.restart_election_timer();
         if self.is_only_voter() {
-            self.election_due = self.now; // nobody to wait for
+            self.election_due = self.now; // no other voter to wait for
             self.on_tick(self.now, ready);
         }
     }
@@ -307,7 +332,7 @@ impl Raft {
         self.store_hard_state(ready);
     }
 
-    /// At start: whether the log has the entry that readmits this replica.
+    /// Searches the log at startup for an entry that readmits this replica.
     pub(super) fn find_readmission(&mut self) {
         let entries = self.log.range(self.log.first_in_memory(), self.log.last_index());
         let own = entries.filter(|entry| self.readmits_me(entry));
@@ -327,7 +352,8 @@ impl Raft {
         entry.kind == EntryKind::Readmission && Readmission::decode(&entry.payload) == Some(own)
     }
 
-    /// At the end of each step: a replica whose readmission is committed is a member again.
+    /// Makes this replica a member again once its readmission is committed. Called at the end of
+    /// each step.
     pub(super) fn rejoin_if_readmitted(&mut self, ready: &mut Ready) {
         if self.readmission.is_some_and(|at| at <= self.log.committed()) {
             sometimes!(readmitted);
@@ -343,7 +369,8 @@ impl Raft {
         }
     }
 
-    /// A leader hears from a follower. Returns whether it turns out to have lost its data.
+    /// Records the voting status in a follower's reply. Returns true if it reveals that the
+    /// follower has lost its data.
     pub(super) fn note_standing(&mut self, place: usize, standing: VotingStatus) -> bool {
         let last = self.log.last_index();
         let progress = &mut self.peers[place].progress;
@@ -366,7 +393,8 @@ impl Raft {
         false
     }
 
-    /// Appends the entry that readmits a follower once it keeps pace, unless one is there.
+    /// Appends a readmission for a recovering follower once it keeps up, unless one is already in
+    /// the log.
     pub(super) fn readmit_if_caught_up(&mut self, place: usize, ready: &mut Ready) {
         if self.role != Role::Leader {
             return;
@@ -390,14 +418,15 @@ impl Raft {
         self.replicate_to_all(ready);
     }
 
-    /// With each periodic heartbeat, for a follower that is returning.
+    /// Advances the readmission of a recovering follower. Called with each periodic heartbeat.
     pub(super) fn attend_returning(&mut self, place: usize, ready: &mut Ready) {
         let committed = self.log.committed();
         let progress = &mut self.peers[place].progress;
         if progress.returning.is_none() {
             return;
         }
-        // It has the entry and still does not know: the entry is below its base, or it has restarted.
+        // A follower can have the entry without noticing it, if the entry is below its base or it
+        // has restarted.
         let known = committed.min(progress.matched);
         if let Some(own) = &mut progress.readmitting
             && own.index <= known
@@ -410,7 +439,7 @@ impl Raft {
         }
         self.readmit_if_caught_up(place, ready);
         self.peers[place].progress.goal = Some(committed);
-        // A heartbeat does not tell it the commit index.
+        // A recovering follower ignores the commit index in heartbeats, so send an empty append.
         self.send_question(place, ready);
     }
 }

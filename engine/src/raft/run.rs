@@ -8,10 +8,11 @@ use crate::payloads::{self, PayloadIter, Payloads};
 use crate::raft::message::{Entry, EntryKind, Message};
 use crate::{LogIndex, Term};
 
-/// Consecutive entries of one term in one shared buffer. It is never empty, and cloning it is cheap.
+/// Consecutive entries of one term in one shared buffer. It is never empty, and cloning it is
+/// cheap.
 ///
-/// Each entry keeps its own index, and a run can be split between any two of them. Only [normal](EntryKind::Normal)
-/// entries form runs of more than one.
+/// Each entry keeps its own index, and a run can be split between any two of them. Only
+/// [normal](EntryKind::Normal) entries form runs of more than one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryRun {
     /// The first entry. If there are more, its payload is the buffer of all of them.
@@ -19,7 +20,7 @@ pub struct EntryRun {
     count: u32,
 }
 
-/// Runs that follow each other. Usually there is one.
+/// A sequence of consecutive runs. Usually there is one.
 pub(crate) type Runs = SmallVec<[EntryRun; 1]>;
 
 impl From<Entry> for EntryRun {
@@ -85,14 +86,14 @@ impl EntryRun {
         payloads::cost(self.count, &self.head.payload)
     }
 
-    /// Returns the entry of a run of one.
+    /// Returns the entry if the run has exactly one.
     #[inline]
     #[must_use]
     pub fn as_entry(&self) -> Option<&Entry> {
         (self.count == 1).then_some(&self.head)
     }
 
-    /// Returns the payload of a run of one, and the packed payloads of a longer run.
+    /// Returns the payload of a single-entry run, or the packed payloads of a longer run.
     #[inline]
     pub(crate) fn buffer(&self) -> &Bytes {
         &self.head.payload
@@ -113,7 +114,8 @@ impl EntryRun {
         })
     }
 
-    /// Returns the entries from `first` to `last` that are in this run, or `None` if there are none. Nothing is copied.
+    /// Returns the entries from `first` to `last` that are in this run, or `None` if there are
+    /// none. Nothing is copied.
     #[inline]
     #[must_use]
     pub fn slice(&self, first: LogIndex, last: LogIndex) -> Option<Self> {
@@ -158,7 +160,8 @@ pub(crate) fn cost_of(runs: &[EntryRun]) -> usize {
     runs.iter().map(EntryRun::cost).sum()
 }
 
-/// Returns the first entries of `runs` that fit `cost_max`, but at least one if there is one, and their cost.
+/// Returns the first entries of `runs` that fit `cost_max`, but at least one if there is one, and
+/// their cost.
 pub(crate) fn fitting(runs: impl Iterator<Item = EntryRun>, cost_max: usize) -> (Runs, usize) {
     let (mut taken, mut cost) = (Runs::new(), 0);
     for run in runs {
@@ -176,7 +179,8 @@ pub(crate) fn fitting(runs: impl Iterator<Item = EntryRun>, cost_max: usize) -> 
     (taken, cost)
 }
 
-/// A [`Message`] in the form that cores use: the entries of an append are in `runs`, and its own list is empty.
+/// A [`Message`] in the form that cores use: the entries of an append are in `runs`, and its own
+/// list is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) message: Message,

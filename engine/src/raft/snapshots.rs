@@ -1,37 +1,41 @@
-//! A log whose older part is on disk or gone: eviction, compaction, entries fetched from below, and
-//! snapshots offered and installed.
+//! Eviction and compaction of the log, fetching of evicted entries, and offering and installing
+//! snapshots.
 //!
 //! # On a leader
-//! What a follower lacks is sent from memory, or fetched by the owner and then sent, or offered as a
-//! snapshot, in this order: see `progress.rs` for the states. The offer is a message, repeated with
-//! heartbeats; the bulk goes over another connection, which the follower's owner opens. The leader learns
-//! of its success as of anything else, by an acknowledgement. It never learns of a failure, and needs not:
-//! it goes on offering.
+//! Entries that a follower lacks are sent from memory if possible, otherwise fetched by the owner
+//! and then sent, and otherwise replaced by a snapshot. See `progress.rs` for the states. The
+//! snapshot offer is a message that is repeated with heartbeats. The data goes over a separate
+//! connection, which the follower's owner opens. The leader learns of success from an ordinary
+//! acknowledgement. It never learns of a failure, and simply keeps offering.
 //!
-//! An offer that is out pins the snapshot ([`Raft::offered`]): its file, and the log that follows it,
-//! should be kept, or the follower gets a snapshot that it can't go on from. The owner may still compact
-//! beyond it when it has no space; then the follower is offered the newest one when it is done, or
-//! at once after [`Raft::withdraw_offer`]. A follower that is silent for several election timeouts pins nothing.
+//! An outstanding offer pins the snapshot ([`Raft::offered`]). The owner should keep its file and
+//! the log after it, or the follower could not continue from it. The owner may still compact beyond
+//! it when space runs out. The follower is then offered the newest snapshot when it finishes, or
+//! immediately after [`Raft::withdraw_offer`]. A follower that is silent for several election
+//! timeouts pins nothing.
 //!
-//! After the snapshot, the follower must get the rest from the log, or it would never catch up under steady writes. So it
-//! stays [catching up](Raft::catching_up) until it has been sent the whole log, or falls silent.
+//! After the snapshot, the follower must get the rest from the log, or it would never catch up
+//! under steady writes. It therefore counts as [catching up](Raft::catching_up) until it has been
+//! sent the whole log, or falls silent.
 //!
-//! An old snapshot is a poor offer: behind it comes a long log. So the owner may hold offers back
-//! ([`Raft::hold_offers`]) while it takes a new one, which goes to whoever waits as soon as it is durable.
+//! An old snapshot is followed by a long log, which makes it expensive. The owner may therefore
+//! hold offers back ([`Raft::hold_offers`]) while it takes a new snapshot, which is offered to the
+//! waiting followers once it is durable.
 //!
 //! # On a follower
-//! An offer says that the leader has committed the snapshot's index. If the log has that position, it is
-//! the same history, and the answer is an acknowledgement. Otherwise the owner is told to pull it. When it
-//! is there ([`Event::Installed`](super::Event::Installed)) and still news, either the log has the position
-//! meanwhile and goes on as it is, or it is replaced: a log that lacks a committed position is a part of
-//! what the snapshot has, or contradicts it and was never committed. The acknowledgement
-//! leaves when the new base is durable.
+//! An offer implies that the snapshot's index is committed. If the log has that position, the
+//! histories match and the follower acknowledges it. Otherwise the owner is asked to pull the
+//! snapshot. If the snapshot is still needed when it is installed
+//! ([`Event::Installed`](super::Event::Installed)), the log is kept if it has reached that position
+//! in the meantime, and replaced otherwise. Replacing is safe, because a log that lacks a committed
+//! position is either covered by the snapshot, or conflicts with it and was never committed. The
+//! acknowledgement is sent once the new base is durable.
 //!
-//! # Stale news
-//! Everything here may come late, twice, or not at all: an offer of less than is committed is answered with
-//! what is committed; a snapshot installed when it is no news is ignored, but for the next offer, which is
-//! answered; fetched entries are sent only if they are what the follower needs next, and have the terms
-//! of the present log.
+//! # Stale events
+//! Any of these events may be late, duplicated or lost. An offer below the commit index is answered
+//! with the commit index. An obsolete installed snapshot is ignored, and the next offer is
+//! acknowledged. Fetched entries are sent only if the follower needs them next and their terms
+//! match the current log.
 
 use crate::limits::OFFER_SILENCE_TIMEOUTS;
 use crate::raft::membership::Configuration;
@@ -43,32 +47,39 @@ use crate::raft::run::{EntryRun, fitting};
 use crate::{LogIndex, NodeId, Term};
 
 impl Raft {
-    /// Forgets the payloads of entries up to `index`, which must be durable; from then on they are asked for
-    /// with [`Ready::fetches`], and the owner reads them itself to apply them. What is beyond
-    /// [`Raft::evictable`] stays.
+    /// Evicts the entries up to `index`, which must be durable. Entries beyond [`Raft::evictable`]
+    /// are kept.
+    ///
+    /// Evicted entries are requested through [`Ready::fetches`] for followers. The owner reads them
+    /// itself in order to apply them.
     pub fn evict_to(&mut self, index: LogIndex) {
         assert!(index <= self.log.durable(), "evict {index}: durable {}", self.log.durable());
         self.log.evict_to(index.min(self.evictable()));
     }
 
-    /// Up to where payloads may be forgotten: what is durable. On a leader what is not committed stays: its
-    /// cost is what refuses proposals when a majority stalls. A new leader counts what is in
-    /// memory; entries of earlier terms that are not, go by uncounted.
+    /// Returns the index up to which entries may be evicted: the durable index.
+    ///
+    /// A leader also keeps uncommitted entries, because their cost limits proposals when a majority
+    /// stalls. A new leader counts only entries in memory, so evicted entries of earlier terms do
+    /// not count towards that limit.
     #[must_use]
     pub fn evictable(&self) -> LogIndex {
         let durable = self.log.durable();
         if self.role == Role::Leader { durable.min(self.log.committed()) } else { durable }
     }
 
-    /// Up to where this replica has nothing to send to anybody, and [may forget](Raft::evictable) the payloads.
+    /// Returns the index up to which entries are [evictable](Raft::evictable) and no follower needs
+    /// them.
     pub(crate) fn replicated(&self) -> LogIndex {
         let followers = self.peers.iter().filter(|_| self.role == Role::Leader);
         followers.map(|peer| peer.progress.matched).fold(self.evictable(), LogIndex::min)
     }
 
-    /// Drops the log up to `index`, which must be in a durable snapshot
-    /// ([`Event::Snapshot`](super::Event::Snapshot)), as far as it is durable. Returns the base to be
-    /// stored; nothing waits for it. `None` if the log begins there already.
+    /// Compacts the durable part of the log up to `index`, which a durable snapshot
+    /// ([`Event::Snapshot`](super::Event::Snapshot)) must cover.
+    ///
+    /// Returns the new base to store, or `None` if the log already starts there. No message waits
+    /// for that write.
     pub fn compact_to(&mut self, index: LogIndex) -> Option<Base> {
         let snapshot = self.snapshot.map_or(LogIndex(0), |(index, _)| index);
         let committed = self.log.committed();
@@ -82,13 +93,14 @@ impl Raft {
         Some(Base { index, term: self.log.base_term(), reset: false })
     }
 
-    /// The newest durable snapshot of this replica.
+    /// Returns the index and term of this replica's newest durable snapshot.
     #[must_use]
     pub fn snapshot(&self) -> Option<(LogIndex, Term)> {
         self.snapshot
     }
 
-    /// Snapshots that followers were told to fetch. Each should be kept, and the log that follows it.
+    /// Returns the snapshots that are offered to followers. The owner should keep each one, and the
+    /// log after it.
     pub fn offered(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
         let leads = self.role == Role::Leader;
         self.peers.iter().filter(move |_| leads).filter_map(|peer| match peer.progress.state {
@@ -97,9 +109,9 @@ impl Raft {
         })
     }
 
-    /// Returns the followers that fetch a snapshot or the entries after it, each with the first entry that it needs. The
-    /// owner should keep the log from there on, and should not prefer another snapshot for them. Followers whose entries
-    /// are gone already are left out.
+    /// Returns the followers that fetch a snapshot or the entries after it, each with the first
+    /// entry that it needs. The owner should keep the log from there on, and should not prefer
+    /// another snapshot for them. Followers whose entries are gone already are left out.
     pub fn catching_up(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
         let leads = self.role == Role::Leader;
         let installed =
@@ -109,8 +121,8 @@ impl Raft {
         kept.map(|(node, index)| (node, index.next()))
     }
 
-    /// The owner does not have the snapshot any more that it offers `node`: the next offer is of the
-    /// newest one.
+    /// Withdraws the offer to `node` because the owner no longer has that snapshot. The newest
+    /// snapshot is offered next.
     pub fn withdraw_offer(&mut self, node: NodeId) {
         if let Some(place) = self.peer(node)
             && let State::Snapshot { offer } = &mut self.peers[place].progress.state
@@ -119,13 +131,13 @@ impl Raft {
         }
     }
 
-    /// Holds back offers that are not out yet, or no more: a snapshot is to be taken first that is much newer than
-    /// the newest. The next [`Event::Snapshot`](super::Event::Snapshot) ends it.
+    /// Sets whether new offers are held back while the owner takes a much newer snapshot. The next
+    /// [`Event::Snapshot`](super::Event::Snapshot) ends the hold.
     pub fn hold_offers(&mut self, hold: bool) {
         self.offers_held = hold;
     }
 
-    /// Whether a follower that is heard of would have an offer now, were they not held back.
+    /// Returns true if a responsive follower is waiting for an offer that is being held back.
     #[must_use]
     pub fn is_offer_awaited(&self) -> bool {
         let waits = |peer: &Peer| peer.progress.state == State::Snapshot { offer: None };
@@ -137,33 +149,36 @@ impl Raft {
         self.now < peer.progress.contact + self.config.election_timeout
     }
 
-    /// The snapshot that offers are of which begin now.
+    /// Returns the snapshot to use for new offers, if any.
     fn offerable(&self) -> Option<(LogIndex, Term)> {
         sometimes!(snapshot_offer_held, self.offers_held);
         self.snapshot.filter(|_| !self.offers_held)
     }
 
-    /// Whether the disk knows that this replica has been in `term`. A snapshot with an entry of a term that it
-    /// does not know could be all that a crash leaves, and whether this replica may vote would be lost.
+    /// Returns true if the stored term is at least `term`.
+    ///
+    /// A snapshot must wait for this. Otherwise a crash could leave only the snapshot, and no
+    /// record of whether this replica may vote.
     #[must_use]
     pub fn is_term_durable(&self, term: Term) -> bool {
         self.durable_term >= term
     }
 
-    /// Whether a snapshot at `index` would be news.
+    /// Returns true if a snapshot at `index` is beyond the commit index.
     #[must_use]
     pub fn needs_snapshot(&self, index: LogIndex) -> bool {
         index > self.log.committed()
     }
 
-    /// The follower lacks what the log no longer has.
+    /// Offers a snapshot to a follower that needs compacted entries.
     pub(super) fn begin_offering(&mut self, place: usize, ready: &mut Ready) {
         let offer = self.offerable();
         self.peers[place].progress.needs_snapshot(offer);
         self.send_offer(place, ready);
     }
 
-    /// The owner would rather have a follower fetch the newest snapshot than read it all that it lacks.
+    /// Offers the newest snapshot because the owner prefers that to reading the entries that the
+    /// follower lacks.
     pub(super) fn on_snapshot_preferred(&mut self, to: NodeId, first: LogIndex, ready: &mut Ready) {
         let Some(place) = self.peer(to) else { return };
         let waits = self.peers[place].progress.fetching == Fetching::Since(first);
@@ -174,7 +189,7 @@ impl Raft {
         }
     }
 
-    /// Offers the newest snapshot to a follower that is heard of and has no offer.
+    /// Offers the newest snapshot to a responsive follower that needs one and has no offer.
     pub(super) fn renew_offer(&mut self, place: usize, ready: &mut Ready) {
         let peer = &self.peers[place];
         if self.hears(peer) && peer.progress.state == (State::Snapshot { offer: None }) {
@@ -184,7 +199,8 @@ impl Raft {
         }
     }
 
-    /// With each periodic heartbeat. A follower that is silent for long pins neither a snapshot nor the log.
+    /// Repeats or renews the offer with each periodic heartbeat. A long-silent follower stops
+    /// pinning the snapshot and the log.
     pub(super) fn repeat_offer(&mut self, place: usize, ready: &mut Ready) {
         let progress = &mut self.peers[place].progress;
         let silence_max = self.config.election_timeout * OFFER_SILENCE_TIMEOUTS;
@@ -212,7 +228,7 @@ impl Raft {
         }
     }
 
-    /// Asks for what a follower lacks and memory does not have, unless that is under way.
+    /// Requests the evicted entries that a follower needs, unless a fetch is in progress.
     pub(super) fn fetch(&mut self, place: usize, ready: &mut Ready) {
         let peer = &mut self.peers[place];
         if peer.progress.fetching == Fetching::Idle {
@@ -223,8 +239,8 @@ impl Raft {
         }
     }
 
-    /// Sends what was fetched as far as the follower still needs it and its window allows. Nothing
-    /// means that the fetch has failed.
+    /// Sends fetched entries as far as the follower still needs them and its window allows. Empty
+    /// `runs` means that the fetch failed.
     pub(super) fn on_fetched(
         &mut self,
         to: NodeId,
@@ -268,7 +284,7 @@ impl Raft {
         self.replicate_to(place, ready);
     }
 
-    /// With each periodic heartbeat: what could not be read before is asked for again.
+    /// Retries a failed fetch. Called with each periodic heartbeat.
     pub(super) fn retry_fetch(&mut self, place: usize, ready: &mut Ready) {
         let progress = &mut self.peers[place].progress;
         if progress.fetching == Fetching::Failed {
@@ -287,7 +303,8 @@ impl Raft {
             return;
         }
         if index > self.log.committed() && self.log.term_at(index) != Some(term) {
-            // What says that this replica was in that term must not be lost when the snapshot is not.
+            // The term must be durable first, so that a crash cannot keep the snapshot but lose the
+            // term.
             if self.is_term_durable(term) {
                 ready.offered = Some((from, index, term));
             } else {
@@ -300,7 +317,7 @@ impl Raft {
         self.acknowledge(from, self.log.committed(), ready);
     }
 
-    /// A snapshot of the own state is durable.
+    /// Handles a local snapshot that has become durable.
     pub(super) fn on_snapshot(
         &mut self,
         index: LogIndex,
@@ -319,7 +336,7 @@ impl Raft {
         }
     }
 
-    /// A snapshot of another replica is durable here, and the state machine has it.
+    /// Handles another replica's snapshot that is locally durable and restored.
     pub(super) fn on_installed(
         &mut self,
         index: LogIndex,
@@ -337,8 +354,8 @@ impl Raft {
         }
     }
 
-    /// Takes over a snapshot beyond the commit index. A log that has its position goes on; any other is
-    /// replaced.
+    /// Adopts a snapshot beyond the commit index. The log is kept if it has the snapshot's
+    /// position, and replaced otherwise.
     fn adopt(
         &mut self,
         index: LogIndex,
@@ -358,7 +375,7 @@ impl Raft {
             return;
         }
         if self.role != Role::Follower {
-            self.become_follower(self.term, None, ready); // its questions were about another log
+            self.become_follower(self.term, None, ready); // its vote requests described the old log
         }
         sometimes!(snapshot_replaced_log);
         sometimes!(snapshot_replaced_conflict, index <= self.log.last_index());
@@ -372,7 +389,7 @@ impl Raft {
         self.store_hard_state(ready);
     }
 
-    /// Tells the leader that the log equals its own up to `matched`, as soon as that is durable.
+    /// Acknowledges the log up to `matched` to the leader, once it is durable.
     fn acknowledge(&self, leader: NodeId, matched: LogIndex, ready: &mut Ready) {
         let outcome = AppendOutcome::Accepted { matched };
         let reply = AppendReply { term: self.term, outcome, standing: self.standing };

@@ -1,47 +1,56 @@
-//! Handing leadership over to a chosen follower (Raft thesis, 3.10).
+//! Leadership transfer to a chosen follower (Raft thesis, 3.10).
 //!
 //! # Protocol
-//! The leader is asked for it ([`Event::TransferLeadership`](super::Event::TransferLeadership)), or decides it. It
-//! looks for who can take over: a voter that counts ([`Raft::voter_that_counts`]) and was heard within the last
-//! election timeout. Then:
-//! 1. **Catching up.** The follower may lack much. Until it has what was committed when the transfer began, the
-//!    leader goes on as if nothing were: whoever can't get there in time costs the clients nothing.
-//! 2. **Holding.** The leader takes no proposals ([`Refusal::Transferring`](super::Refusal::Transferring)); their
-//!    owner keeps them, and sends them where they belong when it is over. What is in the log goes to the follower
-//!    as always. Reads go on.
-//! 3. **Told.** The follower has acknowledged the last entry. It is told to campaign ([`TimeoutNow`]), and again
-//!    with each heartbeat interval, as that may be lost. It does so at once, without asking whether it would win and
-//!    without waiting for its own vote to be durable (`Raft::become_candidate` says why it may), and its requests
-//!    say that this is a transfer: voters answer although they hear a leader. So does the old leader, which steps
-//!    down by that. From its order until it hears of the new leader it takes two round trips and one write.
+//! A transfer starts on request ([`Event::TransferLeadership`](super::Event::TransferLeadership))
+//! or on the leader's own decision. The target must be a voter that counts
+//! ([`Raft::voter_that_counts`]) and has responded within the last election timeout. There are
+//! three stages:
 //!
-//! It ends in one of these ways ([`TransferOutcome`](super::TransferOutcome)):
-//! - the follower leads a later term: **done**;
-//! - one election timeout after it began this replica still leads: it gives up, and takes proposals again;
-//! - somebody else leads, or this replica leads no more and hears of nobody until then: leadership is lost;
-//! - the follower turns out to have lost its data, or is no voter any more: it must not lead, so the leader gives
-//!   up at once.
+//! 1. **Catching up.** The leader works normally until the target has everything that was committed
+//!    when the transfer began. A target that cannot catch up in time therefore costs clients
+//!    nothing.
+//! 2. **Holding.** The leader refuses proposals
+//!    ([`Refusal::Transferring`](super::Refusal::Transferring)). The owner holds them, and routes
+//!    them when the transfer ends. Replication and reads continue.
+//! 3. **Told.** Once the target has acknowledged the last entry, the leader sends [`TimeoutNow`],
+//!    and repeats it every heartbeat interval in case it is lost. The target campaigns immediately,
+//!    without a pre-vote and without waiting for its own vote to be durable
+//!    (`Raft::become_candidate` explains why that is safe). Its requests are marked as a transfer,
+//!    so voters answer despite leader contact. So does the old leader, which thereby steps down. It
+//!    learns of the new leader two round trips and one write after its `TimeoutNow`.
 //!
-//! # What may go wrong
-//! Nothing here is needed for safety: a candidate of a transfer wins by the same votes, which are given by the
-//! same rules of term and log, as any other. What the flag in its requests leaves out is the courtesy to a
-//! leader that is heard; leases, which rest on that courtesy, end for good in a term in which somebody was told
-//! (`lease.rs`).
-//! - **The follower dies, or is cut off**: the leader gives up after an election timeout.
-//! - **It campaigns and loses**, because a majority is out of its reach: it has a later term, and whoever hears
-//!   of that elects anew.
-//! - **A second transfer** while one is under way is refused, to the same follower too.
-//! - **To itself**: done, there is nothing to do.
-//! - **`TimeoutNow` comes late**: of an earlier term it says nothing. Of this term, after the leader has given up, it
-//!   still deposes it, which costs an election and nothing else.
-//! - **The receiver does not follow its sender**, asks for votes itself, declines to lead, may not campaign
-//!   (`reconfigure.rs`), or has lost its data: ignored.
-//! - **It crashes before its own vote is durable**, comes back to the term before, and campaigns again: the votes for
-//!   the first candidacy name it, and do not count in the second.
-//! - **A change of members is asked for** while proposals are held: refused, as it would have to be in the
-//!   follower's log, too. A joint configuration that is left by itself goes in; then the follower waits for it, or,
-//!   if it was told already, may lose the election.
-//! - **Leadership is lost meanwhile**: nothing goes on; the outcome tells who leads.
+//! A transfer ends in one of these ways ([`TransferOutcome`](super::TransferOutcome)):
+//!
+//! - The target leads a later term: the transfer is **done**.
+//! - This replica still leads one election timeout after the start: it aborts, and accepts
+//!   proposals again.
+//! - Another replica leads, or this replica has stepped down and finds no leader by that deadline:
+//!   leadership is lost.
+//! - The target has lost its data or is no longer a voter: it must not lead, so the leader aborts
+//!   immediately.
+//!
+//! # Failure cases
+//! Safety does not depend on this module: a transfer candidate needs the same votes, under the same
+//! term and log rules, as any other. The transfer flag only skips the rule that protects a live
+//! leader. Leases depend on that rule, so they are disabled for the rest of a term in which
+//! `TimeoutNow` was sent (`lease.rs`).
+//!
+//! - **The target dies or is partitioned**: the leader aborts after an election timeout.
+//! - **The target campaigns and loses** because it cannot reach a majority: its later term causes a
+//!   new election wherever it is seen.
+//! - **A second transfer** is refused while one is in progress, even to the same target.
+//! - **A transfer to the leader itself** succeeds immediately.
+//! - **`TimeoutNow` arrives late**: it is ignored in a later term. In the same term it deposes the
+//!   leader even after an abort, which costs only an election.
+//! - **The receiver ignores `TimeoutNow`** if it does not follow the sender, is already
+//!   campaigning, declines leadership, may not campaign (`reconfigure.rs`), or has lost its data.
+//! - **The target crashes before its own vote is durable**, restarts in the previous term, and
+//!   campaigns again: the earlier votes name the first candidacy, and do not count in the second.
+//! - **A reconfiguration is requested** while proposals are held: it is refused, because the target
+//!   would need that entry too. An automatic Leave of a joint configuration is still appended. The
+//!   target then waits for it, or may lose the election if it has already received `TimeoutNow`.
+//! - **Leadership is lost during the transfer**: the transfer stops, and the outcome names the
+//!   leader.
 
 use std::time::Duration;
 
@@ -50,45 +59,45 @@ use crate::raft::ready::{Ready, Role, TransferOutcome, TransferRefusal};
 use crate::raft::replica::{Peer, Raft};
 use crate::{LogIndex, NodeId, Term};
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// The owner's name for it; none if the leader began it by itself.
+    /// The owner's id for the transfer, or `None` if the leader started it.
     id: Option<u64>,
     to: NodeId,
-    /// The term that is handed over.
+    /// The term in which the transfer started.
     term: Term,
-    /// When it is given up.
+    /// The deadline.
     due: Duration,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// Until the follower has what was committed at the beginning.
+    /// The target is fetching the entries that were committed at the start.
     CatchingUp { goal: LogIndex },
-    /// No proposals are taken, until the follower has everything.
+    /// Proposals are held until the target has the whole log.
     Holding,
-    /// The follower was told to campaign, last at this time.
+    /// The target was asked to campaign, most recently at `at`.
     Told { at: Duration },
 }
 
 impl Raft {
-    /// To whom leadership is being handed over, if it is.
+    /// Returns the target of the leadership transfer in progress, if any.
     #[must_use]
     pub fn transferring_to(&self) -> Option<NodeId> {
         self.transfer.as_ref().map(|transfer| transfer.to)
     }
 
-    /// Whether what clients want is to wait, because it is about to be known who leads: from the moment when this
-    /// leader takes no proposals until the transfer has ended.
+    /// Returns true if client requests should wait for the outcome of a transfer. This lasts from
+    /// when the leader stops accepting proposals until the transfer ends.
     #[must_use]
     pub fn holds_clients(&self) -> bool {
         let stage = self.transfer.as_ref().map(|transfer| transfer.stage);
         matches!(stage, Some(Stage::Holding | Stage::Told { .. }))
     }
 
-    /// Whether this leader takes no proposals because somebody is about to take over, and who that is.
+    /// Returns the transfer target if this leader is holding proposals for it.
     pub(super) fn holds_proposals_for(&self) -> Option<NodeId> {
         let transfer = self.transfer.as_ref()?;
         match transfer.stage {
@@ -97,8 +106,8 @@ impl Raft {
         }
     }
 
-    /// The place of a peer whose vote and acknowledgements count, as far as this leader knows: a voter of the
-    /// configuration in force, while that is joint of either half.
+    /// Returns the index of a peer if its votes and acknowledgements count: it is a voter in either
+    /// half of the current configuration, and is not known to be recovering.
     pub(super) fn voter_that_counts(&self, id: NodeId) -> Result<usize, TransferRefusal> {
         let place = self.peer(id).filter(|_| self.configuration().is_voter(id));
         let place = place.ok_or(TransferRefusal::NotAVoter { node: id })?;
@@ -108,7 +117,7 @@ impl Raft {
         }
     }
 
-    /// The place of a peer that could take over.
+    /// Returns the index of a peer if it could take over as leader.
     pub(super) fn successor(&self, id: NodeId) -> Result<usize, TransferRefusal> {
         let place = self.is_willing(self.voter_that_counts(id)?)?;
         let contact = self.peers[place].progress.member_contact;
@@ -118,9 +127,11 @@ impl Raft {
         }
     }
 
-    /// Who could lead instead of this leader, at once and as well: voters of the same priority that count, have what is
-    /// committed, and were heard lately, or sleep. Nobody while the members change, leadership is handed over, or
-    /// somebody of a higher priority should have it.
+    /// Returns the peers that could replace this leader immediately: counting voters of the same
+    /// priority that have all committed entries, and have responded recently or are quiescent.
+    ///
+    /// Returns none during a reconfiguration or a transfer, or if a voter of higher priority should
+    /// lead.
     pub fn peers_to_lead(&self) -> impl Iterator<Item = NodeId> {
         let configuration = self.configuration();
         let votes =
@@ -142,8 +153,9 @@ impl Raft {
         })
     }
 
-    /// Who could take over soonest: of those that are near the end of the log, who has the highest priority; then
-    /// who has most of the log. While a joint configuration is in force, rather one who stays a voter.
+    /// Returns the index of the peer that could take over soonest. Prefers, in order: peers that
+    /// are nearly caught up, peers that remain voters after a joint configuration, higher priority,
+    /// and the longest log.
     pub(super) fn best_successor(&self) -> Result<usize, TransferRefusal> {
         let able = (0..self.peers.len()).filter(|at| self.successor(self.peers[*at].id).is_ok());
         let best = able.max_by_key(|at| {
@@ -169,7 +181,8 @@ impl Raft {
         ready.transfers.push((id, outcome));
     }
 
-    /// Begins to hand over; `false` if it is done already. The step that calls this drives it on.
+    /// Starts a transfer, which the current step then advances. Returns `false` if this replica is
+    /// the target.
     fn begin_transfer(
         &mut self,
         id: Option<u64>,
@@ -199,13 +212,13 @@ impl Raft {
         Ok(true)
     }
 
-    /// Begins to hand over because of a priority.
+    /// Starts a transfer to a replica of higher priority.
     pub(super) fn prefer(&mut self, successor: NodeId) {
         let begun = self.begin_transfer(None, Some(successor));
         assert!(begun.is_ok(), "{successor} was able to take over: {begun:?}");
     }
 
-    /// At the end of each step: does what is next.
+    /// Advances the transfer in progress. Called at the end of each step.
     pub(super) fn drive_transfer(&mut self, ready: &mut Ready) {
         let Some(transfer) = self.transfer.as_deref().copied() else { return };
         if self.role != Role::Leader || self.term != transfer.term {
@@ -244,7 +257,7 @@ impl Raft {
         }
     }
 
-    /// This replica does not lead the term any more that it was to hand over.
+    /// Determines the outcome after this replica has stopped leading the transfer's term.
     fn learn_of_successor(&mut self, transfer: Transfer, ready: &mut Ready) {
         let outcome = match self.leader {
             Some(leader) if leader == transfer.to => TransferOutcome::Done { leader },
@@ -260,7 +273,7 @@ impl Raft {
         ready.transfers.extend(id.map(|id| (id, outcome)));
     }
 
-    /// The leader wants this replica to take over.
+    /// Handles the leader's request to take over.
     pub(super) fn on_timeout_now(&mut self, from: NodeId, ready: &mut Ready) {
         let able = self.may_campaign() && !self.declines();
         if self.role != Role::Follower || self.leader != Some(from) || !able {

@@ -1,4 +1,5 @@
-//! Checks the proposals of a turn against the [memory limit](crate::memory), and measures the state machine.
+//! Checks the proposals of a turn against the [memory limit](crate::memory), and measures the state
+//! machine.
 
 use super::{Incoming, Replica};
 use crate::ProposeError;
@@ -29,7 +30,8 @@ impl Replica {
         self.has_incoming() && self.raft.role() == Role::Leader && !self.raft.holds_clients()
     }
 
-    /// Returns whether this leader has yet to apply entries of earlier terms, whose growth it has not counted.
+    /// Returns whether this leader has yet to apply entries of earlier terms, whose growth it has
+    /// not counted.
     pub(crate) fn has_uncounted_entries(&self) -> bool {
         let next = self.raft.log().term_at(self.applied.next());
         next.is_some_and(|term| term < self.raft.term())
@@ -45,14 +47,15 @@ impl Replica {
         })
     }
 
-    /// Decides about each proposal of this turn, in order. The first one that has to wait is taken out together with
-    /// all later ones, so that none overtakes it.
+    /// Admits, refuses or defers each proposal of this turn, in order. The first deferred proposal
+    /// defers all later ones, so that none overtakes it.
     pub(crate) fn admit(&mut self, mut budget: Budget, counters: &mut CoreCounters) -> Admission {
         let mut incoming = std::mem::take(&mut self.incoming).into_iter();
         let mut admission = Admission { growth: 0, refused_any: false, deferred: None };
         while let Some(one) = incoming.next() {
             if let Incoming::Read { payload, answer } = one {
-                // If the proposal that was to carry this read was refused, the read needs its own entry.
+                // If the proposal that was to carry this read was refused, the read needs its own
+                // entry.
                 self.incoming.push(match self.incoming.is_empty() {
                     true => Incoming::Proposal { payload, accepted: None, answer },
                     false => Incoming::Read { payload, answer },

@@ -1,8 +1,9 @@
-//! Gives committed entries to a replica's state machine, run by run.
+//! Applies committed entries to a replica's state machine, run by run.
 //!
-//! Entries whose replies nobody needs go to [`StateMachine::apply_run`](crate::StateMachine::apply_run), and the others
-//! to `apply`, one by one. Evicted entries come from the log's segments: the loop reads them when
-//! [`Replica::wants_cold`] says so, and they wait in `cold` until they are applied.
+//! Entries whose replies are not needed go to
+//! [`StateMachine::apply_run`](crate::StateMachine::apply_run). The others go to `apply`, one by
+//! one. The loop reads evicted entries from disk when [`Replica::wants_cold`] requests them, and
+//! they wait in `cold` until they are applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,8 +29,9 @@ impl Empty for VecDeque<EntryRun> {
 }
 
 impl Replica {
-    /// Applies committed entries and answers the requests and reads that waited for them. Returns true if entries are
-    /// left for the next turn, because there were too many or they took longer than `share` by the clock `now`.
+    /// Applies committed entries and answers the requests and reads that waited for them. Returns
+    /// true if entries are left for the next turn, because there were too many or they took longer
+    /// than `share` by the clock `now`.
     pub(crate) fn apply(
         &mut self,
         counters: &mut CoreCounters,
@@ -53,11 +55,12 @@ impl Replica {
         self.answer_reads(counters);
         self.answer_fresh(counters);
         sometimes!(entries_left_over, self.applied < commit);
-        // A snapshot that is behind reports its progress, which brings the next turn.
+        // A lagging snapshot schedules the next turn itself, when it reports progress.
         self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
-    /// Applies entries up to `last`, until one is missing, the time is up, or the state machine cannot go on.
+    /// Applies entries up to `last`, until one is missing, the time is up, or the state machine
+    /// cannot go on.
     fn apply_until(&mut self, last: LogIndex, pace: &mut Pace<'_>, counters: &mut CoreCounters) {
         let before = self.applied;
         let scratch = self.scratch.clone();
@@ -163,7 +166,7 @@ impl Replica {
         }
     }
 
-    /// Whether the next committed entry is neither in memory nor read back yet.
+    /// Returns true if the next committed entry is evicted and has not been read back yet.
     fn lacks_next(&self) -> bool {
         let next = self.applied.next();
         next <= self.raft.commit()
@@ -171,13 +174,13 @@ impl Replica {
             && self.cold.back().is_none_or(|run| run.last() < next)
     }
 
-    /// The first committed entry that has to be read back from the log, if no such read is under way.
+    /// Returns the first committed entry that must be read from disk, unless a read is in progress.
     pub(crate) fn wants_cold(&self) -> Option<LogIndex> {
         (self.lacks_next() && !self.cold_reading && self.has_state()).then(|| self.applied.next())
     }
 
-    /// Applies entries that were read back, if they include the one that [`Replica::wants_cold`] names. Entries that have
-    /// been replaced since they were written are left out.
+    /// Applies entries that were read back, if they include the one that [`Replica::wants_cold`]
+    /// names. Entries that have been replaced since they were written are left out.
     pub(crate) fn apply_old(&mut self, run: EntryRun, counters: &mut CoreCounters) {
         let (log, next) = (self.raft.log(), self.applied.next());
         if (run.first()..=run.last()).contains(&next) && log.term_at(next) == Some(run.term()) {
@@ -188,12 +191,12 @@ impl Replica {
         }
     }
 
-    /// A read for [`Replica::wants_cold`] begins.
+    /// Marks the read for [`Replica::wants_cold`] as started.
     pub(crate) fn begin_cold_read(&mut self) {
         self.cold_reading = true;
     }
 
-    /// Such a read is over; `runs` is what it found.
+    /// Finishes that read with the `runs` that it found.
     pub(crate) fn end_cold_read(&mut self, runs: Runs) {
         self.cold_reading = false;
         self.cold = VecDeque::from(runs.into_vec()).into();

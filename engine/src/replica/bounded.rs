@@ -1,9 +1,9 @@
-//! Reads with a bound on staleness, which any replica answers from its own state once that is shown to be new enough.
-//! What shows it, and when, is decided in `bounded_reads.rs`.
+//! Bounded-staleness reads, which any replica serves once its state is proven fresh enough.
+//! `bounded_reads.rs` tracks the proofs.
 //!
-//! A replica that leads asks itself, in a round like those of other reads or by its lease. One that is damaged, or
-//! whose state is being replaced, answers nothing; the former refuses at once. What waits wakes a shard that
-//! sleeps, and keeps it in ticks until it is answered.
+//! A leader gets its proof from a read round or from its lease. A damaged replica refuses these
+//! reads immediately, and one that is restoring a snapshot makes them wait. A waiting read wakes a
+//! quiescent shard, and keeps it active until the read is answered.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::replica::{QueryAnswer, Replica};
 use crate::{NodeId, QueryError};
 
 impl Replica {
-    /// Takes a query that came at `now` or before, and answers it from a state that has everything which was committed
-    /// `staleness` before. Returns whether it waits.
+    /// Handles a query that arrived at or before `now`. It is answered from a state that includes
+    /// everything committed up to `staleness` before `now`. Returns true if the query has to wait.
     pub(crate) fn query_bounded(
         &mut self,
         payload: Bytes,
@@ -51,11 +51,11 @@ impl Replica {
         true
     }
 
-    /// End of the turn, first half: asks how much is committed, if somebody waits who needs to know.
+    /// Requests a read index if a waiting read needs one. Called at the end of the turn.
     pub(crate) fn ask_for_proof(&mut self, now: Duration) {
-        self.confirm_reads(); // an answer may have come just before it counts as lost
+        self.confirm_reads(); // a reply may have arrived just before the timeout
         let patience = match self.raft.role() {
-            Role::Leader => Duration::MAX, // what it asks itself does not get lost
+            Role::Leader => Duration::MAX, // a local request cannot be lost
             _ => self.raft.config().election_timeout / QUESTIONS_PER_TIMEOUT,
         };
         let id = self.read_id_last + 1;
@@ -65,7 +65,7 @@ impl Replica {
         }
     }
 
-    /// Answers those for whom enough is applied now.
+    /// Answers the reads whose index is now applied.
     pub(crate) fn answer_fresh(&mut self, counters: &mut CoreCounters) {
         while let Some(freshness) = &mut self.freshness
             && let Some(reads) = freshness.hold(self.applied)
@@ -79,7 +79,7 @@ impl Replica {
         }
     }
 
-    /// With each tick: refuses those who have waited for too long.
+    /// Refuses the reads whose deadline has passed. Called on each tick.
     pub(crate) fn refuse_late_reads(&mut self, now: Duration) {
         let Some(freshness) = &mut self.freshness else { return };
         for (_, answer) in freshness.expire(now) {

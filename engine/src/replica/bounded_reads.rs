@@ -1,15 +1,18 @@
-//! How new a replica can show its state to be, and who waits until it is new enough. Pure: time comes as an argument.
+//! Tracks how fresh a replica's state is proven to be, and the reads that wait for freshness. It is
+//! pure: the time is passed in.
 //!
 //! # Proofs
-//! A *proof* is a time and an index: whatever was committed before that time is in every state that has all entries
-//! up to the index. A replica gets one by a **question**: it reads its clock, asks ([`Event::AskReadIndex`]: itself, in a
-//! round, if it leads, else its leader), and the answer is the index. As soon as that much is applied here, the proof
-//! **holds**, and goes on to hold, for the state only grows. Only the newest that holds is kept: it says how old the
-//! state can be at most.
+//! A *proof* is a time and an index: every state that has applied the index includes everything
+//! committed before that time. To get one, a replica reads its clock and sends a **read index
+//! request** ([`Event::AskReadIndex`]). A leader answers its own request with a round, and other
+//! replicas ask their leader. The reply is the index. The proof **holds** once the index is applied
+//! locally, and keeps holding because the state only advances. Only the newest proof that holds is
+//! kept. It bounds the age of the state.
 //!
-//! A read that comes at `now` and bears a staleness of `s` needs a proof of a time after `now - s`. If there is none, it
-//! waits for one; what it needs stays what it was when it came. Any question that is asked after it came is good
-//! enough, also with a staleness of zero: such a read is linearizable. Often the one under way is, too.
+//! A read that arrives at `now` with a staleness bound `s` needs a proof with a time after
+//! `now - s`. If there is none, it waits, and that threshold stays fixed. Any request sent after
+//! the read arrived is sufficient, even with a bound of zero, which makes the read linearizable.
+//! The request already in flight is often sufficient too.
 //!
 //! ```text
 //!        9.0 s       9.2        9.3       9.4         9.5       9.6
@@ -18,20 +21,24 @@
 //!                 waits for this question
 //! ```
 //!
-//! # What must be right
-//! - **The time is that of before the question was sent.** An answer proves nothing about the time when it came: the
-//!   leader may have been deposed since it left, and others may have written.
-//! - **It counts when it is applied**, not when it is known.
-//! - **One clock.** All times are of this replica's own clock; nobody's clocks are compared. It must go on while the
-//!   process stands still (it does, unless the whole machine is suspended: then the bound is one of waking time).
-//! - **Equal times** say nothing about which came first, where clocks are coarse: a proof from before the read came must be
-//!   of a later time than needed. One that was asked for afterwards counts as it is.
+//! # Invariants
+//! - **A proof's time is read before the request is sent.** A reply proves nothing about its
+//!   arrival time, because the leader may have been deposed since, and another may have committed
+//!   writes.
+//! - **A proof counts when its index is applied**, not when the reply arrives.
+//! - **There is one clock.** All times are on this replica's clock, and clocks of different nodes
+//!   are never compared. The clock must keep running while the process is paused. It does unless
+//!   the whole machine is suspended, in which case the bound excludes the suspended time.
+//! - **Equal times** do not show which event came first on a coarse clock. A proof requested before
+//!   the read arrived must be strictly later than the threshold. One requested afterwards always
+//!   counts.
 //!
-//! # What is bounded
-//! One question is under way at a time, and all reads that come meanwhile, and which it does not serve, share the
-//! next. One without an answer for a while is asked anew; an answer to the old one is ignored. Each read waits until
-//! its deadline at most. Proofs that do not hold yet are kept only as long as somebody waits for them, but for the
-//! newest. How many reads may wait, the owner counts.
+//! # Bounds
+//! One request is in flight at a time. Reads that arrive meanwhile, and that it does not cover,
+//! share the next request. An unanswered request is repeated after a timeout, and a reply to the
+//! old one is ignored. Each read waits at most until its deadline. Proofs that do not hold yet are
+//! kept only while a read waits for them, except for the newest. The owner limits the number of
+//! waiting reads.
 //!
 //! [`Event::AskReadIndex`]: crate::raft::Event::AskReadIndex
 
@@ -46,29 +53,29 @@ pub(crate) struct BoundedReads<W> {
     /// The time of the newest proof that holds.
     proven: Option<Duration>,
     question: Option<Question>,
-    /// The newest question that was asked.
+    /// The id of the newest request.
     asked: u64,
     waiting: Vec<Waiting<W>>,
     /// Proofs that hold when their index is applied, oldest first.
     coming: VecDeque<Coming<W>>,
 }
 
-/// A question under way.
+/// A read index request in flight.
 #[derive(Clone, Copy, Debug)]
 struct Question {
     id: u64,
-    /// When it was asked, or a little before.
+    /// A time at or shortly before the sending of the request.
     at: Duration,
 }
 
-/// A read that waits.
+/// A waiting read.
 #[derive(Debug)]
 struct Waiting<W> {
-    /// It needs a proof of a later time,
+    /// A proof with a later time than this serves the read.
     since: Duration,
-    /// or one by a later question.
+    /// A request with a higher id than this also serves the read.
     after: u64,
-    /// When it is refused.
+    /// The time at which the read is refused.
     deadline: Duration,
     read: W,
 }
@@ -79,7 +86,7 @@ impl<W> Waiting<W> {
     }
 }
 
-/// A proof that does not hold yet, and who waits for it.
+/// A proof that does not hold yet, with the reads that wait for it.
 #[derive(Debug)]
 struct Coming<W> {
     at: Duration,
@@ -100,7 +107,7 @@ impl<W> Default for BoundedReads<W> {
 }
 
 impl<W> BoundedReads<W> {
-    /// Whether the state as it is now serves a read that comes at `now`.
+    /// Returns true if the current state can serve a read that arrives at `now`.
     pub(crate) fn is_fresh(&self, now: Duration, staleness: Duration) -> bool {
         let since = now.saturating_sub(staleness);
         self.proven.is_some_and(|proven| proven > since)
@@ -111,7 +118,7 @@ impl<W> BoundedReads<W> {
         self.proven = None;
     }
 
-    /// A read that comes at `now` waits for a proof, until `deadline` at most.
+    /// Queues a read that arrived at `now` until a proof holds or `deadline` passes.
     pub(crate) fn wait(&mut self, now: Duration, staleness: Duration, deadline: Duration, read: W) {
         let since = now.saturating_sub(staleness);
         let waiting = Waiting { since, after: self.asked, deadline, read };
@@ -121,15 +128,17 @@ impl<W> BoundedReads<W> {
         }
     }
 
-    /// How many reads wait.
+    /// Returns the number of waiting reads.
     #[cfg(test)]
     fn len(&self) -> usize {
         self.waiting.len() + self.coming.iter().map(|coming| coming.reads.len()).sum::<usize>()
     }
 
-    /// Whether a question is to be asked at `now`, which was read after the reads had come in. If so, it is to be sent
-    /// after this, under the name `id`, which is larger than all before. One that was asked `patience` ago counts as
-    /// lost.
+    /// Returns true if the caller must now send a request with `id`, which must be higher than all
+    /// earlier ids.
+    ///
+    /// `now` must be read after the reads arrived. A request that is at least `patience` old counts
+    /// as lost.
     pub(crate) fn asks(&mut self, id: u64, now: Duration, patience: Duration) -> bool {
         let lost = |question: &Question| now >= question.at.saturating_add(patience);
         if self.waiting.is_empty() || !self.question.as_ref().is_none_or(lost) {
@@ -142,7 +151,7 @@ impl<W> BoundedReads<W> {
         true
     }
 
-    /// Question `id` was answered. Others than the present one are ignored.
+    /// Records the reply to request `id`. Ignored unless that is the current request.
     pub(crate) fn answered(&mut self, id: u64, index: LogIndex) {
         let Some(question) = self.question.take_if(|question| question.id == id) else { return };
         let all = std::mem::take(&mut self.waiting);
@@ -153,13 +162,13 @@ impl<W> BoundedReads<W> {
         self.coming.push_back(Coming { at: question.at, index, reads });
     }
 
-    /// Question `id` will not be answered. Others than the present one are ignored.
+    /// Records that request `id` failed. Ignored unless that is the current request.
     pub(crate) fn failed(&mut self, id: u64) {
         self.question.take_if(|question| question.id == id);
     }
 
-    /// Everything up to `applied` is in the state: the oldest proof that holds by that, and has not before, with the
-    /// reads that it serves. To be called until there is none.
+    /// Takes the oldest pending proof if its index is at most `applied`, and returns the reads that
+    /// it serves. Call this until it returns `None`.
     pub(crate) fn hold(&mut self, applied: LogIndex) -> Option<impl Iterator<Item = W> + use<W>> {
         let holds = |coming: &&Coming<W>| coming.index <= applied;
         self.coming.front().filter(holds)?;
@@ -168,7 +177,7 @@ impl<W> BoundedReads<W> {
         Some(coming.reads.into_iter().map(|waiting| waiting.read))
     }
 
-    /// Takes out the reads that have waited for too long.
+    /// Removes and returns the reads whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Duration) -> Vec<W> {
         let late = |waiting: &mut Waiting<W>| now >= waiting.deadline;
         let mut expired: Vec<W> = Vec::new();
@@ -179,12 +188,12 @@ impl<W> BoundedReads<W> {
         expired
     }
 
-    /// Takes out all reads.
+    /// Removes and returns all reads.
     pub(crate) fn take_all(&mut self) -> Vec<W> {
         self.expire(Duration::MAX)
     }
 
-    /// Gives back what its buffers hold.
+    /// Frees spare capacity.
     pub(crate) fn shrink(&mut self) {
         self.waiting.shrink_to_fit();
         self.coming.shrink_to_fit();
@@ -202,7 +211,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// The reads of all proofs that hold when so much is applied.
+    /// Returns the reads of all proofs that hold at `applied`.
     fn hold(freshness: &mut BoundedReads<&'static str>, applied: u64) -> Vec<&'static str> {
         let mut served = Vec::new();
         while let Some(reads) = freshness.hold(LogIndex(applied)) {
@@ -231,7 +240,7 @@ mod tests {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
         assert!(freshness.asks(1, ms(1000), PATIENCE));
-        freshness.answered(1, LogIndex(1)); // 300 ms later, but that doesn't matter
+        freshness.answered(1, LogIndex(1)); // the arrival time, say 300 ms later, is irrelevant
         assert_eq!(hold(&mut freshness, 1), ["a"]);
         assert!(freshness.is_fresh(ms(1300), ms(301)));
         assert!(!freshness.is_fresh(ms(1300), ms(300)), "at one time nobody knows what was first");

@@ -1,22 +1,24 @@
-//! Replicas that do not serve: halted, damaged, without a state, or without a log. Whoever waits is answered.
+//! Replicas that cannot serve because they are halted or damaged, or lack a state or a log. Their
+//! pending requests fail.
 
 use crate::replica::{Query, Replica};
 use crate::{ProposeError, QueryError, TransferError};
 
 impl Replica {
-    /// The state machine has refused the snapshot that was to replace the state, which is nobody's now. Until it takes
-    /// one, the replica stores and votes, and has nothing to answer with.
+    /// Records that the state machine rejected a snapshot, which leaves its state undefined. Until
+    /// a restore succeeds, the replica stores entries and votes, but cannot answer requests.
     pub(crate) fn refuse_snapshot(&mut self) {
         self.refuses = true;
     }
 
-    /// Whether its state machine has the state up to [`Replica::applied`], and may be asked for it.
+    /// Returns true if the state machine holds the state up to [`Replica::applied`] and may be
+    /// called.
     pub(crate) fn has_state(&self) -> bool {
         self.halted.is_none() && !self.restoring && self.machine.stopped().is_none()
     }
 
-    /// This replica takes no part any more: what it holds is damaged, or it was told what can't be. It
-    /// answers whoever waits, and says and promises nothing from here on; the other shards go on.
+    /// Halts this replica because its data is damaged or a message violated the protocol. Fails all
+    /// pending requests, and sends no more messages. Other shards continue.
     pub(crate) fn halt(&mut self, reason: &str) {
         if self.halted.is_none() {
             tracing::error!(shard = %self.id, "this replica stops: {reason}");
@@ -29,7 +31,8 @@ impl Replica {
         self.discard_ready();
     }
 
-    /// The log can't be read behind what is applied: see [`Raft::become_damaged`](crate::raft::Raft::become_damaged).
+    /// Handles a log that is unreadable after the applied index. See
+    /// [`Raft::become_damaged`](crate::raft::Raft::become_damaged).
     pub(crate) fn become_damaged(&mut self, incarnation: u64, reason: &str) {
         tracing::error!(
             shard = %self.id,
@@ -42,12 +45,12 @@ impl Replica {
         self.raft.become_damaged(self.applied, incarnation, &mut self.ready);
     }
 
-    /// Why this replica takes no part any more.
+    /// Returns the reason why this replica halted, if it did.
     pub(crate) fn halted(&self) -> Option<&str> {
         self.halted.as_deref().map(String::as_str)
     }
 
-    /// The log failed: nothing that waits can be acknowledged any more.
+    /// Fails all pending requests after a log failure.
     pub(crate) fn fail(&mut self, reason: &str) {
         let refused = ProposeError::StorageFailed(reason.to_owned());
         let lost = ProposeError::OutcomeUnknown { shard: self.id };
@@ -55,7 +58,8 @@ impl Replica {
         self.refuse_all(reason, &refused, &lost, &unanswered);
     }
 
-    /// Answers all who wait: with `refused` those whose proposals are not in the log, with `lost` those whose are.
+    /// Fails all pending requests: proposals not yet in the log with `refused`, proposals in the
+    /// log with `lost`, and reads with `unanswered`.
     fn refuse_all(
         &mut self,
         reason: &str,

@@ -1,17 +1,19 @@
-//! Calls of the hooks of state machines, on shards that are led here. [`crate::hook`] has the guarantees.
+//! Schedules and calls state machine hooks on the shards led here. See [`crate::hook`] for the
+//! guarantees.
 //!
-//! # When
-//! After each turn, a touched shard with a hook says when that wants to be called, and the core notes it under two
-//! clocks: its own, and the wall clock. With each tick it takes those that are due; so a wall clock that jumps ahead is
-//! noticed, one that jumps back only makes late, and shards with nothing due cost nothing, asleep or not.
+//! # Scheduling
+//! After each turn, a touched shard reports when its hook is next due, and the core indexes it by
+//! both the monotonic clock and the wall clock. Each tick takes the hooks that are due. A forward
+//! jump of the wall clock is therefore noticed, a backward jump only delays calls, and shards with
+//! nothing due cost nothing, quiescent or not.
 //!
-//! A shard has no place there unless its replica leads, and has applied the first entry of its term: leadership and
-//! what is applied change only in turns that touch the shard. It has none either while something that the hook has
-//! returned is under way; every outcome comes in a turn that touches the shard, too.
+//! A shard is scheduled only if its replica is leader and has applied the first entry of its term,
+//! and none of the hook's proposals is pending. All of these conditions change only in turns that
+//! touch the shard.
 //!
-//! # What comes of a call
-//! Payloads are proposed like those of clients, and their answers are waited for like a client would. One that ends
-//! with an error pauses the hook for a while, in that term.
+//! # Results
+//! A hook's payloads are proposed and awaited like client proposals. If one fails, the hook pauses
+//! for a while within that term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use crate::limits::{HOOK_PROPOSALS_MAX, HOOK_RETRY_PAUSE};
 use crate::replica::Replica;
 use crate::{ProposeError, Term};
 
-/// When the hooks of a core's shards are due, by their places.
+/// The due times of a core's hooks, with their shard indices.
 #[derive(Debug, Default)]
 pub(crate) struct Hooks {
     by_time: BTreeSet<(Duration, usize)>,
@@ -37,7 +39,7 @@ impl Hooks {
         self.by_time.is_empty() && self.by_clock.is_empty()
     }
 
-    /// Those that are due, each once, at most so many.
+    /// Returns the distinct indices of up to `most` shards whose hooks are due.
     pub(crate) fn due(&self, now: Duration, unix_ms: u64, most: usize) -> Vec<usize> {
         let by_time = self.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, at)| *at);
         let by_clock = self.by_clock.iter().take_while(|(at, _)| *at <= unix_ms);
@@ -49,7 +51,7 @@ impl Hooks {
         due
     }
 
-    /// The hook of the shard at `at` was due at one time, and is at another now.
+    /// Reschedules the hook of the shard at index `at` from `before` to `now`.
     pub(crate) fn replace(&mut self, at: usize, before: Due, now: Due) {
         if before == now {
             return;
@@ -65,48 +67,48 @@ impl Hooks {
     }
 }
 
-/// When a hook is due, by both clocks.
+/// A hook's due time on the monotonic clock and on the wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
     time: Option<Duration>,
     clock: Option<u64>,
 }
 
-/// How it stands with the hook of a shard.
+/// The scheduling state of a shard's hook.
 #[derive(Debug, Default)]
 pub(crate) struct HookState {
-    /// Where it is noted in [`Hooks`].
+    /// The due time that is recorded in [`Hooks`].
     noted: Due,
-    /// The term that `called` and `paused` are of.
+    /// The term that `called` and `paused` belong to.
     term: Term,
-    /// When the last interval began.
+    /// The start of the current interval.
     called: Option<Duration>,
-    /// No call before.
+    /// The end of the pause after a failed proposal.
     paused: Option<Duration>,
     under_way: Vec<oneshot::Receiver<Result<Committed, ProposeError>>>,
 }
 
 impl HookState {
-    /// This replica leads in `term`.
+    /// Resets the state if this replica leads a new `term`.
     fn lead(&mut self, term: Term) {
         if self.term != term {
             (self.term, self.called, self.paused) = (term, None, None);
         }
     }
 
-    /// When it is due, if nothing is under way.
+    /// Returns the due time, assuming that no proposal is pending.
     fn due(&self, times: HookTimes, now: Duration) -> Due {
         let HookTimes { every, at_unix_ms } = times;
         let next = every.map(|every| self.called.map_or(Duration::ZERO, |at| at + every));
         match self.paused.filter(|paused| *paused > now) {
-            // Then it is looked at again.
+            // Check again when the pause ends.
             Some(paused) if times != HookTimes::NEVER => Due { time: Some(paused), clock: None },
             Some(_) => Due::default(),
             None => Due { time: next, clock: at_unix_ms },
         }
     }
 
-    /// The call that is due, if one is.
+    /// Returns the call that is due, if any.
     fn call(
         &self,
         shard: &Replica,
@@ -121,7 +123,7 @@ impl HookState {
         (interval || by_clock).then_some(call)
     }
 
-    /// Takes note of what became of proposals.
+    /// Collects finished proposals, and pauses the hook if any failed.
     fn settle(&mut self, now: Duration) {
         let mut failed = false;
         self.under_way.retain_mut(|answer| match answer.try_recv() {
@@ -140,7 +142,7 @@ impl HookState {
 }
 
 impl Replica {
-    /// Calls the hook if it is due, and proposes what it returns. Returns whether it was called.
+    /// Calls the hook if it is due, and proposes its payloads. Returns true if it was called.
     pub(crate) fn call_hook(&mut self, now: Duration, unix_ms: u64) -> bool {
         let Some(term) = self.hook_term().filter(|_| self.may_call_hook()) else {
             sometimes!(hook_held);
@@ -161,7 +163,8 @@ impl Replica {
         true
     }
 
-    /// When the hook was due, as it was noted last, and when it is now. `None` without a hook.
+    /// Updates the hook's due time, and returns the old and new values. Returns `None` without a
+    /// hook.
     pub(crate) fn note_hook_due(&mut self, now: Duration) -> Option<(Due, Due)> {
         let mut state = self.hook.take()?;
         state.settle(now);
@@ -177,7 +180,7 @@ impl Replica {
         Some((before, due))
     }
 
-    /// Proposes what the hook has returned, and waits for the outcomes.
+    /// Proposes the hook's payloads, and tracks their outcomes.
     fn propose_for_hook(&mut self, mut state: Box<HookState>, payloads: Vec<Bytes>) {
         let (count, max) = (payloads.len(), self.payload_bytes_max());
         let fit = payloads.into_iter().take(HOOK_PROPOSALS_MAX).filter(|bytes| bytes.len() <= max);

@@ -1,15 +1,16 @@
 //! Decides whether a replica has caught up with its shard.
 //!
-//! Under steady writes a replica is always a few entries behind, so lag is measured in time. The replica takes the newest
-//! commit index that it has heard of as its *goal*, and takes the next one when it has stored and applied that much.
+//! Under steady writes a replica is always a few entries behind, so lag is measured in time. The
+//! replica takes the newest commit index that it has received as its *goal*, and sets the next goal
+//! once it has stored and applied that index.
 //!
 //! - It has caught up when it lacks nothing, or reaches a goal within an election timeout.
-//! - It is behind when a goal stays open for [`BEHIND_TIMEOUTS`] election timeouts, or it needs a snapshot. The gap between
-//!   the two limits keeps the result from flapping.
-//! - It is also behind after a start, and after it has lost contact with its leader, until it hears a commit index.
+//! - It is behind when a goal stays open for [`BEHIND_TIMEOUTS`] election timeouts, or it needs a
+//!   snapshot. The gap between the two limits keeps the result from flapping.
+//! - It is also behind after a start or a loss of leader contact, until it receives a commit index.
 //!
-//! The commit index in a heartbeat is capped at what the follower has, so it shows no lag. A follower that gets nothing but
-//! heartbeats asks the leader for a read index instead.
+//! The commit index in a heartbeat is capped at the follower's match index, so it shows no lag. A
+//! follower that gets only heartbeats asks the leader for a read index instead.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ pub(crate) struct Lag {
 }
 
 impl Lag {
-    /// Records that the leader of `term` has `index`. A new leader may have cut off what an earlier one announced.
+    /// Records that the leader of `term` has `index`. A new leader may have truncated what an
+    /// earlier one announced.
     fn announce(&mut self, term: Term, index: LogIndex) {
         if term > self.term {
             (self.term, self.target) = (term, index);
@@ -45,7 +47,8 @@ impl Lag {
         }
     }
 
-    /// Returns the state at `now` of a replica that has stored and applied everything up to `reached`.
+    /// Returns the state at `now` of a replica that has stored and applied everything up to
+    /// `reached`.
     fn at(mut self, now: Duration, reached: LogIndex, election_timeout: Duration) -> Self {
         if self.term == Term(0) {
             return self;
@@ -68,8 +71,8 @@ impl Lag {
 }
 
 impl Replica {
-    /// Learns from a message of the leader how far the shard is. Returns a request for the leader's commit index, if one is
-    /// needed.
+    /// Updates the target from a leader's message. Returns a request for the leader's commit index,
+    /// if one is needed.
     pub(crate) fn observe_leader(&mut self, message: &Message) -> Option<Message> {
         let term = self.raft.term();
         let index = match message {
@@ -98,7 +101,7 @@ impl Replica {
         None
     }
 
-    /// Forgets how far the shard is, because the replica may have missed messages of its leader.
+    /// Resets the lag, because the replica may have missed messages from its leader.
     pub(crate) fn forget_lag(&mut self) {
         self.lag = Lag::default();
     }
@@ -130,7 +133,8 @@ impl Replica {
 mod tests {
     use super::*;
 
-    /// Time in milliseconds, the announced index, the reached index, and whether the replica has caught up.
+    /// Time in milliseconds, the announced index, the reached index, and whether the replica has
+    /// caught up.
     type Step = (u64, u64, u64, bool);
 
     #[test]

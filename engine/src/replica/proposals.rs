@@ -1,7 +1,7 @@
-//! The way of proposals into a replica's log.
+//! Appends proposals to a replica's log.
 //!
-//! Requests gather in `incoming` until the end of the turn. Then Raft admits as many as it has room for, the small ones
-//! are merged into runs, and each request moves to [`waiting`](super::waiting).
+//! Requests collect in `incoming` until the end of the turn. Raft then admits as many as fit, the
+//! small ones are merged into runs, and each request moves to [`waiting`](super::waiting).
 
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -41,7 +41,7 @@ impl Incoming {
         matches!(self, Self::Read { .. })
     }
 
-    /// Returns the cost of its entries.
+    /// Returns the cost of the request's entries.
     pub(super) fn cost(&self) -> usize {
         match self {
             Self::Proposal { payload, .. } => payload.len() + ENTRY_COST_BYTES,
@@ -50,7 +50,7 @@ impl Incoming {
         }
     }
 
-    /// Returns an upper bound on the memory that its entries add to the state.
+    /// Returns an upper bound on the memory that the request's entries add to the state.
     pub(super) fn growth(&self, machine: &Machine) -> u64 {
         match self {
             Self::Proposal { payload, .. } => machine.memory_growth(payload),
@@ -87,7 +87,8 @@ impl Incoming {
 }
 
 impl Replica {
-    /// Takes a proposal, which enters the log at the end of the turn. A replica that does not lead refuses it at once.
+    /// Queues a proposal, which is appended at the end of the turn. A non-leader refuses it
+    /// immediately.
     #[inline]
     pub(crate) fn propose(
         &mut self,
@@ -120,8 +121,11 @@ impl Replica {
         self.incoming.push(incoming);
     }
 
-    /// Takes an entry that changes nothing. If this turn has a proposal, the read is answered right after that proposal
-    /// and is not logged. It is as fresh as an entry would be, because no follower has seen the proposal yet.
+    /// Queues a read-only command.
+    ///
+    /// If this turn has a proposal, the read is piggybacked: it is answered right after that
+    /// proposal, and is not logged. It is as fresh as an entry would be, because no follower has
+    /// seen the proposal yet.
     pub(crate) fn read_in_order(&mut self, payload: Bytes, answer: ProposeAnswer) {
         let waiting = self.waiting.len() + self.incoming.len();
         let is_small = payload.len() <= RIDER_BYTES_MAX;
@@ -131,17 +135,19 @@ impl Replica {
         self.incoming.push(Incoming::Read { payload, answer });
     }
 
-    /// Whether this turn has brought proposals.
+    /// Returns true if proposals are queued.
     pub(crate) fn has_incoming(&self) -> bool {
         !self.incoming.is_empty()
     }
 
-    /// Returns true if the proposals are few, and may wait for more until the earlier ones are committed.
+    /// Returns true if the queued proposals are few enough to be held for batching until earlier
+    /// ones are committed.
     pub(crate) fn may_collect(&self) -> bool {
         self.has_incoming() && self.has_room_to_collect(0)
     }
 
-    /// Returns true if proposals are waiting for a commit, and one with `bytes` bytes would not end the wait.
+    /// Returns true if proposals are waiting for a commit, and one with `bytes` bytes would not end
+    /// the wait.
     pub(crate) fn has_room_to_collect(&self, bytes: usize) -> bool {
         self.raft.role() == Role::Leader
             && self.raft.commit() < self.raft.last_index()
@@ -149,7 +155,7 @@ impl Replica {
             && self.incoming_bytes + bytes < COLLECTED_BYTES_MAX
     }
 
-    /// Refuses the proposals of this turn. With `keep_freeing`, those that free space are kept.
+    /// Refuses the queued proposals. With `keep_freeing`, space-freeing proposals are kept.
     pub(crate) fn refuse_incoming(
         &mut self,
         error: &ProposeError,

@@ -1,4 +1,4 @@
-//! Tests of the shard without a loop around it.
+//! Tests of a replica without a core loop.
 
 #![allow(clippy::unwrap_used)]
 
@@ -87,7 +87,8 @@ impl StateMachine for Counter {
     }
 }
 
-/// Proposes increments (`+`) and reads in order (`?`) in one turn; gives what comes of them, and the length of the log.
+/// Submits increments (`+`) and in-order reads (`?`) in one turn. Returns their replies and the
+/// number of entries appended.
 fn in_one_turn(requests: &str) -> (String, u64) {
     let mut shard = shard(&[OWN], Vec::new());
     shard.machine = Machine::new(Box::new(Counter(0)));
@@ -151,8 +152,8 @@ fn a_read_in_order_that_panics_fails_alone() {
     assert!(written.now_or_never().unwrap().unwrap().is_ok() && shard.has_state());
 }
 
-/// Entries that another leader had cut away, and in whose place nothing came: once this replica
-/// led again, their proposals waited for ever.
+/// Proposals whose entries another leader truncated, without replacing them, must not wait forever
+/// once this replica leads again.
 #[test]
 fn proposals_that_were_cut_away_are_answered_when_this_replica_leads_again() {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
@@ -190,7 +191,7 @@ fn reconfigure(
     pending
 }
 
-/// Everything of the shard's effects becomes durable.
+/// Reports all of the shard's pending writes as durable.
 fn store(shard: &mut Replica) {
     let mark = shard.ready.write_mark.take();
     let own = std::mem::take(&mut shard.ready.after_durable);
@@ -227,7 +228,7 @@ fn a_change_of_members_is_refused_or_answered_when_it_is_committed() {
         panic!("{refused:?}")
     };
     assert!(matches!(refusal, ReconfigureRefusal::NotReady { node: FRIEND, .. }), "{refusal}");
-    // What waits when the log fails is answered, too.
+    // A pending change is also answered when the log fails.
     let pending = reconfigure(&mut shard, Change::Remove(FRIEND));
     shard.fail("a test");
     let unknown = Err(ReconfigureError::OutcomeUnknown { shard: id });
@@ -252,7 +253,7 @@ fn a_long_log_is_applied_in_turns() {
     assert_eq!(shard.status().applied, LogIndex(many));
 }
 
-/// A shard that leads, whose follower has everything, and which is handing over to that one.
+/// Returns a leader that is transferring leadership to an up-to-date follower.
 fn handing_over() -> (Replica, Term) {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let term = elect(&mut shard, Duration::from_secs(2));
@@ -337,7 +338,7 @@ fn what_waits_is_taken_when_the_transfer_is_given_up_and_is_bounded_until_then()
     );
 }
 
-/// A core has thousands of them, and most sleep.
+/// A core has thousands of replicas, most of them quiescent.
 #[test]
 fn a_replica_is_small() {
     let sizes = [("Replica", size_of::<Replica>(), 1080), ("Raft", size_of::<Raft>(), 736)];
@@ -363,7 +364,7 @@ fn turn(shard: &mut Replica, now: Duration) {
     apply(shard, &mut CoreCounters::default());
 }
 
-/// A follower of node 2 with one entry, which it does not know to be committed.
+/// Returns a follower of node 2 with one entry that it has not committed.
 fn following() -> Replica {
     let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
     let (term, index, kind) = (Term(1), LogIndex(1), EntryKind::Noop);
@@ -375,7 +376,7 @@ fn following() -> Replica {
     shard
 }
 
-/// The question that the shard has for its leader.
+/// Takes the read index request that the shard has sent to its leader.
 fn asked(shard: &mut Replica) -> ReadIndex {
     match shard.ready.messages.pop() {
         Some((FRIEND, Message::ReadIndex(question))) => question,
@@ -400,7 +401,7 @@ fn a_follower_asks_its_leader_and_answers_when_that_much_is_applied() {
     turn(&mut shard, secs(7));
     assert_eq!((first.now_or_never(), shard.applied), (Some(Ok(Ok(Bytes::new()))), LogIndex(1)));
     assert!((&mut later).now_or_never().is_none(), "it came after the question");
-    // What was shown is of second 5, whenever the answer came.
+    // The proof's time is second 5, regardless of when the reply arrived.
     let again = bounded(&mut shard, secs(8), secs(4));
     assert_eq!(again.now_or_never(), Some(Ok(Ok(Bytes::new()))));
     turn(&mut shard, secs(8));
@@ -489,7 +490,7 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
     let Some(Ok(Ok(status))) = pending.now_or_never() else { panic!("it is confirmed") };
     assert_eq!((status.role, status.term, status.commit), (Role::Leader, term, LogIndex(1)));
     assert_eq!(status, shard.status());
-    // Deposed before the round comes to its end: somebody else knows better.
+    // A leader that is deposed before the round ends redirects to the new leader.
     let pending = confirmed_status(&mut shard);
     turn(&mut shard, secs(2));
     let beat = Heartbeat { term: Term(term.0 + 1), commit: LogIndex(1), round: 0 };
@@ -509,7 +510,8 @@ fn a_slow_state_machine_leaves_the_rest_to_the_next_turn() {
     };
     let mut shard = shard(&[OWN], (1..=100).map(entry).collect());
     let mut counters = CoreCounters::default();
-    // A millisecond passes between two looks at the clock: after 0, 1, 2 and 4 entries.
+    // Each clock reading advances the time by a millisecond. The clock is read after 0, 1, 2 and 4
+    // entries.
     let looks = std::cell::Cell::new(0);
     let now = || Duration::from_millis(looks.replace(looks.get() + 1));
     assert!(shard.apply(&mut counters, now, Duration::from_millis(2)));

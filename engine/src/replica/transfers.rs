@@ -1,20 +1,22 @@
-//! Handing over the leadership of a shard.
+//! Leadership transfers of a shard, and the client requests that wait for them.
 //!
-//! # What clients notice of it
-//! From the moment when the leader takes no more proposals (`raft/transfer.rs`) until it is known who leads, the
-//! shard *holds* what comes in: proposals, up to [`Limits::uncommitted_bytes_max`](crate::limits::Limits) of them,
-//! and queries, up to the limit that they have anyway. The view of the cluster goes on naming this node meanwhile.
-//! Then all of it goes the usual way: to Raft if this replica leads after all, else back with the name of the
-//! leader. So a client sees a redirection and no error, unless nobody leads an election timeout later.
+//! # Effect on clients
+//! From when the leader stops accepting proposals (`raft/transfer.rs`) until the new leader is
+//! known, the shard *holds* incoming requests: proposals up to
+//! [`Limits::uncommitted_bytes_max`](crate::limits::Limits), and queries up to their usual limit.
+//! The cluster view still names this node as leader. Afterwards the requests go to Raft if this
+//! replica still leads, and are otherwise redirected to the new leader. Clients therefore see a
+//! redirect rather than an error, unless there is still no leader after an election timeout.
 //!
-//! Proposals that are in the log already are answered as always: the successor has them, and commits them.
+//! Proposals that are already in the log are answered as usual, because the successor has them and
+//! commits them.
 
 use crate::client::command::TransferAnswer;
 use crate::raft::{Event, Role, TransferOutcome, TransferRefusal};
 use crate::replica::Replica;
 use crate::{NodeId, TransferError};
 
-/// Transfers of one shard that somebody waits for.
+/// The callers that wait for transfers of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     last_id: u64,
@@ -22,7 +24,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// Answers everybody.
+    /// Fails all waiting callers with `error`.
     pub(crate) fn fail(&mut self, error: &TransferError) {
         for (_, answer) in self.waiting.drain(..) {
             let _ = answer.send(Err(error.clone()));
@@ -31,7 +33,7 @@ impl Transfers {
 }
 
 impl Replica {
-    /// Hands over leadership; `None` if nobody waits for the outcome.
+    /// Starts a leadership transfer. `answer` is `None` if no caller waits for the outcome.
     pub(crate) fn transfer(&mut self, to: Option<NodeId>, answer: Option<TransferAnswer>) {
         self.transfers.last_id += 1;
         let id = self.transfers.last_id;
@@ -39,7 +41,7 @@ impl Replica {
         self.step(Event::TransferLeadership { id, to });
     }
 
-    /// Answers those whose transfers have ended.
+    /// Answers the callers whose transfers have ended.
     pub(crate) fn end_transfers(&mut self) {
         for (id, outcome) in std::mem::take(&mut self.ready.transfers) {
             tracing::debug!(shard = %self.id, ?outcome, "a transfer of leadership has ended");
@@ -59,7 +61,7 @@ impl Replica {
         }
     }
 
-    /// Whether leadership could be handed over and is not.
+    /// Returns true if this replica is leader and has another voter to transfer to.
     pub(crate) fn is_led_here(&self) -> bool {
         let leads = self.halted().is_none() && self.raft.role() == Role::Leader;
         leads && !self.raft.is_only_voter()

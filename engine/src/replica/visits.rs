@@ -1,8 +1,8 @@
 //! Makes the event loop's visits to a replica rare and cheap.
 //!
-//! On a core with many active shards, most time goes into cache misses. So a step that changes nothing for the loop gets
-//! no visit, the loop prefetches the replicas that come next, and all replicas take turns with the same few buffers for
-//! Raft's outputs.
+//! On a core with many active shards, most time goes into cache misses. So a step that changes
+//! nothing for the loop gets no visit, the loop prefetches the replicas that come next, and all
+//! replicas take turns with the same few buffers for Raft's outputs.
 
 use super::Replica;
 use crate::on_demand::OnDemand;
@@ -16,13 +16,15 @@ pub(super) struct Outputs {
 }
 
 impl Replica {
-    /// Returns true if the replica is awake, so that the next tick visits it, and this turn has not touched it.
+    /// Returns true if the replica is awake, so that the next tick visits it, and this turn has not
+    /// touched it.
     #[inline]
     pub(crate) fn is_between_visits(&self) -> bool {
         !self.touched && self.ticking && self.sleepers.is_empty() && !self.raft.is_asleep()
     }
 
-    /// Returns true if the steps since the last visit left something to send, store, apply or answer.
+    /// Returns true if the steps since the last visit left something to send, store, apply or
+    /// answer.
     #[inline]
     pub(crate) fn needs_visit(&self) -> bool {
         self.applied < self.raft.commit() || self.raft.has_unstored() || !self.ready.is_empty()
@@ -39,7 +41,8 @@ impl Replica {
         }
     }
 
-    /// Passes the buffers on to other replicas, unless they hold outputs that the loop has yet to handle.
+    /// Passes the buffers on to other replicas, unless they hold outputs that the loop has yet to
+    /// handle.
     #[inline]
     pub(crate) fn return_outputs(&mut self) {
         if !self.ready.is_allocated() {

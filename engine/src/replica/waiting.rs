@@ -1,9 +1,9 @@
 //! Requests that are in a replica's log and wait for their outcome.
 //!
-//! When leadership is lost, their entries may still be committed by the next leader, so they keep waiting for a bounded
-//! time. If an entry is applied, its request gets the result. If another entry is applied in its place, the request is
-//! known to be lost and may be sent again. If neither happens, or this replica leads again without the entry, the client
-//! is told that the outcome is unknown.
+//! When leadership is lost, the next leader may still commit their entries, so they keep waiting
+//! for a bounded time. If an entry is applied, its request gets the result. If another entry is
+//! applied in its place, the request is known to be lost and may be sent again. If neither happens,
+//! or this replica leads again without the entry, the request fails with an unknown outcome.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(super) struct PendingBatch {
     /// Commands that are known to be applied.
     applied: usize,
     wanted: Replies,
-    /// The machine has layers, whose replies show whether they dropped a command.
+    /// Whether the state machine has layers, whose replies show whether they dropped a command.
     has_layers: bool,
     dropped: Option<(usize, &'static str)>,
     replies: BytesMut,
@@ -135,8 +135,8 @@ impl Waiting {
 }
 
 impl Replica {
-    /// Returns the last index up to which entries can be applied without replies and without answering anything in
-    /// between.
+    /// Returns the last index up to which entries can be applied without replies and without
+    /// answering anything in between.
     #[inline]
     pub(super) fn unanswered_until(&self) -> LogIndex {
         let Some(Waiting { position, answer }) = self.waiting.front() else {
@@ -148,8 +148,8 @@ impl Replica {
         }
     }
 
-    /// Answers the requests that end with the entry at `applied`, which was just applied. `payload` and `reply` are those
-    /// of that entry. They are not used if it was applied unanswered.
+    /// Answers the requests that end with the entry at `applied`, which was just applied. `payload`
+    /// and `reply` belong to that entry, and are unused if it was applied without a reply.
     #[inline]
     pub(super) fn settle(&mut self, applied: Position, payload: &[u8], reply: &mut BytesMut) {
         let Position { term, index } = applied;
@@ -213,7 +213,8 @@ impl Replica {
         })
     }
 
-    /// Ends the requests that a snapshot at `index` covers. It does not show whether their entries were committed.
+    /// Fails the requests that a snapshot at `index` covers. The snapshot does not show whether
+    /// their entries were committed.
     pub(super) fn drop_restored(&mut self, index: LogIndex) {
         while self.waiting.front().is_some_and(|next| next.first() <= index)
             && let Some(covered) = self.waiting.pop_front()
@@ -222,7 +223,8 @@ impl Replica {
         }
     }
 
-    /// Ends the requests of an earlier leadership that a truncation has cut. A copy may live on in another log.
+    /// Fails the requests from an earlier leadership whose entries were truncated. Their outcome is
+    /// unknown, because another log may still have a copy.
     pub(super) fn drop_replaced(&mut self, first: LogIndex) {
         while self.waiting.back().is_some_and(|last| last.position.index >= first)
             && let Some(replaced) = self.waiting.pop_back()
@@ -232,8 +234,10 @@ impl Replica {
         }
     }
 
-    /// Bounds how long proposals of a lost leadership wait for their outcome. A replica that leads again commits what is in
-    /// its log, but requests whose entries another leader has cut meanwhile would wait for ever.
+    /// Limits how long proposals wait for their outcome after leadership is lost.
+    ///
+    /// A replica that leads again commits the entries in its log, but requests whose entries
+    /// another leader has truncated would wait forever.
     pub(crate) fn give_up_on_lost(&mut self, now: Duration, timeout: Duration) {
         if self.waiting.is_empty() || self.raft.role() == Role::Leader {
             self.give_up_at = None;

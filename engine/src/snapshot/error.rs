@@ -1,5 +1,5 @@
-//! What can go wrong with snapshots, one type for each kind of operation: opening the store, writing, receiving a
-//! chunk, reading.
+//! Snapshot errors, with one type for each kind of operation: opening the store, writing, receiving
+//! a chunk and reading.
 
 use std::io;
 use std::sync::Arc;
@@ -9,25 +9,25 @@ use thiserror::Error;
 use crate::snapshot::name::FileName;
 use crate::snapshot::{ManifestError, SnapshotId};
 
-/// Why the store could not be opened. A problem with one shard's files is none: see
-/// [`Inventory`](super::Inventory).
+/// An error from opening the store. Problems with a single shard's files are reported in the
+/// [`Inventory`](super::Inventory) instead.
 #[derive(Debug, Error)]
 #[error("{action} {what} failed: {source}; nothing was changed")]
 pub struct OpenError {
-    /// What was being done.
+    /// The operation that failed.
     pub action: &'static str,
-    /// What it was done to: a file, or the directory.
+    /// The affected file or directory.
     pub what: String,
-    /// What the system said.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// Why a snapshot was not written, received or removed. Snapshots that were there before are as they were.
+/// An error from writing, receiving or removing a snapshot. Existing snapshots are unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WriteError {
-    /// The disk has no room for it, or the budget of the log and the snapshots together, or the process no file
-    /// descriptor. What had been written was removed; try later.
+    /// The disk is full, the combined budget of the log and the snapshots is exhausted, or the
+    /// process is out of file descriptors. The partial snapshot was removed. Retry later.
     #[error(
         "no room for {file}: free some space on its disk, or raise the budget of the log's disk; what was written of \
          it was removed"
@@ -36,61 +36,61 @@ pub enum WriteError {
         /// The file that could not grow.
         file: Arc<str>,
     },
-    /// The disk failed. The file is given up; nothing of it is tried again.
+    /// A disk operation failed. The file is abandoned and the operation is not retried.
     #[error("{action} {file} failed: {message}; the snapshot is given up, check the disk")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// To which file of the core's directory.
+        /// The affected file in the core's directory.
         file: Arc<str>,
-        /// Kind of the system's error.
+        /// The kind of the I/O error.
         kind: io::ErrorKind,
-        /// What the system said.
+        /// The message of the I/O error.
         message: Arc<str>,
     },
-    /// A change of names could not be made durable, so it is not known which files the directory will have after
-    /// a crash. The store changes nothing any more until it is opened again; reading goes on.
+    /// A directory change could not be made durable, so the directory's contents after a crash are
+    /// unknown. The store is read-only until it is reopened.
     #[error("the store of snapshots has failed: {message}; open it again after mending the disk")]
     Latched {
-        /// What happened first.
+        /// The original failure.
         message: Arc<str>,
     },
-    /// That snapshot is there already.
+    /// The snapshot already exists.
     #[error("{id} is there already")]
     Exists {
-        /// Which.
+        /// The snapshot.
         id: SnapshotId,
     },
-    /// There is a newer one.
+    /// A newer snapshot exists.
     #[error("{id} is outdated: there is one at index {}", .newest.index)]
     Outdated {
-        /// Which was wanted.
+        /// The requested snapshot.
         id: SnapshotId,
-        /// Which is there.
+        /// The newest existing snapshot.
         newest: SnapshotId,
     },
-    /// The same shard's snapshot is being written or received by another task.
+    /// Another task is writing or receiving a snapshot of the same shard.
     #[error("{id} must wait: {busy} is still under way")]
     Busy {
-        /// Which was wanted.
+        /// The requested snapshot.
         id: SnapshotId,
-        /// What is under way.
+        /// The snapshot in progress.
         busy: SnapshotId,
     },
     /// An id, voter or chunk is out of bounds.
     #[error("{id} can't be: {flaw}")]
     Impossible {
-        /// Which was wanted.
+        /// The requested snapshot.
         id: SnapshotId,
-        /// What is wrong with it.
+        /// The validation error.
         flaw: ManifestError,
     },
     /// Chunks are missing.
     #[error("{id} can't be finished: {missing} of its chunks are missing")]
     Incomplete {
-        /// Which.
+        /// The snapshot.
         id: SnapshotId,
-        /// How many chunks.
+        /// The number of missing chunks.
         missing: usize,
     },
 }
@@ -106,132 +106,133 @@ impl WriteError {
     }
 }
 
-/// Why a chunk was not taken in.
+/// An error from receiving a chunk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ChunkError {
-    /// The manifest has no chunk of that number.
+    /// The manifest has no chunk with this number.
     #[error("{id} has {chunks} chunks, there is no chunk {number}")]
     Unknown {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// The number that was given.
+        /// The given chunk number.
         number: u32,
-        /// How many there are.
+        /// The number of chunks in the snapshot.
         chunks: usize,
     },
-    /// It has another length than the manifest says. Ask for it again.
+    /// The chunk's length does not match the manifest. Request the chunk again.
     #[error("chunk {number} of {id} has {found} bytes instead of {expected}; ask for it again")]
     Length {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// Which chunk.
+        /// The chunk number.
         number: u32,
-        /// Its length.
+        /// The actual length.
         found: usize,
         /// The length in the manifest.
         expected: u32,
     },
-    /// It is not what the manifest says. Ask for it again.
+    /// The chunk's checksum does not match the manifest. Request the chunk again.
     #[error(
         "chunk {number} of {id} has checksum {found:#010x} instead of {expected:#010x}; ask for it again"
     )]
     Checksum {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// Which chunk.
+        /// The chunk number.
         number: u32,
-        /// Its checksum.
+        /// The actual checksum.
         found: u32,
         /// The checksum in the manifest.
         expected: u32,
     },
-    /// Writing failed; the reception is over.
+    /// Writing failed, which aborts receiving the snapshot.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
-/// Why a chunk was not read.
+/// An error from reading a chunk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
-    /// There is no such snapshot (any more).
+    /// The snapshot does not exist, or no longer exists.
     #[error("{id} is not there")]
     Missing {
-        /// Which was wanted.
+        /// The requested snapshot.
         id: SnapshotId,
     },
-    /// The snapshot has no chunk of that number.
+    /// The snapshot has no chunk with this number.
     #[error("{id} has {chunks} chunks, there is no chunk {number}")]
     Unknown {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// The number that was given.
+        /// The given chunk number.
         number: u32,
-        /// How many there are.
+        /// The number of chunks in the snapshot.
         chunks: usize,
     },
-    /// The chunk is not what was written.
+    /// The chunk is corrupt.
     #[error(
         "{file} is damaged: chunk {chunk} at offset {offset} {damage}; the snapshot must be taken or fetched anew"
     )]
     Damaged {
         /// The file.
         file: Arc<str>,
-        /// Number of the chunk.
+        /// The chunk number.
         chunk: u32,
-        /// Where in the file it begins, in bytes.
+        /// The chunk's byte offset in the file.
         offset: u64,
-        /// How it is damaged.
+        /// The kind of damage.
         damage: Damage,
     },
-    /// The disk failed.
+    /// A disk operation failed.
     #[error("reading chunk {chunk} at offset {offset} of {file} failed: {message}")]
     Io {
         /// The file.
         file: Arc<str>,
-        /// Number of the chunk; 0 if the file could not be opened.
+        /// The chunk number, or 0 if the file could not be opened.
         chunk: u32,
-        /// Where in the file it begins, in bytes.
+        /// The chunk's byte offset in the file.
         offset: u64,
-        /// Kind of the system's error.
+        /// The kind of the I/O error.
         kind: io::ErrorKind,
-        /// What the system said.
+        /// The message of the I/O error.
         message: Arc<str>,
     },
 }
 
-/// How a chunk is damaged.
+/// The kind of damage to a chunk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Damage {
-    /// The file ends before it.
+    /// The file ends before the end of the chunk.
     #[error("ends after {found} of {expected} bytes")]
     Short {
-        /// Bytes that are there.
+        /// The number of bytes present.
         found: usize,
-        /// Bytes that should be.
+        /// The number of bytes expected.
         expected: usize,
     },
-    /// The file is not there.
+    /// The file is missing.
     #[error("is gone with its file")]
     Gone,
-    /// The disk can't give it, and went on to say so.
+    /// The device reported a read error, even after retries.
     #[error("can't be read: {}", io::Error::from_raw_os_error(*.code))]
     Device {
-        /// Number of the system's error.
+        /// The OS error code.
         code: i32,
     },
-    /// It has other bytes.
+    /// The checksum does not match.
     #[error("has checksum {found:#010x} instead of {expected:#010x}")]
     Checksum {
-        /// What was read.
+        /// The checksum of the bytes read.
         found: u32,
-        /// What the manifest says.
+        /// The checksum in the manifest.
         expected: u32,
     },
 }
 
-/// Whether the disk or the process is full, which passes, and not broken.
+/// Returns `true` if the error is a transient lack of disk space or file descriptors rather than a
+/// disk failure.
 pub(super) fn is_no_room(error: &io::Error) -> bool {
-    // Too many open files, in the system and in the process: these kinds have no stable name.
+    // Too many open files, system-wide and per process. These errors have no stable `ErrorKind`.
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -1,7 +1,7 @@
-//! [`FifoLock`]: lets one task at a time change the directory's names, in the order in which they came.
+//! [`FifoLock`]: lets one task at a time change directory entries, in arrival order.
 //!
-//! Everything here belongs to one thread. What is kept apart are sequences of operations on the same names, which
-//! otherwise interleave wherever one waits for the disk.
+//! All tasks run on one thread. The lock serializes sequences of operations on the same file names,
+//! which would otherwise interleave whenever a task awaits the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ struct Line {
     taken: bool,
     /// The next ticket.
     next: u64,
-    /// Who waits, by ticket.
+    /// The waiting tasks, by ticket.
     waiting: BTreeMap<u64, Waker>,
 }
 
@@ -26,18 +26,18 @@ impl Line {
     }
 }
 
-/// See the head of this file.
+/// A first-in, first-out async lock for the tasks of one thread.
 #[derive(Debug, Default)]
 pub(super) struct FifoLock(RefCell<Line>);
 
 impl FifoLock {
-    /// Waits until all who came before have left.
+    /// Acquires the lock after all earlier callers have released it.
     pub(super) fn enter(&self) -> Enter<'_> {
         Enter { gate: self, ticket: None }
     }
 }
 
-/// The wait for a [`Turn`]. Dropping it leaves the line.
+/// A future that resolves to a [`Turn`]. Dropping it leaves the queue.
 pub(super) struct Enter<'a> {
     gate: &'a FifoLock,
     ticket: Option<u64>,
@@ -71,14 +71,14 @@ impl Drop for Enter<'_> {
         let Some(ticket) = self.ticket else { return };
         let mut line = self.gate.0.borrow_mut();
         line.waiting.remove(&ticket);
-        // It may have been called already.
+        // This waiter may already have been woken, so pass the wakeup on.
         if !line.taken {
             line.call_next();
         }
     }
 }
 
-/// The right to change names; ends when it is dropped.
+/// A guard that permits changing directory entries. Dropping it releases the lock.
 pub(super) struct Turn<'a>(&'a FifoLock);
 
 impl Drop for Turn<'_> {

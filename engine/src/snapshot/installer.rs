@@ -1,21 +1,26 @@
-//! Installs snapshots of leaders in replicas of this core.
+//! Installs snapshots from leaders into this core's replicas.
 //!
 //! ```text
 //! offered by the leader -> downloading (over a connection of its own, each chunk made durable)
 //!                       -> restoring (the state machine reads it) -> reported to Raft, the log follows
 //! ```
-//! Raft repeats the offer with each heartbeat, so the next offer retries whatever failed, and a download continues with the
-//! missing chunks. The snapshot is durable before the state machine is touched. A crash between that and the record in the
-//! log is the same as a restart from a snapshot that is newer than the log: see `open.rs`. The acknowledgement is sent only
-//! after that record is durable.
 //!
-//! A bounded number of snapshots are downloaded at a time. The others wait for a later offer.
+//! Raft repeats the offer with each heartbeat, so the next offer retries any failed step, and a
+//! download resumes with the missing chunks. The snapshot is durable before the state machine is
+//! touched. A crash between that point and the log record is handled like a restart from a snapshot
+//! that is newer than the log (see `open.rs`). The acknowledgement is sent only after that record
+//! is durable.
 //!
-//! # When the state machine refuses the snapshot
-//! That is no damage: another version of the program may accept the same snapshot. So nothing is marked or removed. The
-//! replica has no state then, but continues to store entries and to vote. It can't be elected, because the others have
-//! committed entries that it lacks. Every [`REFUSED_RETRY_PAUSE`] the state machine gets the newest local snapshot again. If
-//! the replica is elected all the same, because its log has caught up by itself, it halts.
+//! The number of concurrent downloads is bounded. Further snapshots wait for a later offer.
+//!
+//! # When the state machine rejects the snapshot
+//!
+//! A rejection does not imply corruption, since another version of the program may accept the same
+//! snapshot. The snapshot is therefore neither marked nor removed. The replica is left without
+//! state, but continues to store entries and to vote. It cannot be elected, because the other
+//! replicas have committed entries that it lacks. Restoring the newest local snapshot is retried
+//! every [`REFUSED_RETRY_PAUSE`]. If the replica's log catches up and it is elected anyway, it
+//! halts.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -35,28 +40,29 @@ use crate::state_machine::machine::{Machine, Stopped};
 use crate::transport::manager::ConnectionManager;
 use crate::{NodeId, Restore, ShardId, SnapshotError};
 
-/// Why a state machine could not be brought to a snapshot's state. Its state is unspecified now.
+/// An error from restoring a state machine from a snapshot. The machine's state is unspecified
+/// afterwards.
 #[derive(Debug, Error)]
 pub(crate) enum RestoreError {
-    /// The state machine refused it.
+    /// The state machine rejected the snapshot.
     #[error("the state machine refused it: {0}")]
     Machine(#[from] SnapshotError),
     /// The state machine has panicked.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    /// It could not be read.
+    /// The snapshot could not be read.
     #[error(transparent)]
     Store(#[from] ReadError),
 }
 
-/// A leader's snapshot is durable here, or could not be had.
+/// The result of downloading a leader's snapshot. On success, the snapshot is durable locally.
 #[derive(Debug)]
 pub(crate) struct Pulled {
     pub(crate) id: SnapshotId,
     pub(crate) result: Result<Rc<Manifest>, PullError>,
 }
 
-/// A snapshot is in place of the state, or could not be put there.
+/// The result of restoring a state machine from a snapshot.
 #[derive(Debug)]
 pub(crate) struct Restored {
     pub(crate) manifest: Rc<Manifest>,
@@ -69,31 +75,32 @@ enum Stage {
     Restoring,
 }
 
-/// The snapshots on their way into this core.
+/// Tracks the snapshots being installed on this core.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotInstaller {
     shards: BTreeMap<ShardId, (SnapshotId, Stage)>,
-    /// The last offers of others, which begin when one of them is through.
+    /// The latest offer for each shard that is waiting for an installation to finish.
     waiting: BTreeMap<ShardId, (NodeId, SnapshotId)>,
-    /// How far those are that are being pulled.
+    /// Progress of the active downloads.
     progress: BTreeMap<ShardId, Rc<PullProgress>>,
-    /// Bytes that pulls have received which are over.
+    /// Bytes received by downloads that have ended.
     bytes: u64,
-    /// Shards whose last one had no room, and when it is tried again.
+    /// Retry times for shards whose last download ran out of space.
     paused: BTreeMap<ShardId, Duration>,
-    /// Shards without a state, because their machine refuses snapshots.
+    /// Shards that have no state because their state machine rejects snapshots.
     refusals: BTreeMap<ShardId, Refusal>,
 }
 
 #[derive(Debug)]
 struct Refusal {
     reason: String,
-    /// When the machine is given one again.
+    /// When to retry the restore.
     again_at: Duration,
 }
 
 impl SnapshotInstaller {
-    /// Takes up an offer, unless the shard is busy with one. If too many others are, it waits.
+    /// Accepts an offer and returns `true`, unless the shard is already installing a snapshot. If
+    /// too many installations are active, the offer is queued instead.
     pub(crate) fn begin(&mut self, id: SnapshotId, from: NodeId) -> bool {
         let busy = self.shards.contains_key(&id.shard);
         sometimes!(offer_while_busy, busy);
@@ -110,82 +117,82 @@ impl SnapshotInstaller {
         true
     }
 
-    /// A pull begins: where it says how far it is.
+    /// Registers a new download and returns its progress tracker.
     pub(crate) fn progress(&mut self, shard: ShardId) -> Rc<PullProgress> {
         let progress = Rc::new(PullProgress::default());
         self.progress.insert(shard, progress.clone());
         progress
     }
 
-    /// The next offer that waited, if it need not any more.
+    /// Returns the next queued offer, if there is capacity for it.
     pub(crate) fn next(&mut self) -> Option<(NodeId, SnapshotId)> {
         let room = self.shards.len() < PULLS_MAX;
         room.then(|| self.waiting.pop_first()).flatten().map(|(_, offer)| offer)
     }
 
-    /// What was pulled is durable and is now given to the state machine.
+    /// Records that a downloaded snapshot is durable and is now being restored.
     pub(crate) fn restoring(&mut self, id: SnapshotId) {
         self.shards.insert(id.shard, (id, Stage::Restoring));
     }
 
-    /// It is over, one way or the other.
+    /// Records that an installation has ended, successfully or not.
     pub(crate) fn end(&mut self, shard: ShardId) {
         self.shards.remove(&shard);
         self.pulled(shard);
     }
 
-    /// Pulling is over, one way or the other.
+    /// Records that a download has ended, successfully or not.
     pub(crate) fn pulled(&mut self, shard: ShardId) {
         self.bytes += self.progress.remove(&shard).map_or(0, |progress| progress.bytes.get());
     }
 
-    /// There was no room for one.
+    /// Pauses a shard's downloads after one ran out of space.
     pub(crate) fn pause(&mut self, shard: ShardId, now: Duration) {
         self.paused.insert(shard, now + PULL_RETRY_PAUSE);
     }
 
-    /// Whether there was no room a moment ago.
+    /// Returns `true` if a shard's downloads are still paused for lack of space.
     pub(crate) fn is_paused(&mut self, shard: ShardId, now: Duration) -> bool {
         self.paused.retain(|_, until| now < *until);
         self.paused.contains_key(&shard)
     }
 
-    /// A state machine refused one. Returns whether it has another reason than before.
+    /// Records that a state machine rejected a snapshot. Returns `true` if the reason has changed.
     pub(crate) fn refuse(&mut self, shard: ShardId, reason: String, now: Duration) -> bool {
         let is_news = self.refusal(shard) != Some(&reason);
         self.refusals.insert(shard, Refusal { reason, again_at: now + REFUSED_RETRY_PAUSE });
         is_news
     }
 
-    /// Why the state machine of a shard has refused its last snapshot, if it has.
+    /// Returns the reason if a shard's state machine rejected its last snapshot.
     pub(crate) fn refusal(&self, shard: ShardId) -> Option<&str> {
         self.refusals.get(&shard).map(|refusal| &*refusal.reason)
     }
 
-    /// Its state machine has taken one.
+    /// Records that a shard's state machine accepted a snapshot.
     pub(crate) fn accept(&mut self, shard: ShardId) {
         self.refusals.remove(&shard);
     }
 
-    /// Shards whose state machines are to be given a snapshot again.
+    /// Returns the shards that are due for another restore attempt.
     pub(crate) fn due_again(&self, now: Duration) -> Vec<ShardId> {
         let due = self.refusals.iter().filter(|(_, refusal)| refusal.again_at <= now);
         due.map(|(shard, _)| *shard).filter(|shard| !self.is_busy(*shard)).collect()
     }
 
-    /// Bytes that all pulls have received.
+    /// Returns the total bytes received by all downloads.
     pub(crate) fn bytes(&self) -> u64 {
         let now: u64 = self.progress.values().map(|progress| progress.bytes.get()).sum();
         self.bytes + now
     }
 
-    /// Whether a shard's state is being replaced.
+    /// Returns `true` if a shard is installing a snapshot.
     pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
         self.shards.contains_key(&shard)
     }
 }
 
-/// What a core needs to pull snapshots.
+/// The resources that a core needs to download snapshots.
 pub(crate) struct Puller<D: Disk> {
     pub(crate) store: SnapshotStore<D>,
     pub(crate) manager: Rc<ConnectionManager>,
@@ -193,7 +200,7 @@ pub(crate) struct Puller<D: Disk> {
     pub(crate) cancel: Cancel,
 }
 
-/// Starts the task that fetches a snapshot from its leader.
+/// Spawns a task that downloads a snapshot from the shard's leader.
 pub(crate) fn start_pull<E: Env>(
     env: &E,
     puller: Puller<E::Disk>,
@@ -220,7 +227,7 @@ pub(crate) fn start_pull<E: Env>(
     });
 }
 
-/// Starts the task that gives a snapshot to a state machine.
+/// Spawns a task that restores a state machine from a snapshot.
 pub(crate) fn start_restore<E: Env>(
     env: &E,
     store: SnapshotStore<E::Disk>,
@@ -235,7 +242,7 @@ pub(crate) fn start_restore<E: Env>(
     });
 }
 
-/// Replaces the state of a machine by a snapshot, chunk by chunk; other tasks run in between.
+/// Replaces a machine's state with a snapshot, yielding to other tasks between chunks.
 pub(crate) async fn restore<E: Env>(
     env: &E,
     store: &SnapshotStore<E::Disk>,

@@ -1,7 +1,8 @@
-//! The label of a file of chunks: the block behind its last chunk, which says whose chunks they are.
+//! The label of a chunk file: a block after the last chunk that identifies the snapshot.
 //!
-//! Checksums alone do not tell. The image of many a state machine ends with its own CRC-32, and the CRC-32 over all such
-//! images of one length is the same number. So a file of chunks that lies under the name of another one would be served.
+//! Checksums alone cannot identify it. Many state machines end their snapshot with its own CRC-32,
+//! and all such snapshots of the same length have the same overall CRC-32. Without the label, a
+//! chunk file stored under another snapshot's name could be served.
 
 use coracle_wal::limits::BLOCK_BYTES;
 use coracle_wal::{AlignedBuf, Disk, is_unreadable, patiently, transfer};
@@ -11,10 +12,11 @@ use crate::snapshot::{Manifest, SnapshotId};
 use crate::{LogIndex, ShardId, Term};
 
 const MAGIC: [u8; 8] = *b"CORACLEL";
-/// Bytes that mean something. The rest of the block is zeros.
+/// Length of the label. The rest of the block is zeros.
 const BYTES: usize = 48;
 
-/// The label of a snapshot's chunks under the log `log_id`, as a block to be written at [`Manifest::file_bytes`].
+/// Encodes the label for a snapshot of the log `log_id`, as a block to write at
+/// [`Manifest::file_bytes`].
 pub(super) fn encode(id: SnapshotId, log_id: &[u8; 16], mut block: AlignedBuf) -> AlignedBuf {
     let mut label = [0; BYTES];
     label[4..12].copy_from_slice(&MAGIC);
@@ -29,7 +31,7 @@ pub(super) fn encode(id: SnapshotId, log_id: &[u8; 16], mut block: AlignedBuf) -
     block
 }
 
-/// Whose chunks they are, and under which log. `None` if it is not a label.
+/// Decodes the snapshot id and the log id. Returns `None` if the block is not a valid label.
 fn decode(block: &[u8]) -> Option<(SnapshotId, [u8; 16])> {
     let label = block.first_chunk::<BYTES>()?;
     let u64_at =
@@ -43,11 +45,12 @@ fn decode(block: &[u8]) -> Option<(SnapshotId, [u8; 16])> {
     Some((SnapshotId { shard, index, term }, *label.last_chunk()?))
 }
 
-/// What is wrong with the label of a file of chunks. Programs that knew no labels wrote manifests that name no cluster:
-/// beside such a one, it may be missing.
+/// Checks the label of a chunk file and returns the problem, if any. The label may be missing if
+/// the manifest names no cluster, because such manifests come from versions that predate labels.
 ///
 /// # Errors
-/// The file can't be read at the moment.
+///
+/// Fails if the file is temporarily unreadable.
 pub(super) async fn check<D: Disk>(
     disk: &D,
     file: &D::File,

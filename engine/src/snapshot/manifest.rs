@@ -1,8 +1,8 @@
-//! [`Manifest`]: what a snapshot consists of, and its bytes on disk and on the wire.
+//! [`Manifest`]: the description of a snapshot, and its encoding on disk and on the wire.
 //!
-//! The layout is told in `docs/snapshot-format.md`; `engine/testdata/snapshot/` has one manifest of each version. Decoding
-//! is strict: a manifest is taken as a whole or not at all, and nothing is allocated by a length that was
-//! not held against what is there.
+//! The layout is specified in `docs/snapshot-format.md`, and `engine/testdata/snapshot/` has one
+//! manifest of each version. Decoding is strict: a manifest is accepted or rejected as a whole, and
+//! every length is checked against the input before memory is allocated for it.
 
 use coracle_wal::limits::BLOCK_BYTES;
 use thiserror::Error;
@@ -13,80 +13,80 @@ use crate::raft::membership::{Configuration, NodeSet, Parts};
 use crate::snapshot::SnapshotId;
 use crate::{LogIndex, NodeId, ShardId, Term};
 
-/// Version of the format without anything but voters in the configuration.
+/// The format version whose configuration has only voters.
 const VERSION_PLAIN: u32 = 1;
-/// Version with whole configurations.
+/// The format version with full configurations.
 const VERSION_WHOLE: u32 = 2;
-/// Version that names the cluster. The newest that is read.
+/// The format version that identifies the cluster. This is the newest supported version.
 const VERSION: u32 = 3;
 const MAGIC: [u8; 8] = *b"CORACLES";
-/// Bytes before the voters, or before the identity of the cluster where that is named.
+/// Length of the fixed header, which precedes the cluster identity, if present, and the voters.
 const HEADER_BYTES: usize = 80;
-/// Bytes of the identity of the cluster.
+/// Length of the cluster identity.
 const CLUSTER_BYTES: usize = 16;
-/// Bytes from which [`Manifest::encoded_bytes`] tells how long a manifest is.
+/// Length of the prefix that [`Manifest::encoded_bytes`] needs to determine a manifest's length.
 pub(super) const HEAD_BYTES: usize = 20;
 
 /// One chunk of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its length in bytes: 1 to [`SNAPSHOT_CHUNK_BYTES_MAX`].
+    /// The length in bytes, from 1 to [`SNAPSHOT_CHUNK_BYTES_MAX`].
     pub bytes: u32,
-    /// CRC-32 of its bytes.
+    /// CRC-32 of the chunk's bytes.
     pub checksum: u32,
 }
 
-/// What a snapshot consists of. Make one with [`Manifest::new`] or [`Manifest::decode`]: then everything in
-/// it is consistent.
+/// The description of a snapshot and its chunks. [`Manifest::new`] and [`Manifest::decode`]
+/// guarantee that its fields are consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// Which snapshot.
+    /// The snapshot's id.
     pub id: SnapshotId,
-    /// Who belonged to the shard at its index; it has voters.
+    /// The shard's membership at the snapshot's index. It has at least one voter.
     pub configuration: Configuration,
-    /// Its chunks in order: at most [`SNAPSHOT_CHUNKS_MAX`].
+    /// The chunks in order, at most [`SNAPSHOT_CHUNKS_MAX`].
     pub chunks: Vec<Chunk>,
-    /// Bytes of all chunks together.
+    /// Total length of all chunks, in bytes.
     pub bytes: u64,
-    /// CRC-32 over the id and the table of chunks, lengths and checksums. Two manifests with the same id and
-    /// checksum name the same bytes in the same chunks.
+    /// CRC-32 over the id and the length and checksum of each chunk. Two manifests with the same id
+    /// and checksum describe the same bytes in the same chunks.
     pub checksum: u32,
-    /// The cluster that it belongs to. `None` if it was written before all members had agreed on that, or by a version that
-    /// knows no identities.
+    /// The cluster that the snapshot belongs to. `None` if it was written before all members had
+    /// agreed on the identity, or by a version without cluster identities.
     pub cluster: Option<ClusterUuid>,
 }
 
-/// Why bytes are not a manifest, or a manifest can't be.
+/// An error from decoding or constructing a manifest.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ManifestError {
-    /// The bytes end too early, or something follows.
+    /// The input is truncated or has trailing bytes.
     #[error("it has {found} bytes instead of {expected}")]
     Length {
-        /// Bytes that there are.
+        /// The actual length in bytes.
         found: u64,
-        /// Bytes that there must be (at least, if the length itself could not be read).
+        /// The expected length in bytes. This is a minimum if the length field could not be read.
         expected: u64,
     },
-    /// The bytes are something else.
+    /// The input does not start with the manifest's magic bytes.
     #[error("it does not begin like a manifest")]
     Magic,
     /// The checksum is wrong.
     #[error("its checksum is {found:#010x} instead of {expected:#010x}")]
     Checksum {
-        /// The checksum of the bytes.
+        /// The computed checksum.
         found: u32,
-        /// The checksum that it names.
+        /// The stored checksum.
         expected: u32,
     },
-    /// A newer program wrote it.
+    /// The manifest was written in a newer format version.
     #[error(
         "it has format version {version}, this program knows version {VERSION}; use a newer program"
     )]
     Newer {
-        /// Its version.
+        /// The manifest's format version.
         version: u32,
     },
-    /// A field holds what can't be.
+    /// A field has an invalid value.
     #[error("{0}")]
     Field(String),
 }
@@ -96,10 +96,12 @@ fn field<T>(what: String) -> Result<T, ManifestError> {
 }
 
 impl Manifest {
-    /// The manifest of these chunks, of no particular cluster.
+    /// Creates a manifest for `chunks`, without a cluster identity.
     ///
     /// # Errors
-    /// [`ManifestError::Field`] if an index or a chunk is out of bounds, there are too many, or nobody votes.
+    ///
+    /// Returns [`ManifestError::Field`] if the id or a chunk is out of bounds, there are too many
+    /// chunks, or the configuration has no voters.
     pub fn new(
         id: SnapshotId,
         configuration: Configuration,
@@ -128,8 +130,8 @@ impl Manifest {
         Ok(Self { id, configuration, chunks, bytes, checksum, cluster: None })
     }
 
-    /// Why a node of cluster `own` does not take it, if it belongs to another one. Where either is not known, that is no
-    /// reason.
+    /// Returns an error message if the manifest belongs to a cluster other than `own`. Returns
+    /// `None` if either cluster is unknown.
     pub(super) fn foreign(&self, own: Option<ClusterUuid>) -> Option<String> {
         let (own, found) = own.zip(self.cluster).filter(|(own, found)| own != found)?;
         Some(format!(
@@ -137,13 +139,13 @@ impl Manifest {
         ))
     }
 
-    /// The bytes of it, to be stored or sent, under the log `log_id`.
+    /// Encodes the manifest for storage or transfer, tagged with `log_id`.
     #[must_use]
     pub fn encode(&self, log_id: &[u8; 16]) -> Vec<u8> {
         self.encode_as_of(self.cluster, log_id)
     }
 
-    /// The same for a program that knows no identities of clusters: version 1 or 2.
+    /// Encodes the manifest as version 1 or 2, for programs that do not support cluster identities.
     pub(crate) fn encode_without_cluster(&self, log_id: &[u8; 16]) -> Vec<u8> {
         self.encode_as_of(None, log_id)
     }
@@ -172,7 +174,7 @@ impl Manifest {
         out.extend_from_slice(&self.checksum.to_le_bytes());
         out.extend_from_slice(&(self.chunks.len() as u32).to_le_bytes());
         out.extend_from_slice(&(sets[0].len() as u32).to_le_bytes());
-        out.extend(sets[1..].iter().map(|set| set.len() as u8)); // limited when it was made
+        out.extend(sets[1..].iter().map(|set| set.len() as u8)); // bounded at construction
         out.push(u8::from(self.configuration.auto_leave()));
         out.extend(cluster.iter().flat_map(|cluster| cluster.to_bits().to_le_bytes()));
         for node in sets.iter().flat_map(|set| set.iter()) {
@@ -188,10 +190,12 @@ impl Manifest {
         out
     }
 
-    /// How long the manifest is that begins with `head`, without padding.
+    /// Returns the unpadded length of the manifest that starts with `head`.
     ///
     /// # Errors
-    /// `head` is too short to tell, is not the beginning of a manifest, or claims a length that can't be.
+    ///
+    /// Fails if `head` is too short, is not the start of a manifest, or specifies an invalid
+    /// length.
     pub fn encoded_bytes(head: &[u8]) -> Result<usize, ManifestError> {
         if head.len() < HEAD_BYTES {
             let expected = HEAD_BYTES as u64;
@@ -209,11 +213,13 @@ impl Manifest {
         Ok(len)
     }
 
-    /// Reads what [`Manifest::encode`] wrote, all of `bytes`. Also gives the id of the log it was
-    /// written under.
+    /// Decodes the output of [`Manifest::encode`], which must fill all of `bytes`. Also returns the
+    /// id of the log that it was written for.
     ///
     /// # Errors
-    /// Anything about it is not as it must be. [`ManifestError::Newer`] only if the checksum is right.
+    ///
+    /// Fails if the manifest is invalid in any way. [`ManifestError::Newer`] is returned only if
+    /// the checksum is correct.
     pub fn decode(bytes: &[u8]) -> Result<(Self, [u8; 16]), ManifestError> {
         let len = Self::encoded_bytes(bytes)?;
         if bytes.len() != len {
@@ -232,7 +238,7 @@ impl Manifest {
         };
         let (chunk_count, voter_count) = (u32_at(bytes, 68) as usize, u32_at(bytes, 72) as usize);
         let others = [bytes[76], bytes[77], bytes[78]].map(usize::from);
-        // All were read from 32 bits or 8: no sum of them overflows here.
+        // All counts were read from 32 or 8 bits, so these sums cannot overflow.
         let nodes = voter_count as u64 + others.iter().sum::<usize>() as u64;
         let needed = head as u64 + 8 * (chunk_count as u64 + nodes);
         if needed != len as u64 {
@@ -273,30 +279,31 @@ impl Manifest {
         Ok((manifest, log_id))
     }
 
-    /// Bytes of the file of its chunks, each padded to whole blocks.
+    /// Returns the total size of the chunks in their file, with each chunk padded to whole blocks.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.chunks.iter().map(|chunk| padded(chunk.bytes as usize) as u64).sum()
     }
 
-    /// Bytes of the largest chunk, padded: what a buffer for any chunk must hold. At least one block.
+    /// Returns the buffer size that fits any chunk: the padded size of the largest one, and at
+    /// least one block.
     #[must_use]
     pub fn buffer_bytes(&self) -> usize {
         let largest = self.chunks.iter().map(|chunk| chunk.bytes).max().unwrap_or(0);
         padded(largest.max(1) as usize)
     }
 
-    /// The position of each chunk in their file, in bytes.
+    /// Returns the byte offset of each chunk in the chunk file.
     pub fn offsets(&self) -> impl Iterator<Item = u64> {
         self.places().into_iter().map(|blocks| u64::from(blocks) * padded(1) as u64)
     }
 
-    /// Where each chunk begins in the file, counted in blocks: 4 bytes for each.
+    /// Returns the offset of each chunk in blocks, which takes only 4 bytes per chunk.
     pub(super) fn places(&self) -> Vec<u32> {
         let mut place = 0;
         let block = |chunk: &Chunk| {
             let here = place;
-            // Fits: asserted beside the limits.
+            // Cannot overflow, which is asserted where the limits are defined.
             place += (padded(chunk.bytes as usize) / BLOCK_BYTES) as u32;
             here
         };
@@ -313,8 +320,8 @@ fn sets_of(configuration: &Configuration) -> [&NodeSet; 4] {
     ]
 }
 
-/// The configuration whose sets have these sizes. In each the nodes are in any order, as earlier versions
-/// wrote them.
+/// Decodes a configuration whose sets have the sizes in `counts`. The nodes of a set may be in any
+/// order, because earlier versions did not sort them.
 fn configuration(
     mut nodes: &[u8],
     counts: [usize; 4],
@@ -334,12 +341,12 @@ fn configuration(
     Configuration::from_parts(parts).map_err(|error| ManifestError::Field(error.to_string()))
 }
 
-/// `bytes` rounded up to whole blocks.
+/// Rounds `bytes` up to whole blocks.
 pub(super) fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES)
 }
 
-/// The byte at which a block of a file begins.
+/// Converts a block number to a byte offset.
 pub(super) fn position(place: u32) -> u64 {
     u64::from(place) * BLOCK_BYTES as u64
 }
@@ -358,14 +365,14 @@ fn whole_checksum(id: &SnapshotId, chunks: &[Chunk]) -> u32 {
     hasher.finalize()
 }
 
-/// The number at `at`, which must be inside of `bytes`.
+/// Reads the number at offset `at`, which must be within `bytes`.
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
-/// The number at `at`, which must be inside of `bytes`.
+/// Reads the number at offset `at`, which must be within `bytes`.
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);
@@ -416,7 +423,7 @@ mod tests {
         Manifest { cluster: Some(cluster), ..joint() }
     }
 
-    /// Makes the manifest's own checksum right again after a change.
+    /// Recomputes the manifest's own checksum after a modification.
     fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
         let checksum = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
@@ -571,7 +578,7 @@ mod tests {
 
     #[test]
     fn a_claimed_length_allocates_nothing() {
-        // The largest manifest that can be claimed, with nothing behind it.
+        // Claim the maximum manifest length without providing the bytes.
         let mut bytes = with(16, &(SNAPSHOT_MANIFEST_BYTES_MAX as u32).to_le_bytes());
         bytes = sealed(bytes);
         let expected = SNAPSHOT_MANIFEST_BYTES_MAX as u64;

@@ -1,10 +1,13 @@
-//! Snapshots of shards, as files in the core's directory, over [`coracle_wal::Disk`] alone.
+//! Shard snapshots, stored as files in the core's directory and accessed only through
+//! [`coracle_wal::Disk`].
 //!
 //! # Files
-//! A snapshot is `snap-SHARD-INDEX-TERM.chunks`, which holds chunks of any length, each padded to whole blocks, and a label that says whose they are, and
-//! `.manifest`, which names them with their checksums. The log beside them ignores these names. Every byte is
-//! told in `docs/snapshot-format.md`. **A snapshot exists if and only if its manifest has its name**,
-//! and a manifest gets its name last:
+//!
+//! A snapshot has two files. `snap-SHARD-INDEX-TERM.chunks` holds variable-length chunks, each
+//! padded to whole blocks, and a label that identifies the snapshot. The `.manifest` file lists the
+//! chunks and their checksums. The log shares the directory and ignores these files. The format is
+//! specified in `docs/snapshot-format.md`. **A snapshot exists if and only if its manifest has its
+//! final name**, and renaming the manifest is the last step:
 //!
 //! ```text
 //! own state    chunks --> sync --> manifest as .part, sync --> sync dir --> rename to .manifest --> sync dir
@@ -13,40 +16,51 @@
 //! removal      manifest (or offer) --> sync dir --> chunks --> sync dir
 //! ```
 //!
-//! So a crash at any point leaves each snapshot whole or not at all, and an old one until
-//! [`SnapshotStore::remove_older`] is asked to remove it, which it does only for one that a newer one has made
-//! useless. `.chunks` without a manifest or an offer, and `.part`, mean nothing and go at the next start.
-//! What an unfinished reception has, stays: chunks that are on the disk are found again by their checksums. After a
-//! restart they are also written again as they were read, because how the earlier process's writes ended is not
-//! known: a failed one may have left its bytes in a cache, where they read well and no sync makes them durable.
+//! After a crash at any point, each snapshot is therefore either complete or absent. An old
+//! snapshot stays until [`SnapshotStore::remove_older`] removes it, which happens only if a newer
+//! one supersedes it. `.part` files, and `.chunks` files without a manifest or an offer, are
+//! garbage and are deleted at the next start.
 //!
-//! # How it is used
-//! 1. [`SnapshotStore::open`] says what there is and what is wrong with it. One shard's damage is a [`Problem`] of
-//!    that shard and nothing else; its files stay until a newer snapshot is durable.
-//! 2. [`SnapshotStore::create`] and [`Writer::put`] store the own state; a state machine fills each
-//!    buffer through a [`ChunkSink`]. [`SnapshotStore::receive`] and [`Receiver::put`] store another replica's.
-//!    With `finish`, and not before, the snapshot is durable and the newest.
-//! 3. When nothing rests on the older one any more: [`SnapshotStore::remove_older`].
-//! 4. [`SnapshotStore::reader`] gives chunks, each checked against the manifest, and pins the snapshot meanwhile.
-//!    A chunk that is not what it was is a [`ReadError::Damaged`]: [`SnapshotStore::discard`] the snapshot, and
-//!    take or fetch another.
+//! A partially received snapshot is kept, and the chunks already on disk are recognized by their
+//! checksums. After a restart they are also rewritten, because the outcome of the previous
+//! process's writes is unknown: a failed write may have left its bytes in a cache, where they read
+//! back correctly but no sync makes them durable.
+//!
+//! # Usage
+//!
+//! 1. [`SnapshotStore::open`] reports the existing snapshots and their problems. Damage to one
+//!    shard's files is a [`Problem`] of that shard only, and the files are kept until a newer
+//!    snapshot is durable.
+//! 2. [`SnapshotStore::create`] and [`Writer::put`] store the local state, and the state machine
+//!    fills each buffer through a [`ChunkSink`]. [`SnapshotStore::receive`] and [`Receiver::put`]
+//!    store another replica's snapshot. A snapshot becomes durable, and the shard's newest, only
+//!    with `finish`.
+//! 3. [`SnapshotStore::remove_older`] deletes older snapshots once nothing depends on them.
+//! 4. [`SnapshotStore::reader`] pins a snapshot and reads its chunks, verifying each against the
+//!    manifest. A corrupt chunk results in [`ReadError::Damaged`]. In that case,
+//!    [`SnapshotStore::discard`] the snapshot and take or download another.
 //!
 //! # Failures
-//! * **No room** (disk, [`Quota`], file descriptors): [`WriteError::NoRoom`]. What was written of this snapshot is
-//!   removed at once, so that it is not missing elsewhere. It may be begun again.
-//! * **A write or sync fails**: final for that snapshot, whose files are removed; nothing is tried again.
-//! * **A rename or a sync of the directory fails**: which names will survive is not known. The store latches
-//!   ([`WriteError::Latched`]): it changes nothing any more until it is opened again, and goes on reading.
-//! * **A removal fails**: the file stays garbage, and the next change tries again.
-//! * **A writer is dropped**: its files are garbage, and go with the next change. **A receiver is dropped**: its
-//!   files stay for the next one. A `finish` that is dropped while it renames latches the store. Writes that were in
-//!   flight are waited for before anybody believes what is read.
 //!
-//! # Bounds
-//! Memory per store: the manifests of all snapshots (8 bytes per chunk, normally of 1 MiB). Per writer 4 buffers
-//! of 2 MiB and the one that is being filled; per receiver the same with buffers of the largest chunk; per
-//! sequential reading 8 of these. Each shard has at most one writer and one receiver at a time. One thread
-//! owns the store; sequences of changes of names take turns.
+//! * **Out of space** (disk, [`Quota`], file descriptors): returns [`WriteError::NoRoom`]. The
+//!   partial snapshot is removed immediately to free its space, and can be started again.
+//! * **A write or sync fails**: the snapshot is aborted and its files are removed. Nothing is
+//!   retried.
+//! * **A rename or a directory sync fails**: it is unknown which names will survive a crash. The
+//!   store latches the error ([`WriteError::Latched`]) and is read-only until it is reopened.
+//! * **A removal fails**: the file remains garbage, and the next modification of the store retries.
+//! * **A writer is dropped**: its files become garbage and are deleted by the next modification.
+//! * **A receiver is dropped**: its files are kept for the next receiver. Writes that were in
+//!   flight are awaited before the file's contents are trusted.
+//! * **`finish` is dropped during the rename**: the store latches.
+//!
+//! # Resource bounds
+//!
+//! The store keeps the manifests of all snapshots in memory, at 8 bytes per chunk of typically 1
+//! MiB. A writer uses 4 buffers of 2 MiB plus the one being filled. A receiver uses the same number
+//! of buffers, sized for the largest chunk, and a sequential read uses 8 of that size. Each shard
+//! has at most one writer and one receiver at a time. One thread owns the store, and sequences of
+//! directory changes are serialized.
 
 mod error;
 mod fifo_lock;

@@ -5,12 +5,13 @@ use std::fmt;
 use crate::limits::{SNAPSHOT_INDEX_MAX, TERM_MAX};
 use crate::{LogIndex, ShardId, Term};
 
-/// Which snapshot: the state of `shard` after the entry at `index`, which has `term`.
+/// Identifies a snapshot: the state of `shard` after applying the entry at `index`, whose term is
+/// `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
-    /// Whose state it is.
+    /// The shard.
     pub shard: ShardId,
-    /// The last entry in it; at least 1.
+    /// Index of the last entry in the snapshot. At least 1.
     pub index: LogIndex,
     /// The term of that entry.
     pub term: Term,
@@ -27,13 +28,13 @@ impl fmt::Display for SnapshotId {
 }
 
 impl SnapshotId {
-    /// The names of the files with its manifest and its chunks.
+    /// Returns the names of the snapshot's manifest file and chunk file.
     #[must_use]
     pub fn file_names(self) -> [String; 2] {
         [Kind::Manifest, Kind::Chunks].map(|kind| FileName::new(self, kind).to_string())
     }
 
-    /// The first part of it that can't be, in words.
+    /// Returns a description of the first invalid field.
     pub(super) fn flaw(&self) -> Option<String> {
         if !(1..=SNAPSHOT_INDEX_MAX).contains(&self.index.0) {
             return Some(format!("its index is {}; 1 to {SNAPSHOT_INDEX_MAX}", self.index));
@@ -42,16 +43,17 @@ impl SnapshotId {
     }
 }
 
-/// What a file of a snapshot holds.
+/// The kind of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// A manifest: the snapshot is whole and durable. It stands first: a manifest goes before its chunks.
+    /// The manifest of a complete, durable snapshot. It sorts first, so that a manifest is handled
+    /// before its chunks.
     Manifest,
     /// The manifest of a snapshot that is being received.
     Offer,
-    /// A manifest that is being written; worthless after a crash.
+    /// A manifest that is being written. It is garbage after a crash.
     Part,
-    /// The chunks. Whether they are whole is told by the other files.
+    /// The chunks. The other files determine whether they are complete.
     Chunks,
 }
 
@@ -62,7 +64,7 @@ const KINDS: [(Kind, &str); 4] = [
     (Kind::Chunks, "chunks"),
 ];
 
-/// A file of the directory, told by its name. They sort by snapshot, then by kind.
+/// The parsed name of a snapshot file. Names sort by snapshot, then by kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileName {
     pub(super) id: SnapshotId,
@@ -74,7 +76,7 @@ impl FileName {
         Self { id, kind }
     }
 
-    /// Reads a name; `None` for a file that is not of a snapshot.
+    /// Parses a file name. Returns `None` if it is not the name of a snapshot file.
     pub(super) fn parse(name: &str) -> Option<Self> {
         let (numbers, kind) = name.strip_prefix("snap-")?.split_once('.')?;
         let kind = KINDS.iter().find(|(_, suffix)| *suffix == kind)?.0;
@@ -83,11 +85,11 @@ impl FileName {
         let shard = ShardId(u32::try_from(number()?).ok()?);
         let id = SnapshotId { shard, index: LogIndex(number()?), term: Term(number()?) };
         let parsed = Self { id, kind };
-        // Also refuses signs, capitals, other lengths, and what may follow.
+        // The round trip also rejects signs, uppercase digits, wrong widths and trailing text.
         (id.flaw().is_none() && parsed.text() == name).then_some(parsed)
     }
 
-    /// The name in the directory.
+    /// Returns the file name as a string.
     pub(super) fn text(self) -> String {
         let SnapshotId { shard, index, term } = self.id;
         let suffix = KINDS.iter().find(|(kind, _)| *kind == self.kind).map_or("", |(_, s)| *s);
@@ -133,7 +135,7 @@ mod tests {
             "snap-00000001-000000000000000A-0000000000000003.manifest",
             "snap-+0000001-0000000000000002-0000000000000003.manifest",
             "snap-100000001-0000000000000002-0000000000000003.manifest",
-            // An index of nothing, and numbers beyond all bounds.
+            // Index 0, and out-of-range numbers.
             "snap-00000001-0000000000000000-0000000000000003.manifest",
             "snap-00000001-4000000000000001-0000000000000003.manifest",
             "snap-00000001-0000000000000001-4000000000000001.manifest",

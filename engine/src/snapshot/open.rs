@@ -1,21 +1,24 @@
-//! Opening the store: what each file is, what is wrong with it, and what is left over.
+//! Opens the store: classifies each file, detects damage and removes leftovers.
 //!
-//! First every file is looked at ([`Found`]), then each shard's files are judged without any I/O
-//! ([`classify`]), then leftovers are removed. The judgement on the files of one snapshot:
+//! All files are inspected first ([`Found`]), then each shard's files are classified without I/O
+//! ([`classify`]), and finally leftovers are removed. The files of one snapshot are classified as
+//! follows:
 //!
 //! | manifest | offer | chunks | verdict |
 //! |---|---|---|---|
-//! | whole | | as long as it says | a snapshot; an offer beside it is left over |
-//! | whole | | missing, shorter, unreadable, those of another snapshot | a problem |
-//! | damaged, newer, unreadable, of another snapshot or log | | | a problem; nothing of it is removed |
-//! | | whole | | an unfinished reception, kept if it is the newest of its shard and newer than the snapshots |
-//! | | anything else | | left over: removed |
-//! | | | there | left over: removed |
+//! | valid | | of the expected length | a snapshot; an offer next to it is a leftover |
+//! | valid | | missing, too short, unreadable or from another snapshot | a problem |
+//! | damaged, newer, unreadable, or from another snapshot or log | | | a problem; no file is removed |
+//! | | valid | | a partial download, kept if it is the shard's newest and newer than its snapshots |
+//! | | anything else | | a leftover; removed |
+//! | | | present | a leftover; removed |
 //!
-//! A `.part` is always left over. A problem stays until a newer snapshot of the shard is durable.
+//! A `.part` file is always a leftover. A problem persists until a newer snapshot of the shard is
+//! durable.
 //!
-//! What may pass is waited for. A place that the disk can't give back even then is damage of that snapshot. Any other
-//! error says nothing about a snapshot, only that this is no time to judge: opening fails.
+//! Transient I/O errors are retried. A block that the disk still cannot read counts as damage to
+//! that snapshot. Any other error says nothing about the snapshot's state, so opening the store
+//! fails.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,54 +37,55 @@ use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::store::{FileSizes, Shared, SnapshotStore, State};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
 
-/// What [`SnapshotStore::open`] found.
+/// The snapshots and problems that [`SnapshotStore::open`] found.
 #[derive(Debug, Default)]
 pub struct Inventory {
-    /// All whole snapshots, by shard and index. That their chunks are what was written is checked when they
+    /// All complete snapshots, ordered by shard and index. Their chunks are verified only when they
     /// are read.
     pub snapshots: Vec<Rc<Manifest>>,
-    /// Unfinished receptions, at most one for each shard.
+    /// Partially received snapshots, at most one per shard.
     pub unfinished: Vec<Rc<Manifest>>,
     /// Names of files that were left over from a crash and were removed.
     pub removed: Vec<String>,
-    /// What is wrong, by shard and index.
+    /// The problems found, ordered by shard and index.
     pub problems: Vec<Problem>,
 }
 
-/// A snapshot that can't be used, or a leftover that could not be removed. Other snapshots are not concerned.
+/// An unusable snapshot, or a leftover file that could not be removed. Other snapshots are not
+/// affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Which snapshot, by the file's name.
+    /// The snapshot, according to the file name.
     pub id: SnapshotId,
     /// The file.
     pub file: String,
-    /// What is wrong with it.
+    /// The kind of problem.
     pub kind: ProblemKind,
 }
 
-/// What is wrong with a file.
+/// The kind of problem with a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProblemKind {
-    /// The manifest is damaged, or a newer program wrote it.
+    /// The manifest is damaged or has a newer format version.
     Manifest(ManifestError),
-    /// The manifest names another snapshot than its file.
+    /// The manifest describes a different snapshot than its file name.
     OtherSnapshot(SnapshotId),
-    /// The manifest was written under another log.
+    /// The manifest was written for a different log.
     ForeignLog([u8; 16]),
-    /// There is no file of chunks.
+    /// The chunk file is missing.
     ChunksMissing,
-    /// The file of chunks is too short.
+    /// The chunk file is too short.
     ChunksShort {
-        /// Bytes that are there.
+        /// The actual length in bytes.
         found: u64,
-        /// Bytes that must be there.
+        /// The expected length in bytes.
         expected: u64,
     },
-    /// The file of chunks is not that of this snapshot, but of this one, or nobody knows whose.
+    /// The chunk file belongs to the given other snapshot, or has no valid label.
     OtherChunks(Option<SnapshotId>),
-    /// The disk gave an error.
+    /// The disk returned a read error.
     Unreadable(String),
-    /// A leftover could not be removed; it only takes space.
+    /// A leftover file could not be removed. It is harmless apart from the space it uses.
     NotRemoved(String),
 }
 
@@ -133,7 +137,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// A file that holds a manifest, or should.
+/// The result of reading a file that should contain a manifest.
 #[derive(Debug)]
 enum Sheet {
     Good(Rc<Manifest>),
@@ -145,13 +149,13 @@ enum Sheet {
 struct Found {
     manifest: Option<Sheet>,
     offer: Option<Sheet>,
-    /// Bytes of the file of chunks.
+    /// Size of the chunk file in bytes.
     chunks: Option<u64>,
-    /// What is wrong with the label of that file, if the manifest is whole.
+    /// The problem with the chunk file's label, if any. Checked only if the manifest is valid.
     label: Option<ProblemKind>,
 }
 
-/// What becomes of the files.
+/// The classification of all files.
 #[derive(Debug, Default)]
 struct Verdict {
     good: Vec<Rc<Manifest>>,
@@ -160,10 +164,10 @@ struct Verdict {
     left_over: Vec<FileName>,
 }
 
-/// Judges all files: see the table at the head of this file.
+/// Classifies all files according to the table in the module documentation.
 fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
     let mut verdict = Verdict::default();
-    // By shard and ascending index.
+    // Ordered by shard and ascending index.
     for (id, files) in found {
         let name = |kind| FileName::new(id, kind);
         if let Some(sheet) = files.manifest {
@@ -191,7 +195,7 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
     let newer_than = |id: SnapshotId, others: &[Rc<Manifest>]| {
         !others.iter().any(|other| other.id.shard == id.shard && other.id.index >= id.index)
     };
-    // Later ones in the list have the higher index or term.
+    // Later offers in the list have a higher index or term.
     for place in (0..verdict.offers.len()).rev() {
         let id = verdict.offers[place].id;
         let newest = !verdict.offers[place + 1..].iter().any(|other| other.id.shard == id.shard);
@@ -204,7 +208,7 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
     verdict
 }
 
-/// Judges a snapshot by its manifest and its chunks.
+/// Validates a snapshot from its manifest and its chunk file.
 fn judge(
     id: SnapshotId,
     sheet: Sheet,
@@ -233,14 +237,16 @@ fn judge(
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Opens the snapshots in a directory, which its owner shares with the log `log_id`. Names that are
-    /// not of snapshots are not looked at.
+    /// Opens the snapshots in a directory that is shared with the log `log_id`. Other files are
+    /// ignored.
     ///
     /// # Errors
-    /// The directory can't be listed, or it or a file in it can't be opened or synced. What is damaged is in
-    /// the [`Inventory`].
+    ///
+    /// Fails if the directory cannot be listed, or if the directory or a file in it cannot be
+    /// opened or synced. Damage is reported in the [`Inventory`] instead.
     pub async fn open(disk: D, log_id: [u8; 16]) -> Result<(Self, Inventory), OpenError> {
-        // What is listed may be in a cache only; a snapshot counts when it survives.
+        // Directory entries may exist only in a cache, and a snapshot counts only once it is
+        // durable.
         let synced = disk.sync_dir().await;
         let directory =
             |action| move |source| OpenError { action, what: "the directory".into(), source };
@@ -290,7 +296,8 @@ impl<D: Disk> SnapshotStore<D> {
     }
 }
 
-/// Looks at all files, those of several snapshots beside each other. Also gives their sizes.
+/// Inspects the files of all snapshots, several snapshots concurrently. Also returns the file
+/// sizes.
 async fn look<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -311,7 +318,8 @@ async fn look<D: Disk>(
     Ok((found, sizes))
 }
 
-/// Looks at the files of one snapshot: first at its manifest, which says where the label of its chunks is.
+/// Inspects the files of one snapshot. The manifest comes first, because it gives the position of
+/// the chunk file's label.
 async fn look_at<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -341,7 +349,8 @@ async fn look_at<D: Disk>(
     Ok((found, sizes))
 }
 
-/// Opens a file, and gives its size. What is read of it may be in a cache only; see above.
+/// Opens a file and returns its size. The file is synced first, because its contents may exist only
+/// in a cache.
 async fn open<D: Disk>(disk: &D, name: FileName) -> Result<(D::File, u64), OpenError> {
     let failed = |action| move |source| OpenError { action, what: name.text(), source };
     let text = name.text();
@@ -352,7 +361,7 @@ async fn open<D: Disk>(disk: &D, name: FileName) -> Result<(D::File, u64), OpenE
     Ok((file, size))
 }
 
-/// Reads and judges a manifest.
+/// Reads and validates a manifest.
 async fn sheet<D: Disk>(
     disk: &D,
     file: &D::File,
@@ -379,7 +388,7 @@ async fn sheet<D: Disk>(
     })
 }
 
-/// Reads the whole blocks of a manifest's file, no more than a manifest can have.
+/// Reads a manifest file in whole blocks, up to the maximum manifest size.
 async fn read_sheet<F: DiskFile>(file: &F, size: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut end = SNAPSHOT_MANIFEST_BYTES_MAX.next_multiple_of(BLOCK_BYTES).min(size as usize);

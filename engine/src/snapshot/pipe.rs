@@ -1,4 +1,4 @@
-//! [`Pipe`]: several writes of one file in flight.
+//! [`Pipe`]: pipelined writes to one file.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,8 +16,8 @@ use crate::snapshot::name::FileName;
 
 type Written = (io::Result<Effort>, AlignedBuf);
 
-/// Writes of a file of chunks. The first failure is final: nothing is written any more, and every call
-/// says so.
+/// Pipelined writes to a chunk file. The first failure is final: nothing more is written, and all
+/// later calls return it.
 pub(super) struct Pipe<F> {
     pub(super) file: F,
     name: FileName,
@@ -27,7 +27,7 @@ pub(super) struct Pipe<F> {
 }
 
 impl<F: DiskFile> Pipe<F> {
-    /// `buffer_bytes` is the length of the buffers that [`Pipe::buffer`] gives.
+    /// Creates a pipe whose [`Pipe::buffer`] returns buffers of `buffer_bytes` bytes.
     pub(super) fn new(file: F, name: FileName, buffer_bytes: usize) -> Self {
         Self { file, name, in_flight: FuturesUnordered::new(), buffer_bytes, failure: None }
     }
@@ -36,13 +36,13 @@ impl<F: DiskFile> Pipe<F> {
         self.name
     }
 
-    /// A buffer to fill; its content is arbitrary.
+    /// Returns a buffer to fill. Its content is arbitrary.
     pub(super) fn buffer(&self) -> AlignedBuf {
         AlignedBuf::arbitrary(self.buffer_bytes)
     }
 
-    /// Takes over the writes in flight and the failure, if there are any, for the next one who works on the
-    /// file: nobody may believe what he reads before he knows how they end.
+    /// Moves out the in-flight writes and the failure, if there are any, for the file's next user.
+    /// That user must wait for their outcome before trusting the file's contents.
     pub(super) fn leave(&mut self) -> Option<Self> {
         if self.in_flight.is_empty() && self.failure.is_none() {
             return None;
@@ -60,12 +60,12 @@ impl<F: DiskFile> Pipe<F> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Latches a failure of something else than a write.
+    /// Latches a failure and returns the first one recorded.
     pub(super) fn fail(&mut self, error: WriteError) -> WriteError {
         self.failure.get_or_insert(error).clone()
     }
 
-    /// Waits until one more write may be in flight.
+    /// Waits until there is capacity for another write.
     pub(super) async fn room(&mut self) -> Result<(), WriteError> {
         while self.in_flight.len() >= SNAPSHOT_WRITES_IN_FLIGHT_MAX {
             if let Some(written) = self.in_flight.next().await {
@@ -75,7 +75,7 @@ impl<F: DiskFile> Pipe<F> {
         self.check()
     }
 
-    /// Submits a write of the first `len` bytes of `buf`. There must be room: see [`Pipe::room`].
+    /// Submits a write of the first `len` bytes of `buf`. Call [`Pipe::room`] first.
     pub(super) async fn submit(&mut self, position: u64, buf: AlignedBuf, len: usize) {
         assert!(self.in_flight.len() < SNAPSHOT_WRITES_IN_FLIGHT_MAX, "room was waited for");
         let file = self.file.clone();

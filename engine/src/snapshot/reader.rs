@@ -1,4 +1,4 @@
-//! [`Reader`]: gives the chunks of a snapshot, each held against its manifest.
+//! [`Reader`]: reads the chunks of a snapshot and verifies each against the manifest.
 
 use std::io;
 use std::rc::Rc;
@@ -18,9 +18,9 @@ use crate::snapshot::name::{FileName, Kind};
 use crate::snapshot::store::{Pin, SnapshotStore};
 use crate::snapshot::{Manifest, SnapshotId};
 
-/// Reads the chunks of one snapshot, which it pins. Clones read the same open file.
+/// A reader for the chunks of one snapshot, which it keeps pinned. Clones share the open file.
 ///
-/// Memory: 4 bytes per chunk; the buffers belong to the caller.
+/// It uses 4 bytes of memory per chunk. The caller owns the buffers.
 pub struct Reader<D: Disk> {
     source: Rc<Source<D>>,
     _pin: Rc<Pin>,
@@ -32,7 +32,7 @@ impl<D: Disk> Clone for Reader<D> {
     }
 }
 
-/// An open file of chunks and what should be in it.
+/// An open chunk file and its manifest.
 pub(super) struct Source<D: Disk> {
     disk: D,
     file: D::File,
@@ -49,7 +49,8 @@ impl<D: Disk> Source<D> {
         Self { disk, file, name, manifest, places, buffer_bytes }
     }
 
-    /// Reads a chunk into the start of `buf`, which must be long enough for it with its padding, and checks it.
+    /// Reads a chunk into the start of `buf` and verifies it. `buf` must be large enough for the
+    /// padded chunk.
     pub(super) async fn read(
         &self,
         number: u32,
@@ -83,7 +84,7 @@ impl<D: Disk> Source<D> {
         (checked, buf)
     }
 
-    /// What may pass is waited for.
+    /// Reads from the file, retrying transient errors.
     async fn read_patiently(
         &self,
         offset: u64,
@@ -116,7 +117,9 @@ impl<D: Disk> SnapshotStore<D> {
     /// Opens a snapshot for reading and pins it.
     ///
     /// # Errors
-    /// [`ReadError::Missing`], [`ReadError::Damaged`] if its file is gone, [`ReadError::Io`].
+    ///
+    /// Returns [`ReadError::Missing`] if the snapshot does not exist, [`ReadError::Damaged`] if its
+    /// chunk file is missing, or [`ReadError::Io`].
     pub async fn reader(&self, id: SnapshotId) -> Result<Reader<D>, ReadError> {
         let missing = || ReadError::Missing { id };
         let pin = self.pin(id).ok_or_else(missing)?;
@@ -137,30 +140,34 @@ impl<D: Disk> SnapshotStore<D> {
 }
 
 impl<D: Disk> Reader<D> {
-    /// What it reads.
+    /// Returns the snapshot's manifest.
     #[must_use]
     pub fn manifest(&self) -> &Rc<Manifest> {
         &self.source.manifest
     }
 
-    /// Reads one chunk into a new buffer. The manifest says how many bytes of it are the chunk's.
+    /// Reads one chunk into a new buffer. The manifest gives the chunk's length within the buffer.
     ///
     /// # Errors
-    /// Any [`ReadError`] but [`ReadError::Missing`].
+    ///
+    /// Returns any [`ReadError`] except [`ReadError::Missing`].
     pub async fn chunk(&self, number: u32) -> Result<AlignedBuf, ReadError> {
         let len = self.source.manifest.chunks.get(number as usize).map_or(1, |chunk| chunk.bytes);
         let (result, buf) = self.source.read(number, AlignedBuf::arbitrary(len as usize)).await;
         result.map(|_| buf)
     }
 
-    /// Reads one chunk to the start of `buf` and gives its length; the bytes behind it are padding. Without a
-    /// result, the content of `buf` is arbitrary.
+    /// Reads one chunk into the start of `buf` and returns its length. The bytes after it are
+    /// padding. On error, the content of `buf` is unspecified.
     ///
     /// # Errors
-    /// Any [`ReadError`] but [`ReadError::Missing`].
+    ///
+    /// Returns any [`ReadError`] except [`ReadError::Missing`].
     ///
     /// # Panics
-    /// If `buf` is shorter than the chunk with its padding; [`Manifest::buffer_bytes`] is enough for any.
+    ///
+    /// Panics if `buf` is shorter than the padded chunk. [`Manifest::buffer_bytes`] is enough for
+    /// any chunk.
     pub async fn read(
         &self,
         number: u32,
@@ -169,7 +176,7 @@ impl<D: Disk> Reader<D> {
         self.source.read(number, buf).await
     }
 
-    /// Reads all chunks from number `from` on, several ahead.
+    /// Reads all chunks starting at number `from`, with read-ahead.
     #[must_use]
     pub fn sequential(&self, from: u32) -> Sequential<D> {
         Sequential { ahead: Ahead::new(self.source.clone(), from), _pin: self._pin.clone() }
@@ -185,35 +192,36 @@ impl<D: Disk> std::fmt::Debug for Reader<D> {
 /// A chunk that was read.
 #[derive(Debug)]
 pub struct Piece {
-    /// Its number.
+    /// The chunk number.
     pub number: u32,
-    /// It, and behind it padding.
+    /// The chunk, followed by padding.
     pub buf: AlignedBuf,
-    /// Its length in bytes.
+    /// The chunk's length in bytes.
     pub len: usize,
 }
 
 impl Piece {
-    /// Its bytes.
+    /// Returns the chunk's bytes, without padding.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.buf[..self.len]
     }
 }
 
-/// Reads a snapshot from a chunk to its end, [`SNAPSHOT_READS_IN_FLIGHT_MAX`] ahead.
+/// A sequential reader that keeps [`SNAPSHOT_READS_IN_FLIGHT_MAX`] reads in flight.
 ///
-/// Memory: as many buffers of [`Manifest::buffer_bytes`] and the one that its owner has.
+/// It uses that many buffers of [`Manifest::buffer_bytes`], plus the one that the caller holds.
 pub struct Sequential<D: Disk> {
     ahead: Ahead<D>,
     _pin: Rc<Pin>,
 }
 
 impl<D: Disk> Sequential<D> {
-    /// The next chunk; `None` after the last one, and after an error.
+    /// Returns the next chunk, or `None` after the last chunk or after an error.
     ///
     /// # Errors
-    /// [`ReadError::Damaged`], [`ReadError::Io`].
+    ///
+    /// Returns [`ReadError::Damaged`] or [`ReadError::Io`].
     pub async fn next(&mut self) -> Option<Result<Piece, ReadError>> {
         let (number, result, buf) = self.ahead.next().await?;
         if result.is_err() {
@@ -231,11 +239,11 @@ impl<D: Disk> std::fmt::Debug for Sequential<D> {
 
 type Read = (u32, Result<usize, ReadError>, AlignedBuf);
 
-/// Reads of all chunks in order, several in flight.
+/// In-order chunk reads with read-ahead.
 pub(super) struct Ahead<D: Disk> {
     source: Rc<Source<D>>,
     in_flight: FuturesOrdered<LocalBoxFuture<'static, Read>>,
-    /// The next chunk to ask for.
+    /// The next chunk to request.
     next: u32,
     end: u32,
 }

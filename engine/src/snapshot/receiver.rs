@@ -15,12 +15,13 @@ use crate::snapshot::reader::{Ahead, Source};
 use crate::snapshot::store::{Shared, SnapshotStore};
 use crate::snapshot::{Manifest, ManifestError, SnapshotId, label};
 
-/// Stores a snapshot that others offered. It exists when [`Receiver::finish`] says so. A receiver that is dropped
-/// before leaves what it has; [`SnapshotStore::receive`] of the same manifest goes on from there, also
-/// after a restart.
+/// A sink for a snapshot offered by another replica. The snapshot exists once [`Receiver::finish`]
+/// succeeds. If the receiver is dropped earlier, its chunks are kept, and
+/// [`SnapshotStore::receive`] with the same manifest resumes from them, even after a restart.
 ///
-/// Memory: at most [`SNAPSHOT_WRITES_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_WRITES_IN_FLIGHT_MAX) buffers of
-/// [`Manifest::buffer_bytes`] in flight, those that its owner fills, and 4 bytes and a bit per chunk.
+/// It uses at most [`SNAPSHOT_WRITES_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_WRITES_IN_FLIGHT_MAX)
+/// in-flight buffers of [`Manifest::buffer_bytes`], the buffers that the caller is filling, and 4
+/// bytes plus one bit per chunk.
 pub struct Receiver<D: Disk> {
     pipe: Pipe<D::File>,
     manifest: Rc<Manifest>,
@@ -29,7 +30,8 @@ pub struct Receiver<D: Disk> {
     claim: Claim<D>,
 }
 
-/// Which chunks are written, or being written: a failure of a write ends the reception.
+/// The set of chunks that are written or being written. In-flight writes count because a failed
+/// write aborts the download.
 struct Present {
     words: Vec<u64>,
     missing: usize,
@@ -53,11 +55,11 @@ impl Present {
     }
 }
 
-/// Says that a receiver is at work on a shard.
+/// A guard that marks a shard as having an active receiver.
 struct Claim<D: Disk> {
     shared: Rc<Shared<D>>,
     id: SnapshotId,
-    /// Whether the offer is durable. Before, what there is means nothing.
+    /// Whether the offer is durable. Until it is, the files are garbage.
     begun: bool,
 }
 
@@ -72,15 +74,20 @@ impl<D: Disk> Drop for Claim<D> {
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Begins to receive a snapshot, or goes on with it: chunks that are there already are read and verified (and, if
-    /// an earlier process wrote them, written once more: see the head of this module).
-    /// An unfinished reception of the shard with another manifest is given up for it.
+    /// Starts or resumes receiving a snapshot.
     ///
-    /// The offer is durable when this returns, with room on the disk for all chunks. Memory while chunks are looked
-    /// for: [`SNAPSHOT_READS_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_READS_IN_FLIGHT_MAX) buffers more.
+    /// Existing chunks are read and verified. If an earlier process wrote them, they are also
+    /// rewritten (see the snapshot module's documentation). A partial download of the shard with a
+    /// different manifest is discarded.
+    ///
+    /// When this returns, the offer is durable and disk space is reserved for all chunks. Verifying
+    /// existing chunks uses
+    /// [`SNAPSHOT_READS_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_READS_IN_FLIGHT_MAX) additional
+    /// buffers.
     ///
     /// # Errors
-    /// Any [`WriteError`] but [`WriteError::Incomplete`].
+    ///
+    /// Returns any [`WriteError`] except [`WriteError::Incomplete`].
     pub async fn receive(&self, manifest: Manifest) -> Result<Receiver<D>, WriteError> {
         let id = manifest.id;
         let own = self.0.cluster.get();
@@ -108,7 +115,7 @@ impl<D: Disk> SnapshotStore<D> {
             if known.is_none() {
                 sometimes!(snapshot_offer_replaced, state.offers.contains_key(&id.shard));
                 state.give_up_offer(id.shard);
-                // What may be there under these names is of no use.
+                // Any existing files with these names are useless.
                 state.give_up(id);
             }
             state.receiving.insert(id.shard, id);
@@ -117,7 +124,7 @@ impl<D: Disk> SnapshotStore<D> {
         shared.clear(id, &turn).await?;
         let result = match &known {
             Some(_) => {
-                // That it can't be opened now says nothing about what is in it.
+                // A failure to open the file does not mean that its contents are bad, so keep it.
                 let file = reopen(&shared, id).await?;
                 go_on(&shared, file, &manifest, &turn).await
             }
@@ -129,7 +136,7 @@ impl<D: Disk> SnapshotStore<D> {
                 sometimes!(snapshot_no_room, matches!(error, WriteError::NoRoom { .. }));
                 shared.state.borrow_mut().offers.remove(&id.shard);
                 shared.state.borrow_mut().give_up(id);
-                // A failure has been logged; the files stay garbage.
+                // A failure is already logged, and the files remain garbage.
                 let _ = shared.sweep(&turn).await;
                 return Err(error);
             }
@@ -152,7 +159,7 @@ impl<D: Disk> SnapshotStore<D> {
     }
 }
 
-/// The manifest, made anew from its parts: those who have one may have changed it.
+/// Validates a manifest by rebuilding it from its fields, which the caller may have modified.
 fn checked(manifest: Manifest, own: Option<ClusterUuid>) -> Result<Manifest, ManifestError> {
     if let Some(why) = manifest.foreign(own) {
         sometimes!(foreign_snapshot_refused);
@@ -167,7 +174,7 @@ fn checked(manifest: Manifest, own: Option<ClusterUuid>) -> Result<Manifest, Man
     Ok(Manifest { cluster, ..made })
 }
 
-/// Stores the offer and makes the file for its chunks.
+/// Stores the offer and creates the chunk file.
 async fn begin<D: Disk>(
     shared: &Shared<D>,
     manifest: &Manifest,
@@ -200,7 +207,7 @@ async fn reserve<D: Disk>(
     shared.allocate(file, name, manifest.file_bytes() + BLOCK_BYTES as u64).await
 }
 
-/// Opens the chunks that an earlier receiver left, if there are any.
+/// Opens the chunk file left by an earlier receiver, if there is one.
 async fn reopen<D: Disk>(
     shared: &Shared<D>,
     id: SnapshotId,
@@ -213,7 +220,8 @@ async fn reopen<D: Disk>(
     file.map(Some).map_err(|error| WriteError::io("opening", name, &error))
 }
 
-/// Makes sure that the offer is durable and that there is room for all chunks of a reception that was begun.
+/// Prepares to resume a download: ensures that the offer is durable and that space is reserved for
+/// all chunks.
 async fn go_on<D: Disk>(
     shared: &Shared<D>,
     file: Option<D::File>,
@@ -222,7 +230,8 @@ async fn go_on<D: Disk>(
 ) -> Result<D::File, WriteError> {
     let unobserved = shared.state.borrow().unobserved.contains(&manifest.id.shard);
     if unobserved {
-        // It is the manifest to be, and may be in a cache only like the chunks: see `Receiver::find`.
+        // Rewrite the offer. It becomes the manifest and, like the chunks, may exist only in a
+        // cache. See `Receiver::find`.
         let name = |kind| FileName::new(manifest.id, kind);
         let (part, offer) = (name(Kind::Part), name(Kind::Offer));
         shared.write_file(part, &manifest.encode(&shared.log_id), turn).await?;
@@ -230,7 +239,7 @@ async fn go_on<D: Disk>(
         shared.put_in_place(part, offer, turn).await?;
     }
     let Some(file) = file else {
-        // A crash came before its name was durable.
+        // A crash happened before the chunk file's name was durable.
         sometimes!(snapshot_offer_without_chunks);
         let file = new_chunks(shared, manifest, turn).await?;
         shared.sync_dir(turn).await?;
@@ -241,11 +250,11 @@ async fn go_on<D: Disk>(
 }
 
 impl<D: Disk> Receiver<D> {
-    /// Finds out which chunks are there. One that can't be read is as good as missing: it is fetched and written
-    /// anew.
+    /// Determines which chunks are already present. An unreadable chunk counts as missing and is
+    /// downloaded again.
     ///
-    /// What an earlier process has written is written again as it was read: a write that failed when nobody was left
-    /// to hear of it may have left its bytes in a cache, where no later sync makes them durable.
+    /// Chunks written by an earlier process are rewritten. A write whose failure that process never
+    /// observed may have left its bytes in a cache, where no later sync makes them durable.
     async fn find(&mut self) -> Result<(), WriteError> {
         let unobserved = {
             let state = self.claim.shared.state.borrow();
@@ -275,38 +284,43 @@ impl<D: Disk> Receiver<D> {
         Ok(())
     }
 
-    /// What is received.
+    /// Returns the manifest of the snapshot being received.
     #[must_use]
     pub fn manifest(&self) -> &Rc<Manifest> {
         &self.manifest
     }
 
-    /// The numbers of the chunks that are still to be put, ascending.
+    /// Returns the numbers of the missing chunks in ascending order.
     pub fn missing(&self) -> impl Iterator<Item = u32> + '_ {
         (0..self.present.chunks).filter(|number| !self.present.has(*number))
     }
 
-    /// How many chunks are still to be put.
+    /// Returns the number of missing chunks.
     #[must_use]
     pub fn missing_count(&self) -> usize {
         self.present.missing
     }
 
-    /// A buffer of [`Manifest::buffer_bytes`] for any chunk. Its content is arbitrary.
+    /// Returns a buffer of [`Manifest::buffer_bytes`], which fits any chunk. Its content is
+    /// arbitrary.
     pub fn buffer(&self) -> AlignedBuf {
         self.pipe.buffer()
     }
 
-    /// Takes chunk `number` in: the first `len` bytes of `buf`, which need not be trusted. Returns when the write is
-    /// submitted, which may have to wait for an earlier one. A chunk that is there already is ignored.
+    /// Verifies and stores the first `len` bytes of `buf` as chunk `number`. The bytes may be
+    /// untrusted. Returns once the write is submitted, which may require waiting for an earlier
+    /// write. A chunk that is already present is ignored.
     ///
     /// # Errors
-    /// [`ChunkError::Unknown`], [`ChunkError::Length`], [`ChunkError::Checksum`]: nothing was written, the
-    /// reception goes on. [`ChunkError::Write`]: the reception is over, and its files are removed; after
-    /// [`WriteError::NoRoom`] it can be begun again.
+    ///
+    /// After [`ChunkError::Unknown`], [`ChunkError::Length`] or [`ChunkError::Checksum`], nothing
+    /// was written and the download can continue. After [`ChunkError::Write`], the download is
+    /// aborted and its files are removed. It can be started again if the cause is
+    /// [`WriteError::NoRoom`].
     ///
     /// # Panics
-    /// If `len` is larger than `buf`.
+    ///
+    /// Panics if `len` exceeds the length of `buf`.
     pub async fn put(
         &mut self,
         number: u32,
@@ -342,10 +356,13 @@ impl<D: Disk> Receiver<D> {
         Ok(())
     }
 
-    /// Makes all chunks durable that were put: a crash then leaves them to a later receiver.
+    /// Makes all chunks stored so far durable, so that a later receiver can reuse them after a
+    /// crash.
     ///
     /// # Errors
-    /// [`WriteError::NoRoom`], [`WriteError::Io`]: the reception is over, and its files are removed.
+    ///
+    /// Returns [`WriteError::NoRoom`] or [`WriteError::Io`]. The download is then aborted and its
+    /// files are removed.
     pub async fn sync(&mut self) -> Result<(), WriteError> {
         match self.pipe.sync().await {
             Ok(()) => Ok(()),
@@ -353,14 +370,18 @@ impl<D: Disk> Receiver<D> {
         }
     }
 
-    /// Makes the snapshot durable; from then on it is the shard's newest. Wait for the end: the store latches if this
-    /// is dropped in the middle. All of it has been verified: each chunk when it was put or found, their table by the
-    /// manifest's checksum.
+    /// Makes the snapshot durable and the shard's newest.
+    ///
+    /// Await this to completion, because the store latches if the future is dropped midway. The
+    /// snapshot is already fully verified: each chunk when it was stored or found, and the chunk
+    /// table by the manifest's checksum.
     ///
     /// # Errors
-    /// [`WriteError::Incomplete`] if chunks are missing, which leaves what there is to a later receiver.
-    /// [`WriteError::Outdated`], [`WriteError::Io`]: the reception is over, and its files are removed. After
-    /// [`WriteError::Latched`] the snapshot may be there or not at the next start.
+    ///
+    /// Returns [`WriteError::Incomplete`] if chunks are missing. The existing chunks are then kept
+    /// for a later receiver. After [`WriteError::Outdated`] or [`WriteError::Io`], the download is
+    /// aborted and its files are removed. After [`WriteError::Latched`], the snapshot may or may
+    /// not exist at the next start.
     pub async fn finish(mut self) -> Result<Rc<Manifest>, WriteError> {
         let id = self.manifest.id;
         if self.present.missing > 0 {
@@ -380,7 +401,8 @@ impl<D: Disk> Receiver<D> {
             return Err(self.fail(error).await);
         }
         let (offer, name) = (FileName::new(id, Kind::Offer), FileName::new(id, Kind::Manifest));
-        // The offer says the same as the manifest, durably, and so does the name of the chunks' file.
+        // A rename is enough: the offer has the manifest's content and is durable, as is the chunk
+        // file's name.
         shared.put_in_place(offer, name, &turn).await?;
         let mut state = shared.state.borrow_mut();
         state.offers.remove(&id.shard);
@@ -391,7 +413,7 @@ impl<D: Disk> Receiver<D> {
     async fn fail(&mut self, error: WriteError) -> WriteError {
         sometimes!(snapshot_write_failed, matches!(error, WriteError::Io { .. }));
         let error = self.pipe.fail(error);
-        // What is still under way must not land in space that others got.
+        // In-flight writes must not land in space that has been reassigned.
         let _ = self.pipe.drain().await;
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
@@ -401,7 +423,7 @@ impl<D: Disk> Receiver<D> {
                 state.give_up(self.manifest.id);
             }
         }
-        // A failure has been logged; the files stay garbage.
+        // A failure is already logged, and the files remain garbage.
         let _ = shared.sweep(&turn).await;
         error
     }

@@ -1,9 +1,10 @@
 //! Takes snapshots of the core's own shards.
 //!
-//! One at a time per core, in the order of the requests, which come from log maintenance, the application or an operator.
-//! A task beside the loop takes the snapshot. The state machine returns a stream of its state between two entries; each
-//! step fills one chunk, hands it to the disk and yields to the loop. When all chunks and the manifest are durable, an
-//! event reports it. Only then may the log be compacted.
+//! Each core takes one snapshot at a time, in request order. Requests come from log maintenance,
+//! the application or an operator. A task separate from the event loop writes the snapshot. The
+//! state machine returns a stream of its state between two entries. Each step fills one chunk,
+//! submits it to the disk and yields to the event loop. An event reports when all chunks and the
+//! manifest are durable. Only then may the log be compacted.
 //!
 //! ```text
 //! wanted -> running(shard, index, term) -> durable: reported to Raft, older snapshots are removed
@@ -26,49 +27,49 @@ use crate::snapshot::{ChunkSink, Manifest, SnapshotId, SnapshotStore, WriteError
 use crate::state_machine::machine::{MachineStream, Stopped};
 use crate::{LogIndex, ShardId, SnapshotError, SnapshotRequestError};
 
-/// Where the outcome of a request for a snapshot goes.
+/// The reply channel of a snapshot request.
 pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, SnapshotRequestError>>;
 
-/// Why a snapshot was not taken. The shard goes on as before.
+/// An error from taking a snapshot. The shard continues as before.
 #[derive(Debug, Error)]
 pub(crate) enum TakeError {
-    /// The state machine gave up.
+    /// The state machine failed to produce the snapshot.
     #[error(transparent)]
     Machine(#[from] SnapshotError),
     /// The state machine has panicked.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    /// The disk did not take it.
+    /// The snapshot could not be stored.
     #[error(transparent)]
     Store(#[from] WriteError),
 }
 
-/// What became of a snapshot.
+/// The result of taking a snapshot.
 #[derive(Debug)]
 pub(crate) struct Taken {
     pub(crate) id: SnapshotId,
     pub(crate) result: Result<Rc<Manifest>, TakeError>,
 }
 
-/// The snapshots that are wanted and the one that is being taken.
+/// Tracks the queued snapshots and the one in progress.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotScheduler {
     wanted: VecDeque<ShardId>,
     /// The shards in `wanted`.
     queued: BTreeSet<ShardId>,
     running: Option<SnapshotId>,
-    /// Who waits for the next snapshot of a shard that begins after they asked.
+    /// Callers waiting for the next snapshot of a shard to start and complete.
     asking: BTreeMap<ShardId, Vec<SnapshotAnswer>>,
-    /// Who waits for the one that is running.
+    /// Callers waiting for the snapshot in progress.
     waiting: Vec<SnapshotAnswer>,
-    /// Shards whose last one failed, and when it is tried again.
+    /// Retry times for shards whose last snapshot failed.
     paused: BTreeMap<ShardId, Duration>,
-    /// Why it did, as the log of the program has it.
+    /// The last failure reason that was logged for each shard.
     told: BTreeMap<ShardId, String>,
 }
 
 impl SnapshotScheduler {
-    /// Wants a snapshot of a shard, unless the last one failed a moment ago.
+    /// Queues a snapshot of a shard, unless the shard is paused after a failure.
     pub(crate) fn want(&mut self, shard: ShardId, now: Duration) {
         if self.paused.get(&shard).is_some_and(|until| now < *until) || self.is_wanted(shard) {
             return;
@@ -77,7 +78,7 @@ impl SnapshotScheduler {
         self.enqueue(shard);
     }
 
-    /// Somebody asks for a snapshot and waits for it.
+    /// Queues a snapshot for a caller that waits for the result.
     pub(crate) fn ask(&mut self, shard: ShardId, answer: SnapshotAnswer) {
         let asking = self.asking.entry(shard).or_default();
         if asking.len() >= SNAPSHOT_ANSWERS_MAX {
@@ -89,32 +90,33 @@ impl SnapshotScheduler {
         self.enqueue(shard);
     }
 
-    /// Whether the shard's state machine takes snapshots, and its last one did not fail a moment ago.
+    /// Returns `true` if the shard's state machine supports snapshots and the shard is not paused
+    /// after a failure.
     pub(crate) fn is_possible(&self, shard: ShardId, now: Duration) -> bool {
         self.paused.get(&shard).is_none_or(|until| now >= *until)
     }
 
-    /// Whether the shard's state machine takes no snapshots at all.
+    /// Returns `true` if the shard's state machine does not support snapshots.
     pub(crate) fn is_unsupported(&self, shard: ShardId) -> bool {
         self.paused.get(&shard) == Some(&Duration::MAX)
     }
 
-    /// Whether a snapshot of the shard is being taken or will be.
+    /// Returns `true` if a snapshot of the shard is in progress or queued.
     pub(crate) fn is_wanted(&self, shard: ShardId) -> bool {
         self.running.is_some_and(|id| id.shard == shard) || self.queued.contains(&shard)
     }
 
-    /// How many are being taken or wanted.
+    /// Returns the number of snapshots in progress or queued.
     pub(crate) fn count(&self) -> usize {
         usize::from(self.running.is_some()) + self.wanted.len()
     }
 
-    /// The one being taken.
+    /// Returns the snapshot in progress.
     pub(crate) fn running(&self) -> Option<SnapshotId> {
         self.running
     }
 
-    /// The next shard to take a snapshot of, if none is being taken.
+    /// Dequeues the next shard, unless a snapshot is in progress.
     pub(crate) fn next(&mut self) -> Option<ShardId> {
         if self.running.is_some() {
             return None;
@@ -129,19 +131,19 @@ impl SnapshotScheduler {
         }
     }
 
-    /// It can't begin yet; the others go first.
+    /// Moves a shard that cannot start its snapshot yet to the back of the queue.
     pub(crate) fn postpone(&mut self, shard: ShardId) {
         self.enqueue(shard);
     }
 
-    /// A snapshot begins.
+    /// Records that a snapshot has started.
     pub(crate) fn begin(&mut self, id: SnapshotId) {
         assert!(self.running.is_none(), "{:?} is still being taken", self.running);
         self.running = Some(id);
         self.waiting = self.asking.remove(&id.shard).unwrap_or_default();
     }
 
-    /// A shard has nothing to take a snapshot of, or can't.
+    /// Fails the requests for a shard that has nothing to snapshot or cannot take a snapshot.
     pub(crate) fn refuse(&mut self, shard: ShardId, error: &SnapshotRequestError, now: Duration) {
         for answer in self.asking.remove(&shard).unwrap_or_default() {
             let _ = answer.send(Err(error.clone()));
@@ -151,19 +153,19 @@ impl SnapshotScheduler {
         self.paused.insert(shard, until);
     }
 
-    /// The newest snapshot covers everything: nothing to do for who asked.
+    /// Completes the requests for a shard whose newest snapshot is already up to date.
     pub(crate) fn already(&mut self, shard: ShardId, index: LogIndex) {
         for answer in self.asking.remove(&shard).unwrap_or_default() {
             let _ = answer.send(Ok(index));
         }
     }
 
-    /// Whether a snapshot of the shard has failed for another reason than the one before.
+    /// Records a failure reason, and returns `true` if it differs from the shard's previous one.
     pub(crate) fn is_news(&mut self, shard: ShardId, reason: String) -> bool {
         self.told.insert(shard, reason.clone()).is_none_or(|before| before != reason)
     }
 
-    /// The one that was being taken is done, or has failed.
+    /// Records that the snapshot in progress has completed or failed, and replies to its callers.
     pub(crate) fn end(&mut self, taken: &Taken, now: Duration) {
         self.running = None;
         if taken.result.is_ok() {
@@ -188,14 +190,14 @@ impl SnapshotScheduler {
     }
 }
 
-/// Where the task that writes a snapshot reports to.
+/// The channels on which the snapshot writer task reports.
 pub(crate) struct Reports {
-    /// A snapshot that held up the entries of its shard has made progress.
+    /// Signals progress of a snapshot that was delaying its shard's entries.
     pub(crate) progress: Report<ShardId>,
     pub(crate) done: Report<Taken>,
 }
 
-/// Starts the task that writes one snapshot.
+/// Spawns a task that writes one snapshot.
 pub(crate) fn start<E: Env>(
     env: &E,
     Reports { progress, done }: Reports,
@@ -241,7 +243,8 @@ async fn write<E: Env>(
             }
         };
         if len > 0 {
-            // The rate limit protects writes, but now it would delay them.
+            // The rate limit exists to protect writes, so skip it while the snapshot is delaying
+            // them.
             if !is_behind {
                 budget.take(env, len).await;
             }

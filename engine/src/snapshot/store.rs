@@ -1,4 +1,4 @@
-//! [`SnapshotStore`]: which snapshots there are, who uses them, and how they go.
+//! [`SnapshotStore`]: tracks the existing snapshots, their users and their removal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::snapshot::pipe::Pipe;
 use crate::snapshot::{Manifest, SnapshotId};
 use crate::{LogIndex, ShardId, Term};
 
-/// The snapshots of a core's shards. Clones are the same store; all of it belongs to one thread.
+/// The snapshots of a core's shards. Clones share the same store, which belongs to one thread.
 pub struct SnapshotStore<D: Disk>(pub(super) Rc<Shared<D>>);
 
 impl<D: Disk> Clone for SnapshotStore<D> {
@@ -37,54 +37,58 @@ pub(super) struct Shared<D: Disk> {
     pub(super) log_id: [u8; 16],
     pub(super) state: Rc<RefCell<State>>,
     pub(super) gate: FifoLock,
-    /// Writes that were in flight when a receiver was dropped, by its shard.
+    /// Writes that were in flight when a receiver was dropped, by shard.
     pub(super) left: RefCell<BTreeMap<ShardId, Pipe<D::File>>>,
     pub(super) quota: RefCell<Option<Quota>>,
-    /// The cluster that new snapshots are of, and that received ones must not contradict.
+    /// The cluster identity recorded in new snapshots. Received snapshots must not name a different
+    /// one.
     pub(super) cluster: Cell<Option<ClusterUuid>>,
 }
 
-/// Whether the snapshots of a store, which take the first number of bytes altogether, may take the second. Asked before
-/// they do.
+/// A callback that decides whether a store may grow. It receives the current and the proposed total
+/// size of the snapshots in bytes, and is called before the space is allocated.
 pub type Quota = Box<dyn Fn(u64, u64) -> bool>;
 
-/// A snapshot that is whole and durable.
+/// A complete, durable snapshot.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) manifest: Rc<Manifest>,
-    /// How many [`Pin`]s there are.
+    /// Number of live [`Pin`]s.
     pins: usize,
-    /// Given up by [`SnapshotStore::discard`]; here only because it is pinned.
+    /// Set by [`SnapshotStore::discard`]. The snapshot is retained only because it is pinned.
     discarded: bool,
 }
 
-/// What is known of the directory. Borrowed only between waits.
+/// The in-memory view of the directory. Never borrowed across an await.
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) held: BTreeMap<SnapshotId, Held>,
-    /// Snapshots whose files are there and can't be used.
+    /// Snapshots whose files exist but are unusable.
     pub(super) damaged: BTreeSet<SnapshotId>,
-    /// Whole snapshots of which somebody could not read a chunk; until the owner asks.
+    /// Complete snapshots in which a reader found a damaged chunk, until the store's owner collects
+    /// them.
     pub(super) rotten: BTreeSet<SnapshotId>,
-    /// Unfinished receptions.
+    /// Partially received snapshots.
     pub(super) offers: BTreeMap<ShardId, Rc<Manifest>>,
-    /// Shards whose unfinished reception was begun by an earlier process: how its writes ended is not known.
+    /// Shards whose partial download was started by an earlier process, so the outcome of its
+    /// writes is unknown.
     pub(super) unobserved: BTreeSet<ShardId>,
-    /// What a `Writer` is at work on, at most one for each shard.
+    /// The snapshot that a `Writer` is writing, at most one per shard.
     pub(super) writing: BTreeMap<ShardId, SnapshotId>,
-    /// What a `Receiver` is at work on, at most one for each shard.
+    /// The snapshot that a `Receiver` is receiving, at most one per shard.
     pub(super) receiving: BTreeMap<ShardId, SnapshotId>,
-    /// Files that are to be removed; nobody uses them.
+    /// Unused files that are waiting to be removed.
     pub(super) garbage: BTreeSet<FileName>,
-    /// Bytes of each file.
+    /// The size of each file.
     pub(super) files: FileSizes,
-    /// Files were removed, and no sync of the directory has come to its end since.
+    /// Whether files were removed since the last completed directory sync.
     pub(super) unsynced_removals: bool,
-    /// The failure after which no name is changed any more.
+    /// The latched failure, after which the directory is no longer modified.
     pub(super) latched: Option<WriteError>,
 }
 
-/// The sizes of files, and their sum. Every allocation needs the sum, and a core may have tens of thousands of files.
+/// The sizes of files, and their sum. Every allocation needs the sum, and a core may have tens of
+/// thousands of files.
 #[derive(Debug, Default)]
 pub(super) struct FileSizes {
     sizes: BTreeMap<FileName, u64>,
@@ -113,7 +117,7 @@ impl std::ops::Deref for FileSizes {
     }
 }
 
-/// The ids that snapshots of a shard can have.
+/// Returns the range of all possible snapshot ids of a shard.
 fn ids_of(shard: ShardId) -> std::ops::RangeInclusive<SnapshotId> {
     let id = |index, term| SnapshotId { shard, index: LogIndex(index), term: Term(term) };
     id(0, 0)..=id(u64::MAX, u64::MAX)
@@ -130,7 +134,7 @@ impl State {
         of_shard.find(|(_, held)| !held.discarded).map(|(_, held)| &held.manifest)
     }
 
-    /// Whether a snapshot `id` may be added.
+    /// Checks whether a snapshot with this id may be added.
     pub(super) fn check_new(&self, id: SnapshotId) -> Result<(), WriteError> {
         if let Some(latched) = &self.latched {
             return Err(latched.clone());
@@ -139,14 +143,15 @@ impl State {
             Some(newest) if newest == id => Err(WriteError::Exists { id }),
             Some(newest) if newest.index >= id.index => Err(WriteError::Outdated { id, newest }),
             _ if self.held.contains_key(&id) => {
-                // Given up, but a transfer still reads it: its files can't be replaced yet.
+                // Discarded but still being read by a transfer, so its files cannot be replaced
+                // yet.
                 Err(WriteError::Busy { id, busy: id })
             }
             _ => Ok(()),
         }
     }
 
-    /// Gives up all files of `id`.
+    /// Marks all files of `id` as garbage.
     pub(super) fn give_up(&mut self, id: SnapshotId) {
         self.damaged.remove(&id);
         let files = [Kind::Manifest, Kind::Offer, Kind::Part, Kind::Chunks];
@@ -154,7 +159,7 @@ impl State {
         self.garbage.extend(there.iter().filter(|name| self.files.contains_key(name)));
     }
 
-    /// Gives up the unfinished reception of a shard, if no one is at work on it.
+    /// Discards a shard's partial download, unless a receiver is active.
     pub(super) fn give_up_offer(&mut self, shard: ShardId) {
         if self.receiving.contains_key(&shard) {
             return;
@@ -166,46 +171,49 @@ impl State {
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// The newest whole snapshot of a shard.
+    /// Returns the newest complete snapshot of a shard.
     #[must_use]
     pub fn newest(&self, shard: ShardId) -> Option<Rc<Manifest>> {
         self.0.state.borrow().newest(shard).cloned()
     }
 
-    /// The manifest of this snapshot, if it is whole and was not given up.
+    /// Returns the snapshot's manifest, if the snapshot is complete and not discarded.
     #[must_use]
     pub fn manifest(&self, id: SnapshotId) -> Option<Rc<Manifest>> {
         let state = self.0.state.borrow();
         state.held.get(&id).filter(|held| !held.discarded).map(|held| held.manifest.clone())
     }
 
-    /// Returns whether the store has this snapshot, including one that was discarded and is still pinned.
+    /// Returns whether the store has this snapshot, including one that was discarded and is still
+    /// pinned.
     pub(crate) fn holds(&self, id: SnapshotId) -> bool {
         self.0.state.borrow().held.contains_key(&id)
     }
 
-    /// Notes that a chunk of this snapshot was found damaged when it was read for somebody else.
+    /// Records that a damaged chunk was found while serving this snapshot.
     pub fn note_rot(&self, id: SnapshotId) {
         self.0.state.borrow_mut().rotten.insert(id);
     }
 
-    /// The snapshots that [`SnapshotStore::note_rot`] was told of since the last call.
+    /// Returns the snapshots reported to [`SnapshotStore::note_rot`] since the last call.
     #[must_use]
     pub fn take_rotten(&self) -> BTreeSet<SnapshotId> {
         std::mem::take(&mut self.0.state.borrow_mut().rotten)
     }
 
-    /// The id of the log beside it, under which manifests are encoded.
+    /// Returns the id of the log that shares the directory. Manifests are tagged with it.
     #[must_use]
     pub fn log_id(&self) -> [u8; 16] {
         self.0.log_id
     }
 
-    /// Says which cluster the snapshots belong to, once that can't change any more: new ones name it, and those of others
-    /// are not received.
+    /// Sets the cluster that the snapshots belong to, once its identity is final. New snapshots
+    /// record it, and snapshots from other clusters are rejected.
     ///
     /// # Errors
-    /// A snapshot that is here belongs to another cluster: its files came from elsewhere.
+    ///
+    /// Fails if an existing snapshot belongs to another cluster, which means that its files were
+    /// copied from elsewhere.
     pub fn set_cluster(&self, cluster: Option<ClusterUuid>) -> Result<(), OpenError> {
         self.0.cluster.set(cluster);
         let state = self.0.state.borrow();
@@ -223,20 +231,21 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// What was being received for a shard and is not finished: to go on with it, receive it again.
+    /// Returns the manifest of a shard's partial download. Receive the manifest again to resume.
     #[must_use]
     pub fn unfinished(&self, shard: ShardId) -> Option<Rc<Manifest>> {
         self.0.state.borrow().offers.get(&shard).cloned()
     }
 
-    /// Bytes of all files of snapshots, unfinished and damaged ones and those that wait for their removal
-    /// included.
+    /// Returns the total size of all snapshot files, including partial and damaged ones and garbage
+    /// that is not removed yet.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         self.0.state.borrow().files.total
     }
 
-    /// Bytes of the files of a shard's newest snapshot: more than its state has, for each chunk begins a block.
+    /// Returns the size of the files of a shard's newest snapshot. This exceeds the size of the
+    /// state, because chunks are block-aligned.
     #[must_use]
     pub fn newest_disk_bytes(&self, shard: ShardId) -> u64 {
         let Some(newest) = self.newest(shard) else { return 0 };
@@ -245,7 +254,7 @@ impl<D: Disk> SnapshotStore<D> {
         kinds.iter().filter_map(|name| files.get(name)).sum()
     }
 
-    /// Bytes of the snapshots of own states that are being written.
+    /// Returns the size of the local snapshots that are being written.
     #[must_use]
     pub fn writing_bytes(&self) -> u64 {
         let state = self.0.state.borrow();
@@ -253,14 +262,14 @@ impl<D: Disk> SnapshotStore<D> {
         state.writing.values().filter_map(chunks).sum()
     }
 
-    /// Has `quota` decide from now on whether chunks may take more of the disk. What is there stays; manifests, which
-    /// are small, are counted and not asked for.
+    /// Sets the quota that decides whether chunk files may grow. Existing files are not affected.
+    /// Manifests are small, so they count toward the total but are not checked against the quota.
     pub fn limit(&self, quota: Quota) {
         *self.0.quota.borrow_mut() = Some(quota);
     }
 
-    /// Keeps a snapshot's files as long as the pin lives, also when it is no longer the newest. `None` if
-    /// there is no such snapshot.
+    /// Keeps a snapshot's files while the pin exists, even if it is no longer the newest. Returns
+    /// `None` if there is no such snapshot.
     #[must_use]
     pub fn pin(&self, id: SnapshotId) -> Option<Pin> {
         self.manifest(id)?;
@@ -269,14 +278,18 @@ impl<D: Disk> SnapshotStore<D> {
         Some(Pin { state, id })
     }
 
-    /// Removes what a shard's newest snapshot makes useless: older snapshots that are not pinned, damaged ones
-    /// and unfinished receptions up to its index. Also removes what is left of writers that were dropped.
-    /// Returns the bytes that were freed. Without a whole snapshot of the shard, nothing of it is removed.
+    /// Removes the files that a shard's newest snapshot supersedes, and returns the number of bytes
+    /// freed.
     ///
-    /// A snapshot that was pinned is removed by a later call.
+    /// This removes older unpinned snapshots, as well as damaged snapshots and partial downloads up
+    /// to the newest snapshot's index. It also removes the files of dropped writers. If the shard
+    /// has no complete snapshot, none of its snapshots is removed. A pinned snapshot is removed by
+    /// a later call.
     ///
     /// # Errors
-    /// [`WriteError::Io`]: some files could not be removed; the next call tries again. [`WriteError::Latched`].
+    ///
+    /// Returns [`WriteError::Io`] if some files could not be removed, in which case the next call
+    /// retries. Returns [`WriteError::Latched`] if the store has failed.
     pub async fn remove_older(&self, shard: ShardId) -> Result<u64, WriteError> {
         let turn = self.0.gate.enter().await;
         {
@@ -304,11 +317,13 @@ impl<D: Disk> SnapshotStore<D> {
         self.0.sweep(&turn).await
     }
 
-    /// Gives up a snapshot whose chunks were found damaged, so that an older one is the newest again and one
-    /// of the same index can be written. Its files are removed, when nothing pins them any more.
+    /// Discards a snapshot with damaged chunks, so that an older one becomes the newest again and a
+    /// new one can be written at the same index. Its files are removed once they are no longer
+    /// pinned.
     ///
     /// # Errors
-    /// As for [`SnapshotStore::remove_older`]; the snapshot is given up all the same.
+    ///
+    /// Fails like [`SnapshotStore::remove_older`]. The snapshot is discarded regardless.
     pub async fn discard(&self, id: SnapshotId) -> Result<(), WriteError> {
         let turn = self.0.gate.enter().await;
         {
@@ -325,7 +340,7 @@ impl<D: Disk> SnapshotStore<D> {
     }
 }
 
-/// Keeps the files of a snapshot; see [`SnapshotStore::pin`].
+/// A guard that keeps a snapshot's files from being removed. See [`SnapshotStore::pin`].
 #[derive(Debug)]
 pub struct Pin {
     state: Rc<RefCell<State>>,
@@ -333,7 +348,7 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Which snapshot it keeps.
+    /// Returns the id of the pinned snapshot.
     #[must_use]
     pub fn id(&self) -> SnapshotId {
         self.id
@@ -355,7 +370,7 @@ impl Drop for Pin {
     }
 }
 
-/// Latches the store if a change of names is not waited for.
+/// A guard that latches the store if a rename is cancelled before it completes.
 struct Unsettled<'a, D: Disk> {
     shared: &'a Shared<D>,
     file: FileName,
@@ -371,8 +386,8 @@ impl<D: Disk> Drop for Unsettled<'_, D> {
 }
 
 impl<D: Disk> Shared<D> {
-    /// Makes the names in the directory durable. A failure latches: which names are durable is not known
-    /// any more, and asking again could be answered with a success that means nothing.
+    /// Syncs the directory. A failure latches the store, because it is then unknown which names are
+    /// durable, and a retry could falsely report success.
     pub(super) async fn sync_dir(&self, _turn: &Turn<'_>) -> Result<(), WriteError> {
         match self.disk.sync_dir().await {
             Ok(()) => {
@@ -383,8 +398,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Renames a file and makes that durable. A failure latches: the file may have either name after a crash.
-    /// So does a caller who does not wait for the end.
+    /// Renames a file durably. A failure or cancellation latches the store, because the file may
+    /// have either name after a crash.
     pub(super) async fn put_in_place(
         &self,
         from: FileName,
@@ -423,19 +438,20 @@ impl<D: Disk> Shared<D> {
         self.state.borrow_mut().latched.get_or_insert(error).clone()
     }
 
-    /// Creates a file, which is not there.
+    /// Creates a file, which must not exist yet.
     pub(super) async fn create(
         &self,
         name: FileName,
         _turn: &Turn<'_>,
     ) -> Result<D::File, WriteError> {
-        // Before it is there: nobody may be left to note it afterwards.
+        // Record the file first, because this future may be dropped during the open.
         self.state.borrow_mut().files.insert(name, 0);
         let file = self.disk.open(&name.text(), OpenMode::CreateNew).await;
         file.map_err(|error| WriteError::io("creating", name, &error))
     }
 
-    /// Gives a file `bytes` of disk space, counted before they are taken: others ask meanwhile.
+    /// Allocates `bytes` of disk space for a file. The space is counted before it is allocated,
+    /// because other tasks may check the quota meanwhile.
     pub(super) async fn allocate(
         &self,
         file: &D::File,
@@ -459,7 +475,8 @@ impl<D: Disk> Shared<D> {
         })
     }
 
-    /// Writes `bytes` as the whole new file `name`. They are durable afterwards, the name is not.
+    /// Creates the file `name` with the content `bytes`. The content is durable afterwards, but the
+    /// directory entry is not.
     pub(super) async fn write_file(
         &self,
         name: FileName,
@@ -473,12 +490,12 @@ impl<D: Disk> Shared<D> {
         self.state.borrow_mut().files.insert(name, len as u64);
         let (result, _) = transfer::write_durable(&file, 0, buf, len).await;
         result.map_err(|error| WriteError::io("writing", name, &error))?;
-        // The write made its data durable; the file's length may need more.
+        // The write made the data durable, but the file length may still need a sync.
         file.sync().await.map_err(|error| WriteError::io("syncing", name, &error))
     }
 
-    /// Removes the garbage: what tells of chunks before the chunks, so that a crash between leaves chunks that
-    /// mean nothing, and never a manifest without them. Returns the bytes that were freed.
+    /// Removes garbage files and returns the number of bytes freed. Chunk files go last, so a crash
+    /// can leave orphaned chunks but never a manifest without its chunks.
     pub(super) async fn sweep(&self, turn: &Turn<'_>) -> Result<u64, WriteError> {
         let (first, then) = {
             let state = self.state.borrow();
@@ -506,7 +523,7 @@ impl<D: Disk> Shared<D> {
                     }
                 }
             }
-            // Also those of an earlier call that nobody waited for.
+            // This also covers the removals of an earlier call that was cancelled.
             if self.state.borrow().unsynced_removals {
                 self.sync_dir(turn).await?;
             }
@@ -514,7 +531,8 @@ impl<D: Disk> Shared<D> {
         failure.map_or(Ok(freed), Err)
     }
 
-    /// Makes sure that no file of `id` is left. What else could not be removed is for later.
+    /// Removes garbage and ensures that no file of `id` remains. Other files that cannot be removed
+    /// are left for a later sweep.
     pub(super) async fn clear(&self, id: SnapshotId, turn: &Turn<'_>) -> Result<(), WriteError> {
         let result = self.sweep(turn).await;
         let state = self.state.borrow();
@@ -538,7 +556,7 @@ impl<D: Disk> Shared<D> {
             Ok(()) | Err(_) => {}
         }
         if name.kind == Kind::Chunks {
-            // The file goes when nobody has it open.
+            // The space is freed only once the file is closed.
             self.left.borrow_mut().retain(|_, pipe| pipe.name() != name);
         }
         let mut state = self.state.borrow_mut();

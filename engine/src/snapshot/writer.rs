@@ -1,4 +1,4 @@
-//! [`Writer`]: stores a snapshot of the own state.
+//! [`Writer`]: stores a snapshot of the local state.
 
 use std::rc::Rc;
 
@@ -14,26 +14,29 @@ use crate::snapshot::pipe::Pipe;
 use crate::snapshot::store::{Shared, SnapshotStore};
 use crate::snapshot::{Chunk, Manifest, ManifestError, SnapshotId, label};
 
-/// Stores a snapshot chunk by chunk. It exists when [`Writer::finish`] says so; when the writer is
-/// dropped before, what was written is removed with the next change in the store, or at the next start.
+/// A sink that stores a snapshot chunk by chunk. The snapshot exists once [`Writer::finish`]
+/// succeeds. If the writer is dropped earlier, its files are removed by the next modification of
+/// the store or at the next start.
 ///
-/// Memory: at most [`SNAPSHOT_WRITES_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_WRITES_IN_FLIGHT_MAX) buffers of
-/// [`SNAPSHOT_CHUNK_BYTES_MAX`] in flight or free (8 MiB), the one that its owner fills, and 8 bytes per chunk.
+/// It uses at most [`SNAPSHOT_WRITES_IN_FLIGHT_MAX`](crate::limits::SNAPSHOT_WRITES_IN_FLIGHT_MAX)
+/// in-flight or free buffers of [`SNAPSHOT_CHUNK_BYTES_MAX`] (8 MiB in total), the buffer that the
+/// caller is filling, and 8 bytes per chunk.
 pub struct Writer<D: Disk> {
     pipe: Pipe<D::File>,
     chunks: Vec<Chunk>,
-    /// Where the next chunk goes.
+    /// File offset of the next chunk.
     position: u64,
-    /// Bytes of the file that have their space.
+    /// Bytes of disk space allocated to the file.
     allocated: u64,
     claim: Claim<D>,
 }
 
-/// Says that a writer is at work on a snapshot. Without [`Claim::finished`], its files are garbage in the end.
+/// A guard that marks a snapshot as being written. When it is dropped, the files become garbage
+/// unless `leave` is set.
 struct Claim<D: Disk> {
     shared: Rc<Shared<D>>,
     id: SnapshotId,
-    /// Whether the files belong to somebody else now, or must stay as they are.
+    /// Whether the files must be kept, because the store now owns them or their state is uncertain.
     leave: bool,
 }
 
@@ -48,10 +51,11 @@ impl<D: Disk> Drop for Claim<D> {
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Begins a snapshot. An unfinished reception of the same one is given up for it.
+    /// Starts writing a snapshot. A partial download of the same snapshot is discarded.
     ///
     /// # Errors
-    /// Any [`WriteError`] but [`WriteError::Incomplete`].
+    ///
+    /// Returns any [`WriteError`] except [`WriteError::Incomplete`].
     pub async fn create(&self, id: SnapshotId) -> Result<Writer<D>, WriteError> {
         if let Some(flaw) = id.flaw() {
             return Err(WriteError::Impossible { id, flaw: ManifestError::Field(flaw) });
@@ -69,7 +73,7 @@ impl<D: Disk> SnapshotStore<D> {
                 sometimes!(snapshot_offer_overtaken);
                 state.give_up_offer(id.shard);
             }
-            // What may be there under these names is of no use.
+            // Any existing files with these names are useless.
             state.give_up(id);
             state.writing.insert(id.shard, id);
             Claim { shared: self.0.clone(), id, leave: false }
@@ -83,32 +87,36 @@ impl<D: Disk> SnapshotStore<D> {
 }
 
 impl<D: Disk> Writer<D> {
-    /// Which snapshot.
+    /// Returns the snapshot's id.
     #[must_use]
     pub fn id(&self) -> SnapshotId {
         self.claim.id
     }
 
-    /// Bytes of the chunks so far, with their padding.
+    /// Returns the size of the chunks so far, including padding.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.position
     }
 
-    /// A buffer of [`SNAPSHOT_CHUNK_BYTES_MAX`] for the next chunk. Its content is arbitrary.
+    /// Returns a buffer of [`SNAPSHOT_CHUNK_BYTES_MAX`] for the next chunk. Its content is
+    /// arbitrary.
     pub fn buffer(&self) -> AlignedBuf {
         self.pipe.buffer()
     }
 
-    /// Appends the first `len` bytes of `buf` as a chunk. Returns when the write is submitted, which may have to
-    /// wait for an earlier one. Other tasks run only where this waits: yield between chunks.
+    /// Appends the first `len` bytes of `buf` as a chunk. Returns once the write is submitted,
+    /// which may require waiting for an earlier write. This method yields only when it has to wait,
+    /// so the caller should yield between chunks.
     ///
     /// # Errors
-    /// [`WriteError::NoRoom`], [`WriteError::Io`], [`WriteError::Impossible`] with too many chunks: the
-    /// snapshot is given up and what was written is removed.
+    ///
+    /// Returns [`WriteError::NoRoom`], [`WriteError::Io`], or [`WriteError::Impossible`] if there
+    /// are too many chunks. The snapshot is then aborted and its files are removed.
     ///
     /// # Panics
-    /// If `len` is not 1 to [`SNAPSHOT_CHUNK_BYTES_MAX`] and at most the length of `buf`.
+    ///
+    /// Panics if `len` is 0, or exceeds [`SNAPSHOT_CHUNK_BYTES_MAX`] or the length of `buf`.
     pub async fn put(&mut self, mut buf: AlignedBuf, len: usize) -> Result<(), WriteError> {
         let range = 1..=SNAPSHOT_CHUNK_BYTES_MAX.min(buf.len());
         assert!(range.contains(&len), "a chunk of {len} bytes in a buffer of {}", buf.len());
@@ -135,9 +143,9 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Makes sure that the file has space for `needed` bytes. It grows by an eighth, at most by
-    /// [`SNAPSHOT_ALLOCATION_BYTES_MAX`]: writes then stay inside of the file, which lets them go on beside
-    /// each other, and a full disk is met between writes.
+    /// Ensures that the file has space for `needed` bytes. The file grows by an eighth, capped at
+    /// [`SNAPSHOT_ALLOCATION_BYTES_MAX`]. Writes then never extend the file, so they can run
+    /// concurrently, and a full disk is detected between writes.
     async fn allocate(&mut self, needed: u64) -> Result<(), WriteError> {
         if needed <= self.allocated {
             return Ok(());
@@ -159,12 +167,15 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Makes the snapshot durable; from then on it is the shard's newest. Wait for the end: the store latches if this
-    /// is dropped in the middle. `configuration` is that of the shard at its index.
+    /// Makes the snapshot durable and the shard's newest. `configuration` is the shard's membership
+    /// at the snapshot's index.
+    ///
+    /// Await this to completion, because the store latches if the future is dropped midway.
     ///
     /// # Errors
-    /// Any [`WriteError`]: the snapshot is given up and what was written is removed. After
-    /// [`WriteError::Latched`] it may be there or not at the next start.
+    ///
+    /// After any [`WriteError`], the snapshot is aborted and its files are removed. After
+    /// [`WriteError::Latched`], it may or may not exist at the next start.
     pub async fn finish(
         mut self,
         configuration: Configuration,
@@ -194,7 +205,8 @@ impl<D: Disk> Writer<D> {
         shared.state.borrow().check_new(id)?;
         let (part, name) = (FileName::new(id, Kind::Part), FileName::new(id, Kind::Manifest));
         shared.write_file(part, &manifest.encode(&shared.log_id), &turn).await?;
-        // The names of both files must be durable before the manifest says that all is there.
+        // Both directory entries must be durable before the manifest marks the snapshot as
+        // complete.
         shared.sync_dir(&turn).await?;
         self.claim.leave = true;
         shared.put_in_place(part, name, &turn).await?;
@@ -203,7 +215,7 @@ impl<D: Disk> Writer<D> {
         Ok(manifest)
     }
 
-    /// Gives the snapshot up and removes what was written of it.
+    /// Aborts the snapshot and removes its files.
     pub async fn abandon(mut self) {
         sometimes!(snapshot_abandoned);
         self.remove().await;
@@ -218,7 +230,7 @@ impl<D: Disk> Writer<D> {
     }
 
     async fn remove(&mut self) {
-        // What is still under way must not land in space that others got.
+        // In-flight writes must not land in space that has been reassigned.
         let _ = self.pipe.drain().await;
         if self.claim.leave {
             return;
@@ -226,7 +238,7 @@ impl<D: Disk> Writer<D> {
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
         shared.state.borrow_mut().give_up(self.id());
-        // A failure has been logged; the files stay garbage.
+        // A failure is already logged, and the files remain garbage.
         let _ = shared.sweep(&turn).await;
     }
 }

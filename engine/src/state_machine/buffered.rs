@@ -1,17 +1,18 @@
-//! Snapshots of machines whose state is small: the image is made as a whole and cut into chunks.
+//! Snapshots of small states, which are serialized in one step and split into chunks.
 //!
-//! Chunks carry no mark of their own here: their order and their integrity are the business of whoever
-//! stores them.
+//! The chunks have no framing of their own. The snapshot store is responsible for their order and
+//! integrity.
 
 use coracle_wal::AlignedBuf;
 
 use crate::limits::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::state_machine::{ChunkSink, Restore, SnapshotError, SnapshotStream, StateMachine};
 
-/// Bytes put into a chunk before it is looked at again: it goes beyond its target by less than this.
+/// Bytes written between checks of whether a chunk is full. A chunk exceeds its target by less than
+/// this.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// An image that lies in memory, as a stream of chunks.
+/// A serialized state in memory, as a stream of chunks.
 #[derive(Debug)]
 pub struct BufferedSnapshot {
     image: Vec<u8>,
@@ -19,11 +20,11 @@ pub struct BufferedSnapshot {
 }
 
 impl BufferedSnapshot {
-    /// The stream of `image`, of any size; [`SnapshotBuffer::default`] takes it back. For a bound that holds both ways, use
-    /// [`SnapshotBuffer::stream`].
+    /// Creates a stream from a serialized state of any size, which [`SnapshotBuffer::default`] can
+    /// restore. Use [`SnapshotBuffer::stream`] to apply one size limit to both directions.
     ///
-    /// Making the image is work of one call, for which all shards of the core wait, and memory beside the state: for up
-    /// to a few megabytes.
+    /// Serializing blocks all shards of the core and needs a copy of the state in memory, so this
+    /// suits states of up to a few megabytes.
     #[must_use]
     pub fn new(image: Vec<u8>) -> Self {
         Self { image, written: 0 }
@@ -41,10 +42,11 @@ impl SnapshotStream for BufferedSnapshot {
     }
 }
 
-/// Puts the chunks of a restoration together to one image.
+/// Reassembles the chunks of a restore into one buffer.
 ///
-/// Its bound, if it has one, also holds for the images that it makes streams of. So a state that has outgrown it is
-/// noticed when a snapshot is taken, while the log still has everything, and not when one is needed.
+/// Its optional size limit also applies to the streams that it creates. An oversized state is
+/// therefore detected when a snapshot is taken, while the log is still complete, rather than when
+/// the snapshot is needed.
 #[derive(Debug)]
 pub struct SnapshotBuffer {
     bytes_max: usize,
@@ -52,25 +54,28 @@ pub struct SnapshotBuffer {
 }
 
 impl Default for SnapshotBuffer {
-    /// A buffer for whatever [`BufferedSnapshot::new`] gives.
+    /// Creates a buffer without a size limit, which accepts any snapshot from
+    /// [`BufferedSnapshot::new`].
     fn default() -> Self {
         Self::new(usize::MAX)
     }
 }
 
 impl SnapshotBuffer {
-    /// A buffer for images of at most `bytes_max` bytes. Take snapshots with [`SnapshotBuffer::stream`] then: those of
-    /// [`BufferedSnapshot::new`] may be larger, and a replica whose snapshot is refused does not serve.
+    /// Creates a buffer for snapshots of at most `bytes_max` bytes.
+    ///
+    /// Take snapshots with [`SnapshotBuffer::stream`]. [`BufferedSnapshot::new`] does not enforce
+    /// the limit, and a replica whose snapshot is rejected does not serve.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, image: None }
     }
 
-    /// The stream of `image`, for [`StateMachine::snapshot`].
+    /// Creates a stream from a serialized state, for [`StateMachine::snapshot`].
     ///
     /// # Errors
-    /// [`SnapshotError::Abandoned`] if this buffer would not take the image back. The shard goes on, and its log grows
-    /// until a snapshot succeeds.
+    /// Returns [`SnapshotError::Abandoned`] if the state exceeds this buffer's limit. The shard
+    /// continues, and its log grows until a snapshot succeeds.
     pub fn stream(&self, image: Vec<u8>) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let (bytes, max) = (image.len(), self.bytes_max);
         if bytes > max {
@@ -82,10 +87,11 @@ impl SnapshotBuffer {
         Ok(Box::new(BufferedSnapshot::new(image)))
     }
 
-    /// Takes one step of a restoration. The last one gives the image.
+    /// Handles one step of a restore. The last step returns the serialized state.
     ///
     /// # Errors
-    /// [`SnapshotError::Damaged`] if the image is larger than allowed or steps come in another order.
+    /// Returns [`SnapshotError::Damaged`] if the snapshot exceeds the limit or the steps are out of
+    /// order.
     pub fn take(&mut self, part: Restore<'_>) -> Result<Option<Vec<u8>>, SnapshotError> {
         let out_of_order = || SnapshotError::Damaged("its chunks come without a beginning".into());
         match part {
@@ -108,10 +114,10 @@ impl SnapshotBuffer {
     }
 }
 
-/// All chunks of a stream, in memory: for tests and tools. Empty ones are left out.
+/// Collects the non-empty chunks of a stream in memory. Intended for tests and tools.
 ///
 /// # Errors
-/// Whatever the stream returns.
+/// Returns the stream's error.
 pub fn snapshot_chunks(mut stream: Box<dyn SnapshotStream>) -> Result<Vec<Vec<u8>>, SnapshotError> {
     let mut buf = AlignedBuf::zeroed(SNAPSHOT_CHUNK_BYTES_MAX);
     let mut chunks = Vec::new();
@@ -127,10 +133,10 @@ pub fn snapshot_chunks(mut stream: Box<dyn SnapshotStream>) -> Result<Vec<Vec<u8
     }
 }
 
-/// Restores `machine` from chunks that lie in memory: for tests and tools.
+/// Restores `machine` from chunks in memory. Intended for tests and tools.
 ///
 /// # Errors
-/// Whatever the machine returns.
+/// Returns the state machine's error.
 pub fn restore_chunks<C: AsRef<[u8]>>(
     machine: &mut dyn StateMachine,
     chunks: impl IntoIterator<Item = C>,

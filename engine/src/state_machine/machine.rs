@@ -1,17 +1,18 @@
-//! The state machine of one replica, and what comes of it when its code panics.
+//! A wrapper around a replica's state machine that contains its panics.
 //!
-//! That code belongs to the embedder and runs on the core's thread, between the core's own. A panic in it says that this
-//! state can't be trusted any more; it says nothing against the log, the other shards or the core. So each call of it is
-//! a border at which panics end: the machine is *stopped* from then on, none of its code runs any more, and the core
-//! halts the replica at the end of the turn ([`Core::halt_stopped`]).
+//! The state machine is application code that runs on the core's thread. A panic in it means that
+//! its state can no longer be trusted, but does not affect the log, the other shards or the core.
+//! Every call therefore catches panics. After a panic the machine is *stopped*: none of its code
+//! runs again, and the core halts the replica at the end of the turn ([`Core::halt_stopped`]).
 //!
-//! The exception is a call that serves one request through `&self`. It cannot have changed the state, so its panic fails
-//! that request only.
+//! The exception is a call that serves one request through `&self`. It cannot have changed the
+//! state, so its panic fails that request only.
 //!
-//! A panic outside of such a call is a bug of Coracle, and nobody knows what it leaves behind: it is not caught. A
-//! program that wants to end at once then, as the server does, has a panic hook that asks [`is_panic_contained`].
+//! A panic outside these calls is a bug in Coracle with unknown effects, and is not caught. To exit
+//! immediately in that case, as the server does, install a panic hook that checks
+//! [`is_panic_contained`].
 //!
-//! None of this works where panics abort (`panic = "abort"` in the profile): there the process ends.
+//! With `panic = "abort"` in the profile, any panic ends the process.
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -35,31 +36,32 @@ thread_local! {
     static REQUEST_PANICS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Returns true if a panic on this thread would now fail one request only. The core logs such panics at a limited rate,
-/// so a panic hook may skip them.
+/// Returns true if a panic on this thread would now fail one request only. The core logs such
+/// panics at a limited rate, so a panic hook may skip them.
 #[must_use]
 pub fn is_request_panic() -> bool {
     IN_REQUEST.get()
 }
 
-/// Whether a panic on this thread would now be caught by [`contain_panic`]. For panic hooks.
+/// Returns true if [`contain_panic`] would now catch a panic on this thread. Intended for panic
+/// hooks.
 #[must_use]
 pub fn is_panic_contained() -> bool {
     CONTAINED.get()
 }
 
-/// Runs code that is not ours, such as that of a state machine. What a panic of it has left half done must not be used
-/// again.
+/// Runs application code, such as a state machine, and catches its panics. State that a panic
+/// interrupted must not be used again.
 ///
 /// # Errors
-/// The text of the panic.
+/// Returns the panic message.
 pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     let before = CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(code));
     CONTAINED.set(before);
     result.map_err(|panic| {
         let text = text_of(&*panic);
-        // It is not ours either, and might panic when it is dropped.
+        // The payload also comes from the application, and may panic when dropped.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);
         }
@@ -67,7 +69,8 @@ pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Runs a call of [`StateMachine::prefetch`]. It is only a hint, so its panic is logged and otherwise ignored.
+/// Runs a call of [`StateMachine::prefetch`]. It is only a hint, so its panic is logged and
+/// otherwise ignored.
 pub(super) fn contain_hint(prefetch: impl FnOnce()) {
     let _ = contain_request("prefetch", prefetch);
 }
@@ -86,7 +89,7 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "a panic without a text".to_owned())
 }
 
-/// The code of a state machine has panicked, now or before.
+/// The error from a state machine that has panicked, in this call or earlier.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
 pub(crate) struct Stopped(Rc<str>);
@@ -94,9 +97,9 @@ pub(crate) struct Stopped(Rc<str>);
 /// Why a state machine did not answer a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Unanswered {
-    /// It had stopped before.
+    /// The state machine had already stopped.
     Stopped(Stopped),
-    /// It panicked on this request, and keeps serving.
+    /// The state machine panicked on this request, and keeps serving.
     Panicked(String),
 }
 
@@ -122,7 +125,7 @@ impl Machine {
         Self(Rc::new(Inner { stopped: OnceCell::new(), code, stream, layers: layers.into() }))
     }
 
-    /// Returns its layers, outermost first.
+    /// Returns the state machine's layers, outermost first.
     pub(crate) fn layers(&self) -> &[Layer] {
         &self.0.layers
     }
@@ -140,12 +143,13 @@ impl Machine {
         }
     }
 
-    /// Why it is stopped, if it is.
+    /// Returns the reason why the state machine stopped, if it did.
     pub(crate) fn stopped(&self) -> Option<&str> {
         self.0.stopped.get().map(|Stopped(reason)| &**reason)
     }
 
-    /// Runs `code`, which belongs to the machine, unless it is stopped. `doing` says what for, should it panic.
+    /// Runs state machine `code` unless the machine has stopped. `doing` describes the operation in
+    /// case it panics.
     fn call<T>(
         &self,
         doing: impl FnOnce() -> String,
@@ -228,7 +232,7 @@ impl Machine {
         self.call(doing, || self.0.code.borrow().memory_bytes())
     }
 
-    /// If the machine panics, the payload counts with its length.
+    /// Returns the growth that `payload` causes, or its length if the state machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
         let growth = self.serve("memory_growth", |machine| machine.memory_growth(payload));
         growth.unwrap_or(payload.len().max(1) as u64)
@@ -269,7 +273,7 @@ impl Machine {
         self.hook(|_| ()).is_some()
     }
 
-    /// When the hook wants to be called, if there is one.
+    /// Returns the hook's schedule, which is empty without a hook.
     pub(crate) fn hook_times(&self) -> HookTimes {
         self.hook(|hook| hook.times()).unwrap_or(HookTimes::NEVER)
     }
@@ -300,7 +304,8 @@ fn request_panicked(method: &str, text: &str) -> Unanswered {
     Unanswered::Panicked(why)
 }
 
-/// Takes a reply out of the buffer that state machines write into, and leaves that empty, with room for the next.
+/// Takes the reply out of the shared reply buffer, leaving the buffer empty and with capacity for
+/// the next reply.
 #[inline]
 pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
     if scratch.is_empty() {
@@ -313,7 +318,7 @@ pub(crate) fn take_reply(scratch: &mut BytesMut) -> Bytes {
     reply
 }
 
-/// A snapshot on its way out of a state machine.
+/// A state machine's snapshot stream, with panics contained.
 pub(crate) struct MachineStream {
     machine: Machine,
     stream: Rc<RefCell<Box<dyn SnapshotStream>>>,
@@ -325,7 +330,8 @@ impl MachineStream {
         self.machine.is_snapshot_behind()
     }
 
-    /// The next chunk. Once the machine has panicked, wherever, what the stream would show is not to be trusted either.
+    /// Fills the next chunk. Fails after any panic of the state machine, because the stream's data
+    /// can no longer be trusted.
     pub(crate) fn fill(
         &mut self,
         chunk: &mut ChunkSink<'_>,
@@ -342,7 +348,7 @@ mod tests {
     use super::*;
     use crate::{LogIndex, ShardId, Term};
 
-    /// Panics when it is told to, and counts how often it is called.
+    /// A state machine that panics on request, and counts its calls.
     #[derive(Default)]
     struct Fragile(Rc<Cell<u32>>);
 

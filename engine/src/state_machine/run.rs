@@ -12,9 +12,9 @@ use crate::{Apply, LogIndex, ShardId, StateMachine, Term};
 
 /// Consecutive committed entries of one term, as they are given to [`StateMachine::apply_run`].
 ///
-/// It is an iterator over the index and payload of each entry. An entry counts as applied once the iterator has returned
-/// it. The iterator ends early when the shard has used up its share of the core's time; the remaining entries come in a
-/// later call.
+/// It is an iterator over the index and payload of each entry. An entry counts as applied once the
+/// iterator has returned it. The iterator ends early when the shard has used up its share of the
+/// core's time; the remaining entries come in a later call.
 pub struct ApplyRun<'a> {
     shard: ShardId,
     term: Term,
@@ -29,7 +29,8 @@ pub struct ApplyRun<'a> {
 }
 
 impl<'a> ApplyRun<'a> {
-    /// Creates a run of `payloads` whose first entry is at `first_index`, for example to test a state machine.
+    /// Creates a run of `payloads` whose first entry is at `first_index`, for example to test a
+    /// state machine.
     #[must_use]
     pub fn new(shard: ShardId, term: Term, first_index: LogIndex, payloads: &'a Payloads) -> Self {
         Self::paced(
@@ -41,7 +42,7 @@ impl<'a> ApplyRun<'a> {
         )
     }
 
-    /// `payloads` are slices of `buffer`.
+    /// Creates a time-limited run. `payloads` must be slices of `buffer`.
     pub(crate) fn paced(
         shard: ShardId,
         (term, next): (Term, LogIndex),
@@ -77,8 +78,8 @@ impl<'a> ApplyRun<'a> {
         self.payloads.clone().take(left).map(move |payload| &payload[header_bytes..])
     }
 
-    /// Returns a handle to a part of a payload, without copying it. The handle keeps the buffer of the whole run in
-    /// memory, so copy small values that the state keeps.
+    /// Returns a handle to a part of a payload, without copying it. The handle keeps the buffer of
+    /// the whole run in memory, so copy small values that the state keeps.
     ///
     /// # Panics
     /// If `payload` is not a slice of this run.
@@ -92,8 +93,8 @@ impl<'a> ApplyRun<'a> {
         self.payloads
     }
 
-    /// Runs `apply` with this run limited to its next `count` entries, each without its first `header_bytes` bytes.
-    /// Returns how many entries were taken.
+    /// Runs `apply` with this run limited to its next `count` entries, each without its first
+    /// `header_bytes` bytes. Returns how many entries were taken.
     pub(crate) fn narrow(
         &mut self,
         count: usize,
@@ -109,7 +110,8 @@ impl<'a> ApplyRun<'a> {
         (self.next.0 - first.0) as usize
     }
 
-    /// Passes each entry to [`StateMachine::apply_unanswered`], and announces them to [`StateMachine::prefetch`].
+    /// Passes each entry to [`StateMachine::apply_unanswered`], and announces them to
+    /// [`StateMachine::prefetch`].
     pub(crate) fn apply_each<M: StateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
@@ -158,8 +160,8 @@ impl std::fmt::Debug for ApplyRun<'_> {
 
 /// Limits the time for which one replica applies entries in a turn.
 ///
-/// Reading the clock costs as much as many entries do. So it is read after 1, 2, 4 and 8 entries, and then after every
-/// [`ENTRIES_PER_LOOK`]. The first entry is always admitted.
+/// Reading the clock costs as much as applying many entries, so it is read after 1, 2, 4 and 8
+/// entries, and then every [`ENTRIES_PER_LOOK`] entries. The first entry is always admitted.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace<'a> {
     /// The clock and the deadline.
@@ -176,14 +178,14 @@ impl<'a> Pace<'a> {
         Self { limit: None, admitted: 0, check_at: u64::MAX, is_over: false, allows_prefetch: true }
     }
 
-    /// Admits entries for `share` from now on.
+    /// Creates a pace that admits entries until `share` has elapsed.
     pub(crate) fn new(clock: &'a dyn Fn() -> Duration, share: Duration) -> Self {
         let allows_prefetch = share >= crate::limits::PREFETCH_SHARE_MIN;
         let limit = Some((clock, clock().saturating_add(share)));
         Self { limit, check_at: 1, allows_prefetch, ..Self::unlimited() }
     }
 
-    /// Takes over the progress that a copy has made.
+    /// Adopts the progress that a copy has made.
     pub(crate) fn follow(&mut self, copy: &Pace<'_>) {
         (self.admitted, self.check_at, self.is_over) = (copy.admitted, copy.check_at, copy.is_over);
     }

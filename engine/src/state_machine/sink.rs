@@ -1,28 +1,28 @@
-//! [`ChunkSink`]: where a state machine writes one chunk of a snapshot, straight into the aligned buffer
-//! that goes to disk.
+//! [`ChunkSink`]: writes one snapshot chunk directly into the aligned buffer that goes to disk.
 
 use coracle_wal::AlignedBuf;
 use thiserror::Error;
 
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
 
-/// The bytes do not fit the chunk any more; nothing of them was taken. Put them into the next chunk.
+/// The error for bytes that do not fit in the chunk. None of them were written. Put them into the
+/// next chunk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
     "{bytes} bytes do not fit this chunk of a snapshot, which has room for {remaining}; put them into the next one"
 )]
 pub struct ChunkFull {
-    /// Bytes that were to be put.
+    /// The number of bytes that were offered.
     pub bytes: usize,
-    /// Bytes that would have fit.
+    /// The number of bytes that would have fit.
     pub remaining: usize,
 }
 
-/// One chunk of a snapshot while it is filled.
+/// A snapshot chunk that is being filled.
 ///
-/// A chunk should end once [`ChunkSink::is_full`] says so, at a target of
-/// [`SNAPSHOT_CHUNK_TARGET_BYTES`]; the room up to [`SNAPSHOT_CHUNK_BYTES_MAX`] is there so that whatever
-/// is being written then need not be split. An empty chunk is not stored.
+/// A chunk should end once [`ChunkSink::is_full`] returns true, at the target size
+/// [`SNAPSHOT_CHUNK_TARGET_BYTES`]. The extra room up to [`SNAPSHOT_CHUNK_BYTES_MAX`] lets the last
+/// item be written without splitting it. Empty chunks are not stored.
 #[derive(Debug)]
 pub struct ChunkSink<'a> {
     buf: &'a mut AlignedBuf,
@@ -31,21 +31,22 @@ pub struct ChunkSink<'a> {
 }
 
 impl<'a> ChunkSink<'a> {
-    /// An empty chunk in `buf`, whose length (at most [`SNAPSHOT_CHUNK_BYTES_MAX`] of it) is the most
-    /// that the chunk can hold.
+    /// Creates an empty chunk in `buf`. Its capacity is the length of `buf`, up to
+    /// [`SNAPSHOT_CHUNK_BYTES_MAX`].
     pub fn new(buf: &'a mut AlignedBuf) -> Self {
         Self::with_target(buf, SNAPSHOT_CHUNK_TARGET_BYTES)
     }
 
-    /// Like [`ChunkSink::new`], with another target in bytes: small ones give tests many chunks.
+    /// Like [`ChunkSink::new`], with a custom target size in bytes. Tests use small targets to get
+    /// many chunks.
     pub fn with_target(buf: &'a mut AlignedBuf, target: usize) -> Self {
         Self { buf, len: 0, target }
     }
 
-    /// Appends `bytes` to the chunk: all of them or none.
+    /// Appends all of `bytes` to the chunk, or none.
     ///
     /// # Errors
-    /// [`ChunkFull`] if there is less room than that.
+    /// Returns [`ChunkFull`] if the bytes do not fit.
     pub fn put(&mut self, bytes: &[u8]) -> Result<(), ChunkFull> {
         let remaining = self.remaining();
         if bytes.len() > remaining {
@@ -56,8 +57,8 @@ impl<'a> ChunkSink<'a> {
         Ok(())
     }
 
-    /// Appends as much of `bytes` as there is room for and returns how much that was: for data that may
-    /// be split anywhere.
+    /// Appends as much of `bytes` as fits, and returns the number of bytes written. Use this for
+    /// data that can be split anywhere.
     pub fn put_some(&mut self, bytes: &[u8]) -> usize {
         let taken = bytes.len().min(self.remaining());
         self.buf[self.len..self.len + taken].copy_from_slice(&bytes[..taken]);
@@ -65,38 +66,39 @@ impl<'a> ChunkSink<'a> {
         taken
     }
 
-    /// Bytes put so far.
+    /// Returns the number of bytes written.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether nothing was put yet.
+    /// Returns true if nothing has been written.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Whether the target is reached: the chunk should end here, though [`ChunkSink::remaining`] bytes
-    /// could follow.
+    /// Returns true if the target size is reached. The chunk should end here, although
+    /// [`ChunkSink::remaining`] more bytes would fit.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.len >= self.target || self.remaining() == 0
     }
 
-    /// Bytes until the target is reached: what can be split anywhere should end there.
+    /// Returns the bytes left until the target size. Data that can be split anywhere should end
+    /// there.
     #[must_use]
     pub fn until_full(&self) -> usize {
         self.target.saturating_sub(self.len).min(self.remaining())
     }
 
-    /// Bytes that can still be put.
+    /// Returns the remaining capacity in bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.buf.len().min(SNAPSHOT_CHUNK_BYTES_MAX) - self.len
     }
 
-    /// What was put so far.
+    /// Returns the bytes written so far.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.buf[..self.len]

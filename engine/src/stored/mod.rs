@@ -1,14 +1,15 @@
-//! What a core has on disk, read without starting the core and without changing anything.
+//! Read-only access to a core's data on disk, without starting the core.
 //!
-//! [`StoredCore`] is for tools: it reads the log and the snapshots of a core by the same code as a start does, and says of
-//! each shard what a start would find. The core may run meanwhile; see [`StoredLog`] for what that means.
+//! [`StoredCore`] is intended for tools. It reads a core's log and snapshots with the same code as
+//! startup, and reports what startup would find for each shard. The core may be running; see
+//! [`StoredLog`] for the consequences.
 //!
-//! [`Rebuild`] writes replicas that were read so into the log and the snapshots of a new core.
+//! [`Rebuild`] writes replicas that were read this way into the log and snapshots of a new core.
 //!
 //! # Memory
-//! An index of the log (about 100 bytes for each 256 KiB of a shard's entries) and the manifests of the snapshots. Entries
-//! and chunks pass through one by one. A log that would take much more than others of its size is refused:
-//! [`StoredError::Irregular`].
+//! Reading keeps an index of the log (about 100 bytes per 256 KiB of a shard's entries) and the
+//! snapshot manifests. Entries and chunks are streamed. A log that would need far more memory than
+//! is normal for its size is refused with [`StoredError::Irregular`].
 
 mod rebuild;
 
@@ -28,16 +29,17 @@ use crate::{LogIndex, ShardId, Term};
 
 pub use rebuild::{Rebuild, RebuildError, Start};
 
-/// Why the directory of a core can't be read. What is damaged is no error: it is told with what was found.
+/// An error from reading a core's directory. Damaged data is not an error, and is reported with the
+/// results.
 #[derive(Debug, Error)]
 pub enum StoredError {
-    /// The log.
+    /// The log could not be read.
     #[error(transparent)]
     Log(#[from] coracle_wal::OpenError),
-    /// The snapshots.
+    /// The snapshots could not be read.
     #[error("{} {} failed: {}", .0.action, .0.what, .0.source)]
     Snapshots(snapshot::OpenError),
-    /// The log holds what the engine did not write.
+    /// The log contains records that the engine did not write.
     #[error(transparent)]
     Replay(#[from] ReplayError),
     /// The log has records of a shard that the cluster does not have.
@@ -48,51 +50,52 @@ pub enum StoredError {
     UnknownShard {
         /// The shard.
         shard: ShardId,
-        /// How many there are.
+        /// The number of shards in the cluster.
         shards: u32,
     },
-    /// No node writes such a log.
+    /// The log has more discontinuities than any node would write.
     #[error(
         "the log's entries are out of order in more than {STORED_IRREGULAR_MAX} places: no node has written it so"
     )]
     Irregular,
 }
 
-/// How much is read.
+/// How thoroughly the data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// What a start reads before it serves: damage inside of old segments and of snapshots is not noticed.
+    /// Reads only what startup reads before serving. Damage inside old segments and snapshots is
+    /// not detected.
     Quick,
-    /// Every record, and every chunk of the newest snapshots.
+    /// Reads every record, and every chunk of the newest snapshots.
     Whole,
 }
 
-/// An entry of a shard, without a copy of its payload.
+/// An entry of a shard, with a borrowed payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredEntry<'a> {
-    /// Its place.
+    /// The entry's index.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// What it is for.
+    /// The kind of entry.
     pub kind: EntryKind,
-    /// What was proposed.
+    /// The proposed data.
     pub payload: &'a [u8],
 }
 
-/// What is there of one shard.
+/// The stored data of one shard.
 #[derive(Clone, Debug)]
 pub struct StoredShard {
-    /// What a start would go on with, or why it would not.
+    /// The state that startup would recover, or the reason why the replica is unusable.
     pub replica: Result<RecoveredShard, Unusable>,
     /// The newest snapshot that can be used.
     pub snapshot: Option<Rc<Manifest>>,
-    /// What is wrong with newer ones.
+    /// Problems with newer snapshots.
     pub problems: Vec<String>,
 }
 
 impl StoredShard {
-    /// The newest hard state.
+    /// Returns the newest hard state.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         match &self.replica {
@@ -101,7 +104,7 @@ impl StoredShard {
         }
     }
 
-    /// Everything up to here is known to be committed.
+    /// Returns the highest index that is known to be committed.
     #[must_use]
     pub fn committed(&self) -> LogIndex {
         let snapshot = self.snapshot.as_ref().map_or(LogIndex(0), |manifest| manifest.id.index);
@@ -111,7 +114,7 @@ impl StoredShard {
         }
     }
 
-    /// The last entry that a start goes on with, and its term.
+    /// Returns the index and term of the last entry that startup would recover.
     #[must_use]
     pub fn last(&self) -> (LogIndex, Term) {
         let snapshot = self.snapshot.as_ref().map(|manifest| (manifest.id.index, manifest.id.term));
@@ -121,7 +124,8 @@ impl StoredShard {
         }
     }
 
-    /// Who belongs to the shard, by the newest entry or snapshot that says so. `None`: those who voted first.
+    /// Returns the configuration from the newest configuration entry or snapshot. `None` means the
+    /// initial voters.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         let of_log = self.replica.as_ref().ok().and_then(|found| found.configurations.last());
@@ -133,12 +137,12 @@ impl StoredShard {
     }
 }
 
-/// What one core has on disk.
+/// The stored data of one core.
 pub struct StoredCore<D: Disk> {
     log: StoredLog<D>,
     store: SnapshotStore<ReadOnly<D>>,
     index: Index,
-    /// All shards of which there is anything.
+    /// All shards that have any data.
     pub shards: BTreeMap<ShardId, StoredShard>,
 }
 
@@ -146,7 +150,8 @@ impl<D: Disk> StoredCore<D> {
     /// Reads the directory `disk` of a core whose log is `log_id`, in a cluster of `shards` shards.
     ///
     /// # Errors
-    /// [`StoredError`]. If the core runs, it may have taken away what was about to be read: then try again.
+    /// Returns [`StoredError`]. A running core may delete files before they are read; in that case,
+    /// try again.
     pub async fn read(
         disk: D,
         log_id: [u8; 16],
@@ -182,7 +187,7 @@ impl<D: Disk> StoredCore<D> {
                     break;
                 };
                 problems.entry(shard).or_default().push(damage.to_string());
-                // Only this store forgets it: its files can't be removed here.
+                // This only hides the snapshot from this store, which cannot delete files.
                 let _ = store.discard(manifest.id).await;
             }
         }
@@ -197,17 +202,17 @@ impl<D: Disk> StoredCore<D> {
         Ok(Self { log, store, index: found.index, shards })
     }
 
-    /// The log.
+    /// Returns the log.
     #[must_use]
     pub fn log(&self) -> &StoredLog<D> {
         &self.log
     }
 
-    /// Gives the entries of a shard from `first` to `last` to `visit`, in their order, as far as they are in the log; until
-    /// it returns `false`. Those that can't be read are left out.
+    /// Calls `visit` in order with the shard's entries from `first` to `last` that are in the log,
+    /// until it returns `false`. Unreadable entries are skipped.
     ///
     /// # Errors
-    /// The disk fails, or a segment is not there any more.
+    /// Fails if the disk fails or a segment no longer exists.
     pub async fn entries(
         &self,
         shard: ShardId,
@@ -247,7 +252,8 @@ impl<D: Disk> StoredCore<D> {
         Ok(())
     }
 
-    /// Whether the record of an entry is the one that counts: it was not replaced, compacted away or written again.
+    /// Returns true if this record of an entry is current: the entry was not replaced, compacted or
+    /// rewritten.
     fn is_live(&self, record: &RecordView<'_>, entry: &StoredEntry<'_>) -> bool {
         let runs = self.index.shard(ShardId(record.stream)).map(|index| &index.runs);
         let run = runs.and_then(|runs| runs.locate(entry.index));
@@ -290,7 +296,7 @@ async fn check<D: Disk>(
     Ok(())
 }
 
-/// Gives a log to [`log::Recovery`], but for one that no node can have written.
+/// Feeds a log to [`log::Recovery`], and rejects logs that no node can have written.
 struct Reading {
     recovery: log::Recovery,
     shards: u32,
@@ -307,7 +313,8 @@ impl Reading {
         Self { recovery, shards, depth, last, irregular: 0, flaw: None }
     }
 
-    /// Counts what takes memory for itself: entries that do not follow the last one, and configurations.
+    /// Checks a record's shard, and counts the records that need extra memory: discontinuous
+    /// entries and configurations. Returns false if the log is rejected.
     fn is_sound(&mut self, record: &RecordView<'_>) -> bool {
         if record.stream >= self.shards {
             let (shard, shards) = (ShardId(record.stream), self.shards);
@@ -338,7 +345,7 @@ impl Replay for Reading {
     }
 
     fn summary(&mut self, segment: &SegmentInfo, summary: &[u8]) -> bool {
-        // What summaries say can't be more than they are long.
+        // A summary's length bounds the memory that it needs.
         self.depth == Depth::Quick && self.recovery.summary(segment.start, segment.end, summary)
     }
 }

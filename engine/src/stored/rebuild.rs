@@ -1,17 +1,19 @@
-//! [`Rebuild`]: replicas of other cores, written into the log and the snapshots of a new one.
+//! [`Rebuild`]: copies replicas from other cores into the log and snapshots of a new core.
 //!
-//! For a cluster that has lost the majority of its nodes. Nobody can elect a leader there, so nobody can change who
-//! belongs to a shard either. The replicas that are left go on in a new cluster: each log gets one more entry, which names
-//! its members, in a term that no node of the old cluster has reached.
+//! This recovers a cluster that has lost a majority of its nodes, and so can neither elect leaders
+//! nor change the membership of its shards. The surviving replicas continue in a new cluster. Each
+//! log gets one more entry that names its new members, in a term that no node of the old cluster
+//! has reached.
 //!
 //! ```text
 //! shard 3   snapshot at 900 | base 900, hard state | entries 901 to 1204, as they were | 1205: voters=(1)
 //! ```
-//! The new core has another log id, and its snapshots name the new cluster. So no file of the old directory passes for one
-//! of the new one, nor the other way round.
+//! The new core has a different log id, and its snapshots name the new cluster, so files of the old
+//! and new directories cannot be confused.
 //!
-//! The log is copied in one pass, all shards together, record by record: what was replaced or written again is left out.
-//! A crash leaves a directory that is to be thrown away; [`Rebuild::close`] says when it is whole.
+//! The log is copied record by record in one pass for all shards, skipping records that were
+//! replaced or rewritten. After a crash, discard the new directory. It is complete only once
+//! [`Rebuild::close`] succeeds.
 
 use std::collections::BTreeMap;
 
@@ -29,33 +31,34 @@ use crate::snapshot::{self, Manifest, SnapshotStore, WriteError};
 use crate::stored::{StoredCore, StoredError, StoredShard, entry_of};
 use crate::{LogIndex, ShardId, Term};
 
-/// How a shard goes on.
+/// The initial state of a shard in the new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// Term of the entry that says who belongs to it; above all terms that the shard may have had.
+    /// The term of the new configuration entry. It must be above every term that the shard may have
+    /// reached.
     pub term: Term,
-    /// Known to be committed; by other replicas, perhaps.
+    /// An index that is known to be committed, possibly from other replicas.
     pub commit: LogIndex,
-    /// Who belongs to it.
+    /// The shard's new members.
     pub configuration: Configuration,
 }
 
-/// Why a core was not rebuilt. What was written of it is of no use.
+/// An error from rebuilding a core. The partly written directory is unusable.
 #[derive(Debug, Error)]
 pub enum RebuildError {
-    /// The new log could not be begun.
+    /// The new log could not be created.
     #[error("the new log can't be begun: {0}")]
     Open(coracle_wal::OpenError),
     /// The directory for the new snapshots is not usable.
     #[error("{} {} failed: {}", .0.action, .0.what, .0.source)]
     Snapshots(snapshot::OpenError),
-    /// The new log takes nothing.
+    /// The new log refused an append.
     #[error("writing the new log failed: {0}")]
     Append(#[from] AppendError),
     /// The new log has failed.
     #[error("writing the new log failed: {0}")]
     Log(#[from] WalFailure),
-    /// The old log could not be read any more.
+    /// The old log could not be read.
     #[error("reading the old log failed: {0}")]
     Read(#[from] StoredError),
     /// An old snapshot could not be read.
@@ -64,7 +67,7 @@ pub enum RebuildError {
     /// A new snapshot could not be written.
     #[error("writing a snapshot failed: {0}")]
     WriteSnapshot(#[from] WriteError),
-    /// The old log does not read as before.
+    /// The old log's contents differed between two reads.
     #[error(
         "of shard {shard}, {found} entries were read instead of {expected}: the old data have changed meanwhile, or the \
          disk reads differently each time"
@@ -72,9 +75,9 @@ pub enum RebuildError {
     Missing {
         /// The shard.
         shard: ShardId,
-        /// Entries that were there at first.
+        /// The number of entries in the first read.
         expected: u64,
-        /// Entries that were found when they were copied.
+        /// The number of entries found while copying.
         found: u64,
     },
 }
@@ -87,10 +90,11 @@ pub struct Rebuild<D: Disk> {
 }
 
 impl<D: Disk> Rebuild<D> {
-    /// Begins a core of `cluster` in the empty directory `disk`. The driver has to run beside everything else.
+    /// Creates a core of `cluster` in the empty directory `disk`. The returned driver must run
+    /// concurrently with all other calls.
     ///
     /// # Errors
-    /// [`RebuildError::Open`], [`RebuildError::Snapshots`].
+    /// Returns [`RebuildError::Open`] or [`RebuildError::Snapshots`].
     pub async fn begin(
         disk: D,
         options: Options,
@@ -105,17 +109,18 @@ impl<D: Disk> Rebuild<D> {
         Ok((Self { wal, store }, driver))
     }
 
-    /// Takes over some shards of another core. One whose log can't be used is taken over as its newest snapshot has it, and
-    /// one that is not there at all begins empty.
+    /// Copies the given shards from another core. A shard with an unusable log starts from its
+    /// newest snapshot, and a missing shard starts empty.
     ///
     /// # Errors
-    /// [`RebuildError`].
+    /// Returns [`RebuildError`].
     pub async fn take<S: Disk>(
         &self,
         from: &StoredCore<S>,
         shards: &BTreeMap<ShardId, Start>,
     ) -> Result<(), RebuildError> {
-        // By shard: behind which entry the log is copied, up to which, and how many were.
+        // For each shard: the base after which entries are copied, the last index, and the number
+        // copied.
         let mut copied: BTreeMap<ShardId, (LogIndex, LogIndex, u64)> = BTreeMap::new();
         for (shard, start) in shards {
             let stored = from.shards.get(shard);
@@ -169,7 +174,8 @@ impl<D: Disk> Rebuild<D> {
     ) -> Result<(), RebuildError> {
         let mut batches = from.log.batches(Lsn(0));
         loop {
-            // The entries of one batch of at most 4 MiB. Runs are unpacked, because a part of one may be dead.
+            // The entries of one batch of at most 4 MiB. Runs are unpacked, because part of a run
+            // may be obsolete.
             let mut records: Vec<(u32, u8, Vec<u8>)> = Vec::new();
             let mut visit = |record: RecordView<'_>| {
                 let Some((base, last, count)) = copied.get_mut(&ShardId(record.stream)) else {
@@ -225,10 +231,10 @@ impl<D: Disk> Rebuild<D> {
         }
     }
 
-    /// Makes all of it durable. The driver ends then.
+    /// Makes all writes durable, and stops the driver.
     ///
     /// # Errors
-    /// [`RebuildError::Log`].
+    /// Returns [`RebuildError::Log`].
     pub async fn close(self) -> Result<(), RebuildError> {
         self.wal.close().await;
         self.wal.failure().map_or(Ok(()), |failure| Err(failure.into()))
@@ -236,7 +242,7 @@ impl<D: Disk> Rebuild<D> {
 }
 
 impl StoredShard {
-    /// Whether a replica that goes on with this has a state or entries of its own.
+    /// Returns true if the shard has a snapshot or entries to continue from.
     #[must_use]
     pub fn has_anything(&self) -> bool {
         self.last().0 > LogIndex(0)

@@ -1,5 +1,4 @@
-//! [`Cluster`]: members, leaders and identity of the cluster, as one core sees them. The loop, the
-//! connections and the handles of the core share it.
+//! [`Cluster`]: one core's view of the cluster's members, leaders and identity, shared by its event loop, connections and handles.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -11,20 +10,20 @@ use crate::transport::view::ClusterView;
 use crate::transport::wire::{Hello, MemberList};
 use crate::{CoreId, NodeId};
 
-/// Never leaves its core's thread.
+/// A core's shared cluster state. It never leaves the core's thread.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) view: RefCell<ClusterView>,
-    /// The address book as it was told last.
+    /// The latest member table received.
     pub(crate) book: RefCell<Arc<MemberTable>>,
-    /// The cluster that this node belongs to, as it was told last.
+    /// The latest known identity of this node's cluster.
     pub(crate) identity: Cell<Option<ClusterIdentity>>,
-    /// Who keeps both.
+    /// The queue to the membership service, which owns the member table and the identity.
     news: Option<MembershipQueue>,
 }
 
 impl Cluster {
-    /// One without an address book.
+    /// Creates the state with an empty member table.
     pub(crate) fn new(view: ClusterView, identity: Option<ClusterIdentity>) -> Self {
         Self {
             view: RefCell::new(view),
@@ -34,7 +33,7 @@ impl Cluster {
         }
     }
 
-    /// The same with an address book, and with who keeps it.
+    /// Sets the member table and the queue to the membership service.
     pub(crate) fn with_book(
         mut self,
         book: Arc<MemberTable>,
@@ -46,13 +45,13 @@ impl Cluster {
         self
     }
 
-    /// Returns this node's upgrade stage, which is on disk.
+    /// Returns this node's persisted upgrade stage.
     pub(crate) fn stage(&self) -> UpgradeStage {
         self.book.borrow().stage()
     }
 
-    /// Updates the view with the upgrade stage. Without a membership service there is no stage, and the view goes by
-    /// greetings alone.
+    /// Updates the view with the upgrade stage. Without a membership service there is no stage, and
+    /// the view relies on handshakes alone.
     pub(crate) fn publish_stage(&self) {
         if self.has_keeper() {
             self.view.borrow_mut().note_stage(self.stage());
@@ -66,34 +65,39 @@ impl Cluster {
         }
     }
 
-    /// Whether somebody keeps the address book, and takes what others say of it.
+    /// Returns `true` if a membership service maintains the member table and accepts updates from
+    /// peers.
     pub(crate) fn has_keeper(&self) -> bool {
         self.news.is_some()
     }
 
-    /// Passes on what another node's address book says, if it is news. `false` if there is no room for it.
+    /// Forwards another node's member list to the membership service, if it contains new
+    /// information. Returns `false` if the queue is full.
     pub(crate) fn hear_members(&self, from: NodeId, protocol: u8, list: MemberList) -> bool {
         let Some(news) = self.news.as_ref() else { return true };
         self.is_content() && self.book.borrow().covers(from, &list.records)
             || news.post(MembershipEvent::Heard { from, protocol, list })
     }
 
-    /// Returns whether the identity and the upgrade stage are final, so that other nodes can add nothing to them.
+    /// Returns whether the identity and the upgrade stage are final, so that other nodes can add
+    /// nothing to them.
     fn is_content(&self) -> bool {
         self.identity.get().is_some_and(|own| own.settled && own.phase == Phase::Formed)
             && self.stage() == UpgradeStage::Complete
     }
 
-    /// Passes on to which cluster another node belongs, while that of this node is not settled.
+    /// Forwards another node's cluster identity while this node's identity or upgrade stage is not
+    /// final.
     pub(crate) fn hear_identity(&self, hello: &Hello) {
         if !self.is_content() {
             let list = MemberList { identity: hello.identity, records: Vec::new() };
-            // Without room for it: the next greeting says it again.
+            // If the queue is full, the next handshake repeats the information.
             let _ = self.hear_members(hello.node, hello.protocol, list);
         }
     }
 
-    /// The replicas of `core` have been part of the cluster. `false` if there is no room for that news.
+    /// Reports that the replicas of `core` have participated in the cluster. Returns `false` if the
+    /// queue is full.
     pub(crate) fn tell_formed(&self, core: CoreId) -> bool {
         self.news.as_ref().is_none_or(|news| news.post(MembershipEvent::Formed(core)))
     }

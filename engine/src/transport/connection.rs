@@ -1,11 +1,13 @@
-//! The connection between this core and one core of a peer. It carries the messages of all shards that both have.
+//! The connection between this core and one core of a peer. It carries the messages of all shards
+//! that the two share.
 //!
-//! The event loop sends: [`PeerConnection::send`] appends to a bounded buffer, and the writer task sends its content in one
-//! gather write. A full buffer drops messages, which Raft treats like packet loss. A reader task receives: it decodes frames
-//! and queues them as events. When the queue is full it stops reading, and TCP slows the peer down.
+//! The event loop calls [`PeerConnection::send`] to append to a bounded buffer, which the writer
+//! task sends in one gather write. A full buffer drops messages, which Raft treats like packet
+//! loss. The reader task decodes frames and queues them as events. When that queue is full, the
+//! task stops reading and TCP applies backpressure.
 //!
-//! A connection ends when either side fails, when no message has arrived for `silence_max`, or when a new process of the
-//! peer connects.
+//! A connection ends when either side fails, when no message has arrived for `silence_max`, or when
+//! a new process of the peer connects.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,27 +49,27 @@ impl fmt::Display for PeerCore {
     }
 }
 
-/// An event of a connection, for the loop of its core.
+/// A connection event for the core's event loop.
 #[derive(Debug)]
 pub(crate) enum PeerEvent {
-    /// It was established.
+    /// The connection was established.
     Connected(Rc<PeerConnection>),
-    /// It was lost.
+    /// The connection was lost.
     Disconnected(Rc<PeerConnection>),
-    /// A Raft message has come over it.
+    /// A Raft message arrived on the connection.
     Message { connection: Rc<PeerConnection>, shard: ShardId, envelope: Envelope },
 }
 
-/// Receives the events of connections.
+/// A sink for connection events.
 pub(crate) trait Inbound {
-    /// Ready when there is room for another message.
+    /// Returns `Ready` when there is capacity for another message.
     fn poll_room(&self, cx: &Context<'_>) -> Poll<()>;
 
-    /// Queues an event. Messages only when there is room.
+    /// Queues an event. Messages may be queued only when there is capacity.
     fn put(&self, event: PeerEvent);
 }
 
-/// What all connections of a core share.
+/// State shared by all connections of a core.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) cluster: Rc<Cluster>,
@@ -75,7 +77,8 @@ pub(crate) struct Endpoint {
     pub(crate) limits: Rc<Limits>,
 }
 
-/// The leader queries and reports that the loop has not seen yet: at most one of each per member.
+/// Leader queries and reports that the event loop has not processed yet, at most one of each per
+/// member.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderInbox {
     pub(crate) queries: BTreeSet<NodeId>,
@@ -91,24 +94,26 @@ impl LeaderInbox {
 /// An established connection.
 pub(crate) struct PeerConnection {
     pub(crate) peer: PeerCore,
-    /// The peer's process: another number is another process under the same id.
+    /// Identifies the peer's process. A different value means a different process with the same
+    /// node id.
     pub(crate) instance: u128,
-    /// Version of the protocol that both sides speak.
+    /// The negotiated protocol version.
     pub(crate) protocol: u8,
     out: RefCell<OutBuf>,
     out_bytes_max: usize,
     work: Signal,
     closed: Cell<bool>,
-    /// Set along with `closed`, for a writer that waits for the peer to take something.
+    /// Set together with `closed`, to interrupt a write that is blocked on the peer.
     cut: Signal,
     pub(crate) heard_at: Cell<Duration>,
-    /// The newest heartbeat that the loop has not seen, and when it came.
+    /// The newest heartbeat that the event loop has not processed, and its arrival time.
     pub(crate) heartbeat: Cell<Option<(NodeHeartbeat, Duration)>>,
-    /// The peer's log runs out of space, as its newest heartbeat says.
+    /// Whether the peer's newest heartbeat reported that its log is low on space.
     pub(crate) lacks_space: Cell<bool>,
-    /// The log of the program has told of that.
+    /// Whether a warning about the peer's low space has been logged.
     told_of_space: Cell<bool>,
-    /// The memory room in a heartbeat that the loop has not seen yet. The inner `None` means that the peer has no limit.
+    /// The memory headroom from a heartbeat that the event loop has not processed yet. The inner
+    /// `None` means that the peer has no limit.
     pub(crate) memory_room: Cell<Option<Option<u64>>>,
     pub(crate) frames_in: Cell<u64>,
     pub(crate) leader_inbox: RefCell<LeaderInbox>,
@@ -121,7 +126,7 @@ impl fmt::Debug for PeerConnection {
 }
 
 impl PeerConnection {
-    /// `spoken` is the number of the peer's process, and the version of the protocol that it speaks.
+    /// Creates a connection to the peer process `instance`, using protocol version `protocol`.
     pub(crate) fn new(
         peer: PeerCore,
         (instance, protocol): (u128, u8),
@@ -147,8 +152,8 @@ impl PeerConnection {
         }
     }
 
-    /// Queues a message of a shard. False if it was dropped for lack of room; entries are dropped before
-    /// anything else is.
+    /// Queues a shard's message. Returns `false` if the message was dropped, for example because
+    /// the buffer is full. Messages with entries are dropped first.
     pub(crate) fn send(&self, shard: ShardId, message: &Message, runs: &[EntryRun]) -> bool {
         let reserve = if runs.is_empty() { LINK_RESERVE_BYTES } else { 0 };
         if self.closed.get() || self.buffered() > self.out_bytes_max.saturating_add(reserve) {
@@ -159,7 +164,7 @@ impl PeerConnection {
             && vote.needs_candidacy()
             && self.protocol < CANDIDACY_SINCE
         {
-            return true; // it would answer without the candidacy; it is asked again when it may
+            return true; // this peer would ignore the candidacy; the request is repeated later
         }
         let mut out = self.out.borrow_mut();
         match out.push_with_runs(shard, message, runs) {
@@ -171,7 +176,7 @@ impl PeerConnection {
         }
     }
 
-    /// Queues the address book. False if there is no room for it.
+    /// Queues the member table. Returns `false` if the buffer is full.
     pub(crate) fn send_members(
         &self,
         identity: Option<ClusterIdentity>,
@@ -196,7 +201,8 @@ impl PeerConnection {
         self.send_leader_frame(|out| out.push_leader_report(report));
     }
 
-    /// Queues a frame if the peer understands it and there is room. Queries are repeated, so a loss does no harm.
+    /// Queues a frame if the peer supports it and the buffer is not full. Queries are repeated, so
+    /// a lost frame is harmless.
     fn send_leader_frame(&self, push: impl FnOnce(&mut OutBuf) -> Result<(), EncodeError>) {
         if self.protocol >= LEADERS_SINCE
             && !self.is_closed()
@@ -207,12 +213,12 @@ impl PeerConnection {
         }
     }
 
-    /// Gives back the memory of a buffer that was long and is empty now.
+    /// Frees the excess capacity of a buffer that grew large and is now empty.
     pub(crate) fn give_back(&self) {
         self.out.borrow_mut().give_back();
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of bytes waiting to be sent.
     pub(crate) fn buffered(&self) -> usize {
         self.out.borrow().bytes()
     }
@@ -221,14 +227,15 @@ impl PeerConnection {
         self.buffered() > self.out_bytes_max
     }
 
-    /// Lets the writer send what was queued in this turn. Called once a turn.
+    /// Wakes the writer to send the queued messages. Called once per event loop turn.
     pub(crate) fn flush(&self) {
         if self.out.borrow().bytes() > 0 {
             self.work.set();
         }
     }
 
-    /// Lets the peer hear from this core. A peer that takes nothing has nothing more piled up for it.
+    /// Sends a node heartbeat, unless the buffer is full, so that heartbeats do not pile up for a
+    /// peer that is not reading.
     pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
         if self.is_closed() || self.is_full() {
             return sometimes!(pulse_withheld);
@@ -239,7 +246,8 @@ impl PeerConnection {
         self.flush();
     }
 
-    /// Ends a dead connection. Called every tick.
+    /// Closes the connection if the peer has been silent for longer than `silence_max`. Called on
+    /// every tick.
     pub(crate) fn watch(&self, now: Duration, silence_max: Duration) {
         if now.saturating_sub(self.heard_at.get()) > silence_max {
             sometimes!(link_silent);
@@ -248,7 +256,7 @@ impl PeerConnection {
         }
     }
 
-    /// Ends the connection; its tasks end soon after, also if the peer takes nothing any more.
+    /// Closes the connection. Its tasks end soon afterwards, even if the peer has stopped reading.
     pub(crate) fn close(&self) {
         self.closed.set(true);
         self.work.set();
@@ -260,7 +268,8 @@ impl PeerConnection {
     }
 }
 
-/// Runs an established connection until it ends. `received` are bytes that came along with the handshake.
+/// Runs an established connection until it ends. `received` holds bytes that arrived with the
+/// handshake.
 pub(crate) async fn run<E: Env>(
     env: E,
     own: Endpoint,
@@ -321,7 +330,8 @@ async fn receive<E: Env>(
         }
         let missing = decoder.missing(&buf).max(own.limits.receive_room_bytes_min);
         if buf.capacity() - buf.len() < missing {
-            // The old chunk lives on as long as an entry that lies in it: use it up first.
+            // The old buffer stays allocated as long as any entry points into it, so use it up
+            // first.
             buf.reserve(missing.max(own.limits.receive_chunk_bytes));
         }
         match reader.read(&mut buf).await {
@@ -335,7 +345,8 @@ async fn receive<E: Env>(
     }
 }
 
-/// Receives the rest of a large body of `bytes` bytes that begins with `begun`. Calls `heard` as it arrives.
+/// Receives the rest of a large body of `bytes` bytes that starts with `begun`. Calls `heard` as
+/// data arrives.
 async fn receive_body(
     reader: &mut impl StreamReader,
     begun: &[u8],
@@ -403,7 +414,8 @@ async fn accept(
     None
 }
 
-/// Passes a message to the loop. While too many are queued this waits, and TCP holds the peer back.
+/// Passes a message to the event loop. Waits while the queue is full, so that TCP applies
+/// backpressure.
 async fn queue(
     own: &Endpoint,
     connection: &Rc<PeerConnection>,
@@ -414,7 +426,8 @@ async fn queue(
     own.inbound.put(PeerEvent::Message { connection: connection.clone(), shard, envelope });
 }
 
-/// On a disk that stays nearly full this changes again and again: only the first time is worth a warning.
+/// Records whether the peer is low on space. The flag flaps on a nearly full disk, so only the
+/// first occurrence logs a warning.
 fn note_space(connection: &PeerConnection, lacks_space: bool) {
     let peer = &connection.peer;
     match (connection.lacks_space.replace(lacks_space), lacks_space) {
@@ -434,7 +447,7 @@ async fn send<W: StreamWriter>(connection: &PeerConnection, mut writer: W) -> St
             connection.work.wait().await;
             continue;
         }
-        // A peer that is gone takes nothing, and TCP needs minutes to say so.
+        // A write to a dead peer blocks, and TCP takes minutes to time out.
         let written = {
             let writing = std::pin::pin!(writer.write_all(&mut bufs));
             match select(writing, std::pin::pin!(connection.cut.wait())).await {
@@ -464,7 +477,7 @@ mod tests {
     use crate::raft::{Append, Entry, EntryKind, HeartbeatReply, VotingStatus};
     use crate::{LogIndex, Term};
 
-    /// A peer whose host is gone: nothing is taken, nothing fails.
+    /// A writer to a dead host: writes neither complete nor fail.
     struct Deaf;
 
     impl StreamWriter for Deaf {
@@ -480,7 +493,7 @@ mod tests {
         PeerConnection::new(peer, (1, crate::wire::VERSION), Duration::ZERO, LINK_BUFFER_BYTES_MAX)
     }
 
-    /// Closing did not reach a writer that waited for the peer: the connection stayed until TCP gave up.
+    /// Closing must interrupt a blocked writer, or the connection would linger until TCP times out.
     #[test]
     fn a_link_whose_peer_takes_nothing_ends_when_it_is_closed() {
         let connection = connection();
@@ -498,7 +511,8 @@ mod tests {
         assert_eq!(sending.now_or_never().as_deref(), Some("closed here"));
     }
 
-    /// With a full buffer, the shards whose turn comes last lost every heartbeat.
+    /// A buffer full of entries must not drop every heartbeat of the shards that are processed
+    /// last.
     #[test]
     fn a_link_full_of_entries_still_carries_what_has_none() {
         let connection = connection();

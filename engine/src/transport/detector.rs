@@ -1,11 +1,12 @@
-//! When silence means that a peer is gone: failure detectors, as functions of what arrived and when.
+//! Failure detectors, which decide from message arrival times whether a silent peer has failed.
 //!
-//! One watches one connection to a peer's core. The peer sends a *pulse* with each heartbeat interval, and whatever
-//! else it has to say in between. Any sign of life ends a suspicion. A wrong suspicion costs work (all shards that
-//! sleep behind the peer wake) and no safety; a late one costs the time until the next election.
+//! Each detector watches one connection to a peer's core. The peer sends a node heartbeat in every
+//! heartbeat interval, and other messages in between. Any message clears a suspicion. A false
+//! suspicion does not affect safety, but costs work because all quiescent shards that the peer
+//! leads wake up. A late suspicion delays the next election.
 //!
-//! This process may have stood still itself: then everybody seems silent, until what has arrived meanwhile is read.
-//! Who owns a detector tells it so ([`FailureDetector::forgive`]).
+//! If this process was paused, all peers appear silent until the buffered messages are read. The
+//! detector's owner reports such a pause with [`FailureDetector::forgive`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,25 +15,27 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::limits::{DETECTOR_PULSES_MAX, DETECTOR_PULSES_MISSED_MIN};
 
-/// Decides whether a peer has fallen silent. Times are on one clock, and may come a little out of order.
+/// Decides whether a peer has gone silent. All times are from one clock and may be slightly out of
+/// order.
 pub trait FailureDetector: fmt::Debug {
-    /// A pulse has arrived.
+    /// Records the arrival of a node heartbeat.
     fn pulsed(&mut self, at: Duration);
 
-    /// Something has arrived, a pulse or not.
+    /// Records the arrival of any message.
     fn heard(&mut self, at: Duration);
 
-    /// This process stood still until now: silence counts from now on.
+    /// Records that this process was paused until `now`. Silence is measured from then on.
     fn forgive(&mut self, now: Duration);
 
-    /// Whether the peer is to be given up.
+    /// Returns `true` if the peer is suspected to have failed.
     fn suspects(&self, now: Duration) -> bool;
 }
 
-/// Makes the detector for a new connection to a node, given the time of the core's clock.
+/// A factory that creates the detector for a new connection, given the peer and the core's current
+/// time.
 pub type DetectorFactory = Arc<dyn Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync>;
 
-/// Which detector is used.
+/// The kind of failure detector to use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Detection {
     /// [`Phi`].
@@ -43,7 +46,7 @@ pub enum Detection {
 }
 
 impl Detection {
-    /// A detector of this kind for a peer that was heard now.
+    /// Creates a detector of this kind for a peer that was last seen at `now`.
     pub(crate) fn detector(
         self,
         heartbeat_interval: Duration,
@@ -57,7 +60,7 @@ impl Detection {
     }
 }
 
-/// Suspects a peer after a fixed time.
+/// A detector that suspects a peer after a fixed timeout.
 #[derive(Debug)]
 pub struct Fixed {
     timeout: Duration,
@@ -82,26 +85,29 @@ impl FailureDetector for Fixed {
     }
 }
 
-/// Phi above which a peer is suspected: one wrong suspicion in 100 million pulses, were the intervals between them
-/// normally distributed.
+/// The phi threshold for suspecting a peer. With normally distributed intervals, it gives one false
+/// suspicion per 100 million heartbeats.
 const PHI_MAX: f64 = 8.0;
 
-/// Accrues suspicion with silence, by how regular the pulses came (Hayashibara and others 2004): the less the
-/// intervals between the last [`DETECTOR_PULSES_MAX`] of them varied, the sooner. Bounded on both sides: not before
-/// [`DETECTOR_PULSES_MISSED_MIN`] heartbeat intervals, and after an election timeout in any case.
+/// A phi accrual failure detector (Hayashibara et al., 2004).
+///
+/// Suspicion grows with silence. The more regular the last [`DETECTOR_PULSES_MAX`] heartbeat
+/// intervals were, the sooner a peer is suspected. A peer is never suspected before
+/// [`DETECTOR_PULSES_MISSED_MIN`] heartbeat intervals, and always after an election timeout.
 #[derive(Debug)]
 pub struct Phi {
     interval: Duration,
     election_timeout: Duration,
     heard: Duration,
     last_pulse: Duration,
-    /// The newest intervals in seconds, overwritten in turn.
+    /// A ring buffer of the most recent intervals, in seconds.
     intervals: [f32; DETECTOR_PULSES_MAX],
     count: usize,
 }
 
 impl Phi {
-    /// For a peer that was heard now and is expected to send a pulse with each interval.
+    /// Creates a detector for a peer that was last seen at `now` and sends a heartbeat every
+    /// `interval`.
     #[must_use]
     pub fn new(interval: Duration, election_timeout: Duration, now: Duration) -> Self {
         Self {
@@ -114,8 +120,8 @@ impl Phi {
         }
     }
 
-    /// Mean and standard deviation of the intervals. What has been seen is too little at first, and chance may make
-    /// it too regular: so the deviation is half an interval at least.
+    /// Returns the mean and standard deviation of the intervals. The deviation is at least half an
+    /// interval, because the sample is small at first and may be too regular by chance.
     fn distribution(&self) -> (f64, f64) {
         let expected = self.interval.as_secs_f64();
         let known = &self.intervals[..self.count.min(DETECTOR_PULSES_MAX)];
@@ -129,7 +135,8 @@ impl Phi {
         (mean.max(expected), variance.sqrt().max(expected / 2.0))
     }
 
-    /// The negative decimal logarithm of the probability that a pulse comes after so long a silence.
+    /// Returns the negative base-10 logarithm of the probability that a heartbeat arrives after
+    /// this much silence.
     fn phi(&self, silence: Duration) -> f64 {
         let (mean, deviation) = self.distribution();
         let y = (silence.as_secs_f64() - mean) / deviation;
@@ -143,7 +150,7 @@ impl FailureDetector for Phi {
     fn pulsed(&mut self, at: Duration) {
         let interval = at.saturating_sub(self.last_pulse);
         self.last_pulse = self.last_pulse.max(at);
-        // Longer ones say that something was wrong, not how it usually is.
+        // Longer intervals indicate a fault and are not representative.
         if interval <= self.election_timeout {
             self.intervals[self.count % DETECTOR_PULSES_MAX] = interval.as_secs_f32();
             self.count += 1;
@@ -180,7 +187,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Pulses with these gaps, in milliseconds; gives the time of the last.
+    /// Replays heartbeats with these gaps, in milliseconds, and returns the time of the last one.
     fn replay(detector: &mut dyn FailureDetector, gaps: &[u64]) -> Duration {
         let mut at = Duration::ZERO;
         for gap in gaps {
@@ -191,7 +198,7 @@ mod tests {
         at
     }
 
-    /// After how long a silence there is a suspicion.
+    /// Returns the length of silence after which the detector suspects the peer.
     fn patience(detector: &dyn FailureDetector, since: Duration) -> Duration {
         let suspects = |after: &u64| detector.suspects(since + ms(*after));
         ms((0..10_000).find(suspects).unwrap_or(u64::MAX))
@@ -205,7 +212,8 @@ mod tests {
         assert!((ms(300)..ms(450)).contains(&patience), "{patience:?}");
     }
 
-    /// Recorded on loopback with two busy processors: the sender's ticks come late, and two at a time.
+    /// Recorded on loopback with two busy processors: the sender's ticks are late and arrive in
+    /// pairs.
     #[test]
     fn irregular_pulses_make_a_longer_one() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);

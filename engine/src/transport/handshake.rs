@@ -1,4 +1,5 @@
-//! The first frames of a connection between two nodes: written and read within the time and size that a stranger gets.
+//! Reads and writes the first frames of a connection between nodes, within the time and size limits
+//! for unverified peers.
 
 use std::io;
 use std::pin::pin;
@@ -14,7 +15,7 @@ use crate::transport::wire::{
     EncodeError, Frame, FrameDecoder, OutBuf, RefuseReason, WireError, client, is_tls,
 };
 
-/// Why a connection to a peer did not come about.
+/// An error from establishing a connection to a peer.
 #[derive(Debug, Error)]
 pub(crate) enum DialError {
     #[error("{0}")]
@@ -33,12 +34,12 @@ pub(crate) enum DialError {
     Busy(String),
     #[error("the other side uses TLS, and this node does not here; check --tls-peers on both")]
     Tls,
-    /// Carries the bytes that have arrived.
+    /// The other side is a client. Contains the bytes received so far.
     #[error("the other side is a client, not a node")]
     Client(BytesMut),
 }
 
-/// Sends what greets or answers a peer in this version of the protocol, within the time of a handshake.
+/// Sends a handshake message or reply in protocol `version`, within the handshake timeout.
 pub(crate) async fn write<E: Env>(
     env: &E,
     writer: &mut E::Writer,
@@ -56,7 +57,7 @@ pub(crate) async fn write<E: Env>(
     }
 }
 
-/// Reads the first frame of a connection, within a time and a size fit for strangers.
+/// Reads the first frame of a connection, within the handshake's time and size limits.
 pub(crate) async fn read_frame<E: Env>(
     env: &E,
     reader: &mut E::Reader,
@@ -65,8 +66,8 @@ pub(crate) async fn read_frame<E: Env>(
     read_frame_within(env, reader, buf, HANDSHAKE_BYTES_MAX).await
 }
 
-/// Reads the next frame, of which `buf` has the beginning, within the time of a handshake. Takes in so many bytes at
-/// most.
+/// Reads the next frame, whose start may already be in `buf`, within the handshake timeout and the
+/// size limit `bytes_max`.
 pub(crate) async fn read_frame_within<E: Env>(
     env: &E,
     reader: &mut E::Reader,

@@ -1,14 +1,18 @@
-//! Which of the peers' cores are alive, and whether they agree with this core about the shards that sleep.
+//! Tracks which peer cores are alive, and whether they agree with this core on which shards are
+//! quiescent.
 //!
-//! In each heartbeat interval a core sends one [`NodeHeartbeat`] to each connected peer core. It stands for all quiescent
-//! shards that the two share. A [`FailureDetector`] per connection notices when no message arrives any more.
+//! In each heartbeat interval, a core sends one [`NodeHeartbeat`] to each connected peer core. It
+//! replaces the heartbeats of all quiescent shards that the two share. One [`FailureDetector`] per
+//! connection detects when messages stop arriving.
 //!
-//! The heartbeat carries a digest of the peer's replicas that this core's leaders believe to sleep. The peer compares it
-//! with those that do. The two differ while messages are under way; if they differ in [`PULSES_UNLIKE_MAX`] heartbeats in
-//! a row, something was lost, or somebody is not what the other takes it for: the peer is *doubted*.
+//! The heartbeat carries a digest of the peer's replicas that this core's leaders consider
+//! quiescent. The peer compares it with its actual quiescent replicas. The two can differ while
+//! messages are in flight. If they differ in [`PULSES_UNLIKE_MAX`] consecutive heartbeats, a
+//! message was lost or the two sides disagree about a replica's state, and the peer is marked as
+//! *doubted*.
 //!
-//! After a pause of the process the peers seem to have been silent. So if a tick comes late by more than half an
-//! election timeout, the detectors begin to wait anew.
+//! After this process is paused, its peers appear to have been silent. The detectors therefore
+//! restart their timers if a tick is late by more than half an election timeout.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,37 +27,37 @@ use crate::{ShardId, Term};
 /// The connections of a core.
 pub(crate) type Connections = BTreeMap<PeerCore, Rc<PeerConnection>>;
 
-/// Watches the cores of the peers: whether they live, and which replicas they believe to sleep.
+/// Tracks the liveness of peer cores and the replicas that they consider quiescent.
 #[derive(Debug)]
 pub(crate) struct Liveness {
     watches: BTreeMap<PeerCore, Watch>,
     digests: BTreeMap<PeerCore, Digests>,
-    /// When the next heartbeats go.
+    /// When the next heartbeats are due.
     heartbeat_due: Duration,
-    /// This core's log runs out of space.
+    /// Whether this core's log is low on space.
     lacks_space: bool,
-    /// The room under this node's memory limit, if it has one.
+    /// The headroom under this node's memory limit, if it has one.
     memory_room: Option<u64>,
-    /// The room in the latest heartbeats.
+    /// The headroom reported in the latest heartbeats.
     memory_room_sent: Option<u64>,
     looked_at: Duration,
 }
 
-/// One connection.
+/// The liveness state of one connection.
 #[derive(Debug)]
 struct Watch {
     detector: Box<dyn FailureDetector>,
     suspected: bool,
-    /// Heartbeats in a row whose digest is not ours.
+    /// Number of consecutive heartbeats with a mismatched digest.
     unlike: u32,
 }
 
-/// Which replicas sleep between this core and a peer's.
+/// Digests of the quiescent replicas shared between this core and a peer core.
 #[derive(Clone, Copy, Debug, Default)]
 struct Digests {
-    /// There, behind leaders here.
+    /// The peer's quiescent replicas whose leaders are on this core.
     there: NodeHeartbeat,
-    /// Here, behind leaders there.
+    /// This core's quiescent replicas whose leaders are on the peer.
     here: NodeHeartbeat,
 }
 
@@ -63,16 +67,17 @@ impl Digests {
     }
 }
 
-/// What a look at the connections found.
+/// The result of checking the connections.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
-    /// Peers that are silent since now, and when they were heard last.
+    /// Newly suspected peers, and the time of their last message.
     pub(crate) suspected: Vec<(PeerCore, Duration)>,
-    /// Peers that do not agree with this core about which replicas sleep.
+    /// Peers that disagree with this core on which replicas are quiescent.
     pub(crate) doubted: Vec<PeerCore>,
 }
 
-/// What a shard counts for in the digests: the cores of its replicas that sleep behind a leader.
+/// A shard's contribution to the digests: the peer cores with which its replica is quiescent, as
+/// leader or follower.
 #[derive(Debug, Default)]
 pub(crate) struct Sleepers {
     term: Term,
@@ -81,7 +86,7 @@ pub(crate) struct Sleepers {
 }
 
 impl Sleepers {
-    /// Those of a replica that leads or follows in `term`.
+    /// Creates the contribution of a replica that is leader or follower in `term`.
     pub(crate) fn new(term: Term, leads: bool, with: impl Iterator<Item = PeerCore>) -> Self {
         Self { term, leads, with: with.collect() }
     }
@@ -90,7 +95,7 @@ impl Sleepers {
         self.with.is_empty()
     }
 
-    /// Whether it would be the same with these.
+    /// Returns `true` if these arguments describe the same contribution.
     pub(crate) fn is(&self, term: Term, leads: bool, with: impl Iterator<Item = PeerCore>) -> bool {
         let same_kind = self.with.is_empty() || (self.term, self.leads) == (term, leads);
         same_kind && self.with.iter().copied().eq(with)
@@ -110,22 +115,22 @@ impl Liveness {
         }
     }
 
-    /// Whether nothing was heard of a peer's core for a while.
+    /// Returns `true` if a peer core is suspected or not connected.
     pub(crate) fn suspects(&self, peer: PeerCore) -> bool {
         self.watches.get(&peer).is_none_or(|watch| watch.suspected)
     }
 
-    /// A connection to a peer's core has come up.
+    /// Starts watching a newly connected peer core.
     pub(crate) fn begin_watch(&mut self, peer: PeerCore, detector: Box<dyn FailureDetector>) {
         self.watches.insert(peer, Watch { detector, suspected: false, unlike: 0 });
     }
 
-    /// It is gone.
+    /// Stops watching a disconnected peer core.
     pub(crate) fn end_watch(&mut self, peer: PeerCore) {
         self.watches.remove(&peer);
     }
 
-    /// With each tick: looks at the connections.
+    /// Checks all connections. Called on every tick.
     pub(crate) fn look(
         &mut self,
         connections: &Connections,
@@ -162,7 +167,8 @@ impl Liveness {
         found
     }
 
-    /// Notes whether this core's log runs out of space. If that has changed, the next heartbeats go at once.
+    /// Records whether this core's log is low on space. If that has changed, makes the next
+    /// heartbeats due immediately and returns `true`.
     pub(crate) fn note_space(&mut self, lacks_space: bool) -> bool {
         let changed = std::mem::replace(&mut self.lacks_space, lacks_space) != lacks_space;
         if changed {
@@ -171,8 +177,9 @@ impl Liveness {
         changed
     }
 
-    /// Records the room under this node's memory limit. Returns whether heartbeats are due at once, because the room has
-    /// shrunk by more than an eighth since the last ones, or is no longer zero.
+    /// Records the headroom under this node's memory limit. Returns `true` if heartbeats are due
+    /// immediately, because the headroom has shrunk by more than an eighth since the last ones or
+    /// is no longer zero.
     pub(crate) fn note_memory_room(&mut self, room: Option<u64>) -> bool {
         self.memory_room = room;
         let [sent, room] = [self.memory_room_sent, room].map(|room| room.unwrap_or(u64::MAX));
@@ -183,7 +190,7 @@ impl Liveness {
         is_urgent
     }
 
-    /// With each tick: lets the peers hear from this core, once in each `interval`.
+    /// Sends node heartbeats to all peers once per `interval`. Called on every tick.
     pub(crate) fn send_heartbeats(
         &mut self,
         connections: &Connections,
@@ -202,7 +209,7 @@ impl Liveness {
         }
     }
 
-    /// Other replicas of a shard sleep than before.
+    /// Updates the digests after a shard's set of quiescent replicas has changed.
     pub(crate) fn recount(&mut self, shard: ShardId, before: &Sleepers, now: &Sleepers) {
         for peer in &before.with {
             let digests = self.digests.entry(*peer).or_default();

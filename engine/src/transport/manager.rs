@@ -1,39 +1,42 @@
-//! How cores of different nodes find and check each other: HELLO, dialling, accepting.
+//! Discovery and validation between the cores of different nodes: handshakes, dialing and
+//! accepting.
 //!
-//! Core *i* of a node listens on its peer port + *i*. Of two nodes, the one with the lower id dials;
-//! each of its cores dials those cores of the other node with which it shares shards. To know them it
-//! must know the other's core count, so every core first **introduces** itself to core 0 of every
-//! other member: a connection that says HELLO, learns who is there, and ends. An introduction from a
-//! member that we dial also tells that it is back, and ends our waiting between attempts.
+//! Core *i* of a node listens on its peer port + *i*. Of two nodes, the one with the lower id
+//! dials. Each of its cores dials the other node's cores with which it shares shards. That requires
+//! the other node's core count, so every core first **introduces** itself to core 0 of every other
+//! member, using a short-lived connection that only exchanges HELLO. An introduction from a member
+//! that this node dials also signals that the member is back, which ends the reconnect backoff.
 //!
-//! HELLO carries cluster name and identity, node, core, core count, shard count and the number of the process
-//! (`instance`), in the newest version of the protocol that both sides speak. What does not fit is refused with a reason
-//! that both sides log:
+//! HELLO carries the cluster name and identity, the node, the core, the core count, the shard count
+//! and a process identifier (`instance`), in the newest protocol version that both sides support. A
+//! mismatch is rejected with a reason that both sides log:
 //!
-//! | found | refused because |
+//! | condition | reason for rejection |
 //! |---|---|
-//! | another cluster name, another identity, or another shard count | it is another cluster |
-//! | a connection, while one of the two does not know its cluster yet, or they have still to agree on its identity | not yet |
-//! | an older version of the protocol, when all members are known to speak a newer one | it would misapply new entries |
-//! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | not yet |
-//! | a node id that is not a member, or is ours | it was not added yet, or the configurations differ |
-//! | a member that was removed | it is one no more |
-//! | any, while the core stops or after its log has failed | it takes no part any more |
-//! | another live process under the same node id | a node id must be given to one process only |
+//! | different cluster name, identity or shard count | it is a different cluster |
+//! | a regular connection while either node has no cluster yet, or the two have not agreed on its identity | temporary |
+//! | an older protocol version, once all members are known to support a newer one | it would misapply new entries |
+//! | a connection from a node that may write new kinds of entries, while this node can still be downgraded | temporary |
+//! | a node id that is not a member, or is this node's own | it has not been added yet, or the configurations differ |
+//! | a removed member | it is no longer a member |
+//! | any connection while the core is stopping or after its log has failed | the core no longer participates |
+//! | another live process with the same node id | each node id may be used by only one process |
 //!
-//! **Members change** while the core runs: [`ConnectionManager::take_members`] is told of each change of the address book. New
-//! ones are introduced to; those at a new address are dialled there at the next attempt, which is now; those
-//! that were removed are neither dialled nor accepted any more, and their connections are closed. A node that knows
-//! one address only [joins](joining) by an introduction, too: the answer to any is followed by the book.
+//! **Membership changes** at runtime: [`ConnectionManager::take_members`] is called for each change
+//! of the member table. The core introduces itself to new members and immediately dials members at
+//! their new addresses. Removed members are no longer dialed or accepted, and their connections are
+//! closed. A node that has only one address also [joins](joining) through an introduction, because
+//! the reply to every introduction is followed by the member table.
 //!
-//! **Blank nodes** know no cluster, or only some of its nodes. So core 0 introduces itself at every member to which it has
-//! no connection, also where that one dials: a node that lost its disk learns from the others who it is. Only introductions
-//! are exchanged with a node that knows no cluster; they carry the address books, by which it finds out
+//! **Blank nodes** have no cluster identity and may have only part of the member list. Core 0
+//! therefore introduces itself to every member that it has no connection to, even if that member is
+//! the dialing side, so that a node that lost its disk learns its identity from the others. A node
+//! without a cluster exchanges only introductions, which carry the member tables that it needs
 //! (`engine/src/transport/members/service.rs`).
 //!
-//! A connection that is to carry **snapshots** begins with a greeting of its own, SnapshotHello, which says
-//! and is refused the same; then the [`SnapshotService`] has it.
-//!
+//! A connection for **snapshots** starts with its own handshake, `SnapshotHello`, which has the
+//! same content and is validated the same way. The connection is then passed to the
+//! [`SnapshotService`].
 mod bell;
 mod dialling;
 mod fencing;
@@ -68,10 +71,10 @@ use crate::transport::wire::{
 };
 use crate::{CoreId, NodeId, ShardId};
 
-/// Gives snapshots to peers that ask for them.
+/// Serves snapshots to peers on request.
 pub(crate) trait ServeSnapshots<E: Env>: 'static {
-    /// Answers the requests of `peer`, which speaks this version of the protocol, for as long as the connection lives.
-    /// `received` came along with the greeting.
+    /// Serves requests until the connection ends. `peer` is the peer's name and protocol version.
+    /// `received` holds bytes that arrived with the handshake.
     fn serve(
         self: Rc<Self>,
         env: E,
@@ -83,7 +86,7 @@ pub(crate) trait ServeSnapshots<E: Env>: 'static {
 
 /// Serves remote clients, which share the port with peers.
 pub(crate) trait ServeClients<E: Env>: 'static {
-    /// Serves one connection until it ends. `received` has its first bytes.
+    /// Serves one connection until it ends. `received` holds its first bytes.
     fn serve(
         &self,
         env: E,
@@ -92,37 +95,42 @@ pub(crate) trait ServeClients<E: Env>: 'static {
     ) -> impl Future<Output = ()>;
 }
 
-/// What all connection tasks of a core share.
+/// State shared by all connection tasks of a core.
 pub(crate) struct ConnectionManager {
     endpoint: Endpoint,
-    /// Set when the core begins to stop.
+    /// Set when the core begins to shut down.
     stop: Cancel,
-    /// What this core says of itself, but for the identity of its cluster, which may still change.
+    /// This core's HELLO, except for the cluster identity, which may still change.
     own: Hello,
     connections: RefCell<BTreeMap<PeerCore, Rc<PeerConnection>>>,
-    /// All members but this node.
+    /// All members except this node.
     peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
-    /// Members that were removed, and when their connections are to be closed: they hear of it over these.
+    /// Removed members, and when to close their connections. The delay lets them learn of their
+    /// removal over those connections.
     leaving: RefCell<BTreeMap<NodeId, Duration>>,
-    /// Refusals that were logged. A refused node tries again and again, and is logged once.
+    /// Rejections that were already logged. A rejected node keeps retrying, but is logged only
+    /// once.
     refused: RefCell<BTreeSet<String>>,
     handshakes: Cell<usize>,
     silence_max: Duration,
-    /// Set when the core talks to nobody any more.
+    /// Set when the core stops communicating with peers.
     closing: Cancel,
 }
 
-/// A member, as the tasks see it that dial it.
+/// Per-member state shared by the tasks that dial the member.
 #[derive(Default)]
 struct Peer {
-    /// Rings when it may be worth dialling: it introduced itself, or its address or our identity has changed.
+    /// Notified when dialing may succeed: the member introduced itself, or its address or this
+    /// node's identity changed.
     dial: Bell,
-    /// Rings when we may have to introduce ourselves: a connection to it has ended, or its address or our identity has changed.
-    /// Its own introduction is no reason: two blank nodes would never stop answering each other.
+    /// Notified when a new introduction may be needed: a connection to the member ended, or its
+    /// address or this node's identity changed. The member's own introduction does not trigger it,
+    /// because two blank nodes would then answer each other forever.
     meet: Bell,
-    /// It is no member any more: the tasks end.
+    /// Set when the member is removed, which ends the tasks.
     gone: Cell<bool>,
-    /// It has told the same identity as ours, or speaks a version that has none.
+    /// Whether the member has reported the same cluster identity, or uses a protocol version
+    /// without identities.
     agrees: Cell<bool>,
     acceptance: Cell<Acceptance>,
 }
@@ -152,8 +160,8 @@ impl ConnectionManager {
         })
     }
 
-    /// Starts the tasks that dial, introduce and accept. Without `snapshots`, those who ask for some are
-    /// told that there are none now.
+    /// Starts the tasks that dial, introduce and accept. If `snapshots` is `None`, snapshot
+    /// connections are rejected as busy.
     pub(crate) fn start<E: Env>(
         self: &Rc<Self>,
         env: &E,
@@ -167,12 +175,12 @@ impl ConnectionManager {
         }
     }
 
-    /// What this core says of itself now.
+    /// Returns this core's current HELLO.
     fn hello(&self) -> Hello {
         Hello { identity: self.endpoint.cluster.identity.get(), ..self.own.clone() }
     }
 
-    /// The identity of our cluster is another one now: all have to be told.
+    /// Announces a changed cluster identity to all members.
     pub(crate) fn identity_changed(&self) {
         self.refused.borrow_mut().clear();
         for peer in self.peers.borrow().values() {
@@ -182,12 +190,12 @@ impl ConnectionManager {
         }
     }
 
-    /// Starts to ask for the members at `address`, the one that is known.
+    /// Starts requesting the member table from the join address `address`.
     pub(crate) fn join<E: Env>(self: &Rc<Self>, env: &E, address: String) {
         env.spawn(joining::join(env.clone(), self.clone(), address));
     }
 
-    /// The view has other members now, `moved` of them at other addresses.
+    /// Applies a membership change in the view. `moved` lists the members whose addresses changed.
     pub(crate) fn take_members<E: Env>(self: &Rc<Self>, env: &E, moved: &[NodeId]) {
         self.refused.borrow_mut().clear();
         let view = self.endpoint.cluster.view.borrow();
@@ -215,7 +223,7 @@ impl ConnectionManager {
         }
     }
 
-    /// Shuts the connections of members that were removed. Called every tick.
+    /// Closes the connections of removed members. Called on every tick.
     pub(crate) fn close_removed(&self, now: Duration) {
         self.leaving.borrow_mut().retain(|id, close_at| {
             if now < *close_at {
@@ -230,7 +238,7 @@ impl ConnectionManager {
         });
     }
 
-    /// Whether a refusal with this text has not been logged lately.
+    /// Returns `true` if no rejection with this text has been logged recently.
     fn is_new_refusal(&self, text: &str) -> bool {
         let mut refused = self.refused.borrow_mut();
         if refused.len() >= REFUSALS_REMEMBERED_MAX {
@@ -239,13 +247,13 @@ impl ConnectionManager {
         refused.insert(text.to_owned())
     }
 
-    /// Shuts every connection, and lets no new one come about.
+    /// Closes all connections and prevents new ones.
     pub(crate) fn close(&self) {
         self.closing.cancel();
         self.connections.borrow().values().for_each(|connection| connection.close());
     }
 
-    /// Why `hello` is not welcome, if it is not.
+    /// Returns the reason to reject `hello`, if any.
     fn refusal(
         &self,
         hello: &Hello,
@@ -281,7 +289,7 @@ impl ConnectionManager {
         if refused.is_some() {
             return refused;
         }
-        // A blank node learns from others who belongs to its cluster.
+        // A blank node learns its cluster's members from other nodes.
         let may_teach = self.endpoint.cluster.identity.get().is_none()
             && (hello.identity.is_some() || hello.protocol < IDENTITY_SINCE);
         if !may_teach && !self.peers.borrow().contains_key(&hello.node) {
@@ -290,7 +298,8 @@ impl ConnectionManager {
         self.duplicate(hello, now)
     }
 
-    /// Why a node whose cluster has the same name as ours is not let in, as far as identities tell.
+    /// Compares cluster identities with a node that has the same cluster name, and returns the
+    /// reason to reject it, if any.
     fn other_cluster(&self, hello: &Hello, purpose: Purpose) -> Option<(RefuseReason, String)> {
         let ours = self.endpoint.cluster.identity.get();
         if hello.protocol < IDENTITY_SINCE {
@@ -319,7 +328,7 @@ impl ConnectionManager {
         }
     }
 
-    /// The refusal of a node that is no member.
+    /// Returns the rejection for a node that is not a member.
     fn stranger(&self, node: NodeId) -> (RefuseReason, String) {
         if self.endpoint.cluster.book.borrow().get(node).is_some_and(|record| record.removed) {
             let text = format!("node {node} was removed from the cluster; it may be added again");
@@ -331,7 +340,7 @@ impl ConnectionManager {
         (RefuseReason::UnknownNode, text)
     }
 
-    /// The refusal of a member whose certificate is for another host than the member has.
+    /// Returns a rejection if a member's certificate is not valid for its registered host.
     fn impostor(&self, node: NodeId, reader: &impl StreamReader) -> Option<(RefuseReason, String)> {
         let host = self.endpoint.cluster.book.borrow().get(node)?.peer_host.clone();
         let text = format!(
@@ -341,7 +350,7 @@ impl ConnectionManager {
         (!reader.peer_may_be(&host)).then_some((RefuseReason::Cluster, text))
     }
 
-    /// Another live process with the same node id.
+    /// Returns a rejection if another live process is connected with the same node id.
     fn duplicate(&self, hello: &Hello, now: Duration) -> Option<(RefuseReason, String)> {
         let connections = self.connections.borrow();
         let live = connections.values().find(|connection| {
@@ -359,14 +368,14 @@ impl ConnectionManager {
         Some((RefuseReason::DuplicateNode, text))
     }
 
-    /// Why the answer to our greeting shows that we have come to another cluster, if it does.
+    /// Returns an error message if the handshake reply comes from a different cluster.
     fn foreign_answer(&self, theirs: &Hello) -> Option<String> {
         let ours = self.endpoint.cluster.identity.get();
         let foreign = identity::compare(ours, theirs.identity) == Comparison::Foreign;
         foreign.then(|| foreign_text(&self.own, ours, theirs))
     }
 
-    /// Notes that a node is there, with so many cores, and what it says of its cluster.
+    /// Records a member's core count, protocol version and cluster identity from its HELLO.
     fn note_member(&self, hello: &Hello) {
         let mut view = self.endpoint.cluster.view.borrow_mut();
         if let Some(member) = view.members.iter_mut().find(|member| member.id == hello.node) {
@@ -377,13 +386,14 @@ impl ConnectionManager {
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
         let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
-            // A committed node keeps introducing itself until it learns that all members are.
+            // A node in the `Committed` stage keeps introducing itself until it learns that all
+            // members have reached it.
             peer.agrees.set(agrees && self.endpoint.cluster.stage() != UpgradeStage::Committed);
         }
         self.endpoint.cluster.hear_identity(hello);
     }
 
-    /// Whether there is a connection to any core of `node`.
+    /// Returns `true` if there is a connection to any core of `node`.
     fn has_link(&self, node: NodeId) -> bool {
         self.connections.borrow().keys().any(|peer| peer.node == node)
     }
@@ -399,7 +409,7 @@ impl ConnectionManager {
         })
     }
 
-    /// Opens a connection to the core that hosts `shard` on another node, to pull a snapshot over it.
+    /// Opens a snapshot connection to the core that hosts `shard` on `node`.
     pub(crate) async fn connect_for_snapshots<E: Env>(
         &self,
         env: &E,
@@ -412,13 +422,13 @@ impl ConnectionManager {
             let reason = format!("node {node} has not been heard of yet");
             return Err(ConnectError::Refused(reason));
         };
-        // Who offers a snapshot leads, over a connection.
+        // The offer came from a connected leader, so reuse that connection's protocol version.
         let connection = self.connections.borrow().get(&PeerCore { node, core }).cloned();
         let version = connection.map_or(VERSION, |connection| connection.protocol);
         snapshot_dial::connect(env, &address, (&self.hello(), version), (node, core)).await
     }
 
-    /// Says once for each address if its answers come too late for elections.
+    /// Warns once per address if the round-trip time is too long for the election timeout.
     fn judge_distance(&self, address: &str, round_trip: Duration) {
         let election_timeout = self.silence_max / SILENCE_TIMEOUTS;
         let is_far = round_trip * ROUND_TRIPS_MIN > election_timeout;
@@ -433,7 +443,7 @@ impl ConnectionManager {
         }
     }
 
-    /// Makes `connection` the one of its peer core; an older one ends.
+    /// Registers `connection` for its peer core and closes any previous one.
     fn admit(&self, connection: &Rc<PeerConnection>) {
         if let Some(old) = self.connections.borrow_mut().insert(connection.peer, connection.clone())
         {
@@ -480,7 +490,7 @@ impl ConnectionManager {
 
 type Greeted<E> = (Hello, <E as Env>::Reader, <E as Env>::Writer, BytesMut);
 
-/// Connects to a core of a member, says HELLO, and checks the answer.
+/// Connects to a core of a member, sends HELLO and validates the reply.
 async fn say_hello<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -500,8 +510,8 @@ async fn say_hello<E: Env>(
     Ok(greeted)
 }
 
-/// Connects to the core at `address`, says HELLO, and is accepted. Falls back to older protocol versions until the
-/// peer accepts one.
+/// Connects to the core at `address` and completes the handshake. Falls back to older protocol
+/// versions until the peer accepts one.
 async fn exchange_hellos<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -535,7 +545,8 @@ async fn exchange_in<E: Env>(
     let greeting = |out: &mut OutBuf| {
         out.set_stage(book.stage());
         match purpose {
-            // It may not know where we are by now, and then can't dial us.
+            // Include the member table: the peer may have an outdated address for this node and be
+            // unable to dial it.
             Purpose::Introduction if !book.is_empty() => {
                 out.push_introduction(&ours)?;
                 out.push_members(ours.identity, book.records())
@@ -545,7 +556,8 @@ async fn exchange_in<E: Env>(
             Purpose::Snapshots => out.push_snapshot_hello(&ours),
         }
     };
-    // Address books may be longer than what a connection holds on its way: who only wrote would wait for who only writes.
+    // Read while writing. A member table may exceed the socket buffers, so two sides that only
+    // write would deadlock.
     let writing = write(env, &mut writer, version, greeting);
     let (written, read) = join(writing, read_frame(env, &mut reader)).await;
     let (frame, received, stage) = match (read, written) {
@@ -578,7 +590,7 @@ async fn exchange_in<E: Env>(
     }
 }
 
-/// Accepts connections for as long as the core runs.
+/// Accepts connections while the core runs.
 async fn accept_all<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
@@ -614,7 +626,7 @@ async fn accept_all<E: Env>(
     }
 }
 
-/// What a connection is for, by its greeting.
+/// The purpose of a connection, as given by its handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     PeerConnection,
@@ -631,7 +643,7 @@ impl Purpose {
     }
 }
 
-/// Says no, with the reason, and ends the connection.
+/// Sends a rejection with the reason and closes the connection.
 async fn refuse<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -642,18 +654,19 @@ async fn refuse<E: Env>(
 ) {
     if manager.is_new_refusal(&text) {
         match reason {
-            // That passes: it will try again.
+            // This is temporary, and the peer will retry.
             RefuseReason::Busy => tracing::info!(from, "refused a peer for now: {text}"),
             _ => tracing::warn!(from, "refused a peer: {text}"),
         }
     }
     let refused = HelloReply::Refused { reason, text };
-    // If it does not want to hear the reason, our log has it.
+    // Ignore write errors, since the reason is in the local log.
     let _ = write(env, writer, version, |out| purpose.push_reply(out, &refused)).await;
     writer.shutdown();
 }
 
-/// Answers one connection's HELLO, and runs the connection if it is welcome, or serves it snapshots.
+/// Handles an incoming connection's handshake. If it is accepted, runs the peer connection or
+/// serves snapshots on it.
 async fn greet<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
@@ -674,7 +687,7 @@ async fn greet<E: Env>(
             return clients.serve(env, (reader, writer), received).await;
         }
         Err(DialError::Wire(error @ WireError::Version { .. })) => {
-            // Of our frame it can read the version, and may know this one.
+            // The peer can read the version of this frame, and may support it.
             let why = (RefuseReason::Version, error.to_string());
             return refuse(
                 &env,
@@ -715,7 +728,7 @@ async fn greet<E: Env>(
         out.set_stage(book.stage());
         purpose.push_reply(out, &accepted)?;
         match purpose {
-            // It may know nobody but us.
+            // Include the member table: this node may be the peer's only contact.
             Purpose::Introduction if !book.is_empty() => out.push_members(identity, book.records()),
             _ => Ok(()),
         }
@@ -744,14 +757,14 @@ async fn greet<E: Env>(
     if let Some(service) = service {
         let peer = PeerCore { node: hello.node, core: hello.core }.to_string();
         let serving = pin!(service.serve(env, (reader, writer), received, (peer, hello.protocol)));
-        // A core that takes no part any more gives nothing away either.
+        // A core that no longer participates also stops serving snapshots.
         select(serving, pin!(manager.closing.cancelled())).await;
         return;
     }
     manager.run_link(&env, &hello, (reader, writer), received).await;
 }
 
-/// Takes the address book that follows an introduction, if one does.
+/// Processes the member table that follows an introduction, if there is one.
 async fn take_book<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -763,12 +776,12 @@ async fn take_book<E: Env>(
         return;
     }
     if let Ok(list) = read_book(env, reader, received).await {
-        // Without room for it: it comes again with the connection.
+        // If the queue is full, the table is sent again on the regular connection.
         let _ = manager.endpoint.cluster.hear_members(from.node, from.protocol, list);
     }
 }
 
-/// Reads the address book that follows a greeting.
+/// Reads the member table that follows a handshake.
 async fn read_book<E: Env>(
     env: &E,
     reader: &mut E::Reader,
@@ -781,7 +794,7 @@ async fn read_book<E: Env>(
     }
 }
 
-/// What both sides are told when their clusters were founded apart.
+/// Returns the error message for two nodes whose clusters were founded separately.
 fn foreign_text(own: &Hello, ours: Option<ClusterIdentity>, theirs: &Hello) -> String {
     let text = |identity: Option<ClusterIdentity>| {
         identity.map_or_else(|| "none".to_owned(), |known| known.uuid.to_string())

@@ -1,25 +1,31 @@
-//! The address book of a cluster: its members and how they are reached.
+//! The member table: the members of a cluster and their addresses.
 //!
-//! # Only hints
-//! Nothing here is agreed upon. Who votes and who stores a shard, the shard's log says; safety rests on that alone.
-//! The book says where a node is found. An old or a wrong address costs a connection, never data.
+//! # The table is only a hint
 //!
-//! # Data and merging
-//! One [`MemberRecord`] for each node id, with a version that grows with each change. Whoever changes a record gives it
-//! the next version. Nodes send each other their whole books; of two records with the same id the greater one is kept:
-//! the higher version, and between equal versions the greater content, so that all keep the same one. Merging in any
-//! order, any number of times, ends with the same book.
+//! The table is not subject to consensus. Each shard's log determines which nodes vote and which
+//! store the shard, and safety depends only on that. The table only says where to find a node. An
+//! outdated or wrong address can break a connection, but never loses data.
 //!
-//! What the configuration of a node says has version 0. It is that node's own affair, for nodes may reach each other
-//! by different addresses: of others, a record of version 0 is taken only for a node that is not known at all.
-//! Anything that was ever changed is newer, and the same for all. What only a node itself knows, its admin port and the
-//! number of its data directory, is taken from its own word in any case. A member that was removed stays in the book as
-//! such, so that an older record does not bring it back; adding it again is a newer one.
+//! # Records and merging
 //!
-//! # Bounds
-//! At most [`MEMBERS_MAX`] members are added, and a book has at most [`BOOK_RECORDS_MAX`] records. Beyond, it forgets
-//! removed members, those with the lowest ids first; a node that was away for all that time may then bring one back,
-//! and it has to be removed once more. Records that come from others are checked by [`MemberRecord::flaw`].
+//! The table has one [`MemberRecord`] per node id, with a version that each change increments.
+//! Nodes exchange their whole tables. Of two records with the same id, the greater one wins: the
+//! higher version, or the greater content if the versions are equal, so that all nodes keep the
+//! same record. Merging in any order and any number of times converges to the same table.
+//!
+//! Records from a node's configuration have version 0. They are local to that node, because nodes
+//! may reach each other at different addresses. A version 0 record from another node is therefore
+//! accepted only for a node that is not in the table yet. Any record that was ever changed is newer
+//! and is the same on all nodes. A node's admin port and data directory id are always taken from
+//! that node's own report, since only it has them. A removed member stays in the table as a
+//! tombstone, so that an older record cannot bring it back. Adding it again creates a newer record.
+//!
+//! # Limits
+//!
+//! At most [`MEMBERS_MAX`] members can be added, and a table has at most [`BOOK_RECORDS_MAX`]
+//! records. Beyond that, it drops tombstones, lowest id first. A node that was offline for the
+//! whole time may then bring a removed member back, which must be removed again. Records from other
+//! nodes are validated with [`MemberRecord::flaw`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,33 +34,34 @@ use crate::NodeId;
 use crate::identity::ClusterIdentity;
 use crate::limits::{BOOK_RECORDS_MAX, HOST_BYTES_MAX, MEMBER_VERSION_MAX, MEMBERS_MAX};
 
-/// How one member is reached. The order of two records with the same id is the order of their age: see the head of
-/// [this module](self).
+/// The addresses of one member. Of two records with the same id, the greater one is newer. See the
+/// [module](self) documentation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberRecord {
-    /// The node, at least 1.
+    /// The node id, at least 1.
     pub id: NodeId,
-    /// Grows with each change of the record; at most [`MEMBER_VERSION_MAX`].
+    /// Incremented with each change of the record. At most [`MEMBER_VERSION_MAX`].
     pub version: u64,
-    /// It is not a member any more.
+    /// Whether the node has been removed from the cluster.
     pub removed: bool,
-    /// Host of its client ports, as clients reach it: a name or an IP address, one of IPv6 in brackets.
+    /// The host that clients connect to: a name or an IP address, with IPv6 addresses in brackets.
     pub client_host: String,
-    /// Client port of its core 0; core *i* listens on this + *i*.
+    /// The client port of core 0. Core *i* listens on this port + *i*.
     pub client_port: u16,
-    /// Host of its peer ports, as the other nodes reach it.
+    /// The host that other nodes connect to.
     pub peer_host: String,
-    /// Peer port of its core 0; core *i* listens on this + *i*.
+    /// The peer port of core 0. Core *i* listens on this port + *i*.
     pub peer_port: u16,
-    /// `HOST:PORT` of its admin port, for tools; `None` if it has none, or none that others reach.
+    /// `HOST:PORT` of the admin port, for tools. `None` if the node has none or it is not reachable
+    /// from other hosts.
     pub admin: Option<String>,
-    /// Number of its data directory, once it has told it. Another number under the same id is another directory: the
-    /// node's data was lost or replaced.
+    /// The id of the node's data directory, once the node has reported it. A different value for
+    /// the same node id means that the node's data was lost or replaced.
     pub incarnation: Option<u128>,
 }
 
 impl MemberRecord {
-    /// A record of version 0, without what only the node itself knows.
+    /// Creates a version 0 record without an admin address or incarnation.
     #[must_use]
     pub fn new(id: NodeId, client: (&str, u16), peer: (&str, u16)) -> Self {
         Self {
@@ -70,7 +77,7 @@ impl MemberRecord {
         }
     }
 
-    /// What is wrong with it, if it can't be used: it may come from anybody.
+    /// Validates the record, which may come from an untrusted source. Returns the problem, if any.
     #[must_use]
     pub fn flaw(&self) -> Option<&'static str> {
         let hosts = [&self.client_host, &self.peer_host];
@@ -87,7 +94,7 @@ impl MemberRecord {
         }
     }
 
-    /// Returns whether other nodes reach both at the same address.
+    /// Returns `true` if both records have the same peer address.
     #[must_use]
     pub fn has_peer_address_of(&self, other: &Self) -> bool {
         (&self.peer_host, self.peer_port) == (&other.peer_host, other.peer_port)
@@ -100,14 +107,14 @@ impl MemberRecord {
             && (&self.client_host, self.client_port) == (&other.client_host, other.client_port)
     }
 
-    /// Whether it says the same but for its version.
+    /// Returns `true` if the records are equal except for their versions.
     #[must_use]
     pub fn says_the_same(&self, other: &Self) -> bool {
         Self { version: other.version, ..self.clone() } == *other
     }
 }
 
-/// `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`, as on the command line.
+/// Formats the record as on the command line: `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
 impl fmt::Display for MemberRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, client_host, client_port, peer_host, peer_port, .. } = self;
@@ -115,27 +122,29 @@ impl fmt::Display for MemberRecord {
     }
 }
 
-/// Whether a text may be a host, or a host with a port: it is shown in logs and joined with ports.
+/// Returns `true` if `text` is acceptable as a host, with or without a port. Hosts are written to
+/// logs and joined with ports.
 fn is_host(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:[]%".contains(c);
     (1..=HOST_BYTES_MAX).contains(&text.len()) && text.chars().all(allowed)
 }
 
-/// Why a record was not taken into a book; nothing has changed then.
+/// An error from adding a record to a member table. The table is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BookError {
-    /// There are [`MEMBERS_MAX`] members.
+    /// The table already has [`MEMBERS_MAX`] members.
     Full,
-    /// The record can't be used: see [`MemberRecord::flaw`].
+    /// The record is invalid. See [`MemberRecord::flaw`].
     Flaw(&'static str),
 }
 
-/// An address book as one node sends it.
+/// A member table as sent from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList {
-    /// The cluster whose members these are. `None` of a node that knows none, or speaks version 5.
+    /// The cluster that the members belong to. `None` if the sender has no cluster yet or uses
+    /// protocol version 5.
     pub identity: Option<ClusterIdentity>,
-    /// One record for each node, in the order of their ids.
+    /// One record per node, ordered by id.
     pub records: Vec<MemberRecord>,
 }
 
@@ -143,8 +152,8 @@ pub struct MemberList {
 #[deprecated = "renamed to MemberTable"]
 pub type Book = MemberTable;
 
-/// The records of all members, and of those that were removed. It also holds the conditions under which this node talks
-/// to them: its upgrade stage and its fence. Merging changes the records only.
+/// The records of all current and removed members. The table also holds this node's upgrade stage
+/// and fence, which control whether it talks to them. Merging changes only the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
@@ -159,48 +168,48 @@ impl MemberTable {
         self.stage
     }
 
-    /// Sets this node's upgrade stage. Cores must only be given a stage that is on disk.
+    /// Sets this node's upgrade stage. Cores must only be given a stage that has been persisted.
     pub fn set_stage(&mut self, stage: UpgradeStage) {
         self.stage = stage;
     }
 
-    /// Returns why this node must not serve, if it must not.
+    /// Returns the reason why this node must not serve, if any.
     #[must_use]
     pub fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// All records, in the order of their ids.
+    /// Returns all records, ordered by id.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &MemberRecord> {
         self.records.values()
     }
 
-    /// The records of those who are members, in the order of their ids.
+    /// Returns the records of the current members, ordered by id.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
         self.records().filter(|record| !record.removed)
     }
 
-    /// The record of `id`, also if it was removed.
+    /// Returns the record of `id`, even if the node was removed.
     #[must_use]
     pub fn get(&self, id: NodeId) -> Option<&MemberRecord> {
         self.records.get(&id)
     }
 
-    /// Whether there are no records.
+    /// Returns `true` if there are no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Whether [`MemberTable::hear`] would change nothing.
+    /// Returns `true` if [`MemberTable::hear`] would change nothing.
     #[must_use]
     pub fn covers(&self, from: NodeId, records: &[MemberRecord]) -> bool {
         let own_word = |record: &MemberRecord| self.own_word(from, record).is_some();
         records.iter().all(|record| !self.is_news(record) && !own_word(record))
     }
 
-    /// Takes over what is newer in the book of node `from`, and what that says of itself. The records must be without
-    /// flaws. Gives the ids whose records changed.
+    /// Merges the newer records from the table of node `from`, and the fields that this sender
+    /// reports about itself. The records must be valid. Returns the ids whose records changed.
     pub fn hear(&mut self, from: NodeId, records: Vec<MemberRecord>) -> Vec<NodeId> {
         let own_word = records.iter().find_map(|record| self.own_word(from, record));
         let mut changed = self.merge(records);
@@ -211,7 +220,8 @@ impl MemberTable {
         changed
     }
 
-    /// What is known of a node as its configuration says it, with what `record`, which comes from that node, adds.
+    /// Returns the sender's version 0 record updated with the admin address and incarnation that it
+    /// reports in `record`, if they differ.
     fn own_word(&self, from: NodeId, record: &MemberRecord) -> Option<MemberRecord> {
         let known = self.get(from).filter(|known| record.id == from && known.version == 0)?;
         let MemberRecord { admin, incarnation, .. } = record.clone();
@@ -226,7 +236,8 @@ impl MemberTable {
         }
     }
 
-    /// Takes over what is newer in `records`, which must be without flaws. Gives the ids whose records changed.
+    /// Merges the newer records from `records`, which must be valid. Returns the ids whose records
+    /// changed.
     pub fn merge(&mut self, records: impl IntoIterator<Item = MemberRecord>) -> Vec<NodeId> {
         let mut newer = Vec::new();
         for record in records {
@@ -243,11 +254,12 @@ impl MemberTable {
         changed
     }
 
-    /// Puts `record` in place of what is known of its id, with the next version. Gives it as it is in the book. One
-    /// that says the same as the book changes nothing.
+    /// Stores `record` with the next version for its id, and returns the stored record. A record
+    /// with unchanged content has no effect.
     ///
     /// # Errors
-    /// [`BookError`] when it has a flaw, or would be one member too many.
+    ///
+    /// Returns a [`BookError`] if the record is invalid or would exceed the member limit.
     pub fn put(&mut self, record: MemberRecord) -> Result<&MemberRecord, BookError> {
         let id = record.id;
         let known = self.get(id);
@@ -269,7 +281,7 @@ impl MemberTable {
         self.get(id).ok_or(BookError::Full)
     }
 
-    /// Forgets what is too much: removed members first.
+    /// Drops records beyond the size limit, removed members first.
     fn forget_surplus(&mut self) {
         while self.records.len() > BOOK_RECORDS_MAX {
             let removed = self.records().find(|record| record.removed).map(|record| record.id);

@@ -1,8 +1,9 @@
-//! The queue from the cores to the membership thread of the node, which may block on disks and name servers, as cores may
-//! not.
+//! The queue from the cores to the node's membership thread. Unlike a core, that thread may block
+//! on disk I/O and DNS.
 //!
-//! A bounded queue without locks, like a core's [`Mailbox`](crate::core::Mailbox). A full one refuses at once. When the thread
-//! has ended, the queue is closed: its content is dropped, and callers get an error.
+//! The queue is bounded and lock-free, like a core's [`Mailbox`](crate::core::Mailbox). A full
+//! queue rejects events immediately. When the thread exits, the queue is closed: queued events are
+//! dropped, and callers get an error.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,43 +20,45 @@ use crate::transport::members::{MemberRecord, PeerReport, Waiting};
 use crate::transport::wire::MemberList;
 use crate::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
-/// What the keeper of the book is told.
+/// An event for the membership service.
 #[derive(Debug)]
 pub enum MembershipEvent {
-    /// Another node says which cluster it belongs to, and perhaps who else does.
+    /// Another node has reported its cluster identity, and possibly its member table.
     Heard {
-        /// That node.
+        /// The sender.
         from: NodeId,
-        /// Version of the peer protocol that it speaks.
+        /// The sender's peer protocol version.
         protocol: u8,
-        /// Its cluster, and records without flaws; without any it has only greeted us.
+        /// The sender's cluster and its validated records. There are no records if it only sent a
+        /// handshake.
         list: MemberList,
     },
-    /// All replicas of a core have been part of the cluster: a blank one has lost its data from now on.
+    /// All replicas of a core have participated in the cluster. From now on, a blank replica
+    /// indicates data loss.
     Formed(CoreId),
-    /// A member is to be added, or its addresses changed.
+    /// Adds a member or changes its addresses.
     Add {
-        /// The member; its version and `removed` do not matter.
+        /// The member's record. Its `version` and `removed` fields are ignored.
         record: MemberRecord,
-        /// Where the record goes as it is in the book, once it is on disk.
+        /// Receives the stored record once it is persisted.
         answer: oneshot::Sender<Result<MemberRecord, AddMemberError>>,
     },
-    /// A member is to be removed.
+    /// Removes a member.
     Remove {
-        /// Which.
+        /// The member to remove.
         id: NodeId,
-        /// Where the record goes as it is in the book, once it is on disk.
+        /// Receives the stored record once it is persisted.
         answer: oneshot::Sender<Result<MemberRecord, RemoveMemberError>>,
     },
-    /// Somebody asks why this node has found no cluster yet; `None` if it has.
+    /// Asks why this node has not found a cluster yet. The reply is `None` if it has.
     AskWaiting(oneshot::Sender<Option<Waiting>>),
-    /// The node stops.
+    /// The node is shutting down.
     Stop,
 }
 
 const FULL: &str = "too many changes of members are waiting";
 
-/// The sending side; `Send`, `Sync`, cheap to clone.
+/// The sending side of the membership queue. It is `Send`, `Sync` and cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MembershipQueue(Arc<Inner>);
 
@@ -69,7 +72,7 @@ struct Inner {
 }
 
 impl MembershipQueue {
-    /// An empty queue, and its only receiving end.
+    /// Creates an empty queue and its only receiver.
     #[must_use]
     pub fn new() -> (Self, MembershipEvents) {
         let queue = Self(Arc::new(Inner {
@@ -82,7 +85,7 @@ impl MembershipQueue {
         (queue.clone(), MembershipEvents(queue))
     }
 
-    /// Puts news in. `false` if there is no room: they are dropped then.
+    /// Queues an event. Returns `false` and drops the event if the queue is full.
     #[must_use]
     pub fn post(&self, news: MembershipEvent) -> bool {
         if self.0.origin.is_inherited() {
@@ -90,20 +93,21 @@ impl MembershipQueue {
         }
         let posted = self.0.queue.push(news).is_ok();
         if self.0.closed.load(Ordering::SeqCst) {
-            // Either we see that it is closed, or whoever closed it sees our news.
+            // Either this thread sees the closed flag, or the closing thread sees the event.
             self.drop_all();
         }
         self.0.waker.wake();
         posted
     }
 
-    /// Queues a report. If the queue is full the oldest one is dropped, since later greetings supersede earlier ones.
+    /// Queues a report. If the queue is full, the oldest report is dropped, since later handshakes
+    /// supersede earlier ones.
     pub(crate) fn report(&self, report: PeerReport) {
         self.0.reports.force_push(report);
         self.0.waker.wake();
     }
 
-    /// Asks for a member to be added, or its addresses changed. Resolves with its record once that is on disk.
+    /// Adds a member or changes its addresses. Resolves with its record once that is persisted.
     pub fn add(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
         let (answer, added) = oneshot::channel();
         if self.post(MembershipEvent::Add { record, answer }) {
@@ -113,7 +117,7 @@ impl MembershipQueue {
         }
     }
 
-    /// Asks for a member to be removed. Resolves with its record once that is on disk.
+    /// Removes a member. Resolves with its record once that is persisted.
     pub fn remove(&self, id: NodeId) -> Pending<MemberRecord, RemoveMemberError> {
         let (answer, removed) = oneshot::channel();
         if self.post(MembershipEvent::Remove { id, answer }) {
@@ -123,7 +127,8 @@ impl MembershipQueue {
         }
     }
 
-    /// Why the node has found no cluster yet. `None` if it has, or if nobody can say now.
+    /// Returns why the node has not found a cluster yet. Returns `None` if it has, or if the
+    /// membership service is unavailable.
     pub async fn waits_for(&self) -> Option<Waiting> {
         let (answer, waiting) = oneshot::channel();
         if !self.post(MembershipEvent::AskWaiting(answer)) {
@@ -137,19 +142,19 @@ impl MembershipQueue {
     }
 }
 
-/// The keeper's end; closes the queue when it is dropped.
+/// The membership service's end of the queue. Dropping it closes the queue.
 #[derive(Debug)]
 pub struct MembershipEvents(MembershipQueue);
 
 impl MembershipEvents {
-    /// Returns the next report. A new report wakes the waker of [`MembershipEvents::poll_next`]. Take all reports before
-    /// handling an event, because they may have been queued before it.
+    /// Returns the next report. A new report wakes the waker of [`MembershipEvents::poll_next`].
+    /// Take all reports before handling an event, because they may have been queued before it.
     #[must_use]
     pub fn next_report(&self) -> Option<PeerReport> {
         self.0.0.reports.pop()
     }
 
-    /// The next news; if there are none, `cx` is woken by the next.
+    /// Polls for the next event. If there is none, the next event wakes `cx`.
     pub fn poll_next(&self, cx: &Context<'_>) -> Poll<MembershipEvent> {
         let inner = &self.0.0;
         if let Some(news) = inner.queue.pop() {

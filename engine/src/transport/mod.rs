@@ -1,8 +1,9 @@
-//! Transport: how the cores of different nodes find, check and hear each other.
+//! Discovery, validation and communication between the cores of different nodes.
 //!
-//! [`wire`] has the frames and `handshake` how a connection begins. The `manager` dials and accepts, and runs each
-//! `connection`; a `detector` decides when a silent peer counts as down. The `view` has members and leaders as one core
-//! sees them, [`members`] the address book, and the `membership_queue` takes changes to the thread that keeps that.
+//! [`wire`] defines the frames, and `handshake` starts a connection. The `manager` dials, accepts
+//! and runs each `connection`. A `detector` decides when a silent peer counts as down. The `view`
+//! holds one core's view of members and leaders. [`members`] defines the member table, and the
+//! `membership_queue` carries changes to the thread that maintains it.
 
 pub(crate) mod cluster;
 pub(crate) mod connection;

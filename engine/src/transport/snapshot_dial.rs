@@ -11,26 +11,28 @@ use crate::transport::handshake::{DialError, read_frame, write};
 use crate::transport::wire::{Frame, Hello, HelloReply};
 use crate::{CoreId, NodeId};
 
-/// Why no connection came about; it will be tried again.
+/// An error from opening a snapshot connection. The connection will be retried.
 #[derive(Debug, Error)]
 pub enum ConnectError {
     /// The network failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The peer refuses the connection, now or always.
+    /// The peer rejected the connection, temporarily or permanently.
     #[error("refused: {0}")]
     Refused(String),
 }
 
-/// A connection that was greeted: its halves, and what came along with the answer.
+/// A connection after its handshake: the read and write halves, and any bytes that arrived with the
+/// reply.
 pub type Greeted<E> = (<E as Env>::Reader, <E as Env>::Writer, BytesMut);
 
-/// Connects to `core` of `node` at `address` (`host:port`) and asks it to serve snapshots. `ours` is what
-/// this core says in the greetings of its links, too: the same checks apply. `version` of the protocol is the one that
-/// the node speaks.
+/// Opens a snapshot connection to `core` of `node` at `address` (`host:port`). `ours` is the same
+/// HELLO that this core uses for regular connections, and the same checks apply. `version` is the
+/// protocol version that the node uses.
 ///
 /// # Errors
-/// [`ConnectError`]; trying again later may help with any of them.
+///
+/// Returns a [`ConnectError`]. Retrying later may help with any of them.
 pub async fn connect<E: Env>(
     env: &E,
     address: &str,
@@ -52,7 +54,7 @@ pub async fn connect<E: Env>(
             let text = format!("{address} is node {} core {}", theirs.node, theirs.core);
             Err(ConnectError::Refused(text))
         }
-        // Of a peer that can't read our version, the answer is one to a plain greeting.
+        // A peer that cannot decode this version replies as if to a regular HELLO.
         Frame::SnapshotHelloReply(HelloReply::Refused { text, .. })
         | Frame::HelloReply(HelloReply::Refused { text, .. }) => {
             Err(ConnectError::Refused(format!("by node {node} ({address}): {text}")))

@@ -1,4 +1,4 @@
-//! What a core knows about the cluster: members, their cores, and who leads which shard.
+//! A core's view of the cluster: the members, their cores and the leader of each shard.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,73 +11,75 @@ use crate::{CoreId, NodeId, ShardId, Term};
 /// A member of the cluster, as one core sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
-    /// Its id.
+    /// The node id.
     pub id: NodeId,
-    /// `host` of its client ports.
+    /// The host of the member's client ports.
     pub client_host: String,
-    /// Client port of its core 0; core *i* listens on this + *i*.
+    /// The client port of core 0. Core *i* listens on this port + *i*.
     pub client_port: u16,
-    /// `host` of its peer ports.
+    /// The host of the member's peer ports.
     pub peer_host: String,
-    /// Peer port of its core 0; core *i* listens on this + *i*.
+    /// The peer port of core 0. Core *i* listens on this port + *i*.
     pub peer_port: u16,
-    /// How many cores it has; unknown until it has said HELLO once.
+    /// The number of cores, or `None` before the member's first handshake.
     pub cores: Option<u16>,
-    /// Version of the peer protocol that it is known to speak. For this node, the newest version whose log entries it
-    /// may write. Use [`ClusterView::all_support`] to decide about new kinds of entries.
+    /// The peer protocol version that the member is known to support. For this node, the newest
+    /// version whose log entries it may write. Use [`ClusterView::all_support`] to decide whether
+    /// new kinds of entries are allowed.
     pub protocol: Option<u8>,
-    /// Whether a connection to it is up. Always true for this node itself.
+    /// Whether the member is connected. Always `true` for this node.
     pub up: bool,
 }
 
-/// The cluster, as one core sees it. It may lag behind the truth; a client that follows an old view
-/// is told `NotLeader` by whomever it reaches.
+/// The cluster as one core sees it. The view may be outdated, in which case a client that follows
+/// it gets `NotLeader` from the node it reaches.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
-    /// Name that keeps clusters apart.
+    /// The name that distinguishes this cluster from others.
     pub cluster_id: String,
     /// This node.
     pub node: NodeId,
     /// This core.
     pub core: CoreId,
-    /// Shards in the cluster.
+    /// The number of shards in the cluster.
     pub shards: u32,
     /// All members, this node included, ordered by id.
     pub members: Vec<MemberView>,
-    /// For each shard the newest term heard of and its leader, if known.
+    /// The newest known term of each shard and its leader, if known.
     pub leaders: Vec<(Term, Option<NodeId>)>,
-    /// Who belongs to a shard, as far as the replica on this node knows.
+    /// The members of each shard, according to this node's replicas.
     pub replicas: Replicas,
 }
 
-/// Who belongs to each shard, as far as it is known. Most shards have the same members: neighbours with the same
-/// ones share them in memory.
+/// The known members of each shard. Most shards have the same members, so adjacent shards with
+/// equal sets share one allocation.
 ///
-/// A core is told by its siblings who belongs to their shards where that is not who was a member of the cluster when the
-/// process started, and whenever it changes. Joining a cluster does not make a node a replica of any shard.
+/// A core learns the members of other cores' shards from those cores. They report a shard's members
+/// if they differ from the cluster's members at startup, and whenever they change. Joining a
+/// cluster does not make a node a replica of any shard.
 #[derive(Clone, Debug)]
 pub struct Replicas(Vec<Rc<NodeSet>>);
 
 impl Replicas {
-    /// Of so many shards, all of them on all `members`.
+    /// Creates a map in which each of `shards` shards has replicas on all `members`.
     #[must_use]
     pub fn on_all<'a>(shards: u32, members: impl IntoIterator<Item = &'a MemberView>) -> Self {
         let nodes = Rc::new(members.into_iter().map(|member| member.id).collect());
         Self(vec![nodes; shards as usize])
     }
 
-    /// Who belongs to `shard`, if it exists.
+    /// Returns the members of `shard`, if it exists.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<&NodeSet> {
         self.0.get(shard.0 as usize).map(Rc::as_ref)
     }
 
-    /// Who belongs to each shard, once for neighbours with the same members.
+    /// Returns the member sets of the shards, once per run of adjacent shards that share a set.
     pub(crate) fn distinct(&self) -> impl Iterator<Item = &NodeSet> {
         self.0.chunk_by(Rc::ptr_eq).map(|same| &*same[0])
     }
 
-    /// Notes who belongs to `shard`. What is said of a shard that does not exist is ignored.
+    /// Records the members of `shard`. Does nothing if the shard does not exist.
     pub fn note(&mut self, shard: ShardId, nodes: NodeSet) {
         let at = shard.0 as usize;
         let near = [at.checked_sub(1), Some(at), at.checked_add(1)].into_iter().flatten();
@@ -90,24 +92,25 @@ impl Replicas {
 }
 
 impl ClusterView {
-    /// Who leads `shard`, as far as this core knows. `None` for an unknown shard, too.
+    /// Returns the leader of `shard`, or `None` if the leader or the shard is unknown.
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
         self.leaders.get(shard.0 as usize).and_then(|(_, leader)| *leader)
     }
 
-    /// The member with this id.
+    /// Returns the member with this id.
     pub fn member(&self, id: NodeId) -> Option<&MemberView> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The core that hosts `shard` on member `id`; `None` while its core count is unknown.
+    /// Returns the core that hosts `shard` on member `id`, or `None` while that member's core count
+    /// is unknown.
     pub fn core_of(&self, id: NodeId, shard: ShardId) -> Option<CoreId> {
         let cores = self.member(id)?.cores?;
         (shard.0 < self.shards).then(|| CoreId::hosting(shard, self.shards, cores))
     }
 
-    /// Takes over who the members are now. What is known of those that stay is kept, and this node stays in any
-    /// case. Gives those whose peer address has changed.
+    /// Replaces the member list, preserving the state of remaining members and always keeping this
+    /// node. Returns the members whose peer address has changed.
     pub(crate) fn take_members(&mut self, members: Vec<MemberView>) -> Vec<NodeId> {
         let before = std::mem::replace(&mut self.members, members);
         let mut moved = Vec::new();
@@ -126,14 +129,15 @@ impl ClusterView {
         moved
     }
 
-    /// Records that all members have cluster identities, including members that are down.
+    /// Records that all members support cluster identities, including members that are down.
     pub(crate) fn note_upgraded(&mut self) {
         for member in &mut self.members {
             member.protocol = member.protocol.max(Some(crate::identity::IDENTITY_SINCE));
         }
     }
 
-    /// Records this node's upgrade stage. Until it is complete, this node itself holds [`ClusterView::all_support`] back.
+    /// Records this node's upgrade stage. Until the stage is complete, this node's own version
+    /// limits [`ClusterView::all_support`].
     pub(crate) fn note_stage(&mut self, stage: UpgradeStage) {
         for member in &mut self.members {
             if stage == UpgradeStage::Complete {
@@ -144,11 +148,12 @@ impl ClusterView {
         }
     }
 
-    /// Returns whether all members are known to support `version` of the peer protocol. A new kind of log entry or
-    /// snapshot may be written only once this holds for the version that introduced it.
+    /// Returns whether all members are known to support `version` of the peer protocol. A new kind
+    /// of log entry or snapshot may be written only once this holds for the version that introduced
+    /// it.
     ///
-    /// For version 7 it becomes true once no member can go back to an older release. It then stays true across restarts,
-    /// while members are down, and when members are added.
+    /// For version 7 it becomes true once no member can go back to an older release. It then stays
+    /// true across restarts, while members are down, and when members are added.
     pub fn all_support(&self, version: u8) -> bool {
         self.members.iter().all(|member| match member.protocol {
             Some(protocol) => protocol >= version,
@@ -156,18 +161,17 @@ impl ClusterView {
         })
     }
 
-    /// Whether this core hosts `shard`.
+    /// Returns `true` if this core hosts `shard`.
     pub fn is_local(&self, shard: ShardId) -> bool {
         self.core_of(self.node, shard) == Some(self.core)
     }
 
-    /// Whether `node` belongs to `shard`, for all that is known.
+    /// Returns `true` if `node` is a member of `shard` according to this view.
     pub fn may_hold(&self, node: NodeId, shard: ShardId) -> bool {
         self.replicas.get(shard).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// Notes what was heard of a shard's leadership; older terms are ignored.
-    /// Returns whether anything changed.
+    /// Records a shard's term and leader, ignoring older terms. Returns `true` if anything changed.
     pub fn note_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) -> bool {
         let Some(known) = self.leaders.get_mut(shard.0 as usize) else { return false };
         if term < known.0 || *known == (term, leader) {
@@ -178,25 +182,25 @@ impl ClusterView {
     }
 }
 
-/// A change of the address book, as the cores are told of it.
+/// A change of the member table, as sent to the cores.
 #[derive(Clone, Debug, Default)]
 pub struct MemberUpdate {
-    /// The cluster that they belong to; `None` while this node knows of none.
+    /// The cluster's identity, or `None` if this node has no cluster yet.
     pub identity: Option<ClusterIdentity>,
-    /// All records.
+    /// The full member table.
     pub book: Arc<MemberTable>,
-    /// Those who are members, with addresses that need no name server.
+    /// The current members, with addresses that need no DNS lookup.
     pub members: Vec<MemberView>,
 }
 
-/// A member of the cluster, or one that was removed, and what one node knows of it.
+/// One node's view of a current or removed cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its record in the address book.
+    /// The member's record in the member table.
     pub record: MemberRecord,
-    /// How many cores it has; unknown until it has been heard of.
+    /// The number of cores, or `None` before the member's first handshake.
     pub cores: Option<u16>,
-    /// Whether there is a connection to it. Always true for the node that is asked.
+    /// Whether the member is connected. Always `true` for the node that reports the status.
     pub up: bool,
 }
 

@@ -1,6 +1,7 @@
-//! The commands of a producer on their way to the client's thread.
+//! The buffer that passes a producer's commands to the client's thread.
 //!
-//! A command costs one uncontended lock and one copy. The threads wake each other only when the other side can proceed.
+//! A command costs one uncontended lock and one copy. Each thread wakes the other only when that
+//! thread can make progress.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,13 +29,15 @@ struct State {
     /// Batches that have reached their limit, oldest first.
     full: VecDeque<Batch>,
     open: Batch,
-    /// The number of unacknowledged commands, their size as in [`Batch::bytes`], and the limit on the number.
+    /// Number of unacknowledged commands. The next two fields are their size, as in
+    /// [`Batch::bytes`], and the limit on their number.
     commands: usize,
     bytes: usize,
     window: usize,
-    /// The caller waits, so the open batch will not grow.
+    /// Set while the caller is waiting, which means that the open batch will not grow.
     caller: Option<Waker>,
-    /// The client's thread waits for commands; `true` if it takes a batch of any size.
+    /// Set while the client's thread is waiting for commands. The flag is true if it accepts a
+    /// batch of any size.
     taker: Option<(Waker, bool)>,
     is_closed: bool,
     failure: Option<ClientError>,
@@ -57,7 +60,7 @@ impl Default for State {
 }
 
 impl State {
-    /// Returns true if there is a batch to take. A small one is worth waiting for, unless `takes_any`.
+    /// Returns true if a batch is ready. A small batch is left to grow unless `takes_any` is set.
     #[inline]
     fn has_batch(&self, takes_any: bool) -> bool {
         let is_due = takes_any
@@ -67,7 +70,7 @@ impl State {
     }
 }
 
-/// Unlocks the state, and wakes the client's thread if it has something to do.
+/// Unlocks the state and wakes the client's thread if it has work to do.
 #[inline]
 fn notify(mut state: MutexGuard<'_, State>) {
     if state.taker.as_ref().is_some_and(|(_, any)| state.is_closed || state.has_batch(*any))
@@ -145,7 +148,7 @@ impl Buffer {
     }
 }
 
-/// The end of a buffer that belongs to the client's thread. Dropping it fails the producer.
+/// The consumer end of a buffer, owned by the client's thread. Dropping it fails the producer.
 #[derive(Debug)]
 pub(in crate::client) struct Outlet(Arc<Buffer>);
 
@@ -154,7 +157,8 @@ impl Outlet {
         Self(buffer)
     }
 
-    /// Takes the next batch; a small one only if `takes_any`. Returns `None` when the producer is dropped and empty.
+    /// Takes the next batch, accepting a small one only if `takes_any` is set. Returns `None` once
+    /// the producer is dropped and the buffer is empty.
     pub(super) fn poll_take(&self, cx: &Context<'_>, takes_any: bool) -> Poll<Option<Payloads>> {
         let mut state = self.0.lock();
         if state.has_batch(takes_any || state.is_closed) {

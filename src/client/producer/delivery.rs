@@ -1,7 +1,8 @@
-//! Delivers the batches of a producer through a [`Pipeline`], in a session of its own.
+//! Delivers a producer's batches through a [`Pipeline`], in a dedicated session.
 //!
-//! A batch asks only for the reply to its last command. The session leaves no gaps, so if that command is applied or a
-//! duplicate, all commands before it are applied too, also those of earlier batches.
+//! A batch requests only the reply to its last command. The session allows no gaps, so if that
+//! command is applied or is a duplicate, all earlier commands are applied too, including those of
+//! earlier batches.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -51,23 +52,23 @@ pub(in crate::client) async fn deliver(
 struct Delivery<'a, E: ClientEnv> {
     route: &'a Route<E>,
     outlet: Outlet,
-    /// The tag of a batch is the sequence after its last command.
+    /// Each batch is tagged with the sequence number after its last command.
     pipeline: Pipeline<'a, E, u64>,
     timeout: Duration,
     /// The time by which the next batch must be acknowledged.
     deadline: Instant,
     session: Option<Session>,
-    /// The shard has answered that it does not know the session.
+    /// Whether the shard has reported the session as unknown.
     is_expired: bool,
-    /// An error that ends the producer once nothing is in flight.
+    /// An error that fails the producer once no batch is in flight.
     refusal: Option<ClientError>,
     /// Unacknowledged batches, oldest first.
     batches: VecDeque<Payloads>,
-    /// How many of those were sent since the pipeline has resumed.
+    /// Number of `batches` sent since the pipeline last resumed.
     sent: usize,
-    /// The sequence of the first unacknowledged command.
+    /// Sequence number of the first unacknowledged command.
     first: u64,
-    /// Commands from this sequence on have no copy with an unknown outcome.
+    /// No command at or after this sequence number has had an attempt with an unknown outcome.
     doubt_end: u64,
 }
 
@@ -81,7 +82,8 @@ impl<E: ClientEnv> Delivery<'_, E> {
                     self.resume().await?;
                 }
                 poll_fn(|cx| self.poll_exchange(cx)).await;
-                // A refusal for lack of room says nothing about earlier copies, so those are sent again.
+                // A rejection for lack of space does not settle the outcome of earlier attempts, so
+                // retry in that case.
                 let is_in_doubt = self.is_in_doubt();
                 match self.refusal.take() {
                     Some(error) if !(is_in_doubt && error.is_retryable()) => return Err(error),
@@ -96,7 +98,7 @@ impl<E: ClientEnv> Delivery<'_, E> {
         self.first < self.doubt_end
     }
 
-    /// Makes the pipeline ready to send from the oldest batch on, in a new session if necessary.
+    /// Prepares the pipeline to resend from the oldest batch, opening a new session if necessary.
     async fn resume(&mut self) -> Result<(), ClientError> {
         let (route, deadline) = (self.route, self.deadline);
         loop {
@@ -155,7 +157,7 @@ impl<E: ClientEnv> Delivery<'_, E> {
         match outcome {
             Ok(Some(AnyResponse::Committed(applied))) => {
                 match applied.replies.iter_shared().next().map(|it| SessionReply::decode(&it)) {
-                    // Only the state machine makes a reply that is too large to be sent.
+                    // A missing reply was too large to send, so it came from the state machine.
                     None | Some(Ok(SessionReply::Applied(_) | SessionReply::ReplyGone)) => {
                         return self.acknowledge(end);
                     }
@@ -177,9 +179,9 @@ impl<E: ClientEnv> Delivery<'_, E> {
         self.pipeline.halt();
     }
 
-    /// Acknowledges the commands before the sequence `end`.
+    /// Acknowledges the commands before sequence number `end`.
     fn acknowledge(&mut self, end: u64) {
-        // A batch with a dropped command must not count as applied because a later one is.
+        // A batch with a dropped command must not count as applied just because a later batch was.
         if matches!(self.refusal, Some(ClientError::Rejected(_))) {
             return;
         }

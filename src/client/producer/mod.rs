@@ -1,6 +1,7 @@
 //! [`Producer`]: a stream of commands that are applied exactly once and in order.
 //!
-//! The caller appends commands to a `buffer`, from which the client's thread takes them in batches (`delivery`).
+//! The caller appends commands to a `buffer`, from which the client's thread takes them in batches
+//! (`delivery`).
 
 mod buffer;
 mod delivery;
@@ -18,20 +19,24 @@ pub(super) use self::delivery::deliver;
 use super::ClientError;
 use super::session::check_size;
 
-/// Sends commands to one shard, where they are applied **exactly once and in the order sent**, across leader changes,
-/// restarts and snapshots. Made by [`Client::producer`](crate::Client::producer).
+/// Sends commands to one shard, where they are applied **exactly once and in the order sent**,
+/// across leader changes, restarts and snapshots. Created by
+/// [`Client::producer`](crate::Client::producer).
 ///
-/// The state machine must be wrapped in [`Sessions`](crate::Sessions). Each command is an entry with its own log index.
-/// Replies are dropped.
+/// The state machine must be wrapped in [`Sessions`](crate::Sessions). Each command is an entry
+/// with its own log index. Replies are discarded.
 ///
-/// Commands are batched automatically, and several batches are in flight. There is no timer: a command leaves at once,
-/// or, if earlier batches are in flight, at the latest when those are acknowledged.
+/// Commands are batched automatically, and several batches can be in flight. There is no linger
+/// timer: a command is sent immediately or, if earlier batches are in flight, at the latest when
+/// they are acknowledged.
 ///
-/// If no command is acknowledged for the client's [timeout](crate::ClientBuilder::timeout), or the shard refuses writes,
-/// the producer fails permanently, and every call returns the same [`ProducerError`].
+/// If no command is acknowledged within the client's [timeout](crate::ClientBuilder::timeout), or
+/// the shard rejects writes, the producer fails permanently and every call returns the same
+/// [`ProducerError`].
 ///
-/// Dropping a producer does not block and cancels nothing. The client's thread delivers the remaining commands for as long
-/// as the process lives, but reports no failure. Call [`flush`](Self::flush) first to learn the outcome.
+/// Dropping a producer neither blocks nor cancels any command. The client's thread delivers the
+/// remaining commands as long as the process runs, but does not report failures. Call
+/// [`flush`](Self::flush) first to learn the outcome.
 ///
 /// ```no_run
 /// # async fn example(client: coracle::Client) -> Result<(), coracle::ProducerError> {
@@ -50,34 +55,35 @@ pub struct Producer {
     buffer: Arc<Buffer>,
 }
 
-/// A call of a [`Producer`] failed.
+/// An error from a [`Producer`] call.
 ///
-/// The commands that take effect are always a prefix of those that were sent. Unless the outcome is
-/// [unknown](ClientError::outcome_is_unknown), that prefix has exactly `acknowledged` commands, and a new producer can
-/// continue after them. Two causes differ:
+/// The commands that take effect are always a prefix of those sent. Unless the outcome is
+/// [unknown](ClientError::outcome_is_unknown), that prefix has exactly `acknowledged` commands, and
+/// a new producer can continue after them. There are two exceptions:
 ///
-/// - [`ClientError::TooLarge`] refuses one command, and the producer stays usable.
-/// - [`ClientError::Rejected`] means that a layer inside the sessions dropped a command. Later ones may be applied.
-///   Only the last command of each batch is checked, so a dropped command can also go unnoticed and count as applied.
+/// - [`ClientError::TooLarge`] rejects a single command, and the producer stays usable.
+/// - [`ClientError::Rejected`] means that a layer inside the sessions dropped a command. Later
+///   commands may be applied. Only the last command of each batch is checked, so a dropped command
+///   can also go unnoticed and count as applied.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{cause} (the first {acknowledged} commands of the producer are known to be applied)")]
 #[non_exhaustive]
 pub struct ProducerError {
     /// The number of commands that are known to be applied.
     pub acknowledged: u64,
-    /// What happened to the others.
+    /// The reason that the remaining commands were not acknowledged.
     pub cause: ClientError,
 }
 
 impl Producer {
-    /// Creates a producer, and the end of its buffer that belongs to the client's thread.
+    /// Creates a producer and the consumer end of its buffer, for the client's thread.
     pub(super) fn new() -> (Self, Outlet) {
         let buffer = Arc::new(Buffer::default());
         (Self { origin: Origin::current(), buffer: buffer.clone() }, Outlet::new(buffer))
     }
 
-    /// Sets how many commands may be sent but not acknowledged: 65,536 by default, and at least 1. Their size is limited
-    /// to 8 MiB as well.
+    /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum
+    /// is 1. Their total size is also limited to 8 MiB.
     #[must_use]
     pub fn max_in_flight(self, commands: usize) -> Self {
         if !self.origin.is_inherited() {
@@ -86,8 +92,9 @@ impl Producer {
         self
     }
 
-    /// Copies a command into the producer. It waits only while [too many](Self::max_in_flight) are in flight, and not for
-    /// this command to be applied. If the future is dropped before it completes, the command is not sent.
+    /// Copies a command into the producer. Waits only while [too many](Self::max_in_flight)
+    /// commands are in flight, not for this command to be applied. If the future is dropped before
+    /// it completes, the command is not sent.
     ///
     /// # Errors
     /// [`ProducerError`]; the command is not sent.
@@ -111,7 +118,7 @@ impl Producer {
     /// [`ProducerError`]; the command is not sent.
     ///
     /// # Panics
-    /// As [`Pending::wait`](crate::Pending::wait).
+    /// Panics in the same cases as [`Pending::wait`](crate::Pending::wait).
     #[inline]
     pub fn blocking_send(&mut self, command: impl AsRef<[u8]>) -> Result<(), ProducerError> {
         let command = command.as_ref();
@@ -127,13 +134,13 @@ impl Producer {
     /// [`ProducerError`].
     ///
     /// # Panics
-    /// As [`Pending::wait`](crate::Pending::wait).
+    /// Panics in the same cases as [`Pending::wait`](crate::Pending::wait).
     pub fn blocking_flush(&mut self) -> Result<(), ProducerError> {
         futures_executor::block_on(self.flush())
     }
 
-    /// Like [`send`](Self::send), for implementations of futures and sinks. The command is sent only if this returns
-    /// `Ready(Ok(()))`.
+    /// Like [`send`](Self::send), for implementations of futures and sinks. The command is sent
+    /// only if this returns `Ready(Ok(()))`.
     #[inline]
     pub fn poll_send(
         &mut self,
@@ -151,13 +158,15 @@ impl Producer {
         self.buffer.poll_flush(cx)
     }
 
-    /// Returns how many commands are known to be applied. They are the first ones that were sent.
+    /// Returns the number of commands known to be applied. They are always a prefix of the commands
+    /// sent.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
         self.buffer.acknowledged()
     }
 
-    /// After a fork, the lock of the buffer may be held by a thread that exists only in the parent process.
+    /// Fails in a forked child, where the buffer's lock may be held by a thread that exists only in
+    /// the parent.
     #[inline]
     fn check_origin(&self) -> Result<(), ProducerError> {
         if self.origin.is_inherited() { Err(self.error(ClientError::Inherited)) } else { Ok(()) }

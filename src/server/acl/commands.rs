@@ -1,7 +1,7 @@
-//! The user of a connection, and the commands `AUTH` and `ACL`.
+//! Per-connection login state, and the `AUTH` and `ACL` commands.
 //!
-//! A command that needs the stored users is taken twice: first it hands a job to the directory, and when it comes again
-//! it finds the outcome in its [`Login`].
+//! A command that needs the stored users runs twice. The first run submits a job to the directory,
+//! and the second finds the job's outcome in the connection's [`Login`].
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use crate::server::session::{Session, Step};
 use crate::server::state::Shared;
 use crate::server::upgrade::new_entries_allowed;
 
-/// The user of a connection.
+/// Login state of a connection.
 #[derive(Default)]
 pub(in crate::server) struct Login {
     user: RefCell<Option<Arc<User>>>,
     is_unrestricted: Cell<bool>,
-    /// The rights have changed since `MULTI`.
+    /// Whether the user's permissions have changed since `MULTI`.
     pub(in crate::server) has_changed: Cell<bool>,
-    /// Of the job of the command that is being taken.
+    /// Outcome of the directory job for the current command.
     outcome: Cell<Option<Box<Outcome>>>,
 }
 
 impl Login {
-    /// Makes it that of a new connection.
+    /// Resets the login to the state of a new connection.
     pub(in crate::server) fn reset(&self, users: &Users) {
         self.set(users.anonymous().cloned());
     }
@@ -53,7 +53,8 @@ impl Login {
         self.user.borrow().as_ref().map_or(DEFAULT, |user| &user.name).to_owned()
     }
 
-    /// Returns the owner of the sessions that this user opens. Logs contain it, so the formula must not change.
+    /// Returns the owner ID for sessions that this user opens. The ID is stored in the log, so the
+    /// formula must not change.
     pub(in crate::server) fn owner(&self) -> Owner {
         let hash = digest(&SHA256, self.name().as_bytes());
         Owner::new(hash.as_ref().get_u64_le())
@@ -76,7 +77,8 @@ impl Login {
     }
 }
 
-/// Gives the connections of a core the present rights of their users, and ends those whose user is gone.
+/// Applies the current permissions to a core's connections, and closes connections whose user was
+/// deleted.
 pub(in crate::server) fn apply_changes<E: Env>(server: &Shared<E>) {
     let users = server.directory.users();
     if server.users.replace(users.clone()).is_same(&users) {
@@ -95,7 +97,8 @@ pub(in crate::server) fn apply_changes<E: Env>(server: &Shared<E>) {
     }
 }
 
-/// Runs the job of a command and takes the command again. `None` if the connection ends meanwhile.
+/// Runs a command's directory job, then runs the command again. Returns `None` if the connection
+/// closes in the meantime.
 pub(in crate::server) async fn consult<E: Env>(
     session: &mut Session<E>,
     job: Job,
@@ -112,7 +115,7 @@ pub(in crate::server) async fn consult<E: Env>(
 }
 
 impl<E: Env> Session<E> {
-    /// The newest users that can be had; `None` if they have to be read first.
+    /// Returns the most recent users available, or `None` if they must be read first.
     pub(in crate::server) fn read_users(&self) -> Result<Option<Users>, AclError> {
         let users = self.server.users.borrow().clone();
         match self.client.login.outcome.take().map(|outcome| *outcome) {
@@ -123,7 +126,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Logs in, or returns the step that has to come first.
+    /// Logs in, or returns the step that must run first.
     pub(in crate::server) fn log_in(
         &mut self,
         name: &[u8],
@@ -135,7 +138,7 @@ impl<E: Env> Session<E> {
             user = users.get(name).cloned();
         }
         if !user.as_ref().is_some_and(|user| user.accepts(password)) {
-            // An unknown name is left out: it may be a password in the wrong place.
+            // Do not log an unknown name: it may be a misplaced password.
             tracing::info!(
                 client = self.client.address,
                 user = user.as_ref().map(|user| &user.name),
@@ -157,7 +160,7 @@ impl<E: Env> Session<E> {
         self.log_in(name, &args[args.len() - 1])?.map_or_else(|| self.answer(|out| out.ok()), Ok)
     }
 
-    /// `ACL CAT`.
+    /// Handles `ACL CAT`.
     pub(in crate::server) fn acl_categories(&mut self, args: Args<'_>) -> Answered {
         match args.get(2).map(|name| quoted(name).to_ascii_lowercase()) {
             _ if args.len() > 3 => Err(CommandError::Syntax),
@@ -174,7 +177,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// `ACL USERS`, `LIST`, `GETUSER` and `DRYRUN`.
+    /// Handles `ACL USERS`, `LIST`, `GETUSER` and `DRYRUN`.
     pub(in crate::server) fn acl_read(&mut self, sub: Sub, args: Args<'_>) -> Answered {
         let Some(users) = self.read_users()? else { return Ok(Step::Users(Job::Read)) };
         match (sub, args.get(2).and_then(|name| users.get(name))) {
@@ -202,7 +205,7 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// `ACL SETUSER` and `DELUSER`.
+    /// Handles `ACL SETUSER` and `DELUSER`.
     pub(in crate::server) fn acl_change(&mut self, sub: Sub, args: Args<'_>) -> Answered {
         let sets = sub == Sub::AclSetuser;
         let names = || args.from(2).iter().take(if sets { 1 } else { usize::MAX });

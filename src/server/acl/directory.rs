@@ -1,8 +1,9 @@
-//! The users of one node, kept up to date by a thread that is a client of shard 0.
+//! A node's user directory, kept up to date by a thread that is a client of shard 0.
 //!
-//! The thread reads the register before each login of a stored user, so a change holds for new logins on all nodes as soon
-//! as it is acknowledged. While there are stored users it also polls, for the connections that are open. If shard 0 is not
-//! available, the users that were read last stay in force.
+//! The thread reads the register before each login of a stored user, so a change applies to new
+//! logins on all nodes as soon as it is acknowledged. While stored users exist, the thread also
+//! polls so that changes reach open connections. If shard 0 is unavailable, the most recently read
+//! users stay in effect.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
@@ -23,11 +24,11 @@ use crate::{Client, ClientBuilder, Config, Consistency, Secret, ShardId, StartEr
 
 const SHARD: ShardId = ShardId(0);
 
-/// The users at one moment.
+/// A point-in-time view of all users.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Users {
     pub(super) configured: Arc<Table>,
-    /// `None` until they were read.
+    /// Stored users, or `None` before the first read.
     pub(super) stored: Option<Arc<Table>>,
 }
 
@@ -51,7 +52,7 @@ impl Users {
         all
     }
 
-    /// The user of a new connection, unless it has to log in.
+    /// Returns the user for a new connection, or `None` if a login is required.
     pub(super) fn anonymous(&self) -> Option<&Arc<User>> {
         self.get(DEFAULT.as_bytes()).filter(|user| user.is_on && user.takes_any_password)
     }
@@ -66,23 +67,25 @@ impl Users {
     }
 }
 
-/// Work for the thread. It has no `Debug`, because rules contain passwords.
+/// A job for the directory thread. It does not implement `Debug` because rules contain passwords.
 pub(in crate::server) enum Job {
     Read,
     Set {
         name: Vec<u8>,
         rules: Vec<Vec<u8>>,
-        /// Whether all members are known to have a register. Once it was written, they have.
+        /// Whether all members are known to support the register. Only the first write needs this
+        /// check.
         may_be_first: Result<(), Box<AclError>>,
     },
     Delete(Vec<Vec<u8>>),
 }
 
-/// The number of users that a job has changed.
+/// Result of a job: the number of users changed.
 pub(super) type Outcome = Result<usize, AclError>;
 type Queued = (Job, oneshot::Sender<Outcome>);
 
-/// Each core has a clone. The thread ends with the last one.
+/// Handle to the directory thread. Each core has a clone, and the thread exits when the last clone
+/// is dropped.
 #[derive(Clone)]
 pub(in crate::server) struct Directory {
     configured: Reloaded<Table>,
@@ -90,7 +93,7 @@ pub(in crate::server) struct Directory {
     jobs: Option<SyncSender<Queued>>,
 }
 
-/// For a server without a node: one user, who may do everything.
+/// Creates the directory for a server without a node: a single user with all permissions.
 impl Default for Directory {
     fn default() -> Self {
         let open = Table::configured(None, None).expect("the rules of the default user are valid");
@@ -168,11 +171,11 @@ impl Store {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             if first.is_none() && self.content.value.is_empty() {
-                // No connection can have a stored user.
+                // There are no stored users, so no connection needs updating.
                 self.client = None;
                 continue;
             }
-            // One read serves all that have asked before it.
+            // One read serves all jobs that were queued before it started.
             let jobs: Vec<_> =
                 first.into_iter().chain(queue.try_iter().take(USER_JOBS_MAX)).collect();
             let (reads, changes): (Vec<_>, _) =
@@ -211,7 +214,7 @@ impl Store {
         Ok(client)
     }
 
-    /// Repeats the change on the newest users until no other node comes in between.
+    /// Applies a change to the latest users, and retries if another node writes concurrently.
     fn change(&mut self, job: &Job, deadline: Instant) -> Outcome {
         while Instant::now() < deadline {
             let client = self.read(deadline)?;

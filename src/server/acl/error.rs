@@ -1,10 +1,10 @@
-//! Refusals that concern users. None quotes a rule that could be a password.
+//! ACL errors. No message quotes a rule that could be a password.
 
 use thiserror::Error;
 
 use crate::server::limits::{USER_BYTES_MAX, USERS_BYTES_MAX};
 
-/// A refusal. Its text is the error reply, code included.
+/// An ACL error. It displays as the error reply, including the error code.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AclError {
     #[error("NOAUTH Authentication required.")]

@@ -1,15 +1,16 @@
-//! Users and their rights, in the ACL syntax of Redis.
+//! Users and their permissions, in Redis ACL syntax.
 //!
-//! | users | come from | change by | need for a login |
+//! | users | source | changed by | a login requires |
 //! |---|---|---|---|
-//! | configured, among them `default` | `requirepass` and the ACL file of each node | editing the file | nothing |
-//! | stored | the register of shard 0 | `ACL SETUSER` and `ACL DELUSER`, on any node | shard 0, once since the start |
+//! | configured, including `default` | `requirepass` and the ACL file of each node | editing the file | nothing |
+//! | stored | the register of shard 0 | `ACL SETUSER` and `ACL DELUSER`, on any node | one read of shard 0 since startup |
 //!
-//! Commands cannot change configured users, so an operator cannot be locked out, and a node is never open because it has
-//! not heard of a change yet. Only hashes of passwords reach the log.
+//! Commands cannot change configured users. An operator therefore cannot be locked out, and a node
+//! is never left unprotected because it has not yet received a change. Only password hashes are
+//! written to the log.
 //!
-//! `user`, `rights` and `table` are pure. `directory` keeps the users of a node up to date on a thread of its own, and
-//! `commands` serves the connections.
+//! `user`, `rights` and `table` are pure. `directory` keeps a node's users up to date on a
+//! dedicated thread, and `commands` serves the connections.
 
 mod commands;
 mod directory;

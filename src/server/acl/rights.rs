@@ -1,10 +1,11 @@
-//! The commands and keys that rules allow, and those that a request needs.
+//! Command and key permissions: granted by rules and required by requests.
 
 use crate::server::commands::{self, Handler, Spec, quoted};
 use crate::server::kv::glob_matches;
 use crate::server::resp::Args;
 
-/// All categories of Redis, so that its rules can be taken over. Some have no command here.
+/// All Redis ACL categories, so that Redis rules can be reused. Some contain no command that this
+/// server supports.
 pub(super) const CATEGORIES: [&str; 21] = [
     "keyspace",
     "read",
@@ -33,7 +34,7 @@ pub(super) const CATEGORIES: [&str; 21] = [
 #[derive(Clone, Copy)]
 pub(super) struct Operation {
     spec: &'static Spec,
-    /// The position among the subcommands.
+    /// Index into the command's subcommands.
     sub: Option<usize>,
 }
 
@@ -69,7 +70,7 @@ impl Operation {
         own.split(' ').any(|own| own.strip_prefix('@') == Some(category))
     }
 
-    /// Its word and bit in [`Commands::allowed`].
+    /// Returns the operation's word index and bit mask in [`Commands::allowed`].
     fn place(self) -> (usize, u32) {
         let word = commands::place_of(self.spec).expect("a command of the table");
         (word.into(), 1 << self.sub.map_or(0, |at| at + 1))
@@ -91,7 +92,7 @@ impl Default for Commands {
 }
 
 impl Commands {
-    /// Applies a rule in lower case that begins with `+` or `-`.
+    /// Applies a lowercase rule that begins with `+` or `-`.
     pub(super) fn apply(&mut self, rule: &str) -> Result<(), String> {
         let (sign, target) = rule.split_at(1);
         let category = target.strip_prefix('@');
@@ -125,7 +126,7 @@ impl Commands {
     }
 }
 
-/// Rights on a key, as bits.
+/// Bit set of permissions on a key.
 pub(super) type Access = u8;
 const READ: Access = 1;
 const WRITE: Access = 2;
@@ -167,7 +168,8 @@ impl Keys {
         self.0.iter().any(|(access, pattern)| *access == READ | WRITE && pattern == "*")
     }
 
-    /// As in Redis, one pattern has to give all that is needed.
+    /// Returns whether `key` may be accessed. As in Redis, a single pattern must grant all needed
+    /// permissions.
     pub(super) fn allows(&self, key: &[u8], needed: Access) -> bool {
         self.0.iter().any(|(access, pattern)| {
             access & needed == needed && glob_matches(pattern.as_bytes(), key)
@@ -183,7 +185,8 @@ impl Keys {
     }
 }
 
-/// The rights that a command needs on its key number `nth`. A write needs both unless it is known to reveal no value.
+/// Returns the permissions that a command needs on its `nth` key. A write also needs read
+/// permission unless it is known not to reveal a value.
 pub(super) fn needed(spec: &Spec, args: Args<'_>, nth: usize) -> Access {
     match (spec.name, nth) {
         ("exists" | "type" | "strlen" | "touch" | "watch" | "object" | "memory", _) => 0,
@@ -203,7 +206,7 @@ pub(super) fn needed(spec: &Spec, args: Args<'_>, nth: usize) -> Access {
     }
 }
 
-/// Whether text stays one word in a line of rules.
+/// Returns whether `text` would parse as a single word in a line of rules.
 pub(super) fn is_word(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
 }

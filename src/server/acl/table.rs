@@ -1,4 +1,4 @@
-//! A set of users, and its two forms as text: the ACL file, and the value of the register.
+//! A set of users and its two text formats: the ACL file and the register value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use crate::server::limits::USERS_BYTES_MAX;
 pub(in crate::server) struct Table(BTreeMap<String, Arc<User>>);
 
 impl Table {
-    /// The users of a node's configuration. With an ACL file, `default` is off unless a line or the password says otherwise.
+    /// Builds the users from a node's configuration. With an ACL file, `default` is disabled unless
+    /// the file or the password enables it.
     pub(super) fn configured(
         file: Option<&str>,
         password: Option<&Secret>,
@@ -38,7 +39,8 @@ impl Table {
         Ok(table)
     }
 
-    /// Reads the register: for each user the version that created it, a space, and its line of an ACL file.
+    /// Parses the register value. Each line holds the version that created a user, a space, and the
+    /// user's ACL file line.
     pub(in crate::server) fn decode(value: &[u8]) -> Result<Self, String> {
         let mut table = Self::default();
         for line in String::from_utf8_lossy(value).lines() {
@@ -53,7 +55,7 @@ impl Table {
         if text.len() <= USERS_BYTES_MAX { Ok(text) } else { Err(AclError::TooManyUsers) }
     }
 
-    /// The lines of an ACL file.
+    /// Returns the users as ACL file lines.
     pub(in crate::server) fn lines(&self) -> Vec<String> {
         self.iter().map(ToString::to_string).collect()
     }
@@ -70,7 +72,7 @@ impl Table {
             .map_err(|error| error.to_string().trim_start_matches("ERR ").to_owned())
     }
 
-    /// Applies all rules to a user or none. `version` is that of a new user.
+    /// Applies `rules` to a user atomically. A new user gets `version` as its creation version.
     pub(super) fn set(
         &mut self,
         name: &[u8],

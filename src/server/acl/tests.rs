@@ -1,4 +1,5 @@
-//! Rules and files. `tools/tests/operations` compares the rights with those of a real Redis, and has the logins.
+//! Tests of ACL rules and files. `tools/tests/operations` compares permissions with a real Redis
+//! and covers logins.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! One user: made from rules, written as rules, and asked whether a login or a request is allowed.
+//! A single user: parsing and formatting of its rules, and checks of logins and requests.
 
 use std::fmt;
 
@@ -14,7 +14,8 @@ use crate::server::resp::Args;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct User {
     pub(super) name: String,
-    /// The version of the register that created it; 0 if it is configured. It tells the user from a deleted namesake.
+    /// Register version that created the user, or 0 for a configured user. Distinguishes the user
+    /// from a deleted one with the same name.
     pub(super) created: u64,
     pub(super) is_on: bool,
     pub(super) takes_any_password: bool,
@@ -25,7 +26,7 @@ pub(super) struct User {
 }
 
 impl User {
-    /// A user that is off and may do nothing.
+    /// Creates a disabled user without permissions.
     pub(super) fn new(name: &[u8], created: u64) -> Result<Self, AclError> {
         let name = str::from_utf8(name).ok().filter(|name| is_word(name)).ok_or(AclError::Name)?;
         Ok(Self { name: name.to_owned(), created, ..Self::default() })
@@ -60,7 +61,7 @@ impl User {
             [b'~' | b'%', ..] => self.keys.apply(text()?)?,
             [b'+' | b'-', ..] => self.commands.apply(&text()?.to_ascii_lowercase())?,
             [b'(', ..] => return Err("selectors are not supported; make a second user".to_owned()),
-            // Redis writes rules on channels and payloads into every line. There is nothing here that they could restrict.
+            // Redis writes channel and payload rules into every line. They have no effect here.
             [b'&', ..] | [] => {}
             _ => match &*text()?.to_ascii_lowercase() {
                 "allchannels" | "resetchannels" | "clearselectors" | "sanitize-payload" | "skip-sanitize-payload" => {}
@@ -100,14 +101,14 @@ impl User {
         self.keys.is_all() && self.commands.rules == ["+@all"]
     }
 
-    /// Checks a request with the right number of arguments.
+    /// Checks the permissions for a request whose argument count is already validated.
     pub(super) fn check(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), AclError> {
         let operation = Operation::of(spec, args);
         if !self.commands.allows(operation) && spec.needs_login() {
             return Err(AclError::Command { user: self.name.clone(), command: operation.name() });
         }
         if let Handler::Once = spec.handler {
-            // Anything but a write is refused there in any case.
+            // `ONCE` rejects all commands other than writes anyway.
             let wrapped = args.from(4);
             let write = commands::find(&wrapped[0])
                 .filter(|spec| matches!(spec.handler, Handler::Write(_)));
@@ -130,7 +131,7 @@ impl User {
     }
 }
 
-/// A line of an ACL file.
+/// Formats the user as an ACL file line.
 impl fmt::Display for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "user {}", self.name)?;

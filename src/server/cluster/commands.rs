@@ -1,4 +1,4 @@
-//! The replies of `CLUSTER` subcommands that need nothing but the view of the cluster.
+//! Replies to the `CLUSTER` subcommands that only need the cluster view.
 
 use std::fmt::Write as _;
 
@@ -88,7 +88,8 @@ fn shard_node(node: &ClusterNode, role: &str, out: &mut Writer<'_>) {
     out.text("replication-offset");
     out.integer(0);
     out.text("health");
-    // Clients may reach a leader that this node cannot reach, and they avoid nodes that have failed.
+    // Report leaders as online: clients avoid failed nodes, but may reach a leader that this node
+    // cannot.
     out.text(if node.up || !node.ranges.is_empty() { "online" } else { "failed" });
 }
 
@@ -97,7 +98,7 @@ fn nodes(topology: &Topology) -> String {
 }
 
 impl Topology {
-    /// A node as `CLUSTER NODES` shows it, without the line end.
+    /// Formats a node as a `CLUSTER NODES` line, without the line ending.
     fn line(&self, place: usize) -> String {
         let node = &self.nodes[place];
         let myself = if self.myself == Some(place) { "myself," } else { "" };
@@ -118,7 +119,7 @@ impl Topology {
         line
     }
 
-    /// The replicas of a master as `CLUSTER REPLICAS` shows them.
+    /// Formats the replicas of a master for `CLUSTER REPLICAS`.
     #[must_use]
     pub(in crate::server) fn replica_lines(&self, master: usize) -> Vec<String> {
         let replicates = |place: &usize| self.nodes[*place].replicates == Some(master);

@@ -1,9 +1,9 @@
-//! The cluster as Redis clients see it: hash slots, nodes, redirections.
+//! The cluster as Redis clients see it: hash slots, nodes and redirections.
 //!
-//! Each **core** is a cluster node with an address and an id of its own; each shard is one contiguous
-//! range of the 16,384 hash slots. A core is master of the ranges whose shards it leads. The cores of
-//! the other nodes that host one of these shards are its replicas; shown to clients are those that lead
-//! nothing themselves (see [`Topology`] for why).
+//! Each **core** is a cluster node with its own address and ID. Each shard is one contiguous range
+//! of the 16,384 hash slots. A core is the master of the ranges whose shards it leads. The cores of
+//! other nodes that host one of these shards are its replicas, but only cores that lead no shard
+//! are shown to clients as replicas ([`Topology`] explains why).
 
 mod commands;
 mod topology;

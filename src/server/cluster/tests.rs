@@ -1,4 +1,4 @@
-//! Slots against published vectors, and topologies as clients see them.
+//! Tests of slots against published vectors, and of the topology shown to clients.
 
 #![allow(clippy::unwrap_used)]
 
@@ -163,8 +163,8 @@ fn cluster_slots_in_redis_form() {
     assert_eq!(reply(ClusterCommand::Slots, &cluster, Protocol::Resp2), expected);
 }
 
-/// A member that was added and belongs to no shard yet was shown as a replica of all: it would have answered readers
-/// that nothing is there.
+/// A new member that belongs to no shard yet must not be shown as a replica, because it would
+/// report existing keys as missing.
 #[test]
 fn who_holds_no_copy_is_no_replica() {
     let mut cluster = view(2, &[1, 1, 1], &[1, 1]);

@@ -1,4 +1,4 @@
-//! Nodes with their slot ranges, and where a slot is served, from the core's view of the cluster.
+//! Cluster nodes, slot ranges and slot routing, derived from the core's cluster view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,25 +7,25 @@ use coracle_engine::{CoreId, NodeId, ShardId};
 
 use crate::slots::{shard_of_slot, slots_of_shard};
 
-/// Where a slot is served.
+/// The location at which a slot is served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// By this core, which leads the shard.
+    /// This core leads the slot's shard.
     Here(ShardId),
-    /// By another core.
+    /// Another core leads the slot's shard.
     Moved {
         /// The slot's shard.
         shard: ShardId,
-        /// The leading core's client address.
+        /// Client host of the leading core.
         host: String,
-        /// Its port.
+        /// Client port of the leading core.
         port: u16,
     },
-    /// No leader is known, or not its address.
+    /// The leader or its address is unknown.
     Down(ShardId),
 }
 
-/// Where `slot` is served, as far as this core knows.
+/// Returns where `slot` is served according to this core's view.
 #[must_use]
 pub fn route(view: &ClusterView, slot: u16) -> Route {
     let shard = shard_of_slot(slot, view.shards);
@@ -36,7 +36,7 @@ pub fn route(view: &ClusterView, slot: u16) -> Route {
     moved(view, shard, leader)
 }
 
-/// The redirection to `leader`'s core for `shard`.
+/// Returns the redirection to the core of `leader` that hosts `shard`.
 #[must_use]
 pub(crate) fn moved(view: &ClusterView, shard: ShardId, leader: NodeId) -> Route {
     match (view.member(leader), view.core_of(leader, shard)) {
@@ -49,7 +49,8 @@ pub(crate) fn moved(view: &ClusterView, shard: ShardId, leader: NodeId) -> Route
     }
 }
 
-/// The host of a member as clients expect it: IPv6 addresses without brackets, also before `:PORT`.
+/// Returns a member's host as clients expect it: IPv6 addresses have no brackets, even before
+/// `:PORT`.
 fn shown_host(member: &MemberView) -> String {
     member.client_host.trim_matches(['[', ']']).to_owned()
 }
@@ -58,11 +59,11 @@ fn port_of_core(base: u16, core: CoreId) -> u16 {
     base.saturating_add(core.0)
 }
 
-/// The 40 hexadecimal digits by which clients know a core. The same wherever and whenever it is
-/// computed.
+/// Returns the 40 hexadecimal digits that identify a core to clients. The result is the same on
+/// every node and at any time.
 #[must_use]
 pub fn node_id(cluster_id: &str, node: NodeId, core: CoreId) -> String {
-    // FNV-1a over the cluster's name, then SplitMix64: spreads, keeps nothing secret.
+    // FNV-1a over the cluster name, then SplitMix64. Well distributed, but not cryptographic.
     let name = cluster_id.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     });
@@ -81,9 +82,9 @@ fn mix(value: u64) -> u64 {
 /// A core as a node of the Redis Cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNode {
-    /// Its 40 hexadecimal digits.
+    /// Node ID of 40 hexadecimal digits.
     pub id: String,
-    /// The process it belongs to.
+    /// The process that the core belongs to.
     pub node: NodeId,
     /// The core.
     pub core: CoreId,
@@ -93,56 +94,56 @@ pub struct ClusterNode {
     pub port: u16,
     /// Peer port, shown as the cluster bus port.
     pub bus_port: u16,
-    /// Whether its process can be reached.
+    /// Whether the core's process is reachable.
     pub up: bool,
-    /// Slot ranges it serves as master, both ends included, in order, neighbours merged.
+    /// Inclusive slot ranges that the core serves as master, sorted, with adjacent ranges merged.
     pub ranges: Vec<(u16, u16)>,
-    /// The cores that hold copies of its ranges and lead nothing, as indexes into
+    /// Cores that replicate this core's ranges and lead no shard, as indexes into
     /// [`Topology::nodes`].
     pub replicas: Vec<usize>,
-    /// Of a core that leads nothing: the master whose copies it holds, if there is one.
+    /// For a core that leads no shard, the master that it replicates, if any.
     pub replicates: Option<usize>,
 }
 
 impl ClusterNode {
-    /// Whether it leads any slot.
+    /// Returns whether the core is shown as a master, that is, not as another core's replica.
     #[must_use]
     pub fn is_master(&self) -> bool {
         self.replicates.is_none()
     }
 }
 
-/// A contiguous range of slots, who serves it and who holds copies; indexes into
+/// A contiguous range of slots with its master and replicas, given as indexes into
 /// [`Topology::nodes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotRange {
     /// First slot.
     pub first: u16,
-    /// Last slot, included.
+    /// Last slot, inclusive.
     pub last: u16,
-    /// The core that leads it.
+    /// The core that leads the range.
     pub master: usize,
-    /// The cores that hold copies and lead nothing.
+    /// Cores that replicate the range and lead no shard.
     pub replicas: Vec<usize>,
 }
 
 /// All cores and slot ranges.
 #[derive(Clone, Debug)]
 pub struct Topology {
-    /// The cores in the order of node and core; only those whose core count is known.
+    /// All cores, sorted by node and core. Nodes with an unknown core count are omitted.
     pub nodes: Vec<ClusterNode>,
     /// The slot ranges that have a leader, in order.
     pub ranges: Vec<SlotRange>,
-    /// This core's place in `nodes`.
+    /// Index of this core in `nodes`.
     pub myself: Option<usize>,
-    /// Slots that have a leader.
+    /// Number of slots that have a leader.
     pub slots_served: u16,
-    /// The largest term of any shard: grows with every change of leadership.
+    /// The largest term of any shard, used as the cluster epoch.
     pub epoch: u64,
 }
 
 impl Topology {
-    /// Arranges what the core knows.
+    /// Builds the topology from a core's cluster view.
     #[must_use]
     pub fn of(view: &ClusterView) -> Self {
         let mut nodes = Vec::new();
@@ -175,11 +176,11 @@ impl Topology {
         topology
     }
 
-    /// Gives the nodes their ranges, masters and replicas.
+    /// Assigns ranges, masters and replicas to the nodes.
     ///
-    /// Nearly every core leads some shards and follows in others, which no Redis node does: clients
-    /// (redis-py among them) take a node that is named as a replica anywhere for a replica everywhere
-    /// and lose a master. So only cores that lead nothing are shown as replicas.
+    /// Unlike a Redis node, nearly every core leads some shards and follows others. Clients such as
+    /// redis-py treat a node that is listed as a replica of any range as a replica of all ranges,
+    /// and so lose a master. Therefore only cores that lead no shard are shown as replicas.
     fn assign(&mut self) {
         let leads: BTreeSet<usize> = self.ranges.iter().map(|range| range.master).collect();
         for range in &mut self.ranges {

@@ -1,4 +1,4 @@
-//! `CONFIG`: the settings that clients and operators of Redis ask for, as far as they mean something here.
+//! The `CONFIG` command: the commonly requested Redis settings that are meaningful for this server.
 
 use super::{CommandError, quoted};
 use crate::memory::parse_size;
@@ -9,10 +9,10 @@ use crate::server::limits::{
 use crate::server::resp::{Args, Writer, parse_i64};
 use crate::server::settings::Settings;
 
-/// What becomes of `CONFIG SET`.
+/// How `CONFIG SET` handles a setting.
 #[derive(Clone, Copy)]
 enum Change {
-    /// It is refused, unless it is as it was.
+    /// Read-only: any value other than the current one is rejected.
     No,
     /// A number within these bounds.
     Number { min: i64, max: i64, set: fn(&Settings, i64) },
@@ -20,7 +20,7 @@ enum Change {
     Size(fn(&Settings, i64)),
 }
 
-/// Names, values and changes, in the order of the names.
+/// Returns each setting's name, value and change rule, sorted by name.
 fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
     let fixed = |name, value: &str| (name, value.to_owned(), Change::No);
     let seconds = |set| Change::Number { min: 0, max: i32::MAX.into(), set };
@@ -57,7 +57,7 @@ fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
             Change::Number {
                 min: BULK_BYTES_MAX as i64,
                 max: LONG_VALUE_BYTES_MAX as i64,
-                // It fits: the bounds above are checked first.
+                // The cast is lossless because the bounds above are checked first.
                 set: |settings, bytes| settings.value_bytes_max.set(bytes as usize),
             },
         ),
@@ -93,7 +93,7 @@ fn table(settings: &Settings) -> Vec<(&'static str, String, Change)> {
     ]
 }
 
-/// `CONFIG GET` of patterns.
+/// Handles `CONFIG GET` for the given patterns.
 pub(in crate::server) fn get(patterns: Args<'_>, settings: &Settings, out: &mut Writer<'_>) {
     if let Err(refusal) = super::introspect::check_names(patterns) {
         return out.error(refusal);
@@ -110,10 +110,10 @@ pub(in crate::server) fn get(patterns: Args<'_>, settings: &Settings, out: &mut 
     }
 }
 
-/// `CONFIG SET` of names and values: all of them, or none.
+/// Handles `CONFIG SET`, applying either all name-value pairs or none.
 ///
 /// # Errors
-/// The first name or value that can't be set.
+/// Returns an error for the first name or value that cannot be set.
 pub(in crate::server) fn set(pairs: Args<'_>, settings: &Settings) -> Result<(), CommandError> {
     if !pairs.len().is_multiple_of(2) {
         return Err(CommandError::WrongArity("config|set".to_owned()));

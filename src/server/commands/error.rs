@@ -1,4 +1,4 @@
-//! Why a command is refused before it reaches a shard; the texts are those of Redis.
+//! Errors that reject a command before it reaches a shard. The messages match those of Redis.
 
 use coracle_engine::NodeId;
 use thiserror::Error;
@@ -6,24 +6,24 @@ use thiserror::Error;
 use crate::server::acl::AclError;
 use crate::server::limits::BULK_BYTES_MAX;
 
-/// A refusal. Its text is the error reply, code included.
+/// A command error. It displays as the error reply, including the error code.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CommandError {
     /// There is no such command.
     #[error("ERR unknown command '{name}', with args beginning with: {args}")]
     Unknown {
-        /// What was asked for.
+        /// The requested command.
         name: String,
         /// The first arguments in quotes.
         args: String,
     },
-    /// A refusal that concerns users.
+    /// An ACL error.
     #[error(transparent)]
     Acl(#[from] AclError),
     /// There is no such subcommand.
     #[error("ERR unknown subcommand '{name}'. Try {container} HELP.")]
     UnknownSubcommand {
-        /// What was asked for.
+        /// The requested subcommand.
         name: String,
         /// The command in upper case.
         container: String,
@@ -34,7 +34,7 @@ pub enum CommandError {
     /// The keys belong to different slots.
     #[error("CROSSSLOT Keys in request don't hash to the same slot")]
     CrossSlot,
-    /// Options that don't exist or don't go together.
+    /// Unknown or conflicting options.
     #[error("ERR syntax error")]
     Syntax,
     /// An argument should be an integer.
@@ -43,55 +43,55 @@ pub enum CommandError {
     /// An argument should be a number.
     #[error("ERR value is not a valid float")]
     NotAFloat,
-    /// A sum that can't be finite.
+    /// The sum would not be finite.
     #[error("ERR increment would produce NaN or Infinity")]
     NotFinite,
     /// `DECRBY` by the smallest integer.
     #[error("ERR decrement would overflow")]
     DecrementOverflow,
-    /// A time that is not positive or too far off.
+    /// The expiry time is not positive or is too large.
     #[error("ERR invalid expire time in '{0}' command")]
     InvalidExpire(&'static str),
     /// `SETRANGE` at a negative offset.
     #[error("ERR offset is out of range")]
     OffsetOutOfRange,
-    /// Conditions of `EXPIRE` that exclude each other.
+    /// `EXPIRE` combines `NX` with `XX`, `GT` or `LT`.
     #[error("ERR NX and XX, GT or LT options at the same time are not compatible")]
     ExpireNx,
-    /// Conditions of `EXPIRE` that exclude each other.
+    /// `EXPIRE` combines `GT` with `LT`.
     #[error("ERR GT and LT options at the same time are not compatible")]
     ExpireGtLt,
-    /// An option that `EXPIRE` does not have.
+    /// Unknown `EXPIRE` option.
     #[error("ERR Unsupported option {0}")]
     UnsupportedOption(String),
     /// `COPY` of a key to itself.
     #[error("ERR source and destination objects are the same")]
     SameObject,
-    /// `COPY` with another database.
+    /// `COPY` to another database.
     #[error("ERR Copying to another database is not allowed in cluster mode")]
     CopyToDatabase,
-    /// A cursor that `SCAN` did not give.
+    /// The cursor was not returned by `SCAN`.
     #[error("ERR invalid cursor")]
     InvalidCursor,
-    /// Another database than 0.
+    /// A database other than 0 was selected.
     #[error("ERR SELECT is not allowed in cluster mode")]
     Select,
-    /// A login, which nothing here asks for.
+    /// `AUTH` was called, but no password is required.
     #[error(
         "ERR AUTH <password> called without any password configured for the default user. Are you \
          sure your configuration is correct?"
     )]
     NoPassword,
-    /// A login that can't succeed.
+    /// The credentials are wrong or the user is disabled.
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     WrongPassword,
-    /// A version of RESP that does not exist.
+    /// Unsupported RESP version.
     #[error("NOPROTO unsupported protocol version")]
     NoProtocol,
-    /// A version of RESP that is no number.
+    /// The RESP version is not an integer.
     #[error("ERR Protocol version is not an integer or out of range")]
     ProtocolNotAnInteger,
-    /// An option that `HELLO` does not have.
+    /// Unknown `HELLO` option.
     #[error("ERR Syntax error in HELLO option '{0}'")]
     HelloOption(String),
     /// A name with unprintable characters.
@@ -100,66 +100,66 @@ pub enum CommandError {
     /// A library name or version with unprintable characters.
     #[error("ERR {0} cannot contain spaces, newlines or special characters.")]
     ClientInfo(&'static str),
-    /// An attribute that `CLIENT SETINFO` does not have.
+    /// Unknown `CLIENT SETINFO` attribute.
     #[error("ERR Unrecognized option '{0}'")]
     ClientOption(String),
-    /// A client id that is no positive number.
+    /// The client ID is not a positive integer.
     #[error("ERR Invalid client ID")]
     ClientId,
-    /// `CLIENT KILL` of an id that can't be.
+    /// `CLIENT KILL` with an invalid ID.
     #[error("ERR client-id should be greater than 0")]
     KillId,
-    /// `CLIENT KILL` of an address that no client has.
+    /// `CLIENT KILL` with an address that matches no client.
     #[error("ERR No such client")]
     NoSuchClient,
-    /// `CLIENT KILL` of a user who does not exist.
+    /// The named user does not exist.
     #[error("ERR No such user '{0}'")]
     NoSuchUser(String),
-    /// `SLOWLOG GET` of a number below -1.
+    /// `SLOWLOG GET` with a count below -1.
     #[error("ERR count should be greater than or equal to -1")]
     SlowCount,
-    /// `WAIT` until before it began.
+    /// `WAIT` with a negative timeout.
     #[error("ERR timeout is negative")]
     NegativeTimeout,
-    /// A type of clients that does not exist.
+    /// Unknown client type.
     #[error("ERR Unknown client type '{0}'")]
     ClientType(String),
     /// A slot outside of 0..16384.
     #[error("ERR Invalid slot")]
     InvalidSlot,
-    /// A slot, or a number of keys, that is none.
+    /// Invalid slot or key count.
     #[error("ERR Invalid slot or number of keys")]
     InvalidSlotOrCount,
     /// A cluster node that does not exist.
     #[error("ERR Unknown node {0}")]
     UnknownNode(String),
-    /// A cluster node that leads nothing.
+    /// The cluster node leads no shard.
     #[error("ERR The specified node is not a master")]
     NotAMaster,
-    /// A setting that can't be changed, or not to this value.
+    /// The setting is read-only or the value is invalid.
     #[error("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")]
     ConfigSet {
         /// The setting.
         name: &'static str,
-        /// What is wrong.
+        /// The reason for the failure.
         why: String,
     },
-    /// A snapshot that could not even be asked for.
+    /// The snapshot could not be requested.
     #[error("ERR Background save failed: {0}")]
     BackgroundSave(String),
     /// A setting that does not exist.
     #[error("ERR Unknown option or number of arguments for CONFIG SET - '{0}'")]
     ConfigUnknown(String),
-    /// An id that `SESSION OPEN` did not answer.
+    /// The session ID was not returned by `SESSION OPEN`.
     #[error("ERR invalid session id: it is what SESSION OPEN answers")]
     InvalidSession,
-    /// A session and a key of different shards.
+    /// The session and the key belong to different shards.
     #[error("ERR the session belongs to another shard than the key; SESSION OPEN one for the key")]
     OtherShard,
-    /// Request ids of a session that can't be.
+    /// Invalid session request IDs.
     #[error("ERR request ids count from 1, and the first one that waits is not above the request")]
     InvalidRequest,
-    /// `ONCE` of something else than a write.
+    /// `ONCE` wraps a command that is not a write.
     #[error("ERR ONCE takes a command that writes keys of one slot, not '{0}'")]
     NotOnce(String),
     /// `EXEC` outside of a transaction.
@@ -174,13 +174,13 @@ pub enum CommandError {
     /// `WATCH` in a transaction.
     #[error("ERR WATCH inside MULTI is not allowed")]
     WatchInMulti,
-    /// `EXEC` after a command that was refused.
+    /// `EXEC` after a queued command was rejected.
     #[error("EXECABORT Transaction discarded because of previous errors.")]
     ExecAbort,
     /// A command that can't be queued.
     #[error("ERR '{0}' can't be part of a transaction")]
     NotInTransaction(&'static str),
-    /// The queued commands are more than a log entry holds.
+    /// The queued commands do not fit in one log entry.
     #[error(
         "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
@@ -200,7 +200,7 @@ pub enum CommandError {
         "TRYAGAIN overloaded: too many commands are queued in transactions on this core; try again later"
     )]
     QueuesFull,
-    /// A key that is too long, while values may be longer.
+    /// The key is too long. The limit for values may be higher.
     #[error("ERR a key has {0} bytes; keys may have at most {BULK_BYTES_MAX}")]
     KeyTooLong(usize),
     /// A member runs a version that could not apply a new kind of log entry.
@@ -208,16 +208,16 @@ pub enum CommandError {
         "UPGRADE nothing was done: node {0} runs a version without this command; upgrade all nodes first"
     )]
     OldMember(NodeId),
-    /// It is not known which version a member runs.
+    /// A member's version is unknown.
     #[error(
         "UPGRADE nothing was done: node {0} has not said yet which version it runs; start it, or remove it from \
          the cluster"
     )]
     UnknownMember(NodeId),
-    /// There is no file that settings could be written to.
+    /// There is no configuration file to write settings to.
     #[error("ERR The server is running without a config file")]
     NoConfigFile,
-    /// `COMMAND GETKEYS` of nonsense.
+    /// `COMMAND GETKEYS` of an unknown command.
     #[error("ERR Invalid command specified")]
     InvalidCommand,
     /// `COMMAND GETKEYS` of a command with too few or too many arguments.
@@ -229,8 +229,8 @@ pub enum CommandError {
 }
 
 impl CommandError {
-    /// Whether a transaction in which it happens is not done. Errors of the commands that act on the transaction leave
-    /// it as it is.
+    /// Returns whether this error aborts the enclosing transaction. Errors from commands that act
+    /// on the transaction itself do not.
     #[must_use]
     pub fn aborts_transaction(&self) -> bool {
         !matches!(self, Self::NestedMulti | Self::WatchInMulti)

@@ -1,4 +1,4 @@
-//! `INFO`: the server in numbers, in sections.
+//! The `INFO` command: server statistics, grouped into sections.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::server::local::REDIS_VERSION;
 use crate::server::record::Calls;
 use crate::server::state::Shared;
 
-/// All sections in their order.
+/// All sections, in output order.
 const SECTIONS: [&str; 10] = [
     "server",
     "clients",
@@ -26,7 +26,8 @@ const SECTIONS: [&str; 10] = [
     "keyspace",
 ];
 
-/// The sections named; for `all` and `everything` all of them, for none and `default` all but `commandstats`.
+/// Formats the requested sections. `all` and `everything` select every section. `default` or an
+/// empty list selects all but `commandstats`.
 pub(in crate::server) fn text<E: Env>(
     server: &Shared<E>,
     totals: &Totals,
@@ -122,12 +123,12 @@ fn lines<E: Env>(
     }
 }
 
-/// What clients take in memory.
+/// Returns the memory used by clients, in bytes.
 fn client_memory<E: Env>(server: &Shared<E>) -> u64 {
     (server.read_bytes.get() + server.payload_bytes.get() + server.reply_bytes.get()) as u64
 }
 
-/// What keys, values, clients and the log of this core take in memory, as far as it is counted.
+/// Returns the tracked memory of this core's keys, values, clients and log, in bytes.
 fn used_memory<E: Env>(server: &Shared<E>, totals: &Totals) -> u64 {
     totals.bytes + client_memory(server) + server.core.counters().log_memory_bytes
 }
@@ -162,7 +163,8 @@ fn about_server<E: Env>(server: &Shared<E>) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// `rdb_*` are the fields of Redis that mean the same here; the others are Coracle's own.
+/// Returns the persistence section. The `rdb_*` fields have the same meaning as in Redis; others
+/// are specific to Coracle.
 fn about_persistence<E: Env>(server: &Shared<E>) -> Vec<(&'static str, String)> {
     let counters = server.core.counters();
     vec![
@@ -171,7 +173,7 @@ fn about_persistence<E: Env>(server: &Shared<E>) -> Vec<(&'static str, String)> 
         ("aof_last_write_status", "ok".to_owned()),
         ("aof_rewrite_in_progress", "0".to_owned()),
         ("aof_last_bgrewrite_status", "ok".to_owned()),
-        // Nothing is lost without a snapshot: the log has it.
+        // Always 0: changes since the last snapshot are durable in the log.
         ("rdb_changes_since_last_save", "0".to_owned()),
         ("rdb_last_bgsave_status", "ok".to_owned()),
         ("rdb_bgsave_in_progress", u8::from(counters.snapshots_now > 0).to_string()),

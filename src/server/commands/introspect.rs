@@ -1,4 +1,4 @@
-//! What the server says about its commands: `COMMAND` and the `HELP` subcommands.
+//! Command introspection: `COMMAND` and the `HELP` subcommands.
 
 use super::tips::tips;
 use super::{CommandError, Handler, Spec, all, find, is, quoted};
@@ -16,10 +16,11 @@ fn names(out: &mut Writer<'_>, text: &'static str) {
     words.into_iter().for_each(|word| out.simple(word));
 }
 
-/// Checks the size of a list of names or patterns, each of which costs far more to answer than to send.
+/// Limits the size of a list of names or patterns, because each costs far more to answer than to
+/// send.
 ///
 /// # Errors
-/// The error reply.
+/// Returns the error reply if the list is too large.
 pub(super) fn check_names(names: Args<'_>) -> Result<(), &'static str> {
     let bytes = || names.iter().map(<[u8]>::len).sum::<usize>();
     match names.len() <= NAMES_MAX && bytes() <= NAMES_BYTES_MAX {
@@ -28,7 +29,8 @@ pub(super) fn check_names(names: Args<'_>) -> Result<(), &'static str> {
     }
 }
 
-/// `COMMAND` and `COMMAND INFO`: all commands, or those named; null for an unknown one.
+/// Handles `COMMAND` and `COMMAND INFO`. Describes all commands or the named ones, with null for an
+/// unknown name.
 pub fn info(asked: Args<'_>, out: &mut Writer<'_>) {
     if let Err(refusal) = check_names(asked) {
         return out.error(refusal);
@@ -105,7 +107,7 @@ fn key_specification(spec: &Spec, out: &mut Writer<'_>) {
     out.integer(0);
 }
 
-/// `COMMAND DOCS`: all commands, or those named that exist.
+/// Handles `COMMAND DOCS`. Documents all commands or the named ones, skipping unknown names.
 pub fn docs(asked: Args<'_>, out: &mut Writer<'_>) {
     if let Err(refusal) = check_names(asked) {
         return out.error(refusal);
@@ -142,24 +144,24 @@ pub fn docs(asked: Args<'_>, out: &mut Writer<'_>) {
     }
 }
 
-/// Which names `COMMAND LIST` gives.
+/// Filter of `COMMAND LIST`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListFilter {
-    /// All.
+    /// All commands.
     All,
-    /// Those of a module; there is none.
+    /// Commands of a module. There are no modules, so nothing matches.
     Module,
-    /// Those of an access category.
+    /// Commands in an ACL category.
     Category(String),
-    /// Those that match a pattern.
+    /// Commands whose name matches a pattern.
     Pattern(Vec<u8>),
 }
 
 impl ListFilter {
-    /// Reads what stands behind `COMMAND LIST`.
+    /// Parses the arguments after `COMMAND LIST`.
     ///
     /// # Errors
-    /// If it is no filter.
+    /// Returns an error if the arguments are not a valid filter.
     pub fn read(options: Args<'_>) -> Result<Self, CommandError> {
         let (filter, value) = match options.len() {
             0 => return Ok(Self::All),
@@ -186,7 +188,7 @@ impl ListFilter {
     }
 }
 
-/// `COMMAND LIST`: names of commands and subcommands.
+/// Handles `COMMAND LIST`, which lists the names of commands and subcommands.
 pub fn list(filter: &ListFilter, out: &mut Writer<'_>) {
     if let ListFilter::Pattern(pattern) = filter
         && let Err(refusal) = check_pattern(pattern)
@@ -205,10 +207,10 @@ pub fn list(filter: &ListFilter, out: &mut Writer<'_>) {
     names.iter().for_each(|name| out.text(name));
 }
 
-/// `COMMAND GETKEYS`: the keys of a full command.
+/// Returns the keys of a complete command, for `COMMAND GETKEYS`.
 ///
 /// # Errors
-/// If there is no such command, its number of arguments does not fit, or it has no keys.
+/// Returns an error if the command is unknown, has the wrong number of arguments, or has no keys.
 pub fn keys<'a>(full: Args<'a>) -> Result<Vec<&'a [u8]>, CommandError> {
     let spec = find(&full[0]).ok_or(CommandError::InvalidCommand)?;
     if spec.keys.0 == 0 {
@@ -229,7 +231,7 @@ pub fn keys<'a>(full: Args<'a>) -> Result<Vec<&'a [u8]>, CommandError> {
     Ok(spec.keys_of(full).collect())
 }
 
-/// The subcommands of a container.
+/// Lists the subcommands of a container command.
 pub fn help(container: &[u8], out: &mut Writer<'_>) {
     let Some(spec) = find(container) else { return out.array(0) };
     let subcommands = spec.subcommands();

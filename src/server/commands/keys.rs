@@ -139,20 +139,20 @@ pub(super) fn copy(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
     Ok(parse.encoder.write(&Write::Copy { from, to, replace }))
 }
 
-/// What `SCAN` was asked for.
+/// Parsed arguments of `SCAN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRequest {
-    /// Where to go on; 0 is the start.
+    /// Position to resume from; 0 starts a new scan.
     pub cursor: u64,
-    /// About how many keys to look at.
+    /// Approximate number of keys to examine.
     pub count: u64,
-    /// What the keys must match.
+    /// Pattern that keys must match.
     pub pattern: Bytes,
-    /// Whether keys of the only type there is are wanted.
+    /// Whether the type filter accepts strings, the only supported type.
     pub strings: bool,
 }
 
-/// A cursor as Redis reads one, by the rules of `strtoul`: with a sign, and leading zeros.
+/// Parses a cursor as Redis does, following `strtoul`: a sign and leading zeros are allowed.
 fn cursor(text: &[u8]) -> Option<u64> {
     let (negative, digits) = match text {
         [] => return Some(0),
@@ -168,10 +168,10 @@ fn cursor(text: &[u8]) -> Option<u64> {
     Some(if negative { number.wrapping_neg() } else { number })
 }
 
-/// Reads the arguments of `SCAN`.
+/// Parses the arguments of `SCAN`.
 ///
 /// # Errors
-/// For a cursor, count or option that is none.
+/// Returns an error for an invalid cursor, count or option.
 pub fn scan(args: Args<'_>) -> Result<ScanRequest, CommandError> {
     let cursor = cursor(&args[1]).ok_or(CommandError::InvalidCursor)?;
     let mut request = ScanRequest {

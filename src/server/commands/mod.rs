@@ -1,7 +1,7 @@
-//! Commands: the table, and how the arguments of each become a query or a proposal.
+//! The command table, and the parsers that turn a command's arguments into a query or a proposal.
 //!
-//! Everything that can be decided from the arguments alone is decided here, before anything enters a
-//! log: arity, options, numbers, slots. What reaches the state machine is well formed.
+//! All checks that depend only on the arguments (arity, options, numbers, slots) happen here,
+//! before anything enters a log. The state machine only receives well-formed commands.
 
 mod error;
 mod keys;
@@ -26,28 +26,30 @@ use super::kv::op::{Encoder, Expiry};
 use super::limits::{BULK_BYTES_MAX, REPLY_BYTES_MAX, REPLY_SHORT_BYTES_MAX};
 use super::resp::{Args, parse_i64};
 
-/// What parsing needs besides the arguments.
+/// Context for parsing a command.
 #[derive(Debug)]
 pub struct Parse<'a> {
-    /// Builds the payload.
+    /// Encoder for the payload.
     pub encoder: &'a mut Encoder,
-    /// The clock, milliseconds since 1970; only for checking that deadlines can be expressed.
+    /// Current time in milliseconds since 1970. Only used to check that deadlines are
+    /// representable.
     pub now_ms: u64,
     /// Set when the payload may give a key a new deadline.
     pub sets_expiry: bool,
-    /// Values that the reply has, at most.
+    /// Maximum number of values in the reply.
     pub values: usize,
-    /// The wall clock of this node; `now_ms` may be ahead of it, as that of the shard's log is.
+    /// This node's wall clock. `now_ms` may be ahead of it if the shard's log time is.
     pub unix_ms: u64,
-    /// Set when a write can only be refused, with this, or has nothing to write to. The payload is a query then, which
-    /// no log may have.
+    /// Set when a write can only fail with this error or find no key to write to. The payload is
+    /// then a query and must not be appended to a log.
     pub refusal: Option<CommandError>,
-    /// Bytes to which a value may grow.
+    /// Maximum size in bytes to which a value may grow.
     pub value_bytes_max: usize,
 }
 
 impl<'a> Parse<'a> {
-    /// With an encoder whose head is set, and the clock in milliseconds since 1970.
+    /// Creates a context from an encoder whose header is set and the time in milliseconds
+    /// since 1970.
     #[must_use]
     pub fn new(encoder: &'a mut Encoder, now_ms: u64) -> Self {
         Self {
@@ -61,16 +63,17 @@ impl<'a> Parse<'a> {
         }
     }
 
-    /// A moment of the wall clock, as the log has it.
+    /// Converts an absolute wall-clock time to an expiry in log time.
     pub(super) fn expiry_at(&self, ms: i64) -> Expiry {
         match self.now_ms == self.unix_ms {
             true => Expiry::At(ms),
-            // So long from now.
+            // Log time is ahead of the wall clock, so use a relative expiry.
             false => Expiry::After(ms.saturating_sub_unsigned(self.unix_ms)),
         }
     }
 
-    /// The most that the reply takes: values as long as this core has any, and otherwise something short.
+    /// Returns an upper bound on the reply size, assuming that each value is as long as the longest
+    /// on this core.
     #[must_use]
     pub fn reply_bytes_max(&self) -> usize {
         let values = self.values.saturating_mul(longest_value());
@@ -78,17 +81,17 @@ impl<'a> Parse<'a> {
     }
 }
 
-/// Bytes of a refused name or argument that are quoted in the error.
+/// Maximum number of bytes of a name or argument that are quoted in an error.
 const QUOTED_BYTES_MAX: usize = 128;
 
-/// Text for an error reply: printable, not too long.
+/// Converts bytes to printable text of limited length for an error reply.
 #[must_use]
 pub fn quoted(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(QUOTED_BYTES_MAX)])
         .replace(|c: char| c.is_control(), " ")
 }
 
-/// The refusal of an unknown command.
+/// Returns the error for an unknown command.
 #[must_use]
 pub fn unknown(args: Args<'_>) -> CommandError {
     let mut beginning = String::new();
@@ -101,17 +104,17 @@ pub fn unknown(args: Args<'_>) -> CommandError {
     CommandError::Unknown { name: quoted(&args[0]), args: beginning }
 }
 
-/// The subcommand that `args` name.
+/// Returns the subcommand named in `args`.
 ///
 /// # Errors
-/// If there is no such subcommand or the number of arguments does not fit.
+/// Returns an error if the subcommand is unknown or has the wrong number of arguments.
 pub fn find_sub(
     spec: &Spec,
     subcommands: &[Subcommand],
     args: Args<'_>,
 ) -> Result<Sub, CommandError> {
     let Some(name) = args.get(1) else {
-        // Only COMMAND may stand alone: its arity says so.
+        // Only the arity of `COMMAND` allows omitting the subcommand.
         return Ok(Sub::CommandInfo);
     };
     let found = subcommands
@@ -131,7 +134,7 @@ fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_i64(text).ok_or(CommandError::NotAnInteger)
 }
 
-/// Whether an option is `name`, in any case.
+/// Returns whether `option` equals `name`, ignoring case.
 fn is(option: &[u8], name: &str) -> bool {
     option.eq_ignore_ascii_case(name.as_bytes())
 }

@@ -1,4 +1,4 @@
-//! What is known about a command, and how one is found by name.
+//! Command metadata and lookup by name.
 
 use std::sync::LazyLock;
 
@@ -13,20 +13,20 @@ use crate::server::resp::Args;
 /// Turns a request into the payload of a query or proposal.
 pub type ParseFn = fn(Args<'_>, &mut Parse<'_>) -> Result<Bytes, CommandError>;
 
-/// Who answers a command.
+/// How a command is executed.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// The connection, at once.
+    /// Answered immediately by the connection.
     Local(Local),
-    /// One of its subcommands.
+    /// Dispatched to a subcommand.
     Container(&'static [Subcommand]),
-    /// The shard of its keys, without a change.
+    /// Answered by the shard of its keys, without changing state.
     Read(ParseFn),
-    /// The shard of its keys, through the log.
+    /// Applied through the log by the shard of its keys.
     Write(ParseFn),
-    /// The shard of the keys of a write that it wraps, through the log, in a session.
+    /// Wraps a write, which the shard of its keys applies through the log within a session.
     Once,
-    /// All shards that this core leads.
+    /// Fanned out to all shards that this core leads.
     Fan(Fan),
 }
 
@@ -140,11 +140,12 @@ pub enum Sub {
 /// A subcommand of a container command.
 #[derive(Clone, Copy, Debug)]
 pub struct Subcommand {
-    /// Its name in lower case.
+    /// Lowercase name.
     pub name: &'static str,
-    /// Arguments, the two names included; negative: at least so many.
+    /// Number of arguments, including the command and subcommand names. A negative value is a
+    /// minimum.
     pub arity: i8,
-    /// Which one it is.
+    /// Identifier of the subcommand.
     pub sub: Sub,
 }
 
@@ -152,28 +153,29 @@ pub(super) const fn sub(name: &'static str, arity: i8, sub: Sub) -> Subcommand {
     Subcommand { name, arity, sub }
 }
 
-/// A command.
+/// Metadata of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// Its name in lower case.
+    /// Lowercase name.
     pub name: &'static str,
-    /// Arguments, the name included; negative: at least so many.
+    /// Number of arguments, including the name. A negative value is a minimum.
     pub arity: i8,
     /// Positions of the first key, the last key (negative: from the end) and the step.
     pub keys: (i8, i8, i8),
     /// Flags, separated by spaces.
     pub flags: &'static str,
-    /// Access categories, separated by spaces.
+    /// ACL categories, separated by spaces.
     pub categories: &'static str,
     /// Group in the documentation.
     pub group: &'static str,
-    /// Version of Redis that brought it; of Coracle for its own.
+    /// Redis version that introduced the command, or the Coracle version for Coracle-specific
+    /// commands.
     pub since: &'static str,
-    /// How the effort grows.
+    /// Time complexity.
     pub complexity: &'static str,
-    /// What it does.
+    /// Short description.
     pub summary: &'static str,
-    /// Who answers it.
+    /// How the command is executed.
     pub handler: Handler,
 }
 
@@ -215,13 +217,13 @@ fn arity_fits(arity: i8, count: usize) -> bool {
 }
 
 impl Spec {
-    /// Whether it takes so many arguments, its name included.
+    /// Returns whether the command accepts `count` arguments, including its name.
     #[must_use]
     pub fn takes(&self, count: usize) -> bool {
         arity_fits(self.arity, count)
     }
 
-    /// Its subcommands, if it has any.
+    /// Returns the command's subcommands, if any.
     pub(crate) fn subcommands(&self) -> &'static [Subcommand] {
         match self.handler {
             Handler::Container(subcommands) => subcommands,
@@ -229,7 +231,7 @@ impl Spec {
         }
     }
 
-    /// The access categories of one of its subcommands.
+    /// Returns the ACL categories of one of the command's subcommands.
     pub(crate) fn categories_of(&self, subcommand: &Subcommand) -> &'static str {
         match (self.name, subcommand.name) {
             ("client", "list" | "kill" | "no-evict") => "@admin @slow @dangerous @connection",
@@ -246,12 +248,12 @@ impl Spec {
         }
     }
 
-    /// False for the few commands that everybody may run.
+    /// Returns `false` for the few commands that may run without a login.
     pub(crate) fn needs_login(&self) -> bool {
         !self.flags.contains("no_auth")
     }
 
-    /// Its keys among the arguments.
+    /// Returns the keys among the command's arguments.
     pub fn keys_of<'a>(&self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let (first, last, step) = self.keys;
         let last = match usize::try_from(last) {
@@ -263,10 +265,11 @@ impl Spec {
         args.from(first).iter().step_by(step).take(count)
     }
 
-    /// The hash slot of all of its keys; `None` without keys.
+    /// Returns the hash slot shared by the command's keys, or `None` if it has no keys.
     ///
     /// # Errors
-    /// [`CommandError::CrossSlot`] if the keys have different slots, or [`CommandError::KeyTooLong`].
+    /// [`CommandError::CrossSlot`] if the keys have different slots, or
+    /// [`CommandError::KeyTooLong`].
     pub fn slot_of(&self, args: Args<'_>) -> Result<Option<u16>, CommandError> {
         let (mut slot, mut is_mixed) = (None, false);
         for key in self.keys_of(args) {
@@ -281,16 +284,17 @@ impl Spec {
 }
 
 impl Subcommand {
-    /// Whether it takes so many arguments, both names included.
+    /// Returns whether the subcommand accepts `count` arguments, including both names.
     #[must_use]
     pub fn takes(&self, count: usize) -> bool {
         arity_fits(self.arity, count)
     }
 }
 
-/// Longest name of a command.
+/// Maximum length of a command name.
 const NAME_BYTES_MAX: usize = 16;
-/// More than three times the number of commands, so that most are found at the first look.
+/// Size of the hash index. It is more than three times the number of commands, so most lookups need
+/// one probe.
 const INDEX_SIZE: usize = 256;
 
 static INDEX: LazyLock<[u8; INDEX_SIZE]> = LazyLock::new(|| {
@@ -312,7 +316,7 @@ fn hash(name: &[u8]) -> usize {
     (hash >> 8) as usize % INDEX_SIZE
 }
 
-/// The command with this name, in any case.
+/// Looks up a command by name, ignoring case.
 #[must_use]
 pub fn find(name: &[u8]) -> Option<&'static Spec> {
     let mut lower = [0; NAME_BYTES_MAX];
@@ -331,14 +335,14 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
     None
 }
 
-/// The place of a command among [`all`].
+/// Returns the index of a command in [`all`].
 #[must_use]
 pub fn place_of(spec: &'static Spec) -> Option<u8> {
     let offset = std::ptr::from_ref(spec).addr().checked_sub(COMMANDS.as_ptr().addr())?;
     u8::try_from(offset / size_of::<Spec>()).ok()
 }
 
-/// All commands.
+/// Returns all commands.
 #[must_use]
 pub fn all() -> &'static [Spec] {
     COMMANDS

@@ -10,7 +10,8 @@ use crate::server::resp::Args;
 
 type Parsed = Result<Bytes, CommandError>;
 
-/// Milliseconds of one unit of a time argument, and whether it is a moment or a span.
+/// Unit of a time argument: its length in milliseconds, and whether the time is absolute or
+/// relative.
 #[derive(Clone, Copy)]
 struct TimeUnit {
     ms: i64,
@@ -28,7 +29,7 @@ fn time_unit(option: &[u8]) -> Option<TimeUnit> {
     Some(TimeUnit { ms, absolute })
 }
 
-/// A deadline that must lie after the beginning of time and within what 63 bits can say.
+/// Parses an expiry that must be positive and fit in 63 bits.
 fn positive_expiry(
     text: &[u8],
     unit: TimeUnit,
@@ -89,7 +90,7 @@ pub(super) fn set(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
             }
         }
     }
-    // Only now: Redis looks at the number after all options are known to be right.
+    // Like Redis, parse the number only after all options have been validated.
     if let Some((unit, text)) = pending {
         expiry = positive_expiry(text, unit, "set", parse)?;
     }
@@ -141,7 +142,7 @@ pub(super) fn getex(args: Args<'_>, parse: &mut Parse<'_>) -> Parsed {
             let unit = time_unit(&args[2]).ok_or(CommandError::Syntax)?;
             match positive_expiry(&args[3], unit, "getex", parse) {
                 Ok(expiry) => expiry,
-                // Like Redis: a key that is not there is looked for first.
+                // As in Redis, a missing key takes precedence over an invalid expiry.
                 Err(refusal) => {
                     let error = refusal.to_string();
                     parse.refusal = Some(refusal);

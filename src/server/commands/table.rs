@@ -1,4 +1,4 @@
-//! The table of commands: arity, flags, key positions and who handles each.
+//! The command table: arity, flags, key positions and handler of each command.
 
 use super::spec::{Handler, Spec, Sub, Subcommand, spec, sub};
 use super::{Fan, Local, keys, strings};
@@ -97,8 +97,8 @@ const LATENCY: &[Subcommand] = &[
 /// The version of Coracle.
 const OWN: &str = env!("CARGO_PKG_VERSION");
 
-/// All commands, by group. Arity, positions, flags and categories are those of Redis 7.0; `session` and `once` are
-/// Coracle's own.
+/// All commands, by group. Arity, key positions, flags and categories match Redis 7.0. `session`
+/// and `once` are specific to Coracle.
 pub(super) static COMMANDS: &[Spec] = &[
     spec("ping", -1, (0, 0, 0), "fast", "@fast @connection").docs(
         "connection",

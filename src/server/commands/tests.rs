@@ -1,4 +1,4 @@
-//! The table of commands: complete, consistent, and found by any spelling.
+//! Tests that the command table is complete and consistent, and that lookup ignores case.
 
 #![allow(clippy::unwrap_used)]
 
@@ -22,7 +22,7 @@ fn every_command_is_found_in_any_case() {
 fn what_goes_to_a_shard_has_keys_and_nothing_else_does() {
     for spec in all() {
         if ["session", "watch", "object", "memory"].contains(&spec.name) {
-            continue; // a container whose subcommands have a key; what is proposed for the keys changes nothing
+            continue; // containers whose subcommands take a key, and `WATCH`, which changes no key
         }
         let keyed = matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Once);
         assert_eq!(keyed, spec.keys.0 > 0, "{}", spec.name);

@@ -1,5 +1,5 @@
-//! Hints for cluster clients: to which nodes a command without a single slot is to be sent, and how
-//! the replies are put together. Clients that know them (redis-py among others) rely on them.
+//! Command tips for cluster clients: which nodes should receive a command that has no single slot,
+//! and how to combine the replies. Clients such as redis-py rely on them.
 
 const ALL_SHARDS: &str = "request_policy:all_shards";
 const MULTI_SHARD: &str = "request_policy:multi_shard";
@@ -8,7 +8,7 @@ const SUM: &str = "response_policy:agg_sum";
 const VARIES: &str = "nondeterministic_output";
 const ORDER_VARIES: &str = "nondeterministic_output_order";
 
-/// The hints for a command, as Redis 7.0 gives them.
+/// Returns a command's tips, as in Redis 7.0.
 pub(super) fn tips(name: &str) -> &'static [&'static str] {
     match name {
         "ping" | "flushall" | "flushdb" => &[ALL_SHARDS, ALL_SUCCEEDED],

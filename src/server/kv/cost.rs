@@ -1,9 +1,11 @@
 //! Upper bounds for the cost of a transaction, computed before it has any effect.
 //!
-//! The estimate follows the length of each value through the steps. Where a step may or may not change a value, it
-//! assumes the longer result. It sees only the steps and the stored values, so all replicas compute the same numbers.
+//! The estimate follows the length of each value through the steps. Where a step may or may not
+//! change a value, it assumes the longer result. It sees only the steps and the stored values, so
+//! all replicas compute the same numbers.
 //!
-//! These rules decide whether a logged transaction is applied. They must never change: new rules need a new opcode.
+//! These rules decide whether a logged transaction is applied. They must never change: new rules
+//! need a new opcode.
 
 use std::collections::HashMap;
 
@@ -14,13 +16,14 @@ use crate::server::limits::{
     TRANSACTION_REPLY_BYTES_MAX,
 };
 
-/// The longest reply that is a number, a status or an error. It also covers the framing of one value.
+/// Maximum size of a number, status or error reply. It also covers the framing of one value.
 const STEP_REPLY_BYTES: u64 = 64;
 /// The framing of one value of `MGET`.
 const ELEMENT_BYTES: u64 = 16;
 const INTEGER_BYTES: u64 = 20;
 
-/// A number with at most this many characters, and at most two digits in its exponent, is an ordinary number.
+/// A number with at most this many characters, and at most two digits in its exponent, is an
+/// ordinary number.
 const ORDINARY_TEXT_BYTES: usize = 64;
 /// The length of a sum of ordinary numbers, and of any other sum.
 const ORDINARY_SUM_BYTES: u64 = 256;
@@ -55,7 +58,7 @@ impl Bound {
         Self { bytes: bytes as u64, is_ordinary: false, is_paid: false }
     }
 
-    /// Describes a value that is either of two.
+    /// Describes a value that may be either `self` or `other`.
     fn or(self, other: Self) -> Self {
         let is_ordinary = self.is_ordinary && other.is_ordinary;
         Self { bytes: self.bytes.max(other.bytes), is_ordinary, is_paid: false }
@@ -69,14 +72,15 @@ pub(super) struct Cost {
     pub(super) reply_bytes: u64,
     /// Bytes of values that are copied, or filled with zeros.
     pub(super) copied_bytes: u64,
-    /// Bytes that protocol 6 counts as moved, or copies without counting them.
+    /// Bytes that peer protocol 6 either counts as moved or copies without counting.
     legacy_moved_bytes: u64,
     /// The longest value that `GETRANGE` reads. Protocol 6 reserves room for all of it.
     legacy_range_bytes: u64,
 }
 
 impl Cost {
-    /// Estimates the cost of `steps`. `stored` describes the value that a key has before the first step.
+    /// Estimates the cost of `steps`. `stored` describes the value that a key has before the first
+    /// step.
     pub(super) fn of<'a>(
         steps: impl Iterator<Item = Step<'a>>,
         stored: impl Fn(&[u8]) -> Bound,
@@ -109,7 +113,8 @@ impl Cost {
         }
     }
 
-    /// Returns whether the transaction is within the limits, and a node with protocol 6 would run all of its steps.
+    /// Returns whether the transaction is within the limits, and a node with protocol 6 would run
+    /// all of its steps.
     pub(super) fn fits_legacy(&self) -> bool {
         let reply_bytes = self.reply_bytes + self.legacy_range_bytes + 2 * STEP_REPLY_BYTES;
         self.refusal().is_none()
@@ -135,7 +140,8 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
         self.changed.insert(key, new);
     }
 
-    /// Records that a key may be removed or its value shared, so that the next edit pays again. Returns the value.
+    /// Records that a key may be removed or its value shared, so that the next edit pays again.
+    /// Returns the value.
     fn release(&mut self, key: &[u8]) -> Bound {
         if let Some(bound) = self.changed.get_mut(key) {
             bound.is_paid = false;
@@ -143,7 +149,8 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
         self.get(key)
     }
 
-    /// Records an edit in place. The first one pays for the whole value, which a snapshot or another key may share.
+    /// Records an in-place edit. The first edit pays for copying the whole value, which a snapshot
+    /// or another key may share.
     fn edit(&mut self, key: &'a [u8], old: Bound, bytes: u64) {
         self.cost.copied_bytes += bytes - if old.is_paid { old.bytes } else { 0 };
         self.changed.insert(key, Bound { bytes, is_ordinary: false, is_paid: true });
@@ -157,7 +164,7 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
         self.edit(key, old, old.bytes.max(offset + part.len() as u64));
     }
 
-    /// Returns the bytes of values in the reply.
+    /// Estimates a read and returns the size of the values in its reply.
     fn read(&mut self, read: Read<'a>) -> u64 {
         match read {
             Read::Get { key } => self.get(key).bytes,
@@ -170,14 +177,14 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
                     false => bytes,
                 }
             }
-            // A byte that is not UTF-8 is replaced by three.
+            // Each invalid UTF-8 byte is replaced by three bytes.
             Read::Refuse { error, .. } => 3 * error.len() as u64,
             // `Step::decode` admits no other read that returns keys or values.
             _ => 0,
         }
     }
 
-    /// Returns the bytes of values in the reply.
+    /// Estimates a write and returns the size of the values in its reply.
     fn write(&mut self, write: Write<'a>) -> u64 {
         let mut reply_bytes = 0;
         match write {
@@ -226,7 +233,7 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
                 self.set(to, value, false);
             }
             Write::Copy { from, to, .. } => {
-                // The keys share the value in memory, but snapshots hold it once for each.
+                // The keys share the value in memory, but snapshots store it once per key.
                 let value = self.release(from);
                 self.cost.copied_bytes += value.bytes;
                 self.set(to, value, false);

@@ -1,4 +1,4 @@
-//! [`Encoder`]: changes, reads and transactions as bytes; [`op`](super::op) has the format.
+//! [`Encoder`] serializes writes, reads and transactions. See [`op`](super::op) for the format.
 
 use std::cell::Cell;
 use std::mem;
@@ -12,7 +12,7 @@ use super::op::{
 };
 use crate::server::resp::Protocol;
 
-/// The same query, for a reply of any length.
+/// Returns a copy of `query` that allows a reply of any length.
 #[must_use]
 pub fn with_whole_reply(query: &[u8]) -> Bytes {
     let mut whole = BytesMut::from(query);
@@ -22,25 +22,26 @@ pub fn with_whole_reply(query: &[u8]) -> Bytes {
     whole.freeze()
 }
 
-/// Bytes that a [`Encoder`] asks for at a time, to be shared by many small payloads.
+/// Size of the chunks that an [`Encoder`] allocates. Many small payloads share one chunk.
 const CHUNK_BYTES: usize = 16 << 10;
 
 thread_local! {
-    /// The rest of the newest chunk, shared by all encoders of a core. If each had its own, a connection that writes a few
-    /// bytes and ends would leave a whole chunk to the log.
+    /// Unused remainder of the newest chunk, shared by all encoders of a core. With one chunk per
+    /// encoder, a connection that writes a few bytes and closes would leave the log holding a whole
+    /// chunk.
     static CHUNK: Cell<BytesMut> = Cell::default();
 }
 
-/// Builds payloads. Small ones share one allocation.
+/// A payload builder. Small payloads share one allocation.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// Empty between two payloads.
+    /// Empty between payloads.
     buffer: BytesMut,
     head: [u8; HEAD_BYTES],
 }
 
 impl Encoder {
-    /// Sets what the following payloads start with.
+    /// Sets the header for subsequent payloads.
     pub fn set_head(&mut self, head: Head) {
         let resp3 = if head.protocol == Protocol::Resp3 { FLAG_RESP3 } else { 0 };
         let stale = if head.stale { FLAG_STALE } else { 0 };
@@ -48,7 +49,7 @@ impl Encoder {
         self.head[1..].copy_from_slice(&head.now_ms.to_le_bytes());
     }
 
-    /// Whether the following payloads are queries whose reply is built only if it is short.
+    /// Sets whether subsequent payloads are queries whose reply is only built if it is short.
     pub fn set_short(&mut self, short: bool) {
         self.head[0] = self.head[0] & !FLAG_SHORT | if short { FLAG_SHORT } else { 0 };
     }
@@ -65,7 +66,7 @@ impl Encoder {
         &mut self.buffer
     }
 
-    /// The finished payload.
+    /// Finishes and returns the payload.
     fn end(&mut self) -> Bytes {
         let payload = self.buffer.split().freeze();
         let (rest, chunk) = (mem::take(&mut self.buffer), CHUNK.take());
@@ -73,16 +74,16 @@ impl Encoder {
         payload
     }
 
-    /// Moves the log time.
+    /// Encodes a tick, which advances the log time.
     pub fn tick(&mut self) -> Bytes {
         self.begin(TICK, 0);
         self.end()
     }
 
-    /// Encodes a change without lists.
+    /// Encodes a write that has no list argument.
     ///
     /// # Panics
-    /// For [`Write::MSet`], [`Write::Del`] and [`Write::Exec`].
+    /// Panics for [`Write::MSet`], [`Write::Del`] and [`Write::Exec`].
     pub fn write(&mut self, write: &Write<'_>) -> Bytes {
         match *write {
             Write::Set { key, value, expiry, when, reply } => {
@@ -161,10 +162,10 @@ impl Encoder {
         put_bytes(out, second);
     }
 
-    /// Encodes a read without lists.
+    /// Encodes a read that has no list argument.
     ///
     /// # Panics
-    /// For [`Read::MGet`] and others with a list.
+    /// Panics for [`Read::MGet`] and other reads that have a list.
     pub fn read(&mut self, read: &Read<'_>) -> Bytes {
         match *read {
             Read::Get { key } => put_bytes(self.begin(GET, key.len()), key),
@@ -215,12 +216,12 @@ impl Encoder {
         self.end()
     }
 
-    /// `DEL` of `keys`.
+    /// Encodes `DEL` of `keys`.
     pub fn del<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Bytes {
         self.list(DEL, None, keys)
     }
 
-    /// `MSET` or `MSETNX` of keys and values that alternate.
+    /// Encodes `MSET` or `MSETNX` from alternating keys and values.
     pub fn mset<'a>(
         &mut self,
         only_if_all_absent: bool,
@@ -229,17 +230,17 @@ impl Encoder {
         self.list(MSET, Some(u8::from(only_if_all_absent)), pairs)
     }
 
-    /// `MGET` of `keys`.
+    /// Encodes `MGET` of `keys`.
     pub fn mget<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Bytes {
         self.list(MGET, None, keys)
     }
 
-    /// `EXISTS` of `keys`.
+    /// Encodes `EXISTS` of `keys`.
     pub fn exists<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Bytes {
         self.list(EXISTS, None, keys)
     }
 
-    /// When the first of `keys` expires.
+    /// Encodes a query for the earliest deadline among `keys`.
     pub fn first_deadline<'a>(
         &mut self,
         keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -247,7 +248,8 @@ impl Encoder {
         self.list(FIRSTDEADLINE, None, keys)
     }
 
-    /// Encodes a legacy transaction, which skips the steps that exceed a limit. Needs peer protocol 6.
+    /// Encodes a legacy transaction, which skips the steps that exceed a limit. Needs peer
+    /// protocol 6.
     pub fn exec(&mut self, fence: Fence, steps: &Steps) -> Bytes {
         self.transaction(EXEC, fence, steps)
     }
@@ -265,7 +267,7 @@ impl Encoder {
         self.end()
     }
 
-    /// Several reads at the same moment.
+    /// Encodes several reads that are evaluated atomically.
     pub fn each(&mut self, steps: &Steps) -> Bytes {
         steps.put(self.begin(EACH, steps.encoded.len()));
         self.end()
@@ -287,7 +289,7 @@ impl Encoder {
     }
 }
 
-/// The steps of a transaction in the form that payloads have.
+/// The encoded steps of a transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Steps {
     count: usize,
@@ -295,31 +297,31 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// How many there are.
+    /// Returns the number of steps.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Returns `true` if there are no steps.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes that they take in a payload.
+    /// Returns the encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// Adds what the payload of a change or read asks for.
+    /// Appends the operation in a write or read payload as a step.
     pub fn push(&mut self, payload: &[u8]) {
         self.count += 1;
         put_bytes(&mut self.encoded, payload.get(HEAD_BYTES..).unwrap_or_default());
     }
 
-    /// Adds a reply that is known already.
+    /// Appends a precomputed reply as a step.
     pub fn push_reply(&mut self, reply: &[u8]) {
         self.count += 1;
         put_length(&mut self.encoded, 1 + reply.len());
@@ -370,7 +372,8 @@ fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
 mod tests {
     use super::*;
 
-    /// A payload keeps its whole chunk in memory, so a connection for each write must not cost a chunk for each.
+    /// A payload keeps its whole chunk in memory, so opening a connection per write must not
+    /// allocate a chunk per write.
     #[test]
     fn payloads_of_all_connections_share_chunks() {
         let first = Encoder::default().tick();

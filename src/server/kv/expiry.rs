@@ -1,17 +1,18 @@
-//! What a shard tells the server about its keys that expire, and about its size.
+//! Expiry and size statistics that a shard reports to the server.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::keyspace::Keyspace;
 
-/// The answer to [`Read::Expiring`](super::op::Read::Expiring): numbers for active expiry and `INFO`.
+/// The answer to [`Read::Expiring`](super::op::Read::Expiring): statistics for active expiry and
+/// `INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryReport {
     /// The earliest deadline, milliseconds since 1970. `None` when no key expires.
     pub next_ms: Option<u64>,
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Keys that expire.
+    /// Number of keys that have a deadline.
     pub expiring: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
@@ -41,8 +42,8 @@ impl ExpiryReport {
         }
     }
 
-    /// Reads what [`Read::Expiring`](super::op::Read::Expiring) answered; `None` if it is no such
-    /// answer.
+    /// Decodes the answer to [`Read::Expiring`](super::op::Read::Expiring). Returns `None` if it is
+    /// malformed.
     #[must_use]
     pub fn decode(mut answer: Bytes) -> Option<Self> {
         let next = answer.try_get_u64_le().ok()?;

@@ -1,52 +1,56 @@
-//! Floating-point numbers for `INCRBYFLOAT`: 64 bits of mantissa, in software.
+//! Software floating point with a 64-bit mantissa, for `INCRBYFLOAT`.
 //!
-//! Redis adds in the C type `long double` and prints up to 17 digits behind the point. What that type
-//! is depends on the machine; replicas must agree on every digit. So this is the 80-bit type of x86
-//! done with integers: the same digits as Redis on x86, on any machine. Sources: IEEE 754 rounding to
-//! nearest, ties to even.
+//! Redis adds in the C type `long double` and prints up to 17 fractional digits. That type is
+//! platform-dependent, but replicas must agree on every digit. This module therefore implements the
+//! 80-bit x86 type with integers, and produces the same digits as Redis on x86 on any machine.
+//! Rounding follows IEEE 754: to nearest, ties to even.
 //!
-//! What a number costs must not depend on its exponent, which is written in a few bytes. So the power of ten is taken
-//! with 128 bits, which nearly always decides how the mantissa is rounded. Where it does not, the number is compared
-//! exactly with the middle between its two neighbours; that takes long texts, apart from powers that are small.
+//! The cost of parsing must not depend on the exponent, which takes only a few bytes to write. The
+//! power of ten is therefore approximated with 128 bits, which nearly always determines how the
+//! mantissa is rounded. Otherwise the number is compared exactly with the midpoint between its two
+//! neighbors. Except for small powers, only long inputs reach this case.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Longest text that is taken for a number.
+/// Maximum length of a number's text.
 const TEXT_BYTES_MAX: usize = 5 * 1024;
-/// Exponents (of two) beyond which a number is infinite or zero.
+/// Binary exponents beyond which a number is infinite or zero.
 const EXPONENT_MAX: i64 = 16_384 - 64;
 const EXPONENT_MIN: i64 = -16_445;
-/// Where exponents (of ten) in texts saturate: far outside of what can be finite or other than zero.
+/// Value at which parsed decimal exponents saturate, far outside the range of finite, non-zero
+/// numbers.
 const DECIMAL_EXPONENT_MAX: i64 = 120_000;
-/// Numbers of `10^DECIMAL_MAX` and more are infinite, those below `10^DECIMAL_MIN` are zero.
+/// Numbers of at least `10^DECIMAL_MAX` are infinite, and numbers below `10^DECIMAL_MIN` are zero.
 const DECIMAL_MAX: i64 = 4_933;
 const DECIMAL_MIN: i64 = -4_932;
-/// Digits that are looked at first; any more only matter if these do not decide.
+/// Number of leading digits used for the approximation. Further digits only matter if these do not
+/// determine the result.
 const DIGITS_FIRST: usize = 38;
-/// How far the last bits of a product with a power of ten may be wrong: a few for each of at most 20 products, doubled
-/// by each squaring.
+/// Error bound for the low bits of a product with a power of ten: a few units for each of at most
+/// 20 multiplications, doubled by each squaring.
 const PRODUCT_ERROR: u64 = 1 << 24;
 const FRACTION_DIGITS: usize = 17;
-/// Exponents (of two) up to which a hexadecimal number is taken: its decimal digits are written out.
+/// Largest binary exponent accepted in a hexadecimal number, which is expanded to decimal digits.
 const EXACT_EXPONENT_MAX: u64 = 1_100;
 
-/// A summand for `INCRBYFLOAT`, as clients write it.
+/// The increment that a client passes to `INCRBYFLOAT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Summand {
-    /// A finite number as entries of the log have it.
+    /// A finite number, converted to the format of log entries.
     Finite(Cow<'static, [u8]>),
-    /// The text itself is such a number.
+    /// The text is already a finite number in the format of log entries.
     AsWritten,
-    /// An infinity: the sum can't be finite.
+    /// An infinity, so the sum cannot be finite.
     Infinite,
-    /// No number.
+    /// Not a valid number.
     None,
 }
 
 impl Summand {
-    /// Reads a summand. Entries have decimal numbers only; a hexadecimal one is written as such.
+    /// Parses an increment. Log entries only contain decimal numbers, so a hexadecimal number is
+    /// converted.
     #[must_use]
     pub fn of(text: &[u8]) -> Self {
         match Extended::parse(text) {
@@ -73,8 +77,8 @@ impl Extended {
     pub(super) const ZERO: Self =
         Self { negative: false, mantissa: 0, exponent: 0, infinite: false };
 
-    /// A decimal number, or an infinity. `None` for other text, not-a-number, and numbers too large or
-    /// too small for the type.
+    /// Parses a decimal number or an infinity. Returns `None` for other text, NaN, and numbers too
+    /// large or too small for the type.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         if text.is_empty() || text.len() > TEXT_BYTES_MAX {
             return None;
@@ -92,7 +96,7 @@ impl Extended {
         Some(Self { negative, ..number })
     }
 
-    /// A hexadecimal number, such as `-0x1f.8p-3`.
+    /// Parses a hexadecimal number such as `-0x1f.8p-3`.
     fn parse_hexadecimal(text: &[u8]) -> Option<Self> {
         let (negative, text) = match text {
             [b'-', rest @ ..] => (true, rest),
@@ -108,7 +112,7 @@ impl Extended {
         let (mut bits, mut digits, mut point) = (0_u128, 0, false);
         for byte in number {
             match char::from(*byte).to_digit(16) {
-                // More than 31 digits are more than the mantissa holds.
+                // More than 31 digits do not fit in the mantissa.
                 Some(digit) if bits >> 124 == 0 => bits = bits << 4 | u128::from(digit),
                 None if *byte == b'.' && !point => {
                     point = true;
@@ -123,7 +127,7 @@ impl Extended {
         (bits == 0 || number.mantissa != 0).then_some(Self { negative, ..number })
     }
 
-    /// All digits of a number, if they are not very many.
+    /// Returns the exact decimal representation, or `None` if it would be too long.
     fn exact_text(self) -> Option<String> {
         let zeros = self.mantissa.trailing_zeros().min(63);
         let (mantissa, exponent) = (self.mantissa >> zeros, self.exponent + i64::from(zeros));
@@ -141,7 +145,7 @@ impl Extended {
         })
     }
 
-    /// The sum; `None` if it is infinite or not a number.
+    /// Returns the sum, or `None` if it is infinite or NaN.
     pub(super) fn checked_add(self, other: Self) -> Option<Self> {
         if self.infinite || other.infinite {
             return None;
@@ -154,7 +158,7 @@ impl Extended {
         } else {
             (other, self)
         };
-        // 62 bits below the mantissas: more than rounding needs, and the sum has room above.
+        // 62 guard bits are more than rounding needs, and leave room for a carry.
         let high = u128::from(large.mantissa) << 62;
         let low = shift_right_sticky(
             u128::from(small.mantissa) << 62,
@@ -168,7 +172,7 @@ impl Extended {
         Some(Self { negative: large.negative, ..number })
     }
 
-    /// `bits * 2^exponent`, rounded to 64 bits.
+    /// Rounds `bits * 2^exponent` to a 64-bit mantissa.
     fn rounded(bits: u128, exponent: i64) -> Option<Self> {
         let spare = i64::from(128 - bits.leading_zeros()) - 64;
         let (mut mantissa, mut exponent) = if spare <= 0 {
@@ -190,7 +194,7 @@ impl Extended {
         Some(Self { negative: false, mantissa, exponent, infinite: false })
     }
 
-    /// `digits * 10^exponent`; `None` if it is infinite, or too small and not zero.
+    /// Converts `digits * 10^exponent`. Returns `None` on overflow or underflow.
     fn from_decimal(digits: &[u8], exponent: i64) -> Option<Self> {
         let zeros = digits.iter().take_while(|digit| **digit == 0).count();
         let digits = &digits[zeros..];
@@ -213,7 +217,7 @@ impl Extended {
         let scaled = Approximate::of(number).times(Approximate::power_of_ten(exponent + dropped));
         let (mut bits, half) = (scaled.mantissa, 1_u64 << 63);
         if (bits as u64).abs_diff(half) <= PRODUCT_ERROR {
-            // The middle between two mantissas, or something very near: the exact number decides.
+            // At or very near the midpoint between two mantissas, so compare exactly.
             bits = bits >> 64 << 64 | u128::from(half);
             bits = match compare((digits, exponent), (bits >> 63, scaled.exponent + 63)) {
                 Ordering::Less => bits - 1,
@@ -225,7 +229,7 @@ impl Extended {
     }
 }
 
-/// `mantissa * 2^exponent`, with the highest bit of the mantissa set and the last ones perhaps wrong.
+/// `mantissa * 2^exponent`. The highest mantissa bit is set, and the lowest bits may be inexact.
 #[derive(Clone, Copy, Debug)]
 struct Approximate {
     mantissa: u128,
@@ -244,7 +248,7 @@ impl Approximate {
         let middle = ((b * d) >> 64) + u128::from((a * d) as u64) + u128::from((b * c) as u64);
         let high = a * c + ((a * d) >> 64) + ((b * c) >> 64) + (middle >> 64);
         let spare = high.leading_zeros();
-        // Two mantissas with their highest bits set: at most one is missing.
+        // Both mantissas are normalized, so the product has at most one leading zero.
         let mantissa = high << spare | u128::from(spare == 1 && middle >> 63 & 1 == 1);
         Self { mantissa, exponent: self.exponent + other.exponent + 128 - i64::from(spare) }
     }
@@ -275,7 +279,7 @@ fn compare((digits, ten): (&[u8], i64), (number, two): (u128, i64)) -> Ordering 
     one.compare(&other)
 }
 
-/// Splits a decimal into its digits and the exponent of ten of the last one.
+/// Splits a decimal number into its digits and the decimal exponent of the last digit.
 fn decimal(text: &[u8]) -> Option<(Vec<u8>, i64)> {
     let marker = text.iter().position(|byte| matches!(byte, b'e' | b'E'));
     let (number, mut exponent) = match marker {
@@ -306,7 +310,7 @@ fn signed_exponent(text: &[u8]) -> Option<i64> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    // Saturates far outside of what can be finite or non-zero.
+    // Saturate far outside the range of finite, non-zero numbers.
     let value = digits.iter().fold(0_i64, |value, digit| {
         (value * 10 + i64::from(digit - b'0')).min(DECIMAL_EXPONENT_MAX)
     });
@@ -322,7 +326,7 @@ fn shift_right_sticky(bits: u128, by: u64) -> u128 {
 }
 
 impl fmt::Display for Extended {
-    /// As `%.17Lf` without the zeros at the end.
+    /// Formats like `%.17Lf`, without trailing zeros.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut digits = if self.exponent >= 0 {
             let power = Decimal::power(2, self.exponent.unsigned_abs());
@@ -352,7 +356,7 @@ fn shift_right_to_even(bits: u128, by: u64) -> u128 {
     quotient + u128::from(rest > half || (rest == half && quotient & 1 == 1))
 }
 
-/// A large natural number; digits of base 2^64, the lowest first.
+/// A big natural number in base 2^64, least significant digit first.
 struct Big(Vec<u64>);
 
 impl Big {
@@ -402,7 +406,7 @@ impl Big {
     }
 }
 
-/// A large natural number; digits of base 10^9, the lowest first.
+/// A big natural number in base 10^9, least significant digit first.
 struct Decimal(Vec<u32>);
 
 const GROUP: u128 = 1_000_000_000;
@@ -463,7 +467,8 @@ mod tests {
 
     use super::*;
 
-    /// Long division of natural numbers, digit by digit: slow, and short enough to be seen to be right.
+    /// Reference implementation based on long division: slow, but short enough to verify by
+    /// reading.
     mod num_reference {
         use super::super::{Big, Extended};
 
@@ -489,12 +494,12 @@ mod tests {
             top.map_or(0, |at| 64 * at as i64 + 64 - i64::from(number.0[at].leading_zeros()))
         }
 
-        /// `digits * 10^exponent` with 64 bits, rounded to nearest, ties to even: the mantissa and its exponent.
+        /// Rounds `digits * 10^exponent` to a 64-bit mantissa, to nearest with ties to even.
         pub(super) fn rounded_by_division(digits: &[u8], exponent: i64) -> Option<Extended> {
             let (mut above, mut below) = (Big::from_digits(digits), Big::from_u128(1));
             let tens = if exponent < 0 { &mut below } else { &mut above };
             (0..exponent.unsigned_abs()).for_each(|_| tens.multiply_add(10, 0));
-            // A quotient of 100 bits and whether something is left: enough to round with.
+            // A 100-bit quotient plus a sticky bit for the remainder is enough for rounding.
             let shift = 100 - (bits(&above) - bits(&below));
             let larger = if shift > 0 { &mut above } else { &mut below };
             larger.shift_left(shift.unsigned_abs() as usize);
@@ -529,7 +534,7 @@ mod tests {
         fn the_middle_between_two_numbers_is_rounded_to_even(
             mantissa in 1_u64 << 63.., exponent in -200_i64..200, beside in -1_i8..=1,
         ) {
-            // All digits of the middle above `mantissa`, perhaps with a little more or less far behind.
+            // The exact midpoint above `mantissa`, optionally offset by a tiny amount.
             let odd = Decimal::of(mantissa).times(&Decimal::of(2)).plus_one();
             let (base, power) = (if exponent < 0 { 5 } else { 2 }, exponent.unsigned_abs());
             let middle = odd.times(&Decimal::power(base, power)).to_string();

@@ -5,7 +5,7 @@ use crate::server::limits::PATTERN_BYTES_MAX;
 /// Checks the length of a client's pattern.
 ///
 /// # Errors
-/// The error reply.
+/// Returns the error reply if the pattern is too long.
 pub(in crate::server) fn check(pattern: &[u8]) -> Result<(), &'static str> {
     match pattern.len() {
         ..=PATTERN_BYTES_MAX => Ok(()),
@@ -17,12 +17,12 @@ const WORDS_MAX: usize = PATTERN_BYTES_MAX / 64 + 1;
 
 /// A pattern that is compiled to match many keys, each in one pass without backtracking.
 ///
-/// This is the shift-and algorithm. Bit `n` of the state is set if the text so far can match the first `n` elements of
-/// the pattern. An element matches one byte; stars lie between elements.
+/// This is the shift-and algorithm. Bit `n` of the state is set if the text so far can match the
+/// first `n` elements of the pattern. An element matches one byte; stars lie between elements.
 #[derive(Debug)]
 pub(super) struct Pattern {
     elements: usize,
-    /// Length of a state.
+    /// Length of the state in 64-bit words.
     words: usize,
     /// For each byte, the elements that match it.
     accepts: Vec<u64>,
@@ -84,10 +84,12 @@ impl Pattern {
     }
 }
 
-/// Returns whether `text` matches `pattern`, in up to pattern times text steps. Use [`Pattern`] if clients choose both.
+/// Returns whether `text` matches `pattern`. The worst-case time is the product of their lengths,
+/// so use [`Pattern`] if clients control both.
 pub(in crate::server) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
-    // Where to go on after a mismatch: behind the last star, one more byte of text swallowed.
+    // Backtracking point: after a mismatch, resume after the last star, which consumes one more
+    // byte of text.
     let mut retry: Option<(usize, usize)> = None;
     loop {
         if p == pattern.len() && t == text.len() {
@@ -118,7 +120,7 @@ pub(in crate::server) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// If the element of the pattern at `p` matches `byte`, where the next element starts.
+/// Returns the start of the next element if the pattern element at `p` matches `byte`.
 pub(super) fn one(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
     let (is_match, next) = element(pattern, p, byte);
     is_match.then_some(next)
@@ -140,7 +142,7 @@ fn class(pattern: &[u8], mut p: usize, byte: u8) -> (bool, usize) {
     let mut found = false;
     loop {
         match pattern[p.min(pattern.len())..] {
-            // A class that is not closed ends with the pattern.
+            // An unclosed class extends to the end of the pattern.
             [] => break,
             [b'\\', escaped, ..] => {
                 found |= escaped == byte;

@@ -1,6 +1,7 @@
 //! Upper bounds on the memory that a write adds, for the memory limit.
 //!
-//! The bounds do not look at values: writes in flight may change any key before this write is applied.
+//! The bounds ignore current values, because writes in flight may change any key before this write
+//! is applied.
 
 use super::keyspace::Keyspace;
 use super::longest::{SHORT_BYTES_MAX, longest_value};
@@ -13,12 +14,14 @@ const KEY_OVERHEAD_BYTES: usize = 128;
 /// Memory of an entry in the index of deadlines, besides its copy of the name.
 const DEADLINE_BYTES: usize = 72;
 
-/// The most capacity that an edited value gets beyond its length.
+/// Maximum spare capacity of an edited value.
 pub(super) const SPARE_BYTES_MAX: usize = 4 << 10;
 
-/// Returns the most bytes that applying `payload` adds to `keys`. Deletes and reads add none.
+/// Returns an upper bound on the bytes that applying `payload` adds to `keys`. Deletes and reads
+/// add none.
 pub(super) fn of_payload(keys: &Keyspace, payload: &[u8]) -> u64 {
-    // The most common write is not worth decoding: its key, counted twice for a deadline, and its value are in the payload.
+    // Skip decoding for the most common write. Twice the payload covers the value and the key,
+    // which a deadline stores again.
     if payload.len() <= SHORT_BYTES_MAX && payload.get(HEAD_BYTES) == Some(&code::SET) {
         return (KEY_OVERHEAD_BYTES + 2 * payload.len()) as u64;
     }
@@ -31,7 +34,7 @@ pub(super) fn of_payload(keys: &Keyspace, payload: &[u8]) -> u64 {
 fn of_write(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> u64 {
     let key_of =
         |key: &[u8], value_bytes: usize| (KEY_OVERHEAD_BYTES + key.len() + value_bytes) as u64;
-    // A write beyond the largest value fails and adds nothing.
+    // A write past the maximum value size fails and adds nothing.
     let range = |key, offset: u64, value: &[u8], bytes_max: u64| {
         let end = offset.saturating_add(value.len() as u64);
         let is_valid = end <= bytes_max.min(LONG_VALUE_BYTES_MAX as u64);

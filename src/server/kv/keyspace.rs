@@ -1,13 +1,14 @@
 //! The keys of one shard: values, deadlines, and counts per hash slot.
 //!
-//! Keys lie in a dense vector behind a hash index ([`Table`]). Removal moves the last key into the gap. Two
-//! things follow, whatever the hasher's seed: the order of the vector depends only on the sequence of
-//! changes, so replicas and snapshots agree; and a scan **downwards** returns every key that is there
-//! all the time, because a removal only ever moves a key from a higher position to a lower one: from
-//! the visited part to anywhere, or within the part that is still to come.
+//! Keys are stored in a dense vector with a hash index ([`Table`]). Removal moves the last key into
+//! the gap. This has two consequences, regardless of the hasher's seed. First, the order of the
+//! vector depends only on the sequence of changes, so replicas and snapshots agree. Second, a
+//! **downward** scan returns every key that exists for the whole scan, because a removal only moves
+//! a key to a lower position and so never from the unvisited part into the visited part.
 //!
-//! A snapshot under way walks the vector **upwards** and is to show it as it was. Everything that changes
-//! what lies at a position first offers it to the snapshot's [`Shadow`]; there is none most of the time.
+//! A snapshot in progress walks the vector **upward** and must see its original contents. Every
+//! change to a position therefore first offers the old record to the snapshot's [`Shadow`], if
+//! there is one.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -17,21 +18,22 @@ use super::shadow::{Shadow, Touch};
 use super::table::{self, INDEX_BYTES, Table};
 use crate::server::cluster::slot_of;
 
-/// Memory of an entry in the index of deadlines besides its key: a slot in a half-full node, and an allocation.
+/// Memory of an entry in the index of deadlines besides its key: a slot in a half-full node, and an
+/// allocation.
 const DEADLINE_ENTRY_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Keyspace {
     records: Table,
     deadlines: BTreeSet<(u64, Box<[u8]>)>,
-    /// What the records take in memory.
+    /// Memory used by the records.
     memory_bytes: u64,
     slots: SlotCounts,
     bytes: u64,
     expired: u64,
-    /// Keys that reads have found, and not found, on this replica.
+    /// Read hits and misses on this replica.
     lookups: Cell<(u64, u64)>,
-    /// Of the snapshot under way.
+    /// Shadow of the snapshot in progress.
     shadow: Option<Box<Shadow>>,
 }
 
@@ -73,43 +75,43 @@ impl Keyspace {
         &self.records
     }
 
-    /// How many keys there are, due ones that are not removed yet included.
+    /// Returns the number of keys, including expired keys that have not been removed yet.
     pub(super) fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// How many keys have a deadline.
+    /// Returns the number of keys that have a deadline.
     pub(super) fn expiring(&self) -> usize {
         self.deadlines.len()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Keys that were removed because they were due.
+    /// Returns the number of keys removed by expiry.
     pub(super) fn expired(&self) -> u64 {
         self.expired
     }
 
-    /// Keys that reads have found, and not found.
+    /// Returns the numbers of read hits and misses.
     pub(super) fn lookups(&self) -> (u64, u64) {
         self.lookups.get()
     }
 
-    /// A read has looked for a key.
+    /// Counts a read hit or miss.
     pub(super) fn count_lookup(&self, is_found: bool) {
         let (hits, misses) = self.lookups.get();
         self.lookups.set((hits + u64::from(is_found), misses + u64::from(!is_found)));
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub(super) fn first_deadline_ms(&self) -> Option<u64> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Whether some key has its deadline after `after_ms` and at or before `until_ms`.
+    /// Returns whether any key's deadline is after `after_ms` and at or before `until_ms`.
     pub(super) fn any_due_between(&self, after_ms: u64, until_ms: u64) -> bool {
         after_ms < until_ms
             && self
@@ -119,7 +121,7 @@ impl Keyspace {
                 .is_some_and(|(deadline, _)| *deadline <= until_ms)
     }
 
-    /// The key's record, due or not.
+    /// Returns the key's record, even if it has expired.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Record> {
         self.records.get(self.find(key)?)
     }
@@ -128,27 +130,27 @@ impl Keyspace {
         self.records.find(self.records.hash(key), key)
     }
 
-    /// The key's record unless it is due.
+    /// Returns the key's record unless it has expired.
     pub(super) fn live(&self, key: &[u8], at_ms: u64) -> Option<&Record> {
         self.get(key).filter(|record| !record.is_due(at_ms))
     }
 
-    /// The record at a position of the vector.
+    /// Returns the record at a position in the vector.
     pub(super) fn at(&self, position: usize) -> Option<&Record> {
         self.records.get(position)
     }
 
-    /// All records in the order of the vector.
+    /// Iterates over all records in vector order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }
 
-    /// Keys in a hash slot.
+    /// Returns the number of keys in a hash slot.
     pub(super) fn in_slot(&self, slot: u16) -> usize {
         self.slots.get(slot) as usize
     }
 
-    /// Sets a key's value and deadline, whether it is there or not.
+    /// Sets a key's value and deadline, inserting the key if needed.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
         let hash = self.records.hash(key);
         if let Some(position) = self.records.find(hash, key) {
@@ -162,7 +164,8 @@ impl Keyspace {
         self.put_record(source.with_key(self.records.hash(key), key));
     }
 
-    /// Adds a record, or replaces the one with its key. Its hash must come from [`Keyspace::table`].
+    /// Adds a record, or replaces the one with its key. Its hash must come from
+    /// [`Keyspace::table`].
     pub(super) fn put_record(&mut self, new: Record) {
         match self.records.find(new.hash, new.key()) {
             Some(position) => self.change(position, Touch::Value, |record| *record = new),
@@ -178,14 +181,14 @@ impl Keyspace {
         self.records.push(record);
     }
 
-    /// Changes a key's deadline; the key must be there.
+    /// Changes the deadline of an existing key.
     pub(super) fn set_deadline(&mut self, key: &[u8], deadline_ms: Option<u64>) {
         if let Some(position) = self.find(key) {
             self.change(position, Touch::Deadline, |record| record.set_deadline(deadline_ms));
         }
     }
 
-    /// Changes a key's value where it lies; the key must be there.
+    /// Edits the value of an existing key in place.
     pub(super) fn change_value(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<u8>)) {
         if let Some(position) = self.find(key) {
             self.change(position, Touch::Value, |record| record.change(change));
@@ -211,7 +214,7 @@ impl Keyspace {
     /// Removes a key.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<Record> {
         let position = self.find(key)?;
-        // The record itself goes, and the last one moves.
+        // Two positions change: the record is removed, and the last record moves.
         for changed in [position, self.records.len() - 1] {
             if let Some(record) = self.records.get(changed) {
                 Shadow::keep(&mut self.shadow, changed, record, Touch::Value);
@@ -237,7 +240,7 @@ impl Keyspace {
         }
     }
 
-    /// Removes due keys, earliest deadline first, at most `removals_max`.
+    /// Removes up to `removals_max` expired keys, earliest deadline first.
     pub(super) fn remove_due(&mut self, at_ms: u64, removals_max: usize) {
         for _ in 0..removals_max {
             match self.deadlines.first() {
@@ -263,18 +266,18 @@ impl Keyspace {
         *self = Self { expired, lookups, shadow, ..Self::default() };
     }
 
-    /// Returns about how much memory keys and values take. A shared value counts once per key, because an edit
-    /// unshares it.
+    /// Returns the approximate memory use of keys and values. A shared value counts once per key,
+    /// because an edit unshares it.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.memory_bytes + (self.records.len() * INDEX_BYTES) as u64
     }
 
-    /// Begins to keep what a snapshot is to show; an earlier one is given up.
+    /// Starts preserving records for a new snapshot, abandoning any earlier snapshot.
     pub(super) fn open_shadow(&mut self, shadow: Shadow) {
         self.shadow = Some(Box::new(shadow));
     }
 
-    /// The shadow of the snapshot under way, and the keys as they are now.
+    /// Returns the shadow of the snapshot in progress and the current records.
     pub(super) fn shadow(&mut self) -> Option<(&mut Shadow, &Table)> {
         Some((self.shadow.as_mut()?, &self.records))
     }

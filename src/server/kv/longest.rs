@@ -1,33 +1,35 @@
-//! How long the values of a core may be: what a read may answer is reserved before it is known.
+//! An upper bound on the length of a core's values, used to reserve reply memory before a read
+//! runs.
 //!
-//! A reply of any length would hold up pipelines whose values are all short, for only few of those fit the memory for
-//! replies. So the longest value that a core's shards have had since its start counts, and what its clients have asked
-//! to write. The state machines of a core run on its thread, as its connections do.
+//! Reserving the maximum reply size would stall pipelines of short values, because only a few such
+//! reservations fit in the reply memory. The bound is instead the longest value that the core's
+//! shards have held since startup or that its clients have tried to write. It is thread-local
+//! because a core's state machines and connections run on the same thread.
 
 use std::cell::Cell;
 
 use crate::server::limits::LONG_VALUE_BYTES_MAX;
 
-/// Values up to this length are not worth a look.
+/// Values up to this length are not tracked.
 pub(super) const SHORT_BYTES_MAX: usize = 1024;
 
 thread_local! {
     static LONGEST: Cell<usize> = const { Cell::new(SHORT_BYTES_MAX) };
 }
 
-/// A value of so many bytes is there, or may be soon.
+/// Records that a value of `bytes` bytes exists or may soon exist.
 pub(in crate::server) fn note_value(bytes: usize) {
     if bytes > SHORT_BYTES_MAX {
         LONGEST.set(LONGEST.get().max(bytes).min(LONG_VALUE_BYTES_MAX));
     }
 }
 
-/// So many bytes may be added to a value, up to `bytes_max` in all.
+/// Records that a value may grow by `bytes`, up to a total of `bytes_max`.
 pub(in crate::server) fn note_growth(bytes: usize, bytes_max: usize) {
     note_value(LONGEST.get().saturating_add(bytes).min(bytes_max));
 }
 
-/// No value of this core is longer.
+/// Returns an upper bound on the length of any value on this core.
 pub(in crate::server) fn longest_value() -> usize {
     LONGEST.get()
 }

@@ -1,18 +1,19 @@
-//! The key-value state machine: one [`Kv`] per shard, string keys and values, keys that expire.
+//! The key-value state machine: one [`Kv`] per shard, with string keys and values and key expiry.
 //!
 //! # Time comes through the log
-//! Replicas have different clocks, and yet all of them must expire a key at the same point of the
-//! log. So no replica asks its clock while it applies. Every entry carries the wall clock of its
-//! proposer; the shard's **log time** is the largest clock in any entry so far, and a key is due
-//! when its deadline is at or before the log time. Applying an entry first moves the log time, then
-//! removes due keys (a bounded number, in order of deadline and key), then does the entry's own work,
-//! which treats due keys that are not removed yet as absent. Same entries, same state, byte for byte.
+//! Replicas have different clocks, but must all expire a key at the same point in the log, so no
+//! replica reads its clock while applying. Every entry carries its proposer's wall clock. The
+//! shard's **log time** is the largest clock in any entry so far, and a key is due when its
+//! deadline is at or before the log time. Applying an entry first advances the log time, then
+//! removes a bounded number of due keys in order of deadline and key, and then executes the entry,
+//! which treats any remaining due keys as absent. The same entries therefore produce the same
+//! state, byte for byte.
 //!
-//! A read carries the reader's clock, `now`. If the key it looks at has a deadline after the log time
-//! and at or before `now`, the answer is [`TIME_MUST_ADVANCE`]: "expired" would be undone if the next
-//! reader's clock were behind. The server then proposes a `Tick` entry with its clock and asks again.
-//! Thus no reader sees an expired key come back, whoever leads. Stale reads, which promise no order,
-//! simply use the later of the two times.
+//! A read carries the reader's clock, `now`. If the key's deadline is after the log time and at or
+//! before `now`, the answer is [`TIME_MUST_ADVANCE`], because reporting the key as expired could be
+//! contradicted by a later reader with a slower clock. The server then proposes a `Tick` entry with
+//! its clock and repeats the read. No reader sees an expired key reappear, even if the leader
+//! changes. Stale reads guarantee no ordering and simply use the later of the two times.
 //!
 //! # Payloads
 //! See [`op`] for the format of entries and queries. Replies are RESP, ready to be sent.
@@ -65,11 +66,11 @@ pub use self::snapshot::Item;
 pub(super) use self::snapshot::Loading;
 pub(super) use self::transaction::fits_legacy;
 
-/// The whole answer of a query that can only be given after the log time has moved to the reader's
-/// clock. Every other answer is longer.
+/// The answer to a query that cannot be answered until the log time reaches the reader's clock.
+/// Every other answer is longer.
 pub const TIME_MUST_ADVANCE: &[u8] = &[1];
 
-/// Returns whether the answer to a query is not a reply yet, so that the query has to be repeated.
+/// Returns whether a query's answer is not a final reply, so the query must be repeated.
 pub(super) fn is_postponed(answer: &[u8]) -> bool {
     answer == TIME_MUST_ADVANCE || long_reply_bytes(answer).is_some()
 }
@@ -79,11 +80,11 @@ pub(super) fn is_postponed(answer: &[u8]) -> bool {
 pub(super) enum Replies {
     #[default]
     Wanted,
-    /// Reads are skipped and values are left out, so a short entry does not cost a long reply.
+    /// Reads are skipped and values are omitted, so a short entry cannot produce a long reply.
     Dropped,
 }
 
-/// What entries change.
+/// The state that log entries modify.
 #[derive(Debug, Default)]
 struct State {
     keys: Keyspace,
@@ -94,26 +95,26 @@ struct State {
 /// The state of one shard.
 #[derive(Debug, Default)]
 pub struct Kv {
-    /// Shared with the snapshot under way, which looks at it between two entries.
+    /// Shared with the snapshot in progress, which reads it between entries.
     state: Rc<RefCell<State>>,
     loading: Option<Box<Loading>>,
     replies: Cell<Replies>,
 }
 
 impl Kv {
-    /// An empty shard.
+    /// Creates an empty shard.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Keys that reads have found, and not found, on this replica.
+    /// Returns the numbers of read hits and misses on this replica.
     #[must_use]
     pub fn lookups(&self) -> (u64, u64) {
         self.state.borrow().keys.lookups()
     }
 
-    /// The largest clock in any applied entry, in milliseconds since 1970.
+    /// Returns the largest clock in any applied entry, in milliseconds since 1970.
     #[must_use]
     pub fn log_time_ms(&self) -> u64 {
         self.state.borrow().log_time_ms
@@ -139,7 +140,7 @@ impl State {
         reply: &mut BytesMut,
     ) {
         let Some(Payload { head, short: false, op }) = Payload::decode(payload) else {
-            // Every replica refuses it alike: the bytes are the same.
+            // Deterministic: every replica sees the same bytes and rejects them.
             Writer::new(reply, Default::default()).error("ERR malformed log entry");
             return;
         };
@@ -212,7 +213,7 @@ impl StateMachine for Kv {
 
     fn frees_space(&self, payload: &Bytes) -> bool {
         match Payload::decode(payload) {
-            // It removes keys that are due.
+            // A tick removes expired keys.
             Some(Payload { op: Op::Tick, .. }) => true,
             Some(Payload { head, op: Op::Write(write), .. }) => write.frees_space(head.now_ms),
             _ => false,
@@ -235,7 +236,8 @@ impl StateMachine for Kv {
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         if matches!(part, Restore::Begin) {
-            // The old state goes first: there may be no room for both. A snapshot of it has failed.
+            // Drop the old state first, because both may not fit in memory. This fails any snapshot
+            // of the old state.
             self.state.borrow_mut().keys = Keyspace::default();
         }
         if let Some((keys, log_time_ms)) = snapshot::restore(&mut self.loading, part)? {

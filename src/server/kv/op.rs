@@ -10,7 +10,8 @@
 //! step        = opcode u8 | fields, as in a payload, or 17 | a reply that is known already
 //! ```
 //! A payload is valid if and only if the version is known, the opcode is known, all its fields are
-//! there and nothing follows them. Opcodes and fields never change their meaning; new ones are added.
+//! there and nothing follows them. Opcodes and fields never change their meaning; new ones are
+//! added.
 
 use self::code::*;
 pub use super::encode::{Encoder, Steps, with_whole_reply};
@@ -19,13 +20,13 @@ use crate::server::resp::Protocol;
 pub(super) const VERSION: u8 = 1;
 pub(super) const FLAG_RESP3: u8 = 1;
 pub(super) const FLAG_STALE: u8 = 2;
-/// Never in a log: versions that do not know it refuse the payload.
+/// Never appears in a log, because older versions reject payloads with this flag.
 pub(super) const FLAG_SHORT: u8 = 4;
 
-/// Flags and clock.
+/// Size of the flags and the clock.
 pub(super) const HEAD_BYTES: usize = 9;
 
-/// What every payload starts with.
+/// The header of every payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Protocol of the reply.
@@ -41,16 +42,17 @@ pub struct Head {
 pub enum Expiry {
     /// Never.
     Never,
-    /// As before.
+    /// Keep the current deadline.
     Keep,
-    /// So many milliseconds after the log time at which the entry is applied.
+    /// This many milliseconds after the log time at which the entry is applied.
     After(i64),
     /// At this time, milliseconds since 1970.
     At(i64),
 }
 
 impl Expiry {
-    /// The deadline for an entry applied at `log_time_ms`; `None` for `Never` and `Keep`.
+    /// Returns the deadline for an entry applied at `log_time_ms`, or `None` for `Never` and
+    /// `Keep`.
     #[must_use]
     pub fn deadline_ms(self, log_time_ms: u64) -> Option<u64> {
         match self {
@@ -61,18 +63,18 @@ impl Expiry {
     }
 }
 
-/// Under which condition `SET` sets.
+/// The condition under which `SET` takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetIf {
     /// Always.
     Always,
     /// The key is absent (`NX`).
     Absent,
-    /// The key is there (`XX`).
+    /// The key exists (`XX`).
     Present,
 }
 
-/// What `SET` and its relatives answer.
+/// The reply format of `SET` and related commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetReply {
     /// `OK`, or null if the condition was not met.
@@ -83,7 +85,7 @@ pub enum SetReply {
     Flag,
 }
 
-/// Conditions of `EXPIRE` and its relatives, as bits of [`Write::Expire`].
+/// Conditions of `EXPIRE` and related commands, as bits of [`Write::Expire`].
 pub mod expire_if {
     /// Only a key without expiry.
     pub const NX: u8 = 1;
@@ -95,7 +97,7 @@ pub mod expire_if {
     pub const LT: u8 = 8;
 }
 
-/// Which form of a key's expiry is asked for.
+/// The form in which a key's expiry is returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TtlForm {
     /// Seconds that remain (`TTL`).
@@ -108,22 +110,22 @@ pub enum TtlForm {
     AtMillis,
 }
 
-/// What is asked about how a key is kept.
+/// A storage property of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inspect {
     /// Bytes in memory (`MEMORY USAGE`).
     Memory,
-    /// The name that Redis has for such a value (`OBJECT ENCODING`).
+    /// The Redis name of the value's encoding (`OBJECT ENCODING`).
     Encoding,
-    /// Always 1 (`OBJECT REFCOUNT`).
+    /// The reference count that Redis would report (`OBJECT REFCOUNT`).
     References,
-    /// How often it is used (`OBJECT FREQ`), which nobody counts.
+    /// Access frequency (`OBJECT FREQ`), which is not tracked.
     Frequency,
-    /// Since when it was not used (`OBJECT IDLETIME`), which nobody notes.
+    /// Time since the last access (`OBJECT IDLETIME`), which is not tracked.
     IdleTime,
 }
 
-/// Some byte strings of a payload.
+/// A list of byte strings in a payload.
 #[derive(Clone, Copy, Debug)]
 pub struct List<'a> {
     count: usize,
@@ -131,58 +133,61 @@ pub struct List<'a> {
 }
 
 impl<'a> List<'a> {
-    /// How many there are.
+    /// Returns the number of byte strings.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The byte strings in order.
+    /// Iterates over the byte strings in order.
     pub fn iter(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let mut fields = Fields(self.encoded);
         (0..self.count).map_while(move |_| fields.bytes())
     }
 
-    /// Keys and values that alternate.
+    /// Iterates over the list as key-value pairs.
     pub fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let mut fields = Fields(self.encoded);
         (0..self.count / 2).map_while(move |_| Some((fields.bytes()?, fields.bytes()?)))
     }
 }
 
-/// What must hold when a transaction is applied; otherwise it does nothing.
+/// Preconditions of a transaction. If they do not hold when it is applied, it has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fence {
-    /// The entry is of this term: no other node has led the shard since the keys were watched. 0: any.
+    /// Required term of the entry, or 0 for any. Ensures that no other node has led the shard since
+    /// the keys were watched.
     pub term: u64,
-    /// The log time is below this, milliseconds since 1970: no watched key has expired.
+    /// Exclusive upper bound on the log time, in milliseconds since 1970. Ensures that no watched
+    /// key has expired.
     pub until_ms: u64,
 }
 
 impl Fence {
-    /// Without a condition.
+    /// A fence that always passes.
     pub const OPEN: Self = Self { term: 0, until_ms: u64::MAX };
 }
 
-/// A part of a transaction.
+/// A step of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub enum Step<'a> {
-    /// A change of keys.
+    /// A write.
     Write(Write<'a>),
-    /// A read of keys.
+    /// A read.
     Read(Read<'a>),
-    /// A reply that is known already.
+    /// A precomputed reply.
     Reply(&'a [u8]),
 }
 
 impl<'a> Step<'a> {
-    /// Reads one of the byte strings of [`Write::Exec`] or [`Read::Each`]; `None` if it is not valid.
+    /// Decodes one byte string of [`Write::Exec`] or [`Read::Each`]. Returns `None` if it is
+    /// invalid.
     #[must_use]
     pub fn decode(step: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(step);
@@ -197,8 +202,11 @@ impl<'a> Step<'a> {
     }
 }
 
-/// A change. `Exec` is a transaction: all of its steps in order, or nothing; [`Step::decode`] reads each. `Append` and
-/// `SetRange` make no value longer than 1 MiB; those that say up to which length are for servers that allow more.
+/// A write operation.
+///
+/// `Exec` is a transaction that runs all of its steps in order or none; [`Step::decode`] decodes
+/// each step. `Append` and `SetRange` limit values to 1 MiB. Their `UpTo` variants carry an
+/// explicit limit, for servers that allow longer values.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)] // the names are those of the commands' arguments
 pub enum Write<'a> {
@@ -222,7 +230,7 @@ pub enum Write<'a> {
 }
 
 impl Write<'_> {
-    /// Whether it can only remove keys, when it is proposed at `now_ms`.
+    /// Returns whether the write can only remove keys if it is proposed at `now_ms`.
     #[must_use]
     pub fn frees_space(&self, now_ms: u64) -> bool {
         match self {
@@ -245,7 +253,7 @@ impl Write<'_> {
         }
     }
 
-    /// Calls `visit` with each key that it may change; not for [`Write::Flush`].
+    /// Calls `visit` with each key that the write may change. Visits no keys for [`Write::Flush`].
     pub fn for_each_key(&self, visit: &mut dyn FnMut(&[u8])) {
         match self {
             Self::Set { key, .. }
@@ -278,12 +286,16 @@ impl Write<'_> {
     }
 }
 
-/// A read. Those from `Keys` to `Expiring` are asked by the server itself, across the shards of a core. Those behind them are
-/// for queries only, as nodes with peer protocol 5 refuse them in a log:
-/// - `Each`: several reads at the same moment, which [`Step::decode`] reads;
-/// - `FirstDeadline`: when the first of some keys expires;
-/// - `Inspect`: how a key is kept;
-/// - `Refuse`: the error if the key is there, else null. It may also be a step of a transaction.
+/// A read operation.
+///
+/// The server itself issues the variants from `Keys` to `Expiring`, across the shards of a core.
+/// The later variants are only for queries, because nodes with peer protocol 5 reject them in a
+/// log:
+/// - `Each`: several reads that are evaluated atomically, decoded by [`Step::decode`];
+/// - `FirstDeadline`: the earliest deadline among the given keys;
+/// - `Inspect`: a storage property of a key;
+/// - `Refuse`: the given error if the key exists, otherwise null. It may also be a step of a
+///   transaction.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)]
 pub enum Read<'a> {
@@ -307,14 +319,15 @@ pub enum Read<'a> {
     Refuse { key: &'a [u8], error: &'a [u8] },
 }
 
-/// What a payload asks for.
+/// The operation in a payload.
 #[derive(Clone, Copy, Debug)]
 pub enum Op<'a> {
-    /// Moves the log time to the clock of the payload.
+    /// Advances the log time to the payload's clock.
     Tick,
-    /// A change.
+    /// A write.
     Write(Write<'a>),
-    /// A read; in the log, too, where a connection wants one ordered behind its own writes.
+    /// A read. It may also appear in the log, when a connection needs it ordered after its own
+    /// writes.
     Read(Read<'a>),
 }
 
@@ -323,10 +336,11 @@ pub enum Op<'a> {
 pub struct Payload<'a> {
     /// Protocol and clock.
     pub head: Head,
-    /// Whether a longer reply than [`REPLY_SHORT_BYTES_MAX`](crate::server::limits::REPLY_SHORT_BYTES_MAX) is to be
-    /// announced instead of built.
+    /// Whether a reply longer than
+    /// [`REPLY_SHORT_BYTES_MAX`](crate::server::limits::REPLY_SHORT_BYTES_MAX) is replaced by its
+    /// length instead of being built.
     pub short: bool,
-    /// What is asked for.
+    /// The operation.
     pub op: Op<'a>,
 }
 
@@ -419,7 +433,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Payload<'a> {
-    /// Reads a payload; `None` if it is not valid.
+    /// Decodes a payload. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(payload: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(payload);
@@ -435,7 +449,7 @@ impl<'a> Payload<'a> {
             code if code < GET => Op::Write(decode_write(code, &mut fields)?),
             code => Op::Read(decode_read(code, &mut fields)?),
         };
-        // Only queries are asked again.
+        // Only reads may be short, because only queries can be repeated.
         let sound = fields.0.is_empty() && (!short || matches!(op, Op::Read(_)));
         sound.then_some(Self { head, short, op })
     }
@@ -447,7 +461,8 @@ pub fn is_atomic_exec(payload: &[u8]) -> bool {
     payload.get(HEAD_BYTES) == Some(&EXECATOMIC)
 }
 
-/// Returns whether an entry is addressed to the key-value machine itself, and not to a layer around it.
+/// Returns whether an entry is addressed to the key-value machine itself, and not to a layer around
+/// it.
 pub(in crate::server) fn is_plain(payload: &[u8]) -> bool {
     payload.first().is_some_and(|flags| flags >> 4 == VERSION)
 }
@@ -514,7 +529,7 @@ fn decode_write<'a>(code: u8, fields: &mut Fields<'a>) -> Option<Write<'a>> {
     })
 }
 
-/// Steps of which each is valid.
+/// Decodes a list of steps, each of which must be valid and satisfy `fits`.
 fn steps<'a>(fields: &mut Fields<'a>, fits: impl Fn(&Step<'a>) -> bool) -> Option<List<'a>> {
     let steps = fields.list()?;
     steps.iter().all(|step| Step::decode(step).is_some_and(|step| fits(&step))).then_some(steps)

@@ -1,7 +1,8 @@
-//! Fetches the keys of a pipeline into the processor's cache before its reads are answered one by one.
+//! Prefetches a pipeline's keys into the CPU cache before its reads are answered one by one.
 //!
-//! A look-up waits for memory several times in a row, while look-ups of different keys can wait together. The engine arranges
-//! that for the batch of one shard, but the keys of a pipeline belong to many. Nothing that is seen here reaches a reply.
+//! A lookup incurs several dependent cache misses, but the misses of different keys can overlap.
+//! The engine does this for one shard's batch, whereas a pipeline's keys span many shards.
+//! Prefetching never affects a reply.
 
 use std::cell::{Ref, RefCell};
 use std::rc::{Rc, Weak};
@@ -17,7 +18,7 @@ thread_local! {
 }
 
 impl Kv {
-    /// Lets [`prefetch`] find this state, on this thread.
+    /// Registers this state for [`prefetch`] on the current thread.
     pub(in crate::server) fn register_as(&self, shard: ShardId) {
         STATES.with_borrow_mut(|states| {
             let at = shard.0 as usize;
@@ -27,7 +28,8 @@ impl Kv {
     }
 }
 
-/// Takes up to [`PREFETCHED_MAX`] keys and touches their records. Returns how many of them have their shard on this core.
+/// Prefetches the records of up to [`PREFETCHED_MAX`] keys. Returns how many of those keys belong
+/// to shards on this core.
 pub(in crate::server) fn prefetch<'k>(keys: impl Iterator<Item = (ShardId, &'k [u8])>) -> usize {
     let mut found = [const { None }; PREFETCHED_MAX];
     STATES.with_borrow(|states| {

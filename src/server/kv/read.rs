@@ -1,4 +1,4 @@
-//! Reads of one shard, and how they see keys that expire.
+//! Reads on one shard, including their handling of expiring keys.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -19,29 +19,29 @@ pub const GLOB_ANY: &[u8] = b"*";
 
 const TOO_LARGE: &str = "ERR the reply would be larger than 64 MiB, ask for less at a time";
 
-/// Why a read is not answered at once.
+/// The reason why a read cannot be answered immediately.
 #[derive(Debug)]
 enum Postponed {
-    /// The answer needs the log time to be at the reader's clock.
+    /// The log time must first reach the reader's clock.
     TimeMustAdvance,
-    /// The reply takes so many bytes, and only a short one was asked for.
+    /// A short reply was requested, but the reply needs this many bytes.
     Long(usize),
 }
 
 use Postponed::TimeMustAdvance;
 
-/// First byte of the answer to a query for a short reply that is longer; its length follows. Replies begin with a
-/// printable character.
+/// First byte of the answer when a short reply was requested but the reply is too long. The length
+/// follows. Real replies begin with a printable character.
 const LONG_REPLY: u8 = 2;
 
-/// The length of the reply that a query for a short one has announced; `None` if the answer is the reply.
+/// Returns the reply length announced in `answer`, or `None` if `answer` is the reply itself.
 #[must_use]
 pub fn long_reply_bytes(answer: &[u8]) -> Option<usize> {
     let bytes = answer.strip_prefix(&[LONG_REPLY])?.try_into().ok()?;
     usize::try_from(u64::from_le_bytes(bytes)).ok()
 }
 
-/// The times between which a read has to decide what is due.
+/// The log time and reader's clock by which a read decides whether keys have expired.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     log_time_ms: u64,
@@ -51,12 +51,13 @@ pub(super) struct Moment {
 }
 
 impl Moment {
-    /// A query at a reader's clock, perhaps one that wants a short reply only.
+    /// Creates the moment for a query at the reader's clock. `short` restricts the query to a short
+    /// reply.
     pub(super) fn new(log_time_ms: u64, head: &Head, short: bool) -> Self {
         Self { log_time_ms, now_ms: head.now_ms.max(log_time_ms), stale: head.stale, short }
     }
 
-    /// A read that is in the log.
+    /// Creates the moment for a read that is in the log.
     pub(super) fn at_log_time(log_time_ms: u64) -> Self {
         Self { log_time_ms, now_ms: log_time_ms, stale: false, short: false }
     }
@@ -75,7 +76,7 @@ impl Moment {
         }
     }
 
-    /// Whether a reply of so many bytes is to be built now.
+    /// Checks whether a reply of `bytes` bytes may be built now.
     fn admits(&self, bytes: usize) -> Result<(), Postponed> {
         match self.short && bytes > REPLY_SHORT_BYTES_MAX {
             true => Err(Postponed::Long(bytes)),
@@ -83,7 +84,8 @@ impl Moment {
         }
     }
 
-    /// For reads that look at all keys.
+    /// Checks that no key expires between the log time and the reader's clock. Used by reads that
+    /// scan all keys.
     fn settled(&self, keys: &Keyspace) -> Result<(), Postponed> {
         if !self.stale && keys.any_due_between(self.log_time_ms, self.now_ms) {
             return Err(TimeMustAdvance);
@@ -194,7 +196,7 @@ fn answer(
     Ok(())
 }
 
-/// What a value takes in a reply besides its bytes, at most.
+/// Maximum framing overhead of a value in a reply.
 const BULK_FRAME_BYTES: usize = 16;
 
 fn many(
@@ -210,7 +212,7 @@ fn many(
         let item = moment.live(keys, key)?;
         bytes += BULK_FRAME_BYTES + item.map_or(0, |item| item.value().len());
         if bytes > REPLY_SHORT_BYTES_MAX {
-            continue; // Only its length now: most replies are short, and a long one is not built for nothing.
+            continue; // Only measure from here on, so that a long reply is not built needlessly.
         }
         match item {
             Some(item) => out.bulk(item.value()),
@@ -237,7 +239,7 @@ fn many(
     Ok(())
 }
 
-/// Longest value that Redis keeps together with its head.
+/// Longest value that Redis embeds in its object header.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 fn inspect(item: &Record, what: Inspect, out: &mut Writer<'_>) {
@@ -249,7 +251,7 @@ fn inspect(item: &Record, what: Inspect, out: &mut Writer<'_>) {
             (None, 0..=EMBEDDED_BYTES_MAX) if !item.is_edited() => "embstr",
             (None, _) => "raw",
         }),
-        // As in Redis, which has small integers once only.
+        // Mimic Redis, which shares small integers.
         Inspect::References => out.integer(match integer {
             Some(0..10_000) => i32::MAX.into(),
             _ => 1,
@@ -259,7 +261,8 @@ fn inspect(item: &Record, what: Inspect, out: &mut Writer<'_>) {
     }
 }
 
-/// The most that the reply to a step takes in the present state. Legacy transactions in logs depend on this number.
+/// Returns an upper bound on a step's reply size in the current state. Legacy transactions in logs
+/// depend on this number.
 pub(super) fn reply_bytes_max(keys: &Keyspace, at_ms: u64, step: &Step<'_>) -> usize {
     let value = |key: &[u8]| keys.live(key, at_ms).map_or(0, |item| item.value().len());
     let bytes = match step {
@@ -275,7 +278,7 @@ pub(super) fn reply_bytes_max(keys: &Keyspace, at_ms: u64, step: &Step<'_>) -> u
     bytes + STEP_REPLY_BYTES
 }
 
-/// What numbers, states and errors take in a reply. A sum of `INCRBYFLOAT` may take a few kB more.
+/// Allowance for a number, status or error in a reply. An `INCRBYFLOAT` sum may take a few kB more.
 const STEP_REPLY_BYTES: usize = 128;
 
 fn each(
@@ -293,7 +296,7 @@ fn each(
     }
     out.reserve(bytes);
     out.array(steps().count());
-    // Each of them fits: only all together may be long.
+    // The total size was checked above, so the steps need no individual check.
     let moment = Moment { short: false, ..moment };
     for step in steps() {
         match step {
@@ -305,17 +308,17 @@ fn each(
     Ok(())
 }
 
-/// When the first of some keys expires.
+/// The earliest deadline among a set of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstDeadline {
-    /// Whether one of them is there.
+    /// Whether any of the keys exists.
     pub any_present: bool,
-    /// Milliseconds since 1970; the largest number if none expires.
+    /// Milliseconds since 1970, or `u64::MAX` if no key expires.
     pub at_ms: u64,
 }
 
 impl FirstDeadline {
-    /// Reads what [`Read::FirstDeadline`] answered; `None` if it is no such answer.
+    /// Decodes the answer to [`Read::FirstDeadline`]. Returns `None` if it is malformed.
     #[must_use]
     pub fn decode(answer: &[u8]) -> Option<Self> {
         let (present, at_ms) = answer.split_first()?;
@@ -324,7 +327,8 @@ impl FirstDeadline {
     }
 }
 
-/// The part of `value` from `start` to `end`, both included; negative positions count from the end.
+/// Returns the part of `value` from `start` to `end`, inclusive. Negative positions count from the
+/// end.
 fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
     let length = value.len() as i64;
     if start < 0 && end < 0 && start > end {
@@ -380,19 +384,19 @@ fn all_keys(
     Ok(())
 }
 
-/// One step of a scan: the keys found and where to go on.
+/// One page of a scan: the keys found and the position to resume from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanPage {
-    /// The next step looks below this position; 0 when the shard is done.
+    /// The next page scans below this position. 0 means that the shard is finished.
     pub below: u64,
-    /// Keys found.
+    /// Number of keys found.
     pub keys: u64,
     /// The keys, each as a RESP bulk string.
     pub encoded: Bytes,
 }
 
 impl ScanPage {
-    /// Reads what [`Read::Scan`] answered; `None` if it is no such answer.
+    /// Decodes the answer to [`Read::Scan`]. Returns `None` if it is malformed.
     #[must_use]
     pub fn decode(mut answer: Bytes) -> Option<Self> {
         let below = answer.try_get_u64_le().ok()?;
@@ -433,7 +437,8 @@ fn scan(
 
 fn random_key(keys: &Keyspace, moment: Moment, random: u64) -> Option<&[u8]> {
     let length = keys.len();
-    // Due keys that are not removed yet lie anywhere: go on to the next one.
+    // Any position may hold an expired key that has not been removed yet, so skip to the next live
+    // key.
     let start = usize::try_from(random % (length.max(1) as u64)).unwrap_or(0);
     (0..length)
         .filter_map(|step| keys.at((start + step) % length))

@@ -1,8 +1,8 @@
-//! A key with its value and deadline, in as little memory as they need.
+//! Compact storage for a key, its value and its deadline.
 //!
-//! A value of up to [`SHORT_BYTES_MAX`] lies in one allocation with its key, and is copied whenever it changes its
-//! length. A longer one is reference counted, so that other keys and a snapshot in progress can share it. It is edited
-//! in place, after one copy if it is shared.
+//! A value of up to [`SHORT_BYTES_MAX`] bytes shares one allocation with its key, and is copied
+//! whenever its length changes. A longer value is reference counted, so that other keys and a
+//! snapshot in progress can share it. It is edited in place, after one copy if it is shared.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use super::longest::{SHORT_BYTES_MAX, note_value};
 
 const DEADLINE_BYTES: usize = 8;
 
-/// What allocators add to a small allocation, about: a word, and half of what lengths are rounded up to.
+/// Approximate allocator overhead of a small allocation: one word plus half the size granularity.
 const ALLOCATION_BYTES: usize = 16;
 
-/// In [`Record::head`]: a short record has its deadline behind its value.
+/// Flag in [`Record::head`]: a short record stores a deadline after its value.
 const EXPIRES: u32 = 1 << 31;
-/// In [`Record::head`]: a part of the value was changed. Only `OBJECT` tells.
+/// Flag in [`Record::head`]: the value was edited in part. Only `OBJECT` exposes this.
 const EDITED: u32 = 1 << 30;
 
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub(super) struct Record {
     body: Body,
     /// Length of the key, with [`EXPIRES`] and [`EDITED`].
     head: u32,
-    /// Of the key, to find its place in the index without a look at the key.
+    /// Hash of the key, used to find its index entry without reading the key.
     pub(super) hash: u32,
 }
 
@@ -84,7 +84,7 @@ impl Record {
         (self.head & !(EXPIRES | EDITED)) as usize
     }
 
-    /// What a short record has behind its value.
+    /// Returns the number of bytes that follow the value in a short record.
     fn tail_bytes(&self) -> usize {
         if self.head & EXPIRES == 0 { 0 } else { DEADLINE_BYTES }
     }
@@ -103,7 +103,7 @@ impl Record {
         }
     }
 
-    /// Milliseconds since 1970; `None` never.
+    /// Returns the deadline in milliseconds since 1970, or `None` if the key never expires.
     pub(super) fn deadline_ms(&self) -> Option<u64> {
         match &self.body {
             Body::Long(long) => long.deadline_ms,
@@ -112,12 +112,12 @@ impl Record {
         }
     }
 
-    /// Whether the key counts as absent at this time.
+    /// Returns whether the key has expired at `at_ms` and so counts as absent.
     pub(super) fn is_due(&self, at_ms: u64) -> bool {
         self.deadline_ms().is_some_and(|deadline| deadline <= at_ms)
     }
 
-    /// Gives it another value and deadline; in place if their lengths are the same.
+    /// Replaces the value and deadline, in place if their lengths are unchanged.
     pub(super) fn set(&mut self, value: &[u8], deadline_ms: Option<u64>) {
         let (start, tail_bytes) = (self.key_bytes(), self.tail_bytes());
         if let Body::Short(bytes) = &mut self.body
@@ -140,7 +140,7 @@ impl Record {
         }
     }
 
-    /// Gives it another deadline.
+    /// Replaces the deadline.
     pub(super) fn set_deadline(&mut self, deadline_ms: Option<u64>) {
         match &mut self.body {
             Body::Long(long) => long.deadline_ms = deadline_ms,
@@ -152,12 +152,12 @@ impl Record {
         }
     }
 
-    /// Whether a part of the value was changed since it was set as a whole.
+    /// Returns whether the value was edited in part since it was last set.
     pub(super) fn is_edited(&self) -> bool {
         self.head & EDITED != 0
     }
 
-    /// Changes its value, a long one where it lies.
+    /// Edits the value. A long value is edited in place.
     pub(super) fn change(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
         if let Body::Long(long) = &mut self.body {
             change(Arc::make_mut(&mut long.value));
@@ -169,7 +169,7 @@ impl Record {
         self.head |= EDITED;
     }
 
-    /// Bytes of key and value.
+    /// Returns the combined size of the key and value.
     pub(super) fn bytes(&self) -> usize {
         self.key().len() + self.value().len()
     }
@@ -185,7 +185,7 @@ impl Record {
         }
     }
 
-    /// Returns about how much memory it takes. A shared value counts in full.
+    /// Returns the record's approximate memory use. A shared value counts in full.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match &self.body {

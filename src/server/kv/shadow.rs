@@ -1,23 +1,25 @@
-//! What a snapshot under way still has to show although it has changed since.
+//! Copy-on-write state that preserves the original records for a snapshot in progress.
 //!
-//! The snapshot is of `end` positions of the vector. A cursor walks over them upwards; positions below it are
-//! done with. For each position from the cursor to the end, one of these holds at any time:
+//! The snapshot covers the first `end` positions of the vector. A cursor walks them upward, and
+//! positions below the cursor are finished. Each position from the cursor to the end is always in
+//! one of these states:
 //!
-//! - it is **ahead**: what lay there has been shown before its turn;
-//! - it is **aside**: what lay there when the snapshot began is kept here;
-//! - neither: it still lies there in the vector.
+//! - **ahead**: its original record has already been written, out of order;
+//! - **aside**: its original record is saved here;
+//! - neither: its original record is still in the vector.
 //!
-//! So whoever changes what lies at a position shows it first ([`Shadow::keep`]). A removal
-//! changes two: the position of the key, and the last one, from where a key moves into the gap. A key that is
-//! new lies at a position that is beyond the end, or that was vacated before and hence is aside or ahead.
-//! When all keys are removed at once, the whole vector moves here (**cleared**) and nothing that comes later
-//! concerns the snapshot.
+//! Any change to a position must therefore call [`Shadow::keep`] first. A removal changes two
+//! positions: the key's own, and the last one, whose key moves into the gap. A new key gets a
+//! position that is either beyond the end, or was vacated earlier and so is aside or ahead. When
+//! all keys are removed at once, the whole vector moves here (**cleared**), and later changes no
+//! longer affect the snapshot.
 //!
 //! # Memory
-//! A record that changes is cloned; a long value is shared with the clone until it is replaced or edited. When more than
-//! [`Bounds::soft`] is aside, the snapshot writes those records first, out of turn. When more than [`Bounds::hard`] is,
-//! the snapshot is **behind**, and the engine applies no entries until it has caught up. The limit is therefore exceeded
-//! by one entry at most. Each position is written exactly once, so a snapshot finishes under any load.
+//! A record is cloned before it changes. A long value is shared with the clone until it is replaced
+//! or edited. When the saved records exceed [`Bounds::soft`], the snapshot writes them first, out
+//! of order. When they exceed [`Bounds::hard`], the snapshot is **behind**, and the engine applies
+//! no entries until it has caught up. The limit is therefore exceeded by one entry at most. Each
+//! position is written exactly once, so a snapshot finishes under any load.
 
 use std::collections::BTreeMap;
 
@@ -28,20 +30,20 @@ use crate::server::limits::{
     SNAPSHOT_ASIDE_BYTES_MIN, SNAPSHOT_ASIDE_HARD_PARTS, SNAPSHOT_ASIDE_SOFT_PARTS,
 };
 
-/// What a record that is aside takes in memory besides its own: an entry of a B-tree that is two thirds full.
+/// Memory overhead of a saved record: an entry in a B-tree that is two-thirds full.
 const ASIDE_MEMORY_BYTES: usize = size_of::<(usize, Aside)>() * 3 / 2;
 
-/// How much memory may be used beside the state.
+/// Limits on the memory that a snapshot uses in addition to the state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
-    /// Beyond so many bytes, what is aside is shown first.
+    /// Above this many bytes, saved records are written first.
     pub(super) soft: usize,
-    /// Beyond so many bytes, writes wait for the snapshot.
+    /// Above this many bytes, writes wait for the snapshot.
     pub(super) hard: usize,
 }
 
 impl Bounds {
-    /// For a state that takes so many bytes of memory.
+    /// Returns the limits for a state that uses `memory_bytes` of memory.
     pub(super) fn of(memory_bytes: u64) -> Self {
         let least = SNAPSHOT_ASIDE_BYTES_MIN.max(4 * longest_value());
         let part =
@@ -64,7 +66,8 @@ pub(super) enum Touch {
 #[derive(Debug)]
 struct Aside {
     record: Record,
-    /// The record at the same position of the vector still has this value, which then costs no extra memory.
+    /// Whether the value is still shared with the live record at the same position, and so needs no
+    /// extra memory.
     shares_value: bool,
 }
 
@@ -90,15 +93,15 @@ impl Positions {
     }
 }
 
-/// What the cursor finds next.
+/// The next item at the cursor.
 pub(super) enum Next<'a> {
-    /// A record that still lies in the vector. [`Shadow::pass`] goes on to the next one.
+    /// A record that is still in the vector. Call [`Shadow::pass`] to advance past it.
     InPlace(&'a Record),
-    /// A record that was aside, or that nobody else has any more; the cursor is behind it.
+    /// A saved record, or one from the cleared vector. The cursor has advanced past it.
     Taken(Record),
-    /// Nothing at this position any more; the cursor is behind it.
+    /// A position with nothing left to write, which was skipped.
     Nothing,
-    /// All positions are done with.
+    /// All positions are finished.
     End,
 }
 
@@ -109,21 +112,21 @@ pub(super) struct Shadow {
     end: usize,
     aside: BTreeMap<usize, Aside>,
     ahead: Positions,
-    /// Memory that `aside` takes.
+    /// Memory used by `aside`.
     bytes: usize,
-    /// Memory that the keys took when the snapshot began.
+    /// Memory that the keys used when the snapshot began.
     initial_bytes: u64,
     bounds: Bounds,
     cleared: Option<Cleared>,
 }
 
-/// All that was in the vector when it was cleared.
+/// The contents of the vector at the time it was cleared.
 #[derive(Debug)]
 struct Cleared {
     records: Records,
-    /// Position of the next of `records`; it may be below the cursor.
+    /// Position of the next item in `records`. It may be below the cursor.
     position: usize,
-    /// Memory that `records` takes.
+    /// Memory used by `records`.
     bytes: u64,
 }
 
@@ -135,7 +138,8 @@ impl Cleared {
 }
 
 impl Shadow {
-    /// For a snapshot of the first `end` positions, which take `initial_bytes` of memory. `serial` tells it from others.
+    /// Creates the shadow for a snapshot of the first `end` positions, which use `initial_bytes` of
+    /// memory. `serial` identifies the snapshot.
     pub(super) fn new(serial: u64, end: usize, initial_bytes: u64, bounds: Bounds) -> Self {
         let (aside, ahead) = (BTreeMap::new(), Positions::default());
         Self {
@@ -155,7 +159,8 @@ impl Shadow {
         self.serial
     }
 
-    /// What lies at `position` will change, or be gone.
+    /// Saves the record at `position` before it is changed or removed, if the snapshot still needs
+    /// it.
     #[inline]
     pub(super) fn keep(
         shadow: &mut Option<Box<Self>>,
@@ -181,7 +186,7 @@ impl Shadow {
         }
     }
 
-    /// All keys were removed; `records` is what they were, and they take `bytes` of memory.
+    /// Takes over all `records`, which use `bytes` of memory, when the keyspace is cleared.
     pub(super) fn keep_all(&mut self, records: Table, bytes: u64) {
         if self.cleared.is_none() {
             self.cleared = Some(Cleared { records: records.into_records(), position: 0, bytes });
@@ -195,20 +200,21 @@ impl Shadow {
             && !self.ahead.contains(position)
     }
 
-    /// Returns whether writes should wait for the snapshot, when the keys take `live_bytes` of memory. Memory that the
-    /// keys have freed since the snapshot began, as by `FLUSHALL`, is available to it.
+    /// Returns whether writes should wait for the snapshot, given that the keys use `live_bytes` of
+    /// memory. Memory freed since the snapshot began, for example by `FLUSHALL`, is available to
+    /// the snapshot.
     pub(super) fn is_behind(&self, live_bytes: u64) -> bool {
         let held = self.bytes as u64 + self.cleared.as_ref().map_or(0, |cleared| cleared.bytes);
         let freed = self.initial_bytes.saturating_sub(live_bytes);
         held.saturating_sub(freed) > self.bounds.hard as u64
     }
 
-    /// Whether so much is aside that it should be shown out of turn.
+    /// Returns whether the saved records are so large that they should be written out of order.
     pub(super) fn is_large(&self) -> bool {
         self.bytes > self.bounds.soft && !self.aside.is_empty() && self.cleared.is_none()
     }
 
-    /// Takes out a record to be shown out of turn, and its position: the one whose turn would come last.
+    /// Removes and returns the saved record with the highest position, to be written out of order.
     pub(super) fn take_ahead(&mut self) -> Option<(usize, Record)> {
         let (position, aside) = self.aside.pop_last()?;
         self.bytes -= aside.bytes();
@@ -216,7 +222,7 @@ impl Shadow {
         Some((position, aside.record))
     }
 
-    /// What comes next in its turn. `records` is the vector as it is now.
+    /// Returns the next item in position order. `records` is the current vector.
     pub(super) fn next<'a>(&mut self, records: &'a Table) -> Next<'a> {
         let at = self.cursor;
         if at == self.end {
@@ -225,7 +231,8 @@ impl Shadow {
         if let Some(cleared) = &mut self.cleared
             && cleared.position < at
         {
-            // It was shown before the vector was cleared. One at a time: there may be many.
+            // This record was written before the vector was cleared. Drop one per call, because
+            // there may be many.
             cleared.next();
             return Next::Nothing;
         }
@@ -251,7 +258,7 @@ impl Shadow {
         }))
     }
 
-    /// Goes on behind a record that still lies in the vector.
+    /// Advances past a record that is still in the vector.
     pub(super) fn pass(&mut self) {
         self.cursor += 1;
     }

@@ -1,4 +1,4 @@
-//! Snapshots of a shard: a stream of chunks while keys change, and the way back.
+//! Shard snapshots: streaming them as chunks while keys change, and restoring them.
 //!
 //! # Format
 //! ```text
@@ -10,17 +10,19 @@
 //! end    = 32 | crc32 u32 LE of all bytes of the image before it
 //! kind   = 1 | 2 if there is a deadline | 4 if there is a position
 //! ```
-//! Keys have positions, from 0, and an item without one has the lowest that has not been given yet: that is
-//! the order of all items unless keys changed faster than the snapshot was written, when those that changed
-//! are ahead of their turn. A value has tails only if its item does not fit a chunk as a whole.
+//! Keys have positions starting at 0. An item without an explicit position takes the lowest one not
+//! yet assigned. All items are in position order unless keys changed faster than the snapshot was
+//! written, in which case the changed keys are written early. A value has tails only if its item
+//! does not fit in one chunk.
 //!
-//! An image is valid if and only if its parts are there in this order and nothing else, no key and no position
-//! is there twice, each position below `keys` is there, no value is larger than any version allows, and the checksum is
-//! right. Equal states (keys, values, deadlines, positions, log time) give equal images, byte
-//! for byte, as long as nothing is ahead of its turn; an image in which something is gives the same state when
-//! it is restored.
+//! A snapshot is valid if and only if it consists of exactly these parts in this order, no key or
+//! position occurs twice, every position below `keys` occurs, no value is larger than any version
+//! allows, and the checksum matches. Equal states (keys, values, deadlines, positions, log time)
+//! produce byte-identical snapshots as long as no item is written early. A snapshot with early
+//! items restores to the same state.
 //!
-//! A value that several keys share is written once for each. Restoring shares equal long values again.
+//! A value that several keys share is written once per key. Restoring shares equal long values
+//! again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -50,11 +52,11 @@ const END_BYTES: usize = 1 + 4;
 const ITEM_HEAD_BYTES_MAX: usize = 1 + 8 + 8 + 4 + 4;
 const TAIL_HEAD_BYTES: usize = 1 + 4;
 
-/// How a snapshot is taken; tests have odd ones.
+/// Snapshot parameters. Tests use unusual values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Manner {
     pub(super) bounds: Bounds,
-    /// Positions that one chunk looks at.
+    /// Maximum number of positions examined per chunk.
     pub(super) items_per_chunk_max: usize,
 }
 
@@ -66,16 +68,16 @@ enum Phase {
     Done,
 }
 
-/// An item that was taken out of the state and is not written yet, or not all of its value.
+/// An item that was taken from the state but is not fully written yet.
 #[derive(Debug)]
 struct Held {
     position: Option<u64>,
     record: Record,
-    /// Bytes of the value that are written; `None` while not even the key is.
+    /// Number of value bytes written, or `None` if the key has not been written yet.
     written: Option<usize>,
 }
 
-/// A snapshot under way.
+/// A snapshot in progress.
 #[derive(Debug)]
 pub(super) struct Stream {
     state: Rc<RefCell<State>>,
@@ -89,7 +91,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Begins a snapshot of the state as it is now.
+    /// Begins a snapshot of the current state.
     pub(super) fn begin(shared: &Rc<RefCell<State>>, manner: Manner) -> Self {
         let mut state = shared.borrow_mut();
         state.snapshots_begun += 1;
@@ -108,7 +110,8 @@ impl Stream {
         }
     }
 
-    /// Writes items until the chunk is full or has taken enough time. True: there are no more.
+    /// Writes items until the chunk is full or the per-chunk work limit is reached. Returns `true`
+    /// if no items remain.
     fn fill_items(&mut self, chunk: &mut ChunkSink<'_>) -> Result<bool, SnapshotError> {
         let state = self.state.clone();
         let mut state = state.borrow_mut();
@@ -229,14 +232,15 @@ fn write_item(
         }
     }
     for field in [record.key().len(), bytes] {
-        // Both fit: keys and values come out of payloads.
+        // Both fit in a `u32`, because keys and values come from payloads.
         head[length..length + 4].copy_from_slice(&(field as u32).to_le_bytes());
         length += 4;
     }
     put(chunk, &[&head[..length], record.key(), &record.value()[..bytes]])
 }
 
-/// Writes what is held, as a whole if the chunk or an empty one has room for it. Gives back what is left.
+/// Writes a held item, splitting it only if it does not fit in an empty chunk. Returns the
+/// unwritten remainder.
 fn write_held(chunk: &mut ChunkSink<'_>, mut held: Held) -> Result<Option<Held>, SnapshotError> {
     let Held { position, record, .. } = &held;
     let Some(written) = held.written else {
@@ -267,15 +271,15 @@ fn damaged(what: impl std::fmt::Display) -> SnapshotError {
     SnapshotError::Damaged(what.to_string())
 }
 
-/// A key of a snapshot.
+/// A key read from a snapshot.
 #[derive(Debug)]
 pub struct Item {
     position: Option<u64>,
     /// The key.
     pub key: Bytes,
-    /// Its value.
+    /// The value.
     pub value: Vec<u8>,
-    /// Its expiry, in milliseconds since 1970.
+    /// The deadline, in milliseconds since 1970.
     pub deadline_ms: Option<u64>,
 }
 
@@ -285,25 +289,27 @@ pub(in crate::server) struct Loading {
     /// Log time and number of keys, once they are known.
     begun: Option<(u64, u64)>,
     keys: Keyspace,
-    /// Items ahead of their turn, by position: none below the keys that are there.
+    /// Items that arrived early, by position. No position is below the number of keys already
+    /// inserted.
     ahead: BTreeMap<u64, Record>,
     /// The long values so far, by length and checksum.
     values: BTreeMap<(usize, u32), Arc<Vec<u8>>>,
-    /// The item whose value may go on in the next record.
+    /// The item whose value may continue in the next record.
     open: Option<Item>,
-    /// If items are passed on instead of kept: their number so far, and those that were not taken yet.
+    /// In pass-through mode, the number of items so far and the items not yet taken.
     passed: Option<(usize, Vec<Item>)>,
     crc: crc32fast::Hasher,
     ended: bool,
 }
 
 impl Loading {
-    /// One that keeps no keys; see [`Loading::take_passed`].
+    /// Creates a loader that passes items through instead of keeping them. See
+    /// [`Loading::take_passed`].
     pub(in crate::server) fn passing_on() -> Self {
         Self { passed: Some((0, Vec::new())), ..Self::default() }
     }
 
-    /// The items since the last call, without those that are due.
+    /// Returns the items read since the last call, excluding expired ones.
     pub(in crate::server) fn take_passed(&mut self) -> Vec<Item> {
         let log_time_ms = self.begun.map_or(0, |(time, _)| time);
         let items = self.passed.iter_mut().flat_map(|(_, items)| items.drain(..));
@@ -312,7 +318,7 @@ impl Loading {
             .collect()
     }
 
-    /// Takes the next chunk.
+    /// Processes the next chunk.
     pub(in crate::server) fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let cut = |_| damaged("a record is cut off");
         let mut rest = chunk;
@@ -367,7 +373,7 @@ impl Loading {
         Ok(())
     }
 
-    /// The item before is complete: gives it its position.
+    /// Completes the open item and assigns its position.
     fn close(&mut self) -> Result<(), SnapshotError> {
         let Some(item) = self.open.take() else { return Ok(()) };
         if let Some((count, items)) = &mut self.passed {
@@ -397,8 +403,8 @@ impl Loading {
         Ok(())
     }
 
-    /// Turns an item into a record. Equal long values are shared, so that copies take no more memory than they did
-    /// before the snapshot.
+    /// Turns an item into a record. Equal long values are shared, so that copies take no more
+    /// memory than they did before the snapshot.
     fn record(&mut self, item: Item) -> Record {
         let Item { key, mut value, deadline_ms, .. } = item;
         let hash = self.keys.table().hash(&key);
@@ -422,12 +428,12 @@ impl Loading {
         Ok(())
     }
 
-    /// The keys and the log time, if the image was whole.
+    /// Returns the keys and the log time if the snapshot was complete.
     pub(super) fn end(self) -> Result<(Keyspace, u64), SnapshotError> {
         self.check_end().map(|log_time_ms| (self.keys, log_time_ms))
     }
 
-    /// The log time, if the image was whole.
+    /// Returns the log time if the snapshot was complete.
     pub(in crate::server) fn check_end(&self) -> Result<u64, SnapshotError> {
         let found = self.passed.as_ref().map_or(self.keys.len(), |(count, _)| *count);
         match self.begun {
@@ -450,7 +456,7 @@ fn take<'a>(rest: &mut &'a [u8], length: u32) -> Result<&'a [u8], SnapshotError>
     rest.split_off(..length).ok_or_else(|| damaged("a record is cut off"))
 }
 
-/// Takes one step of a restoration; the last one gives keys and log time.
+/// Performs one restore step. The last step returns the keys and the log time.
 pub(super) fn restore(
     loading: &mut Option<Box<Loading>>,
     part: Restore<'_>,

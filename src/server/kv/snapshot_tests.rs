@@ -1,4 +1,4 @@
-//! Snapshots while keys change, whatever changes and whenever the stream is filled.
+//! Tests of snapshots under arbitrary interleavings of key changes and chunk fills.
 
 #![allow(clippy::unwrap_used)]
 
@@ -111,7 +111,7 @@ impl Shard {
         reply.freeze()
     }
 
-    /// The whole state in bytes, with a snapshot that nothing interferes with.
+    /// Returns the whole state as the bytes of an undisturbed snapshot.
     fn image(&mut self) -> Vec<u8> {
         snapshot_chunks(self.kv.snapshot().unwrap()).unwrap().concat()
     }
@@ -123,7 +123,7 @@ impl Shard {
     }
 }
 
-/// A stream that is filled bit by bit.
+/// A snapshot stream that is filled one chunk at a time.
 struct Slow {
     stream: Stream,
     buf: AlignedBuf,
@@ -161,15 +161,15 @@ fn unbounded(items_per_chunk_max: usize) -> Manner {
     Manner { bounds: Bounds { soft: usize::MAX, hard: usize::MAX }, items_per_chunk_max }
 }
 
-/// What came of a snapshot under changes.
+/// Result of a snapshot taken during changes.
 struct Outcome {
-    /// What the state was when it began.
+    /// The state when the snapshot began.
     before: Vec<u8>,
     chunks: Result<Vec<Vec<u8>>, SnapshotError>,
 }
 
-/// Applies `before`, begins a snapshot, and goes on with `during`, which says when it is filled. Checks that
-/// the shard does not notice.
+/// Applies `before`, begins a snapshot, then applies `during`, whose `Fill` steps drive the
+/// snapshot. Checks that the snapshot does not affect the shard.
 fn run(before: &[Step], during: &[Step], manner: Manner, target: usize) -> Outcome {
     let (mut shard, mut model) = (Shard::default(), Shard::default());
     for step in before {
@@ -201,7 +201,8 @@ proptest! {
         target in 1_usize..1000,
     ) {
         let outcome = run(&before, &during, unbounded(items), target);
-        // Byte for byte what an undisturbed one writes: replicas can be compared by their images.
+        // Byte-identical to an undisturbed snapshot, so replicas can be compared by their
+        // snapshots.
         prop_assert_eq!(outcome.chunks.unwrap().concat(), outcome.before);
     }
 
@@ -252,7 +253,8 @@ fn set(n: u8, bytes: u16) -> Step {
     Step::Set(n, bytes, Expiry::Never)
 }
 
-/// A key that moves from the end to where the stream has been already; one that is new; a flush half way.
+/// Covers a key that moves from the end to below the cursor, a new key, and a flush partway
+/// through.
 #[test]
 fn keys_that_move_across_the_cursor_come_once() {
     let before: Vec<_> = (0..10).map(|n| set(n, 10)).collect();
@@ -265,7 +267,8 @@ fn keys_that_move_across_the_cursor_come_once() {
     assert_eq!(outcome.chunks.unwrap().concat(), outcome.before);
 }
 
-/// A key that was aside took the name of another one, which was removed from its position after a flush.
+/// A saved record must keep its own key when another key is removed from the same position after a
+/// flush.
 #[test]
 fn what_is_aside_keeps_its_key_through_a_flush() {
     let before = [set(1, 10), set(2, 10)];
@@ -313,7 +316,8 @@ fn a_key_and_a_value_of_the_largest_size_pass() {
     assert_eq!(other.image(), shard.image());
 }
 
-/// When much changes, what is aside goes first and the bound holds; what is aside is not kept for longer.
+/// Under heavy writes, saved records are written first and stay within the bound. They are freed
+/// with the stream.
 #[test]
 fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
     let mut shard = Shard::default();
@@ -322,7 +326,7 @@ fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
     let manner = Manner { bounds: Bounds { soft: 4000, hard: 20_000 }, items_per_chunk_max: 8 };
     let mut slow = Slow::begin(&shard.kv, manner, 4096);
     for n in 0..200 {
-        // The last are overwritten first, where they would have to wait longest.
+        // Overwrite the last keys first, because they would otherwise stay saved the longest.
         shard.apply(&set(199 - n, 301));
         if n % 4 == 0 {
             slow.fill().unwrap();
@@ -339,8 +343,8 @@ fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
     assert!(shard.kv.state.borrow_mut().keys.shadow().is_none());
 }
 
-/// Applies `load` to 200 values of 3,000 bytes during a snapshot, which is filled only when it is behind. Returns how
-/// many entries were applied before it first was.
+/// Applies `load` to 200 values of 3,000 bytes during a snapshot that is filled only when it is
+/// behind. Returns the number of entries applied before it first fell behind.
 fn entries_until_behind(load: impl IntoIterator<Item = Step>) -> Option<usize> {
     let mut shard = Shard::default();
     (0..200).for_each(|n| drop(shard.apply(&set(n, 3000))));
@@ -396,7 +400,7 @@ fn a_later_snapshot_and_a_restoration_end_an_earlier_one() {
     assert_eq!(shard.image(), chunks.concat());
 }
 
-/// Images lie on disks: whoever changes their bytes needs a new version of the format.
+/// Snapshots are stored on disk, so any change to their bytes requires a new format version.
 #[test]
 fn the_format_stays() {
     let mut shard = Shard::default();

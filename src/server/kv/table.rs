@@ -1,9 +1,9 @@
-//! Records in a dense vector behind a hash index, neither of which ever moves as a whole.
+//! A dense vector of records with a hash index. Neither is ever reallocated as a whole.
 //!
-//! The vector is a list of pages. The index is a number of small hash tables that grows by one at a time: each time,
-//! one of the others gives half of its entries to the new one (linear hashing, Litwin 1980). So the longest pause that
-//! a single change can make does not depend on how many records there are. What is given up as a whole is freed by a
-//! thread of its own.
+//! The vector is a list of pages. The index is a set of small hash tables that grows by one table
+//! at a time, each new table taking half of the entries of an existing one (linear hashing, Litwin
+//! 1980). The longest pause that a single change can cause is therefore independent of the number
+//! of records. When a whole table is dropped, a dedicated thread frees its records.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::LazyLock;
@@ -13,16 +13,17 @@ use hashbrown::HashTable;
 
 use super::record::Record;
 
-/// Records of a page.
+/// Number of records per page.
 const PAGE_RECORDS: usize = 1024;
 
-/// Records for which the index has one hash table, on average. A pause of some 0.1 ms when one of them grows.
+/// Average number of records per hash table of the index. Growing one table takes about 0.1 ms.
 const PART_RECORDS: usize = 8192;
 
-/// Keys that are fetched at once: more than a processor's fetches under way, and their lines fit its first cache.
+/// Number of keys prefetched at once. It exceeds the number of loads that a CPU keeps in flight,
+/// and the cache lines fit in the L1 cache.
 pub(super) const PREFETCHED_MAX: usize = 32;
 
-/// What a record takes in the index: its position and a tag, at a mean load of two thirds.
+/// Index memory per record: a position and a tag, at an average load factor of two thirds.
 pub(super) const INDEX_BYTES: usize = 8;
 
 #[derive(Debug, Default)]
@@ -34,12 +35,13 @@ pub(super) struct Table {
     hasher: RandomState,
 }
 
-/// The hash that the index goes by. It has more bits than a record keeps, all of them mixed.
+/// Expands a record's 32-bit hash to the well-mixed 64-bit hash that the index uses.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Which of `parts` hash tables has the records with this hash. Hash tables use the lowest and the highest bits.
+/// Returns which of `parts` hash tables holds the records with this hash. Uses the middle bits,
+/// because the hash tables use the lowest and highest.
 fn part_of(hash: u32, parts: usize) -> usize {
     let all = parts.next_power_of_two();
     let part = (spread(hash) >> 28) as usize & (all - 1);
@@ -51,16 +53,16 @@ impl Table {
         self.length
     }
 
-    /// The hash of a key in this table.
+    /// Returns the hash of a key in this table.
     pub(super) fn hash(&self, key: &[u8]) -> u32 {
-        // Without its length before it, which `hash_one` would add: a key is all that is hashed.
+        // Omit the length prefix that `hash_one` would add, because only the key is hashed.
         let mut hasher = self.hasher.build_hasher();
         hasher.write(key);
-        // The upper half is as good as any.
+        // Any 32 bits would do.
         (hasher.finish() >> 32) as u32
     }
 
-    /// The position of a key, of which this is the hash.
+    /// Returns the position of `key`, whose hash is `hash`.
     pub(super) fn find(&self, hash: u32, key: &[u8]) -> Option<usize> {
         let part = self.index.get(part_of(hash, self.index.len()))?;
         let is_it = |position: &u32| {
@@ -70,22 +72,22 @@ impl Table {
         part.find(spread(hash), is_it).map(|position| *position as usize)
     }
 
-    /// The record at a position.
+    /// Returns the record at a position.
     pub(super) fn get(&self, position: usize) -> Option<&Record> {
         self.pages.0.get(position / PAGE_RECORDS)?.get(position % PAGE_RECORDS)
     }
 
-    /// The record at a position, to change all but its key.
+    /// Returns the record at a position for modification. Its key must not change.
     pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut Record> {
         self.pages.0.get_mut(position / PAGE_RECORDS)?.get_mut(position % PAGE_RECORDS)
     }
 
-    /// All records in the order of the vector.
+    /// Iterates over all records in vector order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
         self.pages.0.iter().flatten()
     }
 
-    /// Adds a record whose key is not there yet, behind all others.
+    /// Appends a record. Its key must not be in the table yet.
     pub(super) fn push(&mut self, record: Record) {
         let position = u32::try_from(self.length).expect("no memory has room for 2^32 records");
         let hash = record.hash;
@@ -99,7 +101,7 @@ impl Table {
         self.index[part_of(hash, parts)].insert_unique(spread(hash), position, rehash);
     }
 
-    /// Takes the record at a position out and moves the last one there.
+    /// Removes the record at a position and moves the last record into the gap.
     pub(super) fn swap_remove(&mut self, position: usize) -> Option<Record> {
         let hash = self.get(position)?.hash;
         let last = self.length - 1;
@@ -123,7 +125,8 @@ impl Table {
         Some(removed)
     }
 
-    /// Shrinks the hash table for `hash` if it is mostly empty. The last two tables are never merged.
+    /// Shrinks the hash table for `hash` if it is mostly empty. The last two tables are never
+    /// merged.
     fn shrink(&mut self, hash: u32) {
         let (parts, pages) = (self.index.len(), &self.pages);
         let part = &mut self.index[part_of(hash, parts)];
@@ -132,7 +135,7 @@ impl Table {
         }
     }
 
-    /// Takes the entry of the record at a position out of the index.
+    /// Removes the index entry of the record at a position.
     fn forget(&mut self, hash: u32, position: usize) {
         let parts = self.index.len();
         let found = self.index[part_of(hash, parts)]
@@ -140,7 +143,7 @@ impl Table {
         found.expect("the index has each record").remove();
     }
 
-    /// Adds a hash table to the index, and gives it what belongs there.
+    /// Adds a hash table to the index and moves its share of the entries into it.
     fn split(&mut self) {
         let new = self.index.len();
         self.index.push(HashTable::new());
@@ -152,7 +155,7 @@ impl Table {
         let from = new - (new + 1).next_power_of_two() / 2;
         // Each hash is a cache miss. In a loop that does nothing else, the processor overlaps them.
         let entries: Vec<(u32, u32)> = self.index[from].iter().map(|at| (*at, hash(at))).collect();
-        // With room to grow, because a rehash would miss the cache for each record once more.
+        // Leave room to grow, because a rehash would cause another cache miss per record.
         for part in [from, new] {
             self.index[part] = HashTable::with_capacity(PART_RECORDS);
         }
@@ -173,7 +176,8 @@ impl Table {
         }
     }
 
-    /// All records in their order, freed one by one.
+    /// Converts the table into an iterator over its records in order, which frees them
+    /// incrementally.
     pub(super) fn into_records(mut self) -> Records {
         let mut pages = std::mem::take(&mut self.pages);
         pages.0.reverse();
@@ -181,8 +185,8 @@ impl Table {
     }
 }
 
-/// Has the processor fetch what look-ups of these keys touch. It fetches many things at once if none of them says where the
-/// next one is: so one step is done for all keys before the next.
+/// Prefetches the memory that lookups of these keys will touch. The CPU only overlaps independent
+/// loads, so each stage runs for all keys before the next stage begins.
 pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
     let (mut hashed, mut count) = ([None; PREFETCHED_MAX], 0);
     for (place, (table, key)) in hashed.iter_mut().zip(keys) {
@@ -193,10 +197,11 @@ pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
     }
     let mut positions = [None; PREFETCHED_MAX];
     for (place, (table, part, hash)) in positions.iter_mut().zip(hashed[..count].iter().flatten()) {
-        // The first with the same tag is nearly always the one.
+        // The first entry with a matching tag is nearly always the right one.
         *place = part.find(*hash, |_| true).map(|at| (table, *at));
     }
-    // No indexing: connections also prefetch from a shard that has halted in the middle of a change.
+    // Avoid indexing, which could panic: connections also prefetch from a shard that halted in the
+    // middle of a change.
     let records =
         || positions[..count].iter().flatten().filter_map(|(table, at)| table.get(*at as usize));
     let hashes = records().fold(0, |all, record| all ^ record.hash);
@@ -212,7 +217,7 @@ pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
     std::hint::black_box((hashes, keys));
 }
 
-/// The vector.
+/// The paged vector of records.
 #[derive(Debug, Default)]
 struct Pages(Vec<Vec<Record>>);
 
@@ -228,7 +233,7 @@ impl Pages {
     fn push(&mut self, record: Record) {
         match self.0.last_mut() {
             Some(page) if page.len() < PAGE_RECORDS => page.push(record),
-            // The first page grows, since most of 10,000 shards may have few keys.
+            // Grow the first page on demand, because most of 10,000 shards may have few keys.
             None => self.0.push(vec![record]),
             Some(_) => {
                 let mut page = Vec::with_capacity(PAGE_RECORDS);
@@ -256,10 +261,11 @@ impl Drop for Pages {
     }
 }
 
-/// Pages that may wait to be freed, in lists. More are freed by who gives them up.
+/// Maximum number of page lists queued for freeing. Beyond that, the dropping thread frees them
+/// itself.
 const FREEING_MAX: usize = 1024;
 
-/// Has a thread free the pages: a million records take it 0.1 s.
+/// Frees the pages on a background thread, because a million records take 0.1 s to free.
 fn free_elsewhere(pages: Vec<Vec<Record>>) {
     static FREER: LazyLock<Option<SyncSender<Vec<Vec<Record>>>>> = LazyLock::new(|| {
         let (sender, given_up) = sync_channel(FREEING_MAX);
@@ -286,7 +292,7 @@ fn free_elsewhere(pages: Vec<Vec<Record>>) {
 #[derive(Debug)]
 pub(super) struct Records {
     page: std::vec::IntoIter<Record>,
-    /// The last one comes next.
+    /// Remaining pages, in reverse order.
     rest: Pages,
 }
 
@@ -320,7 +326,8 @@ mod tests {
             .map(|record| u64::from_le_bytes(record.key().try_into().expect("eight bytes")))
     }
 
-    /// Beside a plain vector, while it grows beyond several hash tables and shrinks to nothing.
+    /// Compares the table with a plain vector while it grows to several hash tables and shrinks to
+    /// empty.
     #[test]
     fn it_is_a_vector_that_finds_its_keys() {
         let (mut table, mut plain, mut rng) = (Table::default(), Vec::new(), Rng::with_seed(1));

@@ -1,4 +1,4 @@
-//! Payloads, globs, scans and values, each alone.
+//! Unit tests of payloads, globs, scans and values.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,7 +32,7 @@ fn query(kv: &Kv, payload: &Bytes) -> Bytes {
 
 #[test]
 fn the_format_of_entries_stays() {
-    // Entries of this version lie in logs on disk: a change here needs a new version.
+    // Entries in this format are stored in logs on disk, so a change requires a new version.
     let mut encoder = encoder();
     assert_eq!(encoder.tick()[..], [0x10, 5, 0, 0, 0, 0, 0, 0, 0, 1]);
     let incr = encoder.write(&Write::IncrBy { key: b"k", delta: -2 });

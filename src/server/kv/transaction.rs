@@ -1,9 +1,10 @@
 //! Applies transactions.
 //!
-//! There are two opcodes with the same fields. An **atomic** transaction is checked against its limits first
-//! ([`Cost`]), and then runs completely or not at all. A **legacy** transaction skips the steps that exceed a limit.
-//! Old logs hold such entries, and they must replay with their original result. New ones are written only during an
-//! upgrade, and only if they cannot reach a limit.
+//! There are two opcodes with the same fields. An **atomic** transaction is checked against its
+//! limits first ([`Cost`]), and then runs completely or not at all. A **legacy** transaction skips
+//! the steps that exceed a limit. Old logs hold such entries, and they must replay with their
+//! original result. New ones are written only during an upgrade, and only if they cannot reach a
+//! limit.
 
 use super::cost::{Bound, Cost};
 use super::keyspace::Keyspace;
@@ -34,7 +35,8 @@ pub(super) fn apply_atomic(
     decoded().for_each(|step| apply_step(keys, now_ms, step, replies, out));
 }
 
-/// Runs the steps as protocol 6 does. The length of the reply decides which steps run, so it is always built.
+/// Runs the steps as peer protocol 6 does. The reply length determines which steps run, so the
+/// reply is always built.
 pub(super) fn apply_legacy(
     keys: &mut Keyspace,
     now_ms: u64,
@@ -75,8 +77,8 @@ fn apply_step(
     }
 }
 
-/// Returns whether `steps` run completely and cheaply as a legacy transaction, in any state whose values have at most
-/// `value_bytes_max` bytes.
+/// Returns whether `steps` run completely and cheaply as a legacy transaction, in any state whose
+/// values have at most `value_bytes_max` bytes.
 pub(in crate::server) fn fits_legacy(steps: &Steps, value_bytes_max: usize) -> bool {
     Cost::of(steps.decoded(), |_| Bound::any(value_bytes_max)).fits_legacy()
 }

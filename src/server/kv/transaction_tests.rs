@@ -1,4 +1,4 @@
-//! Transactions in the state machine: their limits, old entries, and values that keys share.
+//! Tests of transactions in the state machine: limits, legacy entries and shared values.
 
 #![allow(clippy::unwrap_used)]
 
@@ -40,7 +40,8 @@ fn steps(lines: impl IntoIterator<Item = impl AsRef<str>>) -> Steps {
     steps
 }
 
-/// `count` times `lines`, with `#` replaced by the round, between the two halves of a transfer from `a` to `b`.
+/// Builds a transfer from `a` to `b` with `count` repetitions of `lines` between its two halves.
+/// `#` is replaced by the repetition number.
 fn transfer_around(lines: &[&str], count: usize) -> Steps {
     let round = |n: usize| lines.iter().map(move |line| line.replace('#', &n.to_string()));
     let middle = (0..count).flat_map(round);
@@ -74,7 +75,7 @@ fn image(machine: &mut impl StateMachine) -> Vec<Vec<u8>> {
     chunks.iter().map(|chunk| chunk.to_vec()).collect()
 }
 
-/// A shard whose key `long` has 1,000,000 bytes.
+/// Creates a shard whose key `long` holds 1,000,000 bytes.
 fn shard<M: StateMachine + Default>() -> M {
     let mut machine = M::default();
     run(&mut machine, "SETRANGE long 999999 x");

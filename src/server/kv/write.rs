@@ -1,5 +1,5 @@
-//! Changes of one shard. Everything here is deterministic: it sees the keys, the entry and the log
-//! time, and nothing else.
+//! Writes on one shard. All code here is deterministic: it depends only on the keys, the entry and
+//! the log time.
 
 use super::Replies;
 use super::float::Extended;
@@ -18,7 +18,7 @@ const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
 const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 const NO_KEY: &str = "ERR no such key";
 
-/// Applies a change and writes its reply.
+/// Applies a write and encodes its reply.
 pub(super) fn execute(
     keys: &mut Keyspace,
     now_ms: u64,
@@ -80,12 +80,12 @@ pub(super) fn execute(
             change.keys.clear();
             out.ok();
         }
-        // It has reads as well, and the state does it; none is within another.
+        // `State` applies transactions, which also contain reads. They cannot be nested.
         Write::Exec { .. } => out.error("ERR malformed log entry"),
     }
 }
 
-/// Returns the bytes that a legacy transaction charges for a change.
+/// Returns the bytes that a legacy transaction charges for a write.
 pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> usize {
     let length = |key| keys.live(key, now_ms).map_or(0, |item| item.value().len());
     match write {
@@ -102,12 +102,13 @@ pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> us
     }
 }
 
-/// The length that an entry allows for a value. None allows more than all versions take.
+/// Returns an entry's limit on the value length, capped at the length that all versions accept.
 pub(super) fn up_to(bytes_max: u64) -> usize {
     usize::try_from(bytes_max).map_or(LONG_VALUE_BYTES_MAX, |max| max.min(LONG_VALUE_BYTES_MAX))
 }
 
-/// Makes room for `bytes` in all. Doubling the capacity would let a write of one byte add as much memory as the value has.
+/// Grows `value` to a capacity of at least `bytes`. Avoids doubling, which would let a one-byte
+/// write double the value's memory.
 fn make_room(value: &mut Vec<u8>, bytes: usize) {
     if bytes > value.capacity() {
         value.reserve_exact(bytes - value.len() + (value.len() / 8).min(SPARE_BYTES_MAX));
@@ -135,7 +136,7 @@ impl Change<'_> {
         }
     }
 
-    /// Puts a key, or removes it if the new deadline has passed already.
+    /// Stores a key, or removes it if the new deadline has already passed.
     fn put(&mut self, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
         self.keys.put(key, value, deadline_ms);
         self.remove_if_past(key, deadline_ms);
@@ -165,7 +166,7 @@ impl Change<'_> {
         out: &mut Writer<'_>,
     ) {
         let known = match (when, reply, expiry) {
-            // The usual SET need not look first.
+            // A plain `SET` needs no prior lookup.
             (SetIf::Always, SetReply::Status, Expiry::Never | Expiry::After(_) | Expiry::At(_)) => {
                 None
             }
@@ -202,7 +203,7 @@ impl Change<'_> {
         if only_if_all_absent { out.integer(1) } else { out.ok() }
     }
 
-    /// Changes a key's value where it lies; an empty one if there is none.
+    /// Edits a key's value in place, starting from an empty value if the key is absent.
     fn change_value(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<u8>)) {
         if self.live(key).is_none() {
             self.keys.put(key, &[], None);

@@ -1,4 +1,4 @@
-//! The request decoder: incremental, bounded, and without copies.
+//! An incremental, bounded, zero-copy request decoder.
 
 use std::ops::Range;
 
@@ -8,17 +8,17 @@ use super::number::parse_i64;
 use super::{inline, whole};
 use crate::server::limits::{ARGS_MAX, BULK_BYTES_MAX, LINE_BYTES_MAX, REQUEST_BYTES_MAX};
 
-/// The stream is not RESP, or breaks a limit. The connection gets the text and is closed, because
-/// the start of the next request can't be known.
+/// The input is not valid RESP or exceeds a limit. The server sends the error and closes the
+/// connection, because the start of the next request is unknown.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// An inline request without an end.
+    /// An inline request is not terminated within the length limit.
     #[error("Protocol error: too big inline request")]
     InlineTooLong,
     /// Quotes that are not closed, or closed inside a word.
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// The line with the number of arguments has no end.
+    /// The line with the argument count is too long.
     #[error("Protocol error: too big mbulk count string")]
     CountLineTooLong,
     /// The number of arguments is not a number or too large.
@@ -27,7 +27,7 @@ pub enum ProtocolError {
     /// An argument does not start with `$`.
     #[error("Protocol error: expected '$', got '{}'", char::from(*.0))]
     ExpectedBulk(u8),
-    /// The line with an argument's length has no end.
+    /// The line with an argument's length is too long.
     #[error("Protocol error: too big bulk count string")]
     LengthLineTooLong,
     /// The length of an argument is not a number.
@@ -41,12 +41,12 @@ pub enum ProtocolError {
     /// A line or an argument does not end with CRLF.
     #[error("Protocol error: expected CRLF")]
     ExpectedCrlf,
-    /// All arguments together are above the limit.
+    /// The request as a whole exceeds the limit.
     #[error("Protocol error: too big request")]
     RequestTooLong,
 }
 
-/// Where one argument lies, from the start of its source.
+/// Byte range of one argument within its source buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     pub(super) start: u32,
@@ -61,38 +61,38 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// How many there are. Zero for an empty request, which gets no reply.
+    /// Returns the number of arguments. An empty request has none and gets no reply.
     #[must_use]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if there are no arguments.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// Argument `index`; `None` past the end.
+    /// Returns the argument at `index`, or `None` if it is out of bounds.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
         self.spans.get(index).map(|span| &self.source[span.start as usize..span.end as usize])
     }
 
-    /// The arguments from `first` on.
+    /// Returns the arguments starting at index `first`.
     #[must_use]
     pub fn from(&self, first: usize) -> Self {
         Self { source: self.source, spans: self.spans.get(first..).unwrap_or_default() }
     }
 
-    /// All arguments in order.
+    /// Iterates over the arguments in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone + use<'a> {
         let source = self.source;
         self.spans.iter().map(move |span| &source[span.start as usize..span.end as usize])
     }
 }
 
-/// The arguments of a request that is kept.
+/// An owned copy of a request's arguments.
 #[derive(Clone, Debug)]
 pub struct OwnedArgs {
     source: Vec<u8>,
@@ -100,7 +100,7 @@ pub struct OwnedArgs {
 }
 
 impl OwnedArgs {
-    /// The arguments.
+    /// Borrows the arguments.
     #[must_use]
     pub fn args(&self) -> Args<'_> {
         Args { source: &self.source, spans: &self.spans }
@@ -111,7 +111,7 @@ impl From<Args<'_>> for OwnedArgs {
     fn from(args: Args<'_>) -> Self {
         let mut source = Vec::new();
         let span = |arg: &[u8]| {
-            // Both fit: no limit of a request is near 4 GiB.
+            // Both fit in a `u32`, because all request limits are far below 4 GiB.
             let start = source.len() as u32;
             source.extend_from_slice(arg);
             Span { start, end: source.len() as u32 }
@@ -137,11 +137,11 @@ enum State {
     Body { bytes: usize },
 }
 
-/// Decodes one request after the other from a growing buffer.
+/// A decoder for successive requests in a growing buffer.
 ///
-/// Call [`Decoder::decode`] with the buffer from the start of the current request on, again and
-/// again as it grows; it remembers how far it has got. When it yields a request, look at
-/// [`Decoder::args`] with the same buffer, then pass what follows the request.
+/// Call [`Decoder::decode`] with a buffer that starts at the current request, and call it again
+/// whenever the buffer grows. The decoder remembers its progress. When it yields a request, call
+/// [`Decoder::args`] with the same buffer, then continue with the bytes after the request.
 #[derive(Debug)]
 pub struct Decoder {
     state: State,
@@ -150,7 +150,7 @@ pub struct Decoder {
     missing: usize,
     spans: Vec<Span>,
     inline: Option<Vec<u8>>,
-    /// Bytes of an argument, and of a request.
+    /// Maximum sizes of an argument and of a request, in bytes.
     limits: (usize, usize),
 }
 
@@ -161,7 +161,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// A decoder at the start of a stream.
+    /// Creates a decoder for the start of a stream.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -175,20 +175,21 @@ impl Decoder {
         }
     }
 
-    /// Sets the most bytes that an argument may have, and a whole request.
+    /// Sets the maximum sizes of an argument and of a whole request.
     pub fn set_limits(&mut self, arg_bytes_max: usize, request_bytes_max: usize) {
         self.limits = (arg_bytes_max, request_bytes_max);
     }
 
-    /// Looks for a whole request at the start of `buffer`; gives its length in bytes.
+    /// Decodes the request at the start of `buffer`. Returns its length in bytes, or `None` if it
+    /// is incomplete.
     ///
     /// # Errors
-    /// [`ProtocolError`] when the stream can't be understood; the decoder is of no use afterwards.
+    /// Returns [`ProtocolError`] if the input is invalid. The decoder cannot be used afterward.
     pub fn decode(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         if self.state == State::Start && self.position == 0 && self.searched == 0 {
             self.spans.clear();
             self.inline = None;
-            // So few bytes break no limit.
+            // A prefix this short cannot exceed any limit.
             let short = &buffer[..buffer.len().min(self.limits.0).min(self.limits.1).min(ARGS_MAX)];
             let note = |arg: Range<usize>| {
                 self.spans.push(Span { start: arg.start as u32, end: arg.end as u32 })
@@ -217,14 +218,14 @@ impl Decoder {
         }
     }
 
-    /// The arguments of the request that [`Decoder::decode`] has just found in `buffer`.
+    /// Returns the arguments of the request that [`Decoder::decode`] just found in `buffer`.
     #[must_use]
     pub fn args<'a>(&'a self, buffer: &'a [u8]) -> Args<'a> {
         Args { source: self.inline.as_deref().unwrap_or(buffer), spans: &self.spans }
     }
 
-    /// How many bytes from the start of the request are needed before it can go on; a hint for the
-    /// size of the receive buffer.
+    /// Returns how many bytes, counted from the start of the request, are needed to make progress.
+    /// This is a hint for sizing the receive buffer.
     #[must_use]
     pub fn needed(&self) -> usize {
         match self.state {
@@ -233,7 +234,7 @@ impl Decoder {
         }
     }
 
-    /// Gives back memory after an unusually long request.
+    /// Frees memory after an unusually long request.
     pub fn trim(&mut self) {
         if self.spans.capacity() > 1024 && self.state == State::Start {
             self.spans = Vec::new();
@@ -290,7 +291,7 @@ impl Decoder {
         if terminator != b"\r\n" {
             return Err(ProtocolError::ExpectedCrlf);
         }
-        // Both fit: no limit of a request is near 4 GiB.
+        // Both fit in a `u32`, because all request limits are far below 4 GiB.
         self.spans.push(Span { start: self.position as u32, end: end as u32 });
         self.position = end + 2;
         self.searched = self.position;
@@ -299,7 +300,8 @@ impl Decoder {
         Ok(true)
     }
 
-    /// The text between the type byte at `position` and the next CRLF, which is then passed.
+    /// Returns the range between the type byte at `position` and the next CRLF, and advances past
+    /// the CRLF.
     fn line(
         &mut self,
         buffer: &[u8],
@@ -307,7 +309,7 @@ impl Decoder {
     ) -> Result<Option<Range<usize>>, ProtocolError> {
         let start = self.position + 1;
         let from = self.searched.max(start);
-        // A few digits: a plain loop is faster than `memchr`.
+        // The line has only a few digits, so a plain loop is faster than `memchr`.
         let found = buffer.get(from..).and_then(|rest| rest.iter().position(|byte| *byte == b'\r'));
         let end = found.map_or(buffer.len(), |offset| from + offset);
         if end.saturating_sub(start) > LINE_BYTES_MAX {

@@ -1,11 +1,12 @@
 //! Inline requests: words separated by spaces, with shell-like quotes.
 //!
-//! `"..."` knows `\n \r \t \b \a \xHH` and `\c` for any other character; `'...'` knows `\'` only. A
-//! closing quote must be followed by a space or the end.
+//! `"..."` supports the escapes `\n \r \t \b \a \xHH`, and `\c` for any other character. `'...'`
+//! supports only `\'`. A closing quote must be followed by a space or the end of the line.
 
 use super::decode::Span;
 
-/// Splits `line` into words, which are appended to `words`. `None` when quotes are not balanced.
+/// Splits `line` into words and appends them to `words`. Returns `None` if the quotes are
+/// unbalanced.
 pub(super) fn split(line: &[u8], words: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let mut rest = line;
     loop {

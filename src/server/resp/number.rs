@@ -1,6 +1,7 @@
-//! Numbers in requests: only the canonical form is a number, as in Redis.
+//! Number parsing for requests. As in Redis, only the canonical form is accepted.
 
-/// A decimal integer without plus sign, leading zeros or spaces; `None` for anything else.
+/// Parses a decimal integer without a plus sign, leading zeros or spaces. Returns `None` for
+/// anything else.
 #[must_use]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
@@ -19,7 +20,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// An unsigned decimal integer without leading zeros; `None` for anything else.
+/// Parses an unsigned decimal integer without leading zeros. Returns `None` for anything else.
 #[must_use]
 pub fn parse_u64(digits: &[u8]) -> Option<u64> {
     match digits {
@@ -35,7 +36,8 @@ pub fn parse_u64(digits: &[u8]) -> Option<u64> {
     }
 }
 
-/// A decimal floating-point number; `None` for text that is none, or not finite.
+/// Parses a decimal floating-point number. Returns `None` if the text is invalid or the number is
+/// not finite.
 #[must_use]
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| number.is_finite())

@@ -8,7 +8,7 @@ pub(in crate::server) fn array_elements(mut reply: &[u8]) -> Option<Vec<&[u8]>> 
     (0..count).map(|_| element(&mut reply)).collect()
 }
 
-/// Takes one value, with all that is nested in it, from the front of `rest`.
+/// Takes one value, including nested values, from the front of `rest`.
 fn element<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (start, mut missing) = (*rest, 1_usize);
     while missing > 0 {

@@ -1,4 +1,4 @@
-//! The codec: any split, any bytes, and what it writes for each protocol.
+//! Codec tests: arbitrary splits, arbitrary bytes, and the output for each protocol.
 
 #![allow(clippy::unwrap_used)]
 
@@ -58,7 +58,8 @@ proptest! {
         prop_assert_eq!(got, words);
     }
 
-    /// A decoder that has seen the first byte alone does not take the short way.
+    /// Compares the fast path with the incremental path, which a decoder takes after seeing only
+    /// the first byte.
     #[test]
     fn the_short_way_agrees_on_damaged_requests_and_at_limits(
         words in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..14), 1..4),
@@ -84,7 +85,7 @@ proptest! {
         0..200,
     )) {
         let whole = decode_all(&bytes);
-        // Byte by byte it must come to the same.
+        // Decoding byte by byte must give the same result.
         let (mut decoder, mut start, mut requests) = (Decoder::new(), 0, Vec::new());
         let mut failed = None;
         for end in 0..=bytes.len() {

@@ -1,12 +1,13 @@
-//! The usual request, which has arrived whole and has nothing odd about it, in one pass.
+//! Single-pass fast path for the common case of a complete, well-formed request.
 
 use std::ops::Range;
 
-/// Digits of a count or a length. Longer ones are left to the [decoder](super::Decoder).
+/// Maximum digits of a count or length. Longer numbers are left to the [decoder](super::Decoder).
 const DIGITS_MAX: usize = 5;
 
-/// The length of the request at the start of `buffer`; `each` gets the place of each argument. `None` for anything that is
-/// incomplete, unusual or wrong, perhaps after some calls.
+/// Returns the length of the request at the start of `buffer`, and calls `each` with the range of
+/// each argument. Returns `None` for incomplete, unusual or invalid input, possibly after some
+/// calls to `each`.
 #[inline]
 pub(super) fn scan(buffer: &[u8], mut each: impl FnMut(Range<usize>)) -> Option<usize> {
     let (count, mut at) = number(buffer, 0, b'*')?;
@@ -18,7 +19,8 @@ pub(super) fn scan(buffer: &[u8], mut each: impl FnMut(Range<usize>)) -> Option<
     Some(at)
 }
 
-/// The positive number behind `mark` at `at`, and the start of the next line.
+/// Parses the positive number that follows `mark` at `at`. Returns the number and the start of the
+/// next line.
 #[inline]
 fn number(buffer: &[u8], at: usize, mark: u8) -> Option<(usize, usize)> {
     let [found, first @ b'1'..=b'9', rest @ ..] = buffer.get(at..)? else { return None };
@@ -34,7 +36,8 @@ fn line_end(buffer: &[u8], at: usize) -> Option<usize> {
     (buffer.get(at..at + 2)? == b"\r\n").then_some(at + 2)
 }
 
-/// The key of the next `GET` in `rest`, which moves on behind it, or to the first request that is not a usual one.
+/// Returns the key of the next `GET` in `rest` and advances past it. Stops at the first request
+/// that the fast path cannot parse.
 pub(in crate::server) fn next_get<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     loop {
         let (request, mut count, mut name, mut key) = (*rest, 0, 0..0, 0..0);

@@ -1,8 +1,8 @@
-//! The reply writer: each value in the form of the connection's protocol.
+//! The reply writer, which encodes values for the connection's protocol.
 
 use bytes::{BufMut, BytesMut};
 
-/// The version of RESP that a connection speaks. It starts with 2 and changes with `HELLO`.
+/// The RESP version of a connection. It starts as 2 and can be changed with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// RESP2.
@@ -13,7 +13,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Its number in `HELLO` and in client listings.
+    /// Returns the version number used in `HELLO` and client listings.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -31,29 +31,29 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// A writer that appends to `out`.
+    /// Creates a writer that appends to `out`.
     pub fn new(out: &'a mut BytesMut, protocol: Protocol) -> Self {
         Self { out, protocol }
     }
 
-    /// The protocol it writes.
+    /// Returns the writer's protocol.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
 
-    /// Bytes in the buffer so far.
+    /// Returns the number of bytes in the buffer.
     #[must_use]
     pub fn written(&self) -> usize {
         self.out.len()
     }
 
-    /// Drops what was written after the buffer had `bytes` bytes.
+    /// Truncates the buffer to `bytes` bytes.
     pub fn rewind(&mut self, bytes: usize) {
         self.out.truncate(bytes);
     }
 
-    /// Makes room for so many more bytes at once.
+    /// Reserves capacity for `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.out.reserve(bytes);
     }
@@ -64,17 +64,18 @@ impl<'a> Writer<'a> {
         self.out.put_slice(b"\r\n");
     }
 
-    /// `+text`
+    /// Writes `+text`.
     pub fn simple(&mut self, text: &str) {
         self.line(b'+', text);
     }
 
-    /// `+OK`
+    /// Writes `+OK`.
     pub fn ok(&mut self) {
         self.out.put_slice(b"+OK\r\n");
     }
 
-    /// `-text`; the text starts with the error's code, such as `ERR`. Line ends in it become spaces.
+    /// Writes `-text`, replacing line breaks with spaces. `text` starts with the error code, such
+    /// as `ERR`.
     pub fn error(&mut self, text: &str) {
         self.line(b'-', text);
     }
@@ -86,19 +87,19 @@ impl<'a> Writer<'a> {
         self.out.put_slice(b"\r\n");
     }
 
-    /// `:number`
+    /// Writes `:number`.
     pub fn integer(&mut self, number: i64) {
         self.out.put_u8(b':');
         self.out.put_slice(itoa::Buffer::new().format(number).as_bytes());
         self.out.put_slice(b"\r\n");
     }
 
-    /// `:count`
+    /// Writes `:count`.
     pub fn count(&mut self, count: usize) {
         self.length(b':', count);
     }
 
-    /// `$5\r\nbytes\r\n`
+    /// Writes a bulk string, such as `$5\r\nbytes\r\n`.
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.out.reserve(bytes.len() + 24);
         self.length(b'$', bytes.len());
@@ -106,17 +107,17 @@ impl<'a> Writer<'a> {
         self.out.put_slice(b"\r\n");
     }
 
-    /// A bulk string of text.
+    /// Writes text as a bulk string.
     pub fn text(&mut self, text: &str) {
         self.bulk(text.as_bytes());
     }
 
-    /// A number as a bulk string.
+    /// Writes a number as a bulk string.
     pub fn bulk_integer(&mut self, number: i64) {
         self.bulk(itoa::Buffer::new().format(number).as_bytes());
     }
 
-    /// Text that is meant for people: a verbatim string in RESP3.
+    /// Writes human-readable text, as a verbatim string in RESP3.
     pub fn verbatim(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.text(text),
@@ -129,7 +130,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// No value.
+    /// Writes a null value.
     pub fn null(&mut self) {
         self.out.put_slice(match self.protocol {
             Protocol::Resp2 => b"$-1\r\n",
@@ -137,7 +138,7 @@ impl<'a> Writer<'a> {
         });
     }
 
-    /// No array, where one was expected.
+    /// Writes a null array.
     pub fn null_array(&mut self) {
         self.out.put_slice(match self.protocol {
             Protocol::Resp2 => b"*-1\r\n",
@@ -145,12 +146,12 @@ impl<'a> Writer<'a> {
         });
     }
 
-    /// The head of an array of `count` values, which follow.
+    /// Writes the header of an array of `count` values.
     pub fn array(&mut self, count: usize) {
         self.length(b'*', count);
     }
 
-    /// The head of a map of `count` pairs, which follow; a flat array in RESP2.
+    /// Writes the header of a map of `count` pairs, which is a flat array in RESP2.
     pub fn map(&mut self, count: usize) {
         match self.protocol {
             Protocol::Resp2 => self.length(b'*', count * 2),
@@ -158,7 +159,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// The head of a set of `count` values, which follow; an array in RESP2.
+    /// Writes the header of a set of `count` values, which is an array in RESP2.
     pub fn set(&mut self, count: usize) {
         match self.protocol {
             Protocol::Resp2 => self.length(b'*', count),
@@ -166,7 +167,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A truth value; 1 or 0 in RESP2.
+    /// Writes a boolean, as 1 or 0 in RESP2.
     pub fn boolean(&mut self, value: bool) {
         match self.protocol {
             Protocol::Resp2 => self.integer(i64::from(value)),
@@ -174,7 +175,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A floating-point number; a bulk string in RESP2.
+    /// Writes a floating-point number, as a bulk string in RESP2.
     pub fn double(&mut self, number: f64) {
         let text = number.to_string();
         match self.protocol {
@@ -183,7 +184,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Bytes that are a complete reply already.
+    /// Appends bytes that are already encoded.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.put_slice(bytes);
     }

@@ -1,4 +1,4 @@
-//! Clients as the server sees them: idle ones, silenced ones, those that others end; and the time that it tells shards.
+//! Tests of idle, muted and killed clients, and of the time that the server passes to shards.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ fn numbers_tell_what_was_done() {
     assert!(list.contains(" multi=-1 ") && list.contains(" cmd=client|list "), "{list}");
 }
 
-/// After a leader whose clock was an hour ahead, keys lived for an hour longer.
+/// Keys must not live an hour longer because an earlier leader's clock was an hour ahead.
 #[test]
 fn keys_expire_although_a_clock_was_ahead() {
     let mut world = World::new(view(1, 1));
@@ -84,7 +84,7 @@ fn keys_expire_although_a_clock_was_ahead() {
     world.clock.unix_ms.set(START_MS + 3_600_000);
     world.ask(&client, &command("SET k v"));
     world.clock.unix_ms.set(START_MS);
-    world.advance(Duration::from_secs(31)); // the shard is asked for its time now and then
+    world.advance(Duration::from_secs(31)); // the shard's log time is polled periodically
     let at = (START_MS + 33_000) / 1000;
     world.ask(&client, &command("SET lock 1 PX 500"));
     world.ask(&client, &command(&format!("SET until 1 EXAT {at}")));
@@ -97,7 +97,7 @@ fn keys_expire_although_a_clock_was_ahead() {
     assert_eq!(world.ask(&client, &command("GET until")), "$-1\r\n");
 }
 
-/// A planned change of leaders is a pause for clients, not an error.
+/// Clients see a planned leader change as a pause, not as an error.
 #[test]
 fn requests_wait_a_moment_for_a_leader() {
     let mut world = World::new(view(2, 1));
@@ -117,7 +117,8 @@ fn requests_wait_a_moment_for_a_leader() {
         assert!(!reply.is_empty() && !reply.contains('-'), "{request}: {reply}");
         world.advance(Duration::from_millis(200));
     }
-    // It does not come back: the first request is told after a moment, and the next ones at once.
+    // No leader returns: the first request fails after a short wait, and later ones fail
+    // immediately.
     world.ask(&client, &command("DISCARD"));
     change_view(&world.core, leave);
     assert_eq!(world.ask(&client, &command("GET k")), "");

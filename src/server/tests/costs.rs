@@ -6,7 +6,8 @@ use super::world::{World, command, request, view};
 use crate::server::kv::op::is_atomic_exec;
 use crate::server::limits::{NAMES_MAX, PATTERN_BYTES_MAX};
 
-/// Sends a transaction that has `count` times `line` between two increments. Returns the reply to `EXEC`.
+/// Sends a transaction with `count` copies of `line` between two increments. Returns the reply to
+/// `EXEC`.
 fn exec(world: &mut World, line: &str, count: usize) -> String {
     let client = world.connect();
     let lines = [vec!["MULTI", "INCR {k}a"], vec![line; count], vec!["INCR {k}b", "EXEC"]];

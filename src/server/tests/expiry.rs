@@ -1,4 +1,5 @@
-//! Time comes through the log: replicas agree on what has expired, and no reader sees a key come back.
+//! Tests of log time: replicas agree on which keys have expired, and no reader sees an expired key
+//! reappear.
 
 use std::time::Duration;
 
@@ -154,7 +155,7 @@ proptest! {
         for (n, payload) in log.iter().enumerate() {
             prop_assert_eq!(first.apply(payload), second.apply(payload));
             if n == log.len() / 2 {
-                // The second replica goes on from a snapshot.
+                // The second replica continues from a snapshot.
                 let mut restored = Replica { kv: Kv::new(), index: second.index };
                 restore_chunks(&mut restored.kv, second.image()).unwrap();
                 second = restored;
@@ -168,7 +169,7 @@ proptest! {
         log in proptest::collection::vec(any_payload(), 1..100),
         clocks in proptest::collection::vec(900_u64..1_400, 100),
     ) {
-        // Readers with any clock look between all entries that change nothing but the time.
+        // Read with arbitrary clocks before and after a tick, which changes only the time.
         let mut replica = Replica::new();
         for (payload, clock) in log.iter().zip(clocks) {
             replica.apply(payload);

@@ -1,9 +1,9 @@
-//! Replies compared byte for byte with those of Redis 7.0, which `testdata/record.py` has recorded.
+//! Compares replies byte for byte with those of Redis 7.0, as recorded by `testdata/record.py`.
 
 use super::world::{World, command, request, view};
 use crate::server::resp::Decoder;
 
-/// Turns `< +OK\r\n` back into bytes.
+/// Converts an escaped reply such as `+OK\r\n` back to bytes.
 fn unescaped(text: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
@@ -30,7 +30,7 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// The words of a command line, by the rules of inline requests.
+/// Splits a command line into words by the rules of inline requests.
 fn words(line: &str) -> Vec<Vec<u8>> {
     let line = format!("{line}\r\n").into_bytes();
     let mut decoder = Decoder::new();
@@ -39,7 +39,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 }
 
 fn compare(name: &str, golden: &str) {
-    // With one shard, keys of different slots could be combined.
+    // Use two shards, because a single shard would allow cross-slot commands.
     let mut world = World::new(view(2, 1));
     let mut client = world.connect();
     let (mut asked, mut differences, mut compared) = (String::new(), Vec::new(), 0);
@@ -52,7 +52,7 @@ fn compare(name: &str, golden: &str) {
             (asked, reply) = (command.to_owned(), client.received().to_vec());
         } else if let Some(expected) = line.strip_prefix("< ") {
             compared += 1;
-            // Unlike in Redis, a refused `WATCH` makes the `EXEC` after it fail.
+            // Unlike in Redis, a rejected `WATCH` makes the following `EXEC` fail.
             let expected = if watch_failed && asked == "EXEC" { "*-1\\r\\n" } else { expected };
             watch_failed = asked.starts_with("WATCH") && expected.starts_with('-');
             if reply != unescaped(expected) {

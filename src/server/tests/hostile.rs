@@ -1,4 +1,4 @@
-//! Bad input and bad clients: each gets a clear error, and the others notice nothing.
+//! Tests that bad input and misbehaving clients get a clear error without affecting other clients.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn protocol_errors_are_answered_and_end_the_connection() {
         let before = command("PING");
         let reply = world.ask(&client, &[before.as_slice(), sent.as_bytes()].concat());
         assert_eq!(reply, format!("+PONG\r\n-ERR Protocol error: {expected}\r\n"));
-        // It stays open for what is under way, so that the error can be read, and ends when quiet.
+        // The connection lingers so that the client can read the error, and closes once it is idle.
         assert_eq!(world.ask(&client, &command("PING")), "");
         world.advance(LINGER_MAX);
         world.advance(LINGER_MAX);
@@ -220,7 +220,7 @@ fn stopping_does_not_wait_for_ever() {
     assert!(stuck.is_closed());
 }
 
-/// Three keys with 1 MiB each, and the request for them.
+/// Stores three 1 MiB values and returns a request that reads them.
 fn large_keys(world: &mut World) -> Vec<u8> {
     let setter = world.connect();
     let value = vec![b'v'; BULK_BYTES_MAX];
@@ -231,7 +231,8 @@ fn large_keys(world: &mut World) -> Vec<u8> {
     command("MGET {t}0 {t}1 {t}2")
 }
 
-/// What the replies to come take was guessed from those before: 600 short ones let 1,024 long ones in.
+/// Reply sizes must not be predicted from earlier replies: 600 short replies would then admit 1,024
+/// long ones.
 #[test]
 fn long_replies_are_not_built_until_they_can_be_sent() {
     let mut world = World::new(view(1, 1));
@@ -268,7 +269,8 @@ fn long_replies_behind_writes_are_not_built_until_they_can_be_sent() {
     }
 }
 
-/// Such a client waits until all is sent, and the server waited until it read: both for a minute.
+/// The client blocks until it has sent everything. Without read-ahead, both sides would wait until
+/// the one-minute timeout.
 #[test]
 fn a_client_that_sends_a_large_pipeline_before_it_reads_gets_all_replies() {
     let mut world = World::new(view(1, 1));
@@ -314,7 +316,7 @@ fn a_pipeline_beyond_the_bound_ends_with_an_error_behind_its_replies() {
     assert!(client.is_closed());
 }
 
-/// A page in a browser can have it post to any address.
+/// A web page can make a browser post to any address.
 #[test]
 fn what_comes_by_http_is_not_carried_out() {
     let body = "SET from-a-page 1\r\nFLUSHALL\r\n";

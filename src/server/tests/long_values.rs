@@ -1,4 +1,4 @@
-//! Values that are longer than an entry of the log, where they are allowed.
+//! Tests of values longer than a log entry, on servers that allow them.
 
 use coracle_engine::core::testing::change_view;
 use coracle_engine::layers::long;
@@ -79,7 +79,7 @@ fn keys_stay_short_and_errors_name_the_limit() {
     assert!(refused.contains(why), "{refused}");
 }
 
-/// A node of an earlier version would refuse the parts, and its state would differ from then on.
+/// An older node would reject the parts, and its state would diverge.
 #[test]
 fn nothing_long_is_written_while_a_member_could_not_apply_it() {
     let mut world = world_with(LONG_VALUE_BYTES_MAX);
@@ -99,7 +99,7 @@ fn nothing_long_is_written_while_a_member_could_not_apply_it() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// The parts of a payload follow each other without a gap, and [`long::place_of`] finds where each belongs.
+    /// The parts of a payload are contiguous, and [`long::place_of`] returns the offset of each.
     #[test]
     fn parts_are_in_order(bytes in 1..(5_usize << 20), id: u64) {
         let payload = bytes::Bytes::from(vec![7; bytes]);

@@ -1,4 +1,4 @@
-//! The server as a whole, in memory: against Redis' replies, under pipelining, failures and time.
+//! In-memory tests of the whole server: Redis compatibility, pipelining, failures and time.
 
 #![allow(clippy::unwrap_used)]
 

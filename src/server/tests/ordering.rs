@@ -1,5 +1,5 @@
-//! Commands of one connection take effect in the order in which they were sent, and replies come in
-//! that order, however the core takes its time.
+//! Tests that a connection's commands take effect and are answered in the order sent, regardless of
+//! the core's timing.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn a_write_does_not_overtake_the_read_that_was_sent_before_it() {
     world.holds = true;
     client.send(&pipeline(&["GET k", "GET k", "SET k new", "GET k"]));
     world.run();
-    // Both reads are asked; the write is not even proposed.
+    // Both reads have been submitted, but the write has not been proposed yet.
     assert!(world.serve_one());
     assert!(world.serve_one());
     assert!(!world.serve_one());
@@ -51,7 +51,8 @@ fn a_write_does_not_overtake_the_read_that_was_sent_before_it() {
     assert_eq!(client.received(), "+OK\r\n$3\r\nnew\r\n");
 }
 
-/// Serves one request at a time, with an `INCR n` of `other` after each. Returns the values of `n` that `client` read.
+/// Serves one request at a time, with an `INCR n` of `other` after each. Returns the values of `n`
+/// that `client` read.
 fn counters_read(world: &mut World, client: &TestClient, other: &TestClient) -> Vec<u32> {
     let mut replies = Vec::new();
     for _ in 0..400 {
@@ -81,7 +82,8 @@ fn reads_that_are_repeated_are_not_overtaken() {
     }
 }
 
-/// The first read went through the log and the second one was a query, which the core answered sooner.
+/// If the first read goes through the log, the second must not be a query, which the core could
+/// answer sooner.
 #[test]
 fn a_query_does_not_follow_a_read_that_is_still_in_the_log() {
     let mut world = World::new(view(1, 1));
@@ -199,21 +201,21 @@ fn a_logged_read_that_is_refused_is_asked_again() {
     );
 }
 
-/// It was put back to wait for writes, of which there were none, and came again for ever.
+/// Such a read must not be retried forever while waiting for writes that do not exist.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_a_query_between_reads_and_writes_too() {
     let mut world = World::new(view(1, 1));
     let client = world.connect();
     world.ask(&client, &command(&format!("SET long {}", "x".repeat(1_000_000))));
     world.ask(&client, &pipeline(&["GET k", "SET k v"]));
-    let keys = 17; // as many values of that length are more than the replies of a connection may take
+    let keys = 17; // this many values of that length exceed a connection's reply limit
     let large = format!("MGET{}", " k".repeat(keys));
     let replies = world.ask(&client, &pipeline(&[&large, "SET k w", "GET k"]));
     let expected = format!("*{keys}\r\n{}+OK\r\n$1\r\nw\r\n", "$1\r\nv\r\n".repeat(keys));
     assert!(replies == expected, "{} bytes", replies.len());
 }
 
-/// As Redis tells it.
+/// Matches the behavior of Redis.
 #[test]
 fn a_number_that_was_edited_is_text() {
     let mut world = World::new(view(1, 1));
@@ -284,7 +286,7 @@ fn a_key_of_another_leader_is_moved_and_of_none_is_down() {
     assert_eq!(reply, format!("-MOVED {slot} 10.0.0.1:7001\r\n"));
 }
 
-/// An empty or short list of slots made clients believe that nobody serves them.
+/// An empty or partial slot list would make clients treat the missing slots as unserved.
 #[test]
 fn slots_are_shown_when_all_leaders_are_known_or_after_a_while() {
     let mut cluster = view(4, 1);
@@ -352,8 +354,7 @@ fn every_command_of_the_table_answers_something() {
     }
 }
 
-/// A read behind a write went through the log, was refused there for its size, and was asked again after what had been
-/// sent behind it.
+/// If the log rejected such a read for its size, the retry would run after later commands.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_not_overtaken() {
     let mut world = World::new(view(1, 1));
@@ -398,7 +399,7 @@ fn readonly_sees_the_writes_of_its_connection() {
     world.holds = true;
     client.send(&command("SET k new"));
     world.run();
-    // The write is under way when this node hears that another one leads.
+    // The write is still in flight when this node learns of another leader.
     testing::change_view(&world.core, |view| view.leaders[0] = (Term(2), Some(NodeId(2))));
     client.send(&command("GET k"));
     world.run();
@@ -409,7 +410,8 @@ fn readonly_sees_the_writes_of_its_connection() {
     assert_eq!(client.received(), "+OK\r\n$3\r\nnew\r\n");
 }
 
-/// In several entries, a change of leaders could leave half of the keys behind an error that says "not done".
+/// If the delete took several entries, a leader change could delete half of the keys while the
+/// error says "not done".
 #[test]
 fn very_many_keys_are_deleted_atomically() {
     let mut world = World::new(view(1, 1));

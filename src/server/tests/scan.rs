@@ -1,4 +1,4 @@
-//! `SCAN` while leaders move: no key that is there all the time is left out in silence.
+//! Tests that `SCAN` never silently skips a key that exists throughout, even when leaders change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn filled(shards: u32) -> (World, TestClient) {
     (world, client)
 }
 
-/// One step: the cursor that comes next, and the keys.
+/// Runs one `SCAN` step and returns the next cursor and the keys.
 fn step(world: &mut World, client: &TestClient, cursor: &str) -> (String, Vec<String>) {
     let reply = world.ask(client, &command(&format!("SCAN {cursor} COUNT 3")));
     assert!(reply.starts_with("*2\r\n$"), "{reply}");
@@ -39,7 +39,7 @@ fn a_scan_goes_on_with_shards_that_are_led_elsewhere_by_then() {
         let (next, keys) = step(&mut world, &client, &cursor);
         found.extend(keys);
         cursor = next;
-        // One shard after the other goes, while it is scanned and before.
+        // Move the shards away one by one, before and while they are scanned.
         let leader = (Term(moved + 1), Some(NodeId(2)));
         change_view(&world.core, |view| {
             if let Some(shard) = view.leaders.get_mut(4 - moved as usize % 4 - 1) {
@@ -51,7 +51,7 @@ fn a_scan_goes_on_with_shards_that_are_led_elsewhere_by_then() {
         }
     }
     assert_eq!(found.len(), KEYS);
-    // A node that is asked after its shards have gone still answers for them.
+    // A node still covers its shards when a scan starts after it has lost their leadership.
     let (_, keys) = step(&mut world, &client, "0");
     assert!(!keys.is_empty());
 }
@@ -77,13 +77,13 @@ fn a_shard_that_cannot_be_read_is_not_left_out_in_silence() {
     assert!(reply.starts_with("-TRYAGAIN shard 0 can't be scanned now"), "{reply}");
 }
 
-/// A client that scans the cluster asks a node that dies no more: the others must show what they have taken over, also
-/// behind the cursors that they have given out.
+/// A scanning client stops asking a dead node, so the other nodes must return the shards that they
+/// took over, even if their cursors have already passed them.
 #[test]
 fn what_is_taken_over_behind_the_cursor_comes_in_the_end() {
     let (mut world, client) = filled(4);
     change_view(&world.core, |view| view.leaders[0] = (Term(2), Some(NodeId(2))));
-    world.advance(Duration::from_secs(1)); // It is noticed.
+    world.advance(Duration::from_secs(1)); // Let housekeeping observe the change.
     world.advance(SCAN_MOVED_MAX);
     let (mut cursor, mut found, mut moved_again) = ("0".to_owned(), BTreeSet::new(), false);
     for steps in 0.. {
@@ -94,7 +94,7 @@ fn what_is_taken_over_behind_the_cursor_comes_in_the_end() {
             assert_ne!(cursor, "0");
             change_view(&world.core, |view| view.leaders[0] = (Term(3), Some(NodeId(1))));
         }
-        // It is taken over once more while its keys are shown.
+        // Change the shard's leader again while it is being scanned.
         let is_second_part = cursor.parse::<u64>().unwrap() >> 52 == 1;
         if is_second_part && !std::mem::replace(&mut moved_again, true) {
             change_view(&world.core, |view| view.leaders[0] = (Term(4), Some(NodeId(3))));
@@ -126,13 +126,13 @@ fn a_scan_ends_although_leaders_change_with_each_step() {
     }
 }
 
-/// While the second part of a scan is at a shard, that shard changes once more. Those that changed in between must still
-/// come.
+/// A shard's leader changes again while the second part of a scan is reading it. Shards that
+/// changed in between must still be scanned.
 #[test]
 fn shards_between_two_changes_of_another_are_not_left_out() {
     let (mut world, client) = filled(4);
     change_view(&world.core, |view| view.leaders[..3].fill((Term(2), Some(NodeId(2)))));
-    world.advance(Duration::from_secs(1)); // It is noticed.
+    world.advance(Duration::from_secs(1)); // Let housekeeping observe the change.
     world.advance(SCAN_MOVED_MAX);
     let (mut cursor, mut found) = step(&mut world, &client, "0");
     for shard in [0, 1, 2] {
@@ -152,7 +152,8 @@ fn shards_between_two_changes_of_another_are_not_left_out() {
     assert_eq!(BTreeSet::from_iter(found).len(), KEYS);
 }
 
-/// Until the election, all nodes left the shards of a dead leader out, and ioredis had dropped that leader already.
+/// ioredis drops a dead leader before the election completes, so other replicas must cover its
+/// shards in the meantime.
 #[test]
 fn shards_of_an_unreachable_leader_are_covered() {
     let (mut world, client) = filled(1);

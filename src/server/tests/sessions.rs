@@ -1,11 +1,11 @@
-//! `SESSION` and `ONCE`: writes that are sent again are done once.
+//! Tests of `SESSION` and `ONCE`: a resent write is applied only once.
 
 use coracle_engine::core::testing::change_view;
 use coracle_engine::{NodeId, ProposeError, ShardId, Term};
 
 use super::world::{TestClient, World, command, request, view};
 
-/// Opens a session for the shard of a key; its id.
+/// Opens a session for the shard of `key` and returns its ID.
 fn open(world: &mut World, client: &TestClient, key: &str) -> String {
     let reply = world.ask(client, &command(&format!("SESSION OPEN {key}")));
     assert!(reply.starts_with("*10\r\n$7\r\nsession\r\n"), "{reply}");
@@ -26,15 +26,15 @@ fn a_write_that_is_sent_again_is_done_once() {
     let id = open(&mut world, &client, "n");
     assert_eq!(ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n")), "*2\r\n:1\r\n:0\r\n");
     assert_eq!(ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n")), "*2\r\n:1\r\n:1\r\n");
-    // Another connection, another spelling.
+    // Use another connection and a different letter case.
     let other = world.connect();
     assert_eq!(ask(&mut world, &other, &format!("once {id} 2 1 incrby n 5")), "*2\r\n:6\r\n:0\r\n");
     assert_eq!(ask(&mut world, &other, &format!("ONCE {id} 2 2 INCRBY n 5")), "*2\r\n:6\r\n:1\r\n");
     assert_eq!(ask(&mut world, &other, "GET n"), "$1\r\n6\r\n");
-    // The first one is acknowledged by now.
+    // The first request has been acknowledged by now.
     let late = ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n"));
     assert!(late.starts_with("-SESSIONACK "), "{late}");
-    // A refusal of the machine is a reply like others.
+    // An error from the state machine is stored like any other reply.
     ask(&mut world, &client, "SET text x");
     let refused = "*2\r\n-ERR value is not an integer or out of range\r\n";
     let line = format!("ONCE {id} 3 3 INCR text");
@@ -75,7 +75,7 @@ fn sessions_have_an_end_and_limits() {
     assert!(info.contains("\r\nsessions:1\r\n"), "{info}");
 }
 
-/// Replies to later requests filled the session, and the first one was refused for ever.
+/// Replies to later requests can fill the session. That must not block the oldest request forever.
 #[test]
 fn the_request_that_is_waited_for_longest_is_always_done() {
     for (protocol, expected) in [(Some(6), "*2\r\n:1\r\n:0\r\n"), (Some(5), "-SESSIONFULL ")] {
@@ -186,7 +186,7 @@ fn the_keys_of_a_wrapped_command_are_found() {
     assert!(world.ask(&client, &request(&[b"COMMAND", b"DOCS", b"once"])).contains("summary"));
 }
 
-/// A restored cluster repeats the log indexes of the original, which used to be the ids.
+/// A restored cluster reuses the original's log indexes, so they are not safe as session IDs.
 #[test]
 fn ids_do_not_follow_the_log_once_all_nodes_support_owners() {
     let first_id = |protocol, random| {

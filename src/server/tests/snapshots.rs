@@ -1,4 +1,4 @@
-//! Snapshots on request, and what the server says about them.
+//! Tests of on-demand snapshots and their status reporting.
 
 use coracle_engine::ShardId;
 use coracle_engine::core::testing::change_counters;

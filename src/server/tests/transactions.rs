@@ -1,4 +1,4 @@
-//! `MULTI`, `EXEC`, `WATCH`: all of a transaction or nothing of it, in one entry of the log.
+//! Tests of `MULTI`, `EXEC` and `WATCH`: a transaction is one log entry and applies atomically.
 
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ fn a_watched_key_that_was_written_to_has_nothing_done() {
     let nothing = "+OK\r\n+QUEUED\r\n*-1\r\n";
     assert_eq!(ask(&mut world, &client, &["WATCH k"]), "+OK\r\n");
     assert_eq!(ask(&mut world, &client, &transaction), done);
-    // Also a write that leaves what was there, and one by the connection itself.
+    // Writes that leave the value unchanged also count, as do the connection's own writes.
     for change in ["INCR n{k}", "SET {k}x 1"] {
         assert_eq!(ask(&mut world, &client, &["WATCH k"]), "+OK\r\n");
         ask(&mut world, &other, &[change]);
@@ -178,7 +178,7 @@ fn flushall_is_noticed_at_every_step_of_watch() {
         ask(&mut world, &other, &["FLUSHALL"]);
         world.holds = false;
         let reply = ask(&mut world, &client, &["MULTI", "SET k mine", "EXEC"]);
-        // In the first case, the key is gone before WATCH looks at it.
+        // With zero steps, the key is deleted before `WATCH` checks it.
         assert_eq!(reply.ends_with("*-1\r\n"), steps > 0, "{steps}: {reply}");
     }
 }
@@ -209,7 +209,7 @@ fn exec_fails_after_a_watch_that_failed() {
     assert!(ask(&mut world, &client, &transaction).ends_with("*1\r\n+OK\r\n"));
 }
 
-/// With the former quadratic cost, this took minutes.
+/// This would take minutes if the cost were quadratic.
 #[test]
 fn many_keys_can_be_watched_up_to_the_limit_of_the_core() {
     let mut world = World::new(view(1, 1));
@@ -290,7 +290,7 @@ fn a_change_of_leaders_ends_what_was_watched() {
     change_view(&world.core, |view| view.leaders[0] = (Term(3), Some(NodeId(2))));
     let reply = ask(&mut world, &client, &["MULTI", "SET k v", "EXEC"]);
     assert!(reply.starts_with("+OK\r\n-MOVED ") && reply.contains("-EXECABORT"), "{reply}");
-    // It leads again, in a later term.
+    // This node becomes leader again, in a later term.
     change_view(&world.core, |view| view.leaders[0] = (Term(5), Some(NodeId(1))));
     ask(&mut world, &client, &["WATCH k"]);
     world.term = Term(5);
@@ -344,7 +344,7 @@ fn the_format_of_transactions_stays() {
     for cut in 0..payload.len() {
         assert!(Payload::decode(&payload[..cut]).is_none(), "cut at {cut}");
     }
-    // None within another, and none that empties the shard.
+    // A transaction cannot contain another transaction or a flush.
     for inner in [payload, encoder.write(&Write::Flush)] {
         let mut steps = Steps::default();
         steps.push(&inner);

@@ -1,4 +1,4 @@
-//! A server in memory: streams, clock and core are played by the test, one step at a time.
+//! An in-memory server whose streams, clock and core the test drives step by step.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -23,9 +23,9 @@ use futures_util::task::LocalSpawnExt;
 
 use crate::server::{KvSessions, Server, ServerOptions};
 
-/// 2026-01-01, the wall clock of every test at its start.
+/// Initial wall clock of every test: 2026-01-01.
 pub(super) const START_MS: u64 = 1_767_225_600_000;
-/// What a stream holds before its writer has to wait.
+/// Bytes that a stream buffers before its writer blocks.
 const PIPE_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
@@ -124,7 +124,7 @@ impl Listener for TestListener {
     }
 }
 
-/// No core here has a disk.
+/// Placeholder disk type, because the test core has no disk.
 #[derive(Clone)]
 pub(super) struct NoDisk(Infallible);
 
@@ -246,17 +246,17 @@ impl TestClient {
         self.to_server.wake();
     }
 
-    /// Bytes that were sent and that the server has not received yet.
+    /// Returns the number of sent bytes that the server has not read yet.
     pub(super) fn unread(&self) -> usize {
         self.to_server.bytes.borrow().len()
     }
 
-    /// Ends the client's sending half, as a client that goes away.
+    /// Closes the client's sending half, like a client that disconnects.
     pub(super) fn hang_up(&self) {
         self.to_server.close();
     }
 
-    /// All that has arrived since the last call.
+    /// Returns all bytes received since the last call.
     pub(super) fn received(&self) -> Bytes {
         let bytes = self.from_server.bytes.borrow_mut().split().freeze();
         self.from_server.wake();
@@ -276,28 +276,29 @@ pub(super) struct World {
     pub(super) core: CoreHandle,
     pub(super) machines: BTreeMap<ShardId, KvSessions>,
     index: u64,
-    /// The term of what is applied.
+    /// The term of applied entries.
     pub(super) term: Term,
-    /// The core takes no requests out.
+    /// If set, the core does not process requests automatically.
     pub(super) holds: bool,
-    /// Every proposal is refused so.
+    /// If set, every proposal fails with this error.
     pub(super) refuses_proposals: Option<ProposeError>,
-    /// Every query is refused so.
+    /// If set, every query fails with this error.
     pub(super) refuses_queries: Option<QueryError>,
     /// Every payload that was applied, with its shard.
     pub(super) log: Vec<(ShardId, Bytes)>,
     pub(super) queries: usize,
-    /// What the state machines have answered, in all.
+    /// Total size of all state machine replies.
     pub(super) reply_bytes: usize,
-    /// What the last query allowed.
+    /// Consistency level of the last query.
     pub(super) consistency: Option<Consistency>,
-    /// Shards of which a snapshot was asked for.
+    /// Shards for which a snapshot was requested.
     pub(super) snapshots: Vec<ShardId>,
     stop: Rc<Pipe>,
     ended: Rc<Cell<bool>>,
 }
 
-/// A view of three nodes with `cores` cores each, seen from core 0 of node 1, which leads everything.
+/// Returns a view of three nodes with `cores` cores each, as seen from core 0 of node 1, which
+/// leads all shards.
 pub(super) fn view(shards: u32, cores: u16) -> ClusterView {
     let member = |id: u64| MemberView {
         id: NodeId(id),
@@ -374,7 +375,7 @@ impl World {
         TestClient { to_server, from_server }
     }
 
-    /// Runs the server and, unless it holds, the core until nothing moves.
+    /// Runs the server, and the core unless `holds` is set, until neither makes progress.
     pub(super) fn run(&mut self) {
         loop {
             self.pool.run_until_stalled();
@@ -384,7 +385,7 @@ impl World {
         }
     }
 
-    /// Lets the core take one request out. `false` if there is none.
+    /// Lets the core process one request. Returns `false` if there is none.
     pub(super) fn serve_one(&mut self) -> bool {
         let Some(request) = take_request(&self.core) else { return false };
         match request {
@@ -433,7 +434,7 @@ impl World {
         Committed { term, index, reply: reply.freeze() }
     }
 
-    /// Moves both clocks and wakes who sleeps.
+    /// Advances both clocks and wakes the tasks that wait on timers.
     pub(super) fn advance(&mut self, duration: Duration) {
         self.clock.now.set(self.clock.now.get() + duration);
         let ms = duration.as_millis() as u64;
@@ -442,7 +443,7 @@ impl World {
         self.run();
     }
 
-    /// Orders the server to stop.
+    /// Signals the server to stop.
     pub(super) fn stop(&mut self) {
         self.stop.close();
         self.run();
@@ -452,7 +453,7 @@ impl World {
         self.ended.get()
     }
 
-    /// All that comes back until nothing moves, however much it is.
+    /// Runs until there is no more output and returns all of it, however large.
     pub(super) fn received_by(&mut self, client: &TestClient) -> Vec<u8> {
         let mut received = Vec::new();
         loop {
@@ -464,7 +465,7 @@ impl World {
         }
     }
 
-    /// Sends bytes and gives what comes back.
+    /// Sends bytes and returns the response.
     pub(super) fn ask(&mut self, client: &TestClient, bytes: &[u8]) -> String {
         client.send(bytes);
         self.run();
@@ -472,7 +473,7 @@ impl World {
     }
 }
 
-/// A request as clients send it.
+/// Encodes a request as a client would.
 pub(super) fn request(words: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -483,7 +484,7 @@ pub(super) fn request(words: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Words separated by spaces, as a request.
+/// Encodes space-separated words as a request.
 pub(super) fn command(line: &str) -> Vec<u8> {
     request(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }

@@ -1,12 +1,13 @@
-//! The fuzz targets: one function for each place where Coracle reads bytes that it did not just write.
+//! Fuzz targets, one for each place where Coracle parses bytes that it did not just write.
 //!
-//! A [`Target`] is a function on bytes that must not panic, whatever they are. Beyond that it checks what
-//! must hold for all inputs: what decodes can be encoded again and decodes to the same, arrival in pieces
-//! changes nothing, what is refused leaves no trace. `tests/stable.rs` runs every target on its seeds and on
-//! mutations of them with the compiler of the rest; `fuzz/` runs the same functions under libFuzzer.
+//! A [`Target`] is a function that must not panic on any input. It also checks invariants: decoded
+//! values survive a round trip, splitting the input into pieces changes nothing, and rejected input
+//! has no effect. `tests/stable.rs` runs every target on its seeds and on mutations of them with
+//! the stable toolchain. `fuzz/` runs the same functions under libFuzzer.
 //!
-//! A new target is a file in `targets/`, a line in [`TARGETS`], and an entry and a `[[bin]]` in `fuzz/`; a
-//! test says what is missing. `docs/testing.md` tells how to run and reproduce.
+//! To add a target, add a file in `targets/`, a line in [`TARGETS`], and an entry point and a
+//! `[[bin]]` in `fuzz/`. A test reports anything missing. See `docs/testing.md` for how to run the
+//! targets and reproduce failures.
 
 pub mod mutate;
 pub mod seeds;
@@ -17,48 +18,48 @@ pub use targets::TARGETS;
 /// A named input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seed {
-    /// What it is; the name of its file without the extension.
+    /// The name of the seed, which is its file name without the extension.
     pub name: String,
     /// The input.
     pub bytes: Vec<u8>,
 }
 
 impl Seed {
-    /// A seed called `name`.
+    /// Creates a seed called `name`.
     pub fn new(name: impl Into<String>, bytes: impl Into<Vec<u8>>) -> Self {
         Self { name: name.into(), bytes: bytes.into() }
     }
 }
 
-/// Most memory that a target may hold while it runs on an input: a length in the input that is believed
-/// before it is checked breaks this bound.
+/// A bound on the memory that a target may use for one input. It catches lengths in the input that
+/// are trusted before they are validated.
 #[derive(Clone, Copy, Debug)]
 pub struct Memory {
-    /// Bytes for any input.
+    /// Bytes allowed for any input.
     pub constant: usize,
-    /// Bytes for each byte of the input.
+    /// Additional bytes allowed per input byte.
     pub factor: usize,
-    /// Where the two come from.
+    /// The justification for the two values.
     pub reason: &'static str,
 }
 
-/// One place where foreign bytes are read.
+/// One place where untrusted bytes are parsed.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name: of the libFuzzer binary and of the directory of its corpus.
+    /// The name of the libFuzzer binary and of the corpus directory.
     pub name: &'static str,
-    /// Reads the bytes and checks what must hold. A panic is a finding.
+    /// Parses the bytes and checks the invariants. A panic is a finding.
     pub run: fn(&[u8]),
-    /// Makes the checksums in an input right, as far as it has the form of one. Without it a mutated input
-    /// seldom comes further than the first checksum.
+    /// Repairs the checksums in an input, as far as it is well-formed. Without this, a mutated
+    /// input rarely gets past the first checksum.
     pub mend: Option<fn(&mut [u8])>,
-    /// Valid inputs of each kind, for a start.
+    /// Returns valid inputs of each kind for the initial corpus.
     pub seeds: fn() -> Vec<Seed>,
-    /// Bound of its memory.
+    /// The target's memory bound.
     pub memory: Memory,
 }
 
-/// The target called `name`.
+/// Returns the target called `name`.
 #[must_use]
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)

@@ -1,14 +1,15 @@
-//! A small mutator for the stable harness: what libFuzzer does to bytes, from a seed, without coverage.
+//! A small seeded mutator for the stable harness. It mutates bytes like libFuzzer, but without
+//! coverage feedback.
 
 use fastrand::Rng;
 
-/// Largest input it makes.
+/// Maximum size of a generated input.
 pub const INPUT_BYTES_MAX: usize = 8 << 10;
 
-/// Most changes on top of each other.
+/// Maximum number of mutations per input.
 const CHANGES_MAX: usize = 6;
 
-/// Numbers at which arithmetic and limits break.
+/// Boundary values that tend to break arithmetic and limits.
 const INTERESTING: [u64; 14] = [
     0,
     1,
@@ -26,7 +27,7 @@ const INTERESTING: [u64; 14] = [
     u64::MAX,
 ];
 
-/// The same as text, for formats whose numbers are text.
+/// Boundary values for text formats.
 const INTERESTING_TEXTS: [&str; 10] = [
     "0",
     "-1",
@@ -40,7 +41,7 @@ const INTERESTING_TEXTS: [&str; 10] = [
     "18446744073709551616",
 ];
 
-/// Makes a new input from `base`, with parts of `other` at times.
+/// Returns a mutation of `base`, sometimes spliced with parts of `other`.
 pub fn mutate(rng: &mut Rng, base: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = base.to_vec();
     for _ in 0..rng.usize(1..=CHANGES_MAX) {
@@ -89,7 +90,7 @@ fn change(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
     }
 }
 
-/// A part from `at` on, short ones more often.
+/// Returns a random range that starts at `at`, biased toward short ones.
 fn chunk(rng: &mut Rng, at: usize, len: usize) -> std::ops::Range<usize> {
     let most = if rng.bool() { 16 } else { len };
     at..at + rng.usize(1..=most.min(len - at))
@@ -100,7 +101,7 @@ fn overwrite(bytes: &mut [u8], at: usize, with: &[u8]) {
     bytes[at..at + len].copy_from_slice(&with[..len]);
 }
 
-/// An interesting number, or one beside it, of any width.
+/// Returns a boundary value or its neighbor, encoded with a random width.
 fn number(rng: &mut Rng) -> Vec<u8> {
     let number = INTERESTING[rng.usize(..INTERESTING.len())];
     let number = number.wrapping_add_signed(rng.i64(-1..=1));
@@ -108,7 +109,7 @@ fn number(rng: &mut Rng) -> Vec<u8> {
     number.to_le_bytes()[..width].to_vec()
 }
 
-/// Replaces the digits at or behind `at` by an interesting number.
+/// Replaces the first run of digits at or after `at` with a boundary value.
 fn number_in_text(rng: &mut Rng, bytes: &mut Vec<u8>, at: usize) {
     let Some(start) = bytes[at..].iter().position(u8::is_ascii_digit).map(|found| at + found)
     else {

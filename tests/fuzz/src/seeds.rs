@@ -1,7 +1,7 @@
-//! The committed inputs: where they lie, and how they are read and written.
+//! Reads and writes the checked-in corpus.
 //!
-//! `fuzz/corpus/TARGET/NAME.seed`. A name that starts with `regression-` is an input that once was a finding;
-//! all others are generated.
+//! Inputs are stored as `fuzz/corpus/TARGET/NAME.seed`. Names that start with `regression-` are
+//! inputs that once triggered a bug. All others are generated.
 
 use std::fs;
 use std::io;
@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 
 use crate::{Seed, Target};
 
-/// Name of an input that was not generated.
+/// Name prefix of inputs that are not generated.
 pub const REGRESSION: &str = "regression-";
 
 const EXTENSION: &str = "seed";
 
-/// The directory of a target's inputs.
+/// Returns the corpus directory of a target.
 #[must_use]
 pub fn directory(target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name)
 }
 
-/// The committed inputs of a target, in the order of their names.
+/// Reads the checked-in inputs of a target, sorted by name.
 ///
 /// # Errors
 /// If they can't be read.
@@ -37,7 +37,7 @@ pub fn read(target: &Target) -> io::Result<Vec<Seed>> {
     Ok(seeds)
 }
 
-/// Replaces the generated inputs of a target by new ones; regressions stay.
+/// Regenerates the inputs of a target, keeping the regressions.
 ///
 /// # Errors
 /// If they can't be written.

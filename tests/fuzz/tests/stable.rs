@@ -1,5 +1,5 @@
-//! Every target on its seeds and on mutations of them, with a bound on its memory. The number of mutations of
-//! each seed is small here and set by `CORACLE_FUZZ_ITERATIONS` for more.
+//! Runs every target on its seeds and on mutations of them, with a bound on memory. The default
+//! number of mutations is small. Set `CORACLE_FUZZ_ITERATIONS` for more.
 #![allow(clippy::unwrap_used)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,17 +14,17 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// The memory of the process is measured: every test of this file runs alone.
+/// Serializes the tests in this file, because they measure the memory of the whole process.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs of a target beyond its seeds, unless told otherwise.
+/// Default number of mutated inputs per target.
 const RUNS: usize = 1000;
 
-/// Where a failing input is put.
+/// Directory to which failing inputs are written.
 const ARTIFACTS: &str = env!("CARGO_TARGET_TMPDIR");
 
 fn runs() -> usize {
@@ -34,7 +34,8 @@ fn runs() -> usize {
     }
 }
 
-/// Runs a target on one input. A panic or too much memory is a failure with the input in a file.
+/// Runs a target on one input. If it panics or uses too much memory, saves the input to a file and
+/// fails.
 fn run(target: &Target, name: &str, bytes: &[u8]) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
@@ -58,7 +59,7 @@ fn run(target: &Target, name: &str, bytes: &[u8]) {
     );
 }
 
-/// Runs a target on all its seeds and on a number of mutations, which are the same each time.
+/// Runs a target on all its seeds and on a deterministic sequence of mutations.
 fn fuzz(name: &str) {
     let _alone = alone();
     let target = target(name).unwrap();
@@ -128,7 +129,7 @@ fn every_target_has_a_test_an_entry_and_seeds() {
     assert_eq!((bins.len(), TESTED.len()), (TARGETS.len(), TARGETS.len()));
 }
 
-/// A changed format shows here: its seeds are generated anew, and the change of the files is reviewed.
+/// Detects format changes. After one, regenerate the seeds and review the changed files.
 #[test]
 fn committed_seeds_are_those_that_are_generated() {
     let _alone = alone();
@@ -149,14 +150,14 @@ fn committed_seeds_are_those_that_are_generated() {
     }
 }
 
-/// What a seed is for: it comes further than the first check, so that mutations of it do.
+/// Seeds must have valid checksums, so that their mutations get past the first check.
 #[test]
 fn mended_seeds_stay_what_they_are() {
     let _alone = alone();
     for target in TARGETS {
         let Some(mend) = target.mend else { continue };
         for seed in (target.seeds)() {
-            // Some seeds are torn or damaged on purpose: mending those is the exception.
+            // Seeds that are deliberately torn or damaged are exempt.
             let mut bytes = seed.bytes.clone();
             mend(&mut bytes);
             let on_purpose = ["torn-tail", "damaged"].contains(&seed.name.as_str());
@@ -165,7 +166,8 @@ fn mended_seeds_stay_what_they_are() {
     }
 }
 
-/// The harness itself: a target that believes a length fails, with the input in a file.
+/// Tests the harness itself: a target that trusts a length from its input must fail, with the input
+/// saved to a file.
 #[test]
 #[should_panic(expected = "bytes, at most 65556: no reason")]
 fn a_length_that_is_believed_is_caught() {

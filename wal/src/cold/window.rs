@@ -1,12 +1,12 @@
-//! The part of a segment that a reader has in memory, and its reads under way.
+//! The part of a segment that a reader has in memory, and its reads in flight.
 //!
 //! ```text
-//!          chunks          reads under way
+//!          chunks          reads in flight
 //! ----[########|########][........|........]------ limit
 //!       ^cursor         ^loaded            ^next_read
 //! ```
-//! After a seek one small read goes out, of one batch at most. Once the reader goes on in sequence, reads
-//! of the largest size are kept under way ahead of it.
+//! After a seek, the window issues one small read of at most one batch. Once the reader advances
+//! sequentially, the window keeps maximum-size reads in flight ahead of it.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -32,7 +32,7 @@ impl Chunk {
     }
 }
 
-/// A read that came to its end.
+/// A completed read.
 struct Done {
     len: usize,
     result: io::Result<usize>,
@@ -44,15 +44,15 @@ type Read = Pin<Box<dyn Future<Output = Done>>>;
 pub(super) struct Window<F> {
     /// Sequence and file of the segment.
     segment: Option<(u64, F)>,
-    /// Without gaps, up to `loaded`.
+    /// Contiguous data that ends at `loaded`.
     chunks: VecDeque<Chunk>,
     loaded: u64,
-    /// In order, from `loaded` to `next_read`.
+    /// Reads in flight, in order, covering `loaded` to `next_read`.
     reads: FuturesOrdered<Read>,
     next_read: u64,
-    /// The reader goes on where it stopped.
+    /// Whether the reader is advancing sequentially.
     pub(super) sequential: bool,
-    /// Reads under way ahead of the cursor, if it moves in sequence.
+    /// Number of reads to keep in flight ahead of a sequential cursor.
     pub(super) ahead: usize,
 }
 
@@ -69,7 +69,8 @@ impl<F: DiskFile> Window<F> {
         }
     }
 
-    /// Moves the cursor. False if the window looks at another segment: [`Window::open`] it then.
+    /// Moves the cursor. Returns `false` if the window is on another segment; call [`Window::open`]
+    /// in that case.
     pub(super) fn aim(&mut self, sequence: u64, offset: u64) -> bool {
         if self.segment.as_ref().is_none_or(|(known, _)| *known != sequence) {
             return false;
@@ -83,13 +84,13 @@ impl<F: DiskFile> Window<F> {
         true
     }
 
-    /// Looks at another segment.
+    /// Switches to another segment.
     pub(super) fn open(&mut self, sequence: u64, file: F, offset: u64) {
         self.segment = Some((sequence, file));
         self.restart(offset);
     }
 
-    /// Forgets what was read: the next look reads it again.
+    /// Discards the buffered data, so that the next access reads it again.
     pub(super) fn forget(&mut self) {
         self.segment = None;
         self.sequential = false;
@@ -102,15 +103,15 @@ impl<F: DiskFile> Window<F> {
         (self.loaded, self.next_read) = (offset, offset);
     }
 
-    /// Gives up what lies before `offset`.
+    /// Drops the chunks that lie before `offset`.
     fn pass(&mut self, offset: u64) {
         while self.chunks.front().is_some_and(|chunk| chunk.end() <= offset) {
             self.chunks.pop_front();
         }
     }
 
-    /// The `bytes` bytes at `offset`, which lie before `limit`; `None` if the file ends before. Nothing
-    /// behind `limit` is read.
+    /// Returns `bytes` bytes at `offset`, or `None` if the file is too short. The range must lie
+    /// before `limit`, and nothing beyond `limit` is read.
     pub(super) async fn fetch(
         &mut self,
         offset: u64,
@@ -121,7 +122,7 @@ impl<F: DiskFile> Window<F> {
         self.pass(offset);
         self.submit(offset, end, limit);
         self.collect().await?;
-        self.pass(offset); // what came in may lie before it altogether, after a seek
+        self.pass(offset); // after a seek, new chunks may lie entirely before `offset`
         while self.loaded < end {
             self.submit(offset, end, limit);
             let Some(done) = self.reads.next().await else { return Ok(None) };
@@ -133,7 +134,7 @@ impl<F: DiskFile> Window<F> {
         Ok(Some(self.bytes(offset, bytes)))
     }
 
-    /// Has reads under way for all up to `end`, and ahead of it if the window moves in sequence.
+    /// Submits reads up to `end`, and beyond it if the window moves sequentially.
     fn submit(&mut self, offset: u64, end: u64, limit: u64) {
         let ahead = if self.sequential { (self.ahead * READ_BYTES_MAX) as u64 } else { 0 };
         let wanted = end.max(offset + ahead).min(limit);
@@ -152,7 +153,7 @@ impl<F: DiskFile> Window<F> {
         }
     }
 
-    /// Lets reads begin that were submitted, and takes what is there, without waiting.
+    /// Starts the submitted reads and takes the completed ones, without waiting.
     async fn collect(&mut self) -> io::Result<()> {
         while let Some(done) = poll_fn(|cx| match self.reads.poll_next_unpin(cx) {
             Poll::Ready(done) => Poll::Ready(done),
@@ -167,11 +168,11 @@ impl<F: DiskFile> Window<F> {
         Ok(())
     }
 
-    /// Adds what was read. False if the file was shorter.
+    /// Adds the data of a completed read. Returns `false` if the file was too short.
     fn take(&mut self, done: Done) -> io::Result<bool> {
         let Done { len, result, buf } = done;
         if !matches!(result, Ok(got) if got == len) {
-            // What comes behind has no place without this.
+            // Discard the later reads, which would leave a gap.
             self.restart(self.loaded);
             return result.map(|_| false);
         }
@@ -181,13 +182,13 @@ impl<F: DiskFile> Window<F> {
         Ok(true)
     }
 
-    /// What [`Window::fetch`] of so many bytes keeps in memory.
+    /// Returns how much memory a [`Window::fetch`] of this range keeps alive.
     pub(super) fn memory_bytes(&self, offset: u64, bytes: usize) -> usize {
         let joined = self.chunks.front().is_some_and(|first| first.end() < offset + bytes as u64);
         if joined { bytes.max(READ_BYTES_MAX) } else { bytes }
     }
 
-    /// Bytes that are there, joined if they lie in several chunks.
+    /// Returns buffered bytes, copying them together if they span several chunks.
     fn bytes(&self, offset: u64, bytes: usize) -> Bytes {
         let first = &self.chunks[0];
         let at = (offset - first.offset) as usize;

@@ -1,9 +1,10 @@
-//! Where the walk goes on in a log that is written to while it is read.
+//! Resumes the scan of a log that is being written while it is read.
 //!
-//! The walk comes to a place where no batch is, looks behind it, and finds one that says that the place was durable. In a
-//! log at rest that is damage. In one that is in use, both may have come since the first look. The later batch was
-//! submitted when the place was durable, so whoever has seen it finds the place written, or damaged for good: a second look
-//! decides.
+//! The scan may reach a position without a batch and then find a later batch which records that
+//! position as durable. In an idle log, this is damage. In a log that is in use, both batches may
+//! have been written since the first read. The later batch was submitted after the earlier position
+//! became durable, so a second read is conclusive: the position now holds a batch, or it is
+//! permanently damaged.
 
 use super::{Halt, Place, Scan, next_batch};
 use crate::Disk;
@@ -11,7 +12,8 @@ use crate::error::Fault;
 use crate::reader::Reader;
 
 impl<D: Disk> Scan<'_, D> {
-    /// The place of the batch that follows the last one by now, at the stop or at `next`, which was found behind it.
+    /// Rereads the stop and `next`, the valid batch found after it. Returns whichever of them now
+    /// holds the successor of the last batch.
     pub(super) async fn come_since(
         &self,
         halt: &Halt,

@@ -1,9 +1,10 @@
-//! Passing over segments whose summary says all that is needed of them.
+//! Skips segments whose summary provides everything that recovery needs.
 //!
-//! A summary is taken instead of its segment only if the walk comes to the segment's first batch and finds it
-//! whole and linked, and the first batch of the next segment is whole and names the last batch that the summary
-//! speaks of. So neither a torn tail nor a cut, nor a missing or unreadable
-//! neighbour can hide behind one; what may is damage inside of the segment, which is found when it is read.
+//! A summary replaces its segment only under two conditions: the scan reaches the segment's first
+//! batch and finds it intact and linked, and the next segment's first batch is intact and links to
+//! the last batch in the summary. A summary therefore cannot hide a torn tail, a truncation, or a
+//! missing or unreadable neighbor. It can hide damage inside the segment, which is detected when
+//! the segment is read.
 
 use super::{Place, Scan, Segment};
 use crate::error::Fault;
@@ -13,7 +14,8 @@ use crate::summary::{self, Tally};
 use crate::{AlignedBuf, Disk, OpenMode, Replay, transfer};
 
 impl<D: Disk> Scan<'_, D> {
-    /// Where the walk goes on from `here`: behind all segments whose summaries `replay` takes.
+    /// Skips the segments from `here` on whose summaries `replay` accepts. Returns the place at
+    /// which the scan continues.
     pub(super) async fn skip(
         &mut self,
         mut here: Place,
@@ -40,7 +42,8 @@ impl<D: Disk> Scan<'_, D> {
         Ok(here)
     }
 
-    /// The segment `index`, and what the next segment says was its last batch, if it may be passed over.
+    /// If segment `index` may be skipped, returns its id and the next segment's link to its last
+    /// batch.
     fn summarized_end(&self, index: usize, linked: bool) -> Option<(SegmentId, Chain)> {
         let segment = self.segments.get(index)?;
         let (id, first) = (segment.id?, segment.first.as_ref()?);
@@ -64,7 +67,8 @@ impl<D: Disk> Scan<'_, D> {
     }
 }
 
-/// The bytes of a segment's summary, if there is a trace of one. A summary that can't be read is none.
+/// Reads the bytes of a segment's summary, if it appears to have one. An unreadable summary is
+/// treated as absent.
 async fn read<D: Disk>(disk: &D, segment: &Segment, id: &SegmentId) -> Option<AlignedBuf> {
     let file = disk.open(&segment.name, OpenMode::Existing).await.ok()?;
     let place = id.batches_end();

@@ -1,4 +1,4 @@
-//! Where in the files a position lies, for readers of old records.
+//! Maps log positions to segment files, for log readers.
 
 use super::State;
 use crate::Lsn;
@@ -6,24 +6,24 @@ use crate::format::{FIRST_BATCH_OFFSET, SegmentId};
 use crate::recovery::Extent;
 use crate::segment::FileName;
 
-/// What lies at a position.
+/// The result of locating a position.
 pub(crate) enum Locate<F> {
     /// A durable batch.
     At(Spot<F>),
-    /// Nothing that is durable yet.
+    /// The position is not durable yet.
     End,
-    /// Nothing any more.
+    /// The position has been trimmed.
     Trimmed,
-    /// A segment of which recovery could not read anything.
+    /// A segment that recovery could not read at all.
     Lost(Extent),
 }
 
-/// The place of a durable batch.
+/// The location of a durable batch.
 pub(crate) struct Spot<F> {
     pub(crate) id: SegmentId,
-    /// Where the batch begins.
+    /// Offset of the batch in the file.
     pub(crate) offset: u64,
-    /// Where what is durable of the segment ends.
+    /// Offset at which the durable part of the segment ends.
     pub(crate) limit: u64,
     /// The segment's file, if the log has it open.
     pub(crate) file: Option<F>,
@@ -36,7 +36,7 @@ impl<F> Spot<F> {
 }
 
 impl<F: Clone> State<F> {
-    /// What lies at `position`, or where the log goes on behind it.
+    /// Locates `position`, or the point after it at which the log continues.
     pub(crate) fn locate(&self, position: Lsn) -> Locate<F> {
         if position >= self.durable {
             return Locate::End;
@@ -60,7 +60,8 @@ impl<F: Clone> State<F> {
                 }
                 return Locate::At(Spot { id, offset, limit, file: self.file_of(id.sequence) });
             }
-            // What is durable behind its end lies in a later segment, and nothing more comes into this one.
+            // If the log is durable beyond this segment's end, it continues in a later segment and
+            // this one is complete.
             if self.durable <= live.end {
                 return Locate::End;
             }
@@ -68,13 +69,13 @@ impl<F: Clone> State<F> {
         Locate::End
     }
 
-    /// Whether a segment is no longer there, or may not be from now on.
+    /// Returns whether a segment has been removed or may be removed at any time.
     pub(crate) fn is_given_up(&self, sequence: u64) -> bool {
         let live = self.live.iter().find(|live| live.sequence == sequence);
         live.is_none_or(|live| live.end < self.trim_durable)
     }
 
-    /// Number of the oldest segment.
+    /// Returns the sequence number of the oldest segment.
     pub(crate) fn oldest_sequence(&self) -> u64 {
         self.live.front().map_or(0, |live| live.sequence)
     }

@@ -1,22 +1,23 @@
-//! Writes of batches that the disk has refused for want of room or memory, and that wait to be submitted again.
+//! Batch writes that the disk rejected for lack of space or memory, and that wait to be
+//! resubmitted.
 //!
-//! A segment has all its blocks before it is used, but some file systems write to new ones all the same: those that copy
-//! on write, and any with files that share blocks with a copy. Such a write can be refused. Nothing of it is in doubt, and
-//! the batch keeps its place: it is written again, with all its bytes, when the owner's tick asks for it. What was
-//! submitted behind it is not acknowledged before it is durable, too.
+//! A segment's blocks are allocated before it is used, but a write may still need new blocks: on
+//! copy-on-write file systems, or if the file shares blocks with a copy. Such a write can be
+//! rejected. No data is in doubt, and the batch keeps its position. It is rewritten in full when
+//! the owner's tick requests a retry. Later writes are not acknowledged until it is durable.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// See the head of this file. Clones are the same.
+/// The set of rejected writes; see the module documentation. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct Refused(Rc<Waiting>);
 
 #[derive(Default)]
 struct Waiting {
-    /// How often was asked for another try.
+    /// Number of retries requested so far.
     round: Cell<u64>,
     writes: Cell<usize>,
     wakers: Cell<Vec<Waker>>,
@@ -47,7 +48,7 @@ impl Refused {
         writes.set(writes.get() - 1);
     }
 
-    /// Has all that wait submitted again.
+    /// Wakes all waiting writes so that they are resubmitted.
     pub(crate) fn repeat(&self) {
         let Waiting { round, wakers, .. } = &*self.0;
         round.set(round.get() + 1);

@@ -1,10 +1,10 @@
-//! Segments that the log has left, and their summaries on the way to the disk.
+//! Tracks sealed segments until their summaries are written.
 //!
 //! ```text
 //! current --next segment's first batch submitted--> sealed --owner: summarize--> waiting
 //!    waiting --first batch of the next segment durable--> Task::Summarize --> written, forgotten here
 //! ```
-//! A segment that is given up meanwhile is forgotten wherever it is.
+//! A segment that is trimmed in the meantime is dropped at any stage.
 
 use super::{State, Task};
 use crate::format::{BatchHeader, SegmentId};
@@ -16,14 +16,15 @@ use crate::{Lsn, SegmentInfo};
 pub(super) struct SealedSegment {
     id: SegmentId,
     tally: Tally,
-    /// The owner knows.
+    /// Whether the segment has been reported to the owner.
     taken: bool,
-    /// What the owner has given for it.
+    /// The summary that the owner has provided.
     owner: Option<Vec<u8>>,
 }
 
 impl<F: Clone> State<F> {
-    /// Counts a batch of segment `id` that is submitted. The first one of a segment seals the one before.
+    /// Counts a submitted batch of segment `id`. The first batch of a segment seals the previous
+    /// segment.
     pub(super) fn count(&mut self, id: SegmentId, header: &BatchHeader) {
         let (tail, tally) = &mut self.tail;
         if tail.sequence == id.sequence {
@@ -41,7 +42,7 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// The next sealed segment that the owner has not been told of.
+    /// Returns the next sealed segment that has not been reported to the owner.
     pub(crate) fn take_sealed(&mut self) -> Option<SegmentInfo> {
         let sealed = self.sealed.iter_mut().find(|sealed| !sealed.taken)?;
         sealed.taken = true;
@@ -54,7 +55,8 @@ impl<F: Clone> State<F> {
         summary::owner_bytes_max(&self.id)
     }
 
-    /// Takes a summary for a sealed segment, once; others are ignored, as is one for which there is no room.
+    /// Accepts the summary of a sealed segment. Ignores it if the segment is unknown or already has
+    /// one, or if there is no room for it.
     pub(crate) fn summarize(&mut self, sequence: u64, bytes: Vec<u8>) {
         let waiting = self.sealed.iter().filter(|sealed| sealed.owner.is_some()).count();
         let sealed = self.sealed.iter_mut().find(|sealed| sealed.id.sequence == sequence);
@@ -67,7 +69,8 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// The write of a summary whose segment is durable as a whole, and known to be followed by another.
+    /// Returns the task that writes a summary, once its segment is fully durable and is known to
+    /// have a successor.
     pub(super) fn summary_task(&mut self) -> Option<Task> {
         let durable = self.durable;
         let ready = |sealed: &SealedSegment| {
@@ -91,7 +94,7 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Segments that hold records, the current one last.
+    /// Returns the segments that hold records, with the current one last.
     pub(crate) fn segments(&self) -> Vec<SegmentInfo> {
         let mut segments: Vec<_> = self.live.iter().map(|live| live.info()).collect();
         if let Some(last) = segments.last_mut() {

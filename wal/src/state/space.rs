@@ -1,20 +1,23 @@
-//! Space: which files the log has, which it may make, and what becomes of those that are given up.
+//! Space management: which files the log has, which it may create, and what happens to trimmed
+//! segments.
 //!
-//! The **budget** ([`Options::log_bytes_max`](crate::Options::log_bytes_max)) counts every file of the log but
-//! archived ones. A segment that would go beyond it is not made; then the log is as on a full disk: it takes
-//! what the current segment and the prepared ones have room for, keeps a reserve for what its owner cannot
-//! do without, and goes on when a trim has given a segment back. A segment is promised (positions in it are
-//! given out before its file is there) only if the budget has room for it.
+//! The **budget** ([`Options::log_bytes_max`](crate::Options::log_bytes_max)) covers every file of
+//! the log except archived ones. A segment that would exceed it is not created, and the log then
+//! behaves as on a full disk: it accepts what fits in the current and prepared segments, keeps a
+//! reserve for its owner's essential records, and resumes when a trim has freed a segment. A
+//! segment is *promised* when positions in it are assigned before its file exists, which happens
+//! only if the budget has room for it.
 //!
-//! A log can be far **beyond its budget**: the budget was lowered, or the process crashed thousands of times before it
-//! could trim anything. It reuses the segments that it gives up, so it does not grow. An archived segment can't be reused:
-//! if the log has no other one ready, it may create one in its place. The owner needs that room for the records that allow
-//! the next trim.
+//! A log can be far **over its budget**, if the budget was lowered or the process crashed thousands
+//! of times before it could trim anything. It then reuses trimmed segments, so it does not grow. An
+//! archived segment cannot be reused, so if no other segment is ready, the log may create one in
+//! its place. The owner needs that room for the records that allow the next trim.
 //!
-//! A **spare** is a segment that was given up, and becomes one again: then it need not be filled, which is as much to
-//! write as what it will hold. Within the budget every segment that is given up becomes one. A few of them are always
-//! kept; when the others go the owner says, for it has a clock: trims come in bursts, a file system that discards
-//! what it frees keeps the disk busy for longer than a write may take, and until then the log may want them back.
+//! A **spare** is a trimmed segment that is kept for reuse. Reuse avoids filling a new file with
+//! zeros, which writes as much as the segment will hold. Within the budget, every trimmed segment
+//! becomes a spare. A few spares are always kept. The owner, which has a clock, decides when to
+//! remove the others: trims come in bursts, the log may soon need the spares again, and a file
+//! system that discards freed blocks can keep the disk busy for longer than a write may take.
 
 use super::State;
 use crate::AlignedBuf;
@@ -25,15 +28,15 @@ use crate::segment::Tail;
 /// Background work for the driver.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Make a spare of the oldest segment, with a number that no other spare has.
+    /// Turn the oldest segment into a spare with an unused number.
     Retire { sequence: u64, spare: u64 },
     /// Remove the oldest segment.
     Remove { sequence: u64 },
-    /// Keep the oldest segment under a name that the log does not know.
+    /// Keep the oldest segment under a name that the log ignores.
     Archive { sequence: u64 },
     /// Remove a spare.
     RemoveSpare { spare: String },
-    /// Prepare a segment from a spare. Before, segments up to `tail` were made.
+    /// Prepare a segment from a spare. `tail` is the last segment created so far.
     Reuse { id: SegmentId, spare: String, tail: Tail },
     /// Prepare a segment from a new file.
     Create { id: SegmentId, tail: Tail },
@@ -42,27 +45,28 @@ pub(crate) enum Task {
 }
 
 impl<F: Clone> State<F> {
-    /// The next background task. `None` while the log ends.
+    /// Returns the next background task, or `None` while the log is stopping.
     pub(crate) fn next_task(&mut self) -> Option<Task> {
         if self.is_stopping() {
             return None;
         }
-        // A summary is one small write for each segment. Behind the preparation of segments it would wait for as
-        // long as the log grows fast, which is when a restart will need it.
+        // A summary is one small write per segment, so it goes before segment preparation.
+        // Otherwise it would starve while the log grows quickly, which is when a restart needs it
+        // most.
         self.reclaim_task()
             .or_else(|| self.summary_task())
             .or_else(|| self.prepare_task())
             .or_else(|| self.surplus_task())
     }
 
-    /// What is to become of the oldest segment, if it is given up.
+    /// Returns the task that reclaims the oldest segment, if that has been trimmed.
     fn reclaim_task(&mut self) -> Option<Task> {
         let sequence = self.reclaimable().filter(|_| !self.removal_postponed)?;
         if self.options.archive {
             return Some(Task::Archive { sequence });
         }
         let reusable = self.live.front()?.bytes == self.options.segment_bytes;
-        // Over the budget only if the log can't go on without it.
+        // While over budget, keep the segment only if the log cannot continue without it.
         let wanted = !self.is_over_budget() || (self.spares.is_empty() && self.ready() == 0);
         let keep = reusable && wanted;
         sometimes!(segment_of_other_size, !reusable);
@@ -74,7 +78,7 @@ impl<F: Clone> State<F> {
         Some(Task::Retire { sequence, spare })
     }
 
-    /// The next segment to prepare, if one is wanted and there is room for it.
+    /// Returns the task that prepares the next segment, if one is needed and there is room for it.
     fn prepare_task(&mut self) -> Option<Task> {
         let last = self.files.back().map(|(id, _)| *id)?;
         let ahead = if self.is_over_budget() { 1 } else { self.options.spares };
@@ -103,7 +107,8 @@ impl<F: Clone> State<F> {
         Some(task)
     }
 
-    /// A spare that the budget has no room for, or that the owner does without.
+    /// Returns the task that removes a spare which exceeds the budget or which the owner has
+    /// released.
     fn surplus_task(&mut self) -> Option<Task> {
         let over_budget = self.is_over_budget();
         if !over_budget {
@@ -119,7 +124,7 @@ impl<F: Clone> State<F> {
         Some(Task::RemoveSpare { spare })
     }
 
-    /// Spares beyond those that are always kept.
+    /// Returns the number of spares beyond those that are always kept.
     fn removable(&self) -> usize {
         self.spares.len().saturating_sub(self.options.spares * SPARES_KEPT_PER_READY)
     }
@@ -131,8 +136,8 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Whether a trim waits for a mark that has no place: then the next segment is made in any case, for it
-    /// is what gives others back.
+    /// Returns whether a trim is waiting for a mark that does not fit. The next segment is then
+    /// created regardless of the budget, because the mark is what frees other segments.
     fn mark_needs_segment(&self) -> bool {
         let last = self.files.back().is_some_and(|(id, _)| id.sequence == self.id.sequence);
         let needs = last && self.is_full_up() && self.wanted_mark().is_some();
@@ -140,12 +145,12 @@ impl<F: Clone> State<F> {
         needs
     }
 
-    /// Segments prepared ahead.
+    /// Returns the number of segments prepared in advance.
     pub(crate) fn ready(&self) -> usize {
         self.files.iter().filter(|(id, _)| id.sequence > self.id.sequence).count()
     }
 
-    /// Bytes of all files of the log, one that is being made included.
+    /// Returns the total size of the log's files, including one that is being created.
     pub(crate) fn disk_bytes(&self) -> u64 {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let live = self.live.iter().filter(|live| live.sequence <= made);
@@ -153,8 +158,8 @@ impl<F: Clone> State<F> {
         live.map(|live| live.bytes).sum::<u64>() + others + self.in_work_bytes
     }
 
-    /// Bytes that the log can't do without now: all of [`State::disk_bytes`] but spares that nothing waits for, and the
-    /// files that are promised and not made yet.
+    /// Returns the space that the log currently needs: [`State::disk_bytes`] without the unclaimed
+    /// spares, plus the promised files that do not exist yet.
     pub(crate) fn needed_bytes(&self) -> u64 {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let promised = self.id.sequence.saturating_sub(made);
@@ -168,13 +173,13 @@ impl<F: Clone> State<F> {
         max != 0 && self.disk_bytes() > max
     }
 
-    /// Whether the budget has room for so many more files.
+    /// Returns whether the budget has room for `files` more segments.
     fn fits_budget(&self, files: u64) -> bool {
         let max = self.options.log_bytes_max;
         max == 0 || self.disk_bytes() + files * self.options.segment_bytes <= max
     }
 
-    /// Whether the budget allows to go on in the next segment before its file is there.
+    /// Returns whether the budget allows moving to the next segment before its file exists.
     pub(super) fn may_promise(&mut self) -> bool {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let promised = self.id.sequence.saturating_sub(made) + 1;
@@ -183,7 +188,7 @@ impl<F: Clone> State<F> {
         let may = missing == 0 || self.fits_budget(missing);
         if !may {
             self.use_up_budget();
-            // What is promised already has room.
+            // Segments that are already promised do have room.
             self.retry = true;
         }
         may
@@ -198,26 +203,27 @@ impl<F: Clone> State<F> {
         self.out_of_space = true;
     }
 
-    /// Whether background work is of no use any more: the log ends, and no batch waits for a segment.
+    /// Returns whether background work is no longer useful, because the log is stopping and no
+    /// batch waits for a segment.
     pub(crate) fn is_stopping(&self) -> bool {
         let prepared = self.files.back().is_some_and(|(id, _)| id.sequence >= self.id.sequence);
         self.failure.is_some() || (self.closing && prepared)
     }
 
-    /// The oldest segment, if it is given up: a durable batch says so, which lets recovery know that its
-    /// absence is no damage.
+    /// Returns the oldest segment if a durable batch records it as trimmed. That batch shows
+    /// recovery that the segment's absence is not damage.
     fn reclaimable(&self) -> Option<u64> {
         let front = self.live.front()?;
         let given_up = self.live.len() > 1 && front.end < self.trim_durable;
         given_up.then_some(front.sequence)
     }
 
-    /// Notes that a background task has come to its end, whichever.
+    /// Records that a background task has finished, with any outcome.
     pub(crate) fn task_ended(&mut self) {
         self.in_work_bytes = 0;
     }
 
-    /// Notes that the oldest segment is no longer there.
+    /// Records that the oldest segment is gone.
     pub(crate) fn retired(&mut self, spare: Option<String>, archived: bool) {
         let is_last = self.spares.is_empty() && self.ready() == 0;
         self.may_replace = archived && is_last && self.is_over_budget();
@@ -228,7 +234,7 @@ impl<F: Clone> State<F> {
         self.stats.segments_archived += u64::from(archived);
         self.spares.extend(spare);
         self.stats.segments_trimmed += 1;
-        // A removed file has given room back.
+        // Removing a file has freed space.
         self.retry = true;
     }
 
@@ -240,15 +246,17 @@ impl<F: Clone> State<F> {
         self.refusals = 0;
     }
 
-    /// Notes that a segment could not be prepared, for want of room or another reason that may pass. Returns whether the
-    /// log can wait for that: not when it is being closed and records wait for that segment.
+    /// Records that a segment could not be prepared because of a lack of space or another transient
+    /// error. Returns whether the log can wait for a retry, which it cannot if it is closing and
+    /// records wait for that segment.
     pub(crate) fn no_room(&mut self, spare: Option<String>) -> bool {
         self.spares.extend(spare);
         self.out_of_space = true;
         !self.closing || self.is_stopping()
     }
 
-    /// Notes that a file could not be taken away for now. A spare is one still. Returns whether this is new.
+    /// Records that removing a file failed temporarily. A spare remains a spare. Returns `false` if
+    /// a removal was already postponed.
     pub(crate) fn postpone_removal(&mut self, spare: Option<String>) -> bool {
         sometimes!(removal_postponed);
         self.spares.extend(spare);
@@ -260,19 +268,20 @@ impl<F: Clone> State<F> {
         room && self.refused_writes.is_empty()
     }
 
-    /// Whether no next segment can be prepared, and half of the current one is used.
+    /// Returns whether no next segment can be prepared and half of the current one is used.
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.out_of_space && self.ready() == 0 && self.room() < self.id.bytes / 2
     }
 
-    /// Whether a group of `bytes` bytes leaves the rest of the last reserve to records that the owner cannot do without.
+    /// Returns whether a group of `bytes` bytes leaves part of the last reserve for the owner's
+    /// essential records.
     pub(crate) fn keeps_reserve(&self, bytes: usize) -> bool {
         let rest = self.last_reserve() / 4;
         let room = !self.out_of_space || self.ready() > 0 || self.room() >= rest + bytes as u64;
         room && self.refused_writes.is_empty()
     }
 
-    /// What the log keeps in its current segment when there is no other.
+    /// Returns the space that the log reserves in its current segment when it has no other.
     fn last_reserve(&self) -> u64 {
         ROOM_RESERVE_BYTES.min(self.id.bytes / 2)
     }

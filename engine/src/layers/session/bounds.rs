@@ -1,4 +1,4 @@
-//! [`SessionLimits`]: how much the sessions of a shard may take, as state of the shard.
+//! [`SessionLimits`]: resource limits for a shard's sessions, stored as part of the shard's state.
 
 use bytes::BufMut;
 
@@ -10,18 +10,19 @@ use crate::limits::{
     SHARD_REPLIES_BYTES, SHARD_REPLIES_BYTES_MAX,
 };
 
-/// The limits of a shard's sessions. They are part of its state; an entry changes them.
+/// The limits of a shard's sessions. They are part of the replicated state and are changed by a log
+/// entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// Sessions. A new one takes the place of the one that was not used for longest.
+    /// Maximum number of sessions. At the limit, a new session evicts the least recently used one.
     pub sessions: u64,
-    /// Request ids of one session from the lowest unacknowledged one on.
+    /// Maximum number of request ids per session, counted from the lowest unacknowledged id.
     pub window: u64,
-    /// Bytes of one reply that is kept.
+    /// Maximum size of a cached reply, in bytes.
     pub reply_bytes: u64,
-    /// Bytes of one session's replies from which on new requests are refused.
+    /// Bytes of cached replies at which a session rejects new requests.
     pub session_bytes: u64,
-    /// Bytes of all replies beyond which new ones are not kept.
+    /// Maximum bytes of cached replies in the shard. Further replies are not cached.
     pub shard_bytes: u64,
     /// Time after which an unused session is dropped.
     pub idle_timeout_ms: u64,
@@ -41,7 +42,8 @@ impl Default for SessionLimits {
 }
 
 impl SessionLimits {
-    /// The first limit that makes no sense by itself or beside another one, in words.
+    /// Returns a description of the first limit that is invalid, alone or in combination with
+    /// another.
     #[must_use]
     pub fn flaw(&self) -> Option<String> {
         let ranges = [
@@ -65,7 +67,7 @@ impl SessionLimits {
         })
     }
 
-    /// Most that one tick moves the clock of the sessions.
+    /// Returns the maximum amount by which one tick advances the session clock.
     pub(crate) fn step_ms_max(&self) -> u64 {
         (self.idle_timeout_ms / 4).max(1)
     }
@@ -77,7 +79,7 @@ impl SessionLimits {
         fields.into_iter().for_each(|field| varint::put(out, field));
     }
 
-    /// Reads limits, sensible or not.
+    /// Decodes limits without validating them.
     pub(crate) fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let mut field = || number(bytes);
         Ok(Self {

@@ -1,4 +1,4 @@
-//! [`ClientSession`]: the client's side of a session, without any I/O.
+//! [`ClientSession`]: the client side of a session, without I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,76 +8,78 @@ use thiserror::Error;
 use crate::layers::session::codec::{Entry, Malformed, SessionReply, encode_request};
 use crate::layers::session::{RequestId, SessionId};
 
-/// A session could not be opened.
+/// An error from opening a session.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum OpenError {
-    /// The shard's state machine does not speak of sessions.
+    /// The shard's state machine does not support sessions.
     #[error("this is no reply of sessions ({0}); is the state machine of the shard in `Sessions`?")]
     Malformed(#[from] Malformed),
-    /// It is the reply to another entry.
+    /// The reply belongs to a different kind of entry.
     #[error("this is not the reply to the opening of a session: {0:?}")]
     Unexpected(SessionReply),
 }
 
-/// A request was not begun.
+/// An error from starting a request.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum BeginError {
-    /// There are as many unanswered requests as there may be. Wait for the oldest, or give it up.
+    /// The window of outstanding requests is full. Wait for the oldest request or abandon it.
     #[error("the session has requests up to {window} ids apart unanswered; wait for the oldest")]
     WindowFull {
-        /// Ids that may be apart.
+        /// The window size, in request ids.
         window: u64,
     },
-    /// The session is gone. Open another one.
+    /// The session has expired. Open a new one.
     #[error("the session has expired; open another one")]
     Expired,
 }
 
-/// A request was not answered with a result of the machine.
+/// The reason why a request has no result from the state machine.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum RequestError {
-    /// The session is gone, and this request was sent only once: it is not applied.
+    /// The session has expired. The request was sent only once and was not applied.
     #[error("the session has expired; the request was not applied")]
     NotApplied,
-    /// The session is gone, and an earlier copy of the request may or may not have been applied. None will be.
+    /// The session has expired. An earlier copy of the request may have been applied, but no copy
+    /// will be applied from now on.
     #[error("the session has expired; whether the request was applied before is unknown")]
     Unknown,
-    /// The shard keeps as many requests or bytes of this session as it may. The request was not applied; send it
-    /// again when older ones are answered.
+    /// The session has reached its limit of requests or cached reply bytes on the shard. The
+    /// request was not applied. Resend it once older requests have completed.
     #[error(
         "the session has too many unanswered requests; send it again when older ones are answered"
     )]
     Full,
-    /// The request was answered or given up before.
+    /// The request has already completed or been abandoned.
     #[error("request {0} was answered or given up before")]
     NotWaiting(RequestId),
-    /// The answer is none of sessions.
+    /// The reply is not a valid session reply to a request.
     #[error("this is no answer to a request: {0}")]
     Malformed(#[from] Malformed),
 }
 
-/// What a request was answered.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// What the machine replied; `None` if it was applied before and the reply was too large to be kept.
+    /// The state machine's reply, or `None` if the request was applied earlier and its reply was
+    /// too large to cache.
     pub reply: Option<Bytes>,
-    /// Whether an earlier copy was applied, and not the one that was answered.
+    /// Whether an earlier copy of the request was applied instead of this one.
     pub is_duplicate: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Waiting {
-    /// The whole entry.
+    /// The encoded entry.
     payload: Bytes,
-    /// Whether it was sent more than once.
+    /// Whether the request was sent more than once.
     is_repeated: bool,
 }
 
-/// The client's side of one session with one shard.
+/// The client side of one session with one shard.
 ///
-/// It gives out request ids, keeps what was not answered, and tells the shard with each request what was. It sends
-/// nothing itself: propose the payloads it gives, in any order and as often as necessary, to whoever leads the
-/// shard. At most a window of them is kept.
+/// It assigns request ids, retains up to one window of outstanding requests, and acknowledges
+/// received replies with each new request. It performs no I/O: propose the payloads that it returns
+/// to the shard's leader, in any order and as often as necessary.
 #[derive(Clone, Debug)]
 pub struct ClientSession {
     id: SessionId,
@@ -89,16 +91,18 @@ pub struct ClientSession {
 }
 
 impl ClientSession {
-    /// What to propose to get a session. If the outcome is unknown, propose it again: the first one will expire.
+    /// Returns the payload that opens a session. If the outcome is unknown, propose it again. A
+    /// session opened by the first attempt will expire.
     #[must_use]
     pub fn open() -> Bytes {
         Entry::Open.encode()
     }
 
-    /// The session that was opened, from the reply to [`ClientSession::open`].
+    /// Creates a session from the reply to [`ClientSession::open`].
     ///
     /// # Errors
-    /// [`OpenError`] if it is another reply.
+    ///
+    /// Returns an [`OpenError`] for any other reply.
     pub fn opened(reply: &Bytes) -> Result<Self, OpenError> {
         match SessionReply::decode(reply)? {
             SessionReply::Opened { session, limits } => Ok(Self {
@@ -113,34 +117,37 @@ impl ClientSession {
         }
     }
 
-    /// The session's id.
+    /// Returns the session's id.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Time without use after which the shard drops the session, as of when it was opened.
+    /// Returns the idle time after which the shard drops the session, as configured when the
+    /// session was opened.
     #[must_use]
     pub fn idle_timeout_ms(&self) -> u64 {
         self.idle_timeout_ms
     }
 
-    /// Whether the shard has said that the session is gone.
+    /// Returns `true` if the shard has reported that the session no longer exists.
     #[must_use]
     pub fn is_expired(&self) -> bool {
         self.is_expired
     }
 
-    /// The lowest request whose answer is waited for.
+    /// Returns the lowest outstanding request id, or the next id if no request is outstanding.
     #[must_use]
     pub fn first(&self) -> RequestId {
         self.waiting.first_key_value().map_or(self.next, |(first, _)| *first)
     }
 
-    /// Begins a request; `payload` is for the machine. Returns its id, and what to propose.
+    /// Starts a request that carries `payload` to the state machine. Returns the request id and the
+    /// payload to propose.
     ///
     /// # Errors
-    /// [`BeginError`]; nothing has begun then.
+    ///
+    /// Returns a [`BeginError`] without starting a request.
     pub fn begin(&mut self, payload: &[u8]) -> Result<(RequestId, Bytes), BeginError> {
         if self.is_expired {
             return Err(BeginError::Expired);
@@ -156,22 +163,24 @@ impl ClientSession {
         Ok((request, payload))
     }
 
-    /// What to propose when the outcome of a request is unknown: the same bytes. `None` if it is not waited
-    /// for.
+    /// Returns the same payload again, for retrying a request whose outcome is unknown. Returns
+    /// `None` if the request is not outstanding.
     pub fn again(&mut self, request: RequestId) -> Option<Bytes> {
         let waiting = self.waiting.get_mut(&request)?;
         waiting.is_repeated = true;
         Some(waiting.payload.clone())
     }
 
-    /// The same, when it is known that no earlier copy got into the log (*not the leader*, *overloaded*).
+    /// Returns the payload for retrying a request that is known not to have reached the log (*not
+    /// the leader*, *overloaded*).
     #[must_use]
     pub fn instead(&self, request: RequestId) -> Option<Bytes> {
         Some(self.waiting.get(&request)?.payload.clone())
     }
 
-    /// The entry to propose after [`RequestError::Full`]. It acknowledges all answers so far, and the shard admits it if
-    /// the request is the oldest one. Only for clusters in which no node runs the first release.
+    /// Returns the entry to propose after [`RequestError::Full`]. The entry acknowledges all
+    /// replies so far, and the shard admits it if the request is the oldest one. Use it only if no
+    /// node in the cluster runs the first release.
     #[must_use]
     pub fn in_turn(&self, request: RequestId) -> Option<Bytes> {
         let Ok(Entry::Request { payload, .. }) =
@@ -185,15 +194,17 @@ impl ClientSession {
         )
     }
 
-    /// Requests without an answer, oldest first.
+    /// Returns the outstanding requests, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = RequestId> {
         self.waiting.keys().copied()
     }
 
-    /// The reply to a request has come.
+    /// Processes the reply to a request.
     ///
     /// # Errors
-    /// [`RequestError`]. After [`RequestError::Full`] and [`RequestError::Malformed`] the request is still waited for.
+    ///
+    /// Returns a [`RequestError`]. The request remains outstanding after [`RequestError::Full`] and
+    /// [`RequestError::Malformed`].
     pub fn answered(&mut self, request: RequestId, reply: &Bytes) -> Result<Answer, RequestError> {
         if !self.waiting.contains_key(&request) {
             return Err(RequestError::NotWaiting(request));
@@ -225,20 +236,20 @@ impl ClientSession {
         Ok(answer)
     }
 
-    /// Gives a request up: it may have been applied, or be applied until the next entry of this session is, and
-    /// not after that.
+    /// Abandons a request. It may already have been applied, and may still be applied until the
+    /// session's next entry is applied, but no later.
     pub fn give_up(&mut self, request: RequestId) {
         self.waiting.remove(&request);
     }
 
-    /// What to propose when there is nothing to ask for, so that the session does not expire. It also lets the shard
-    /// forget what was answered.
+    /// Returns a payload that keeps an idle session from expiring. It also lets the shard discard
+    /// acknowledged replies.
     #[must_use]
     pub fn keep_alive(&self) -> Bytes {
         Entry::KeepAlive { session: self.id, first: self.first() }.encode()
     }
 
-    /// What to propose when the session is not needed any more.
+    /// Returns the payload that closes the session.
     #[must_use]
     pub fn close(&self) -> Bytes {
         Entry::Close { session: self.id }.encode()

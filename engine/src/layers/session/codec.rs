@@ -1,4 +1,4 @@
-//! Entries and replies of sessions as bytes.
+//! Encoding of session entries and replies.
 //!
 //! ```text
 //! entry    = 0xE0 | kind          version 1 is the high half 0xE
@@ -24,8 +24,9 @@
 //!   8 replies full
 //!   9 malformed
 //! ```
-//! All numbers are LEB128 in their shortest form. An entry is valid if and only if its fields are there, nothing
-//! follows them, ids are at least 1, and limits make sense.
+//!
+//! All numbers are LEB128 in their shortest form. An entry is valid if and only if all its fields
+//! are present, no bytes follow them, ids are at least 1 and limits are valid.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -36,7 +37,7 @@ use crate::layers::varint;
 
 pub use crate::layers::fields::Malformed;
 
-/// The version, in the high half of the first byte.
+/// The format version, stored in the high nibble of the first byte.
 const VERSION: u8 = 0xe0;
 
 mod kind {
@@ -72,69 +73,72 @@ mod status {
     pub const MALFORMED: u8 = 9;
 }
 
-/// The first byte of the reply to an entry whose payload the machine is given: its own reply follows.
+/// The first byte of the reply to an entry that was passed to the inner machine. The machine's
+/// reply follows it.
 pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
-/// One entry of the log, as [`Sessions`](super::Sessions) takes it.
+/// A log entry in the format of [`Sessions`](super::Sessions).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Something for the machine, outside of any session.
+    /// A payload for the inner machine, outside of any session.
     Plain(Bytes),
-    /// A new session.
+    /// Opens a new session.
     Open,
-    /// Something for the machine, once.
+    /// A payload for the inner machine that is applied at most once.
     Request {
         /// The session.
         session: SessionId,
-        /// The request, at least `first`.
+        /// The request id, at least `first`.
         request: RequestId,
-        /// Lowest request whose reply the client still waits for; at least 1.
+        /// The lowest request whose reply the client is still waiting for. At least 1.
         first: RequestId,
-        /// What the machine gets.
+        /// The payload for the inner machine.
         payload: Bytes,
     },
-    /// The same, but never refused for the replies that the session keeps if it is the `first`: what the client waits
-    /// for longest can always be done. Nodes of version 0.1 with peer protocol 5 refuse it as malformed, so no such
-    /// entry may be proposed while there is one.
+    /// Like `Request`, but exempt from the session's limit on cached replies if `request` equals
+    /// `first`, so the client's oldest request can always make progress. Nodes of version 0.1 with
+    /// peer protocol 5 reject this entry as malformed, so it must not be proposed while the cluster
+    /// has such a node.
     RequestInTurn {
         /// The session.
         session: SessionId,
-        /// The request, at least `first`.
+        /// The request id, at least `first`.
         request: RequestId,
-        /// Lowest request whose reply the client still waits for; at least 1.
+        /// The lowest request whose reply the client is still waiting for. At least 1.
         first: RequestId,
-        /// What the machine gets.
+        /// The payload for the inner machine.
         payload: Bytes,
     },
-    /// A session is still in use.
+    /// Marks a session as still in use.
     KeepAlive {
         /// The session.
         session: SessionId,
-        /// As in a request.
+        /// The lowest request whose reply the client is still waiting for.
         first: RequestId,
     },
-    /// A session is not used any more.
+    /// Closes a session.
     Close {
         /// The session.
         session: SessionId,
     },
-    /// What the leader's wall clock shows.
+    /// A reading of the leader's wall clock.
     Tick {
-        /// Milliseconds since any moment that is the same for all nodes.
+        /// Milliseconds since an epoch that all nodes share.
         now_ms: u64,
     },
-    /// New limits.
+    /// Sets new limits.
     Configure(SessionLimits),
 }
 
 impl Entry {
-    /// Whether some bytes claim to be an entry of sessions, of whatever version.
+    /// Returns `true` if the first byte marks `bytes` as a session entry. The rest is not
+    /// validated.
     #[must_use]
     pub(crate) fn is_one(bytes: &[u8]) -> bool {
         fields::is_of(VERSION, bytes)
     }
 
-    /// The bytes to propose.
+    /// Encodes the entry as a payload to propose.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -176,10 +180,11 @@ impl Entry {
         }
     }
 
-    /// Reads an entry. Payloads are slices of `bytes`.
+    /// Decodes an entry. Payloads are slices of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] for all bytes that [`Entry::encode`] does not give.
+    ///
+    /// Returns [`Malformed`] for any input that [`Entry::encode`] cannot produce.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         let kind = head(VERSION, &mut rest, "no entry of sessions")?;
@@ -214,7 +219,7 @@ impl Entry {
     }
 }
 
-/// The bytes of [`Entry::Request`], of a payload that is not shared.
+/// Encodes an [`Entry::Request`] from a borrowed payload.
 pub(crate) fn encode_request(
     session: SessionId,
     request: RequestId,
@@ -226,7 +231,7 @@ pub(crate) fn encode_request(
     out.freeze()
 }
 
-/// Takes the session, the request and the first request off the front of `rest`.
+/// Consumes the session id, the request id and the first request id from the front of `rest`.
 pub(super) fn take_request(
     rest: &mut &[u8],
 ) -> Result<(SessionId, RequestId, RequestId), Malformed> {
@@ -254,39 +259,39 @@ pub(super) fn put_request(
     out.put_slice(payload);
 }
 
-/// What an entry is answered.
+/// The reply to a session entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionReply {
-    /// It was applied by this entry; what the machine replied.
+    /// This entry applied the request. Contains the state machine's reply.
     Applied(Bytes),
-    /// It was applied by an earlier entry; what the machine replied then.
+    /// An earlier entry applied the request. Contains the state machine's original reply.
     Duplicate(Bytes),
-    /// It was applied by an earlier entry; the reply was too large to be kept.
+    /// An earlier entry applied the request, and its reply was too large to cache.
     ReplyGone,
-    /// A session was made.
+    /// A session was opened.
     Opened {
         /// The session.
         session: SessionId,
-        /// What holds for it at this time.
+        /// The limits currently in effect.
         limits: SessionLimits,
     },
-    /// A session was kept alive or closed, the clock or the limits were taken.
+    /// A keep-alive, close, tick or configure entry was processed.
     Done,
-    /// There is no such session. Not applied by this entry.
+    /// The session does not exist. This entry was not applied.
     UnknownSession,
-    /// The client has said that it does not need the reply. Not applied by this entry.
+    /// The client has already acknowledged the request. This entry was not applied.
     Acknowledged,
-    /// The id is too far from the lowest one that is not acknowledged, or an [ordered entry](super::OrderedEntry) came
-    /// before its predecessor. Not applied.
+    /// The request id is too far ahead of the lowest unacknowledged id, or an [ordered
+    /// entry](super::OrderedEntry) arrived before its predecessor. The request was not applied.
     WindowFull,
-    /// The session keeps as many bytes of replies as it may. Not applied.
+    /// The session has reached its limit of cached reply bytes. The request was not applied.
     RepliesFull,
-    /// No entry of sessions. Not applied.
+    /// The entry is not a valid session entry and was not applied.
     Malformed,
 }
 
 impl SessionReply {
-    /// Appends the bytes of a reply.
+    /// Appends the encoded reply to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         let status = match self {
             Self::Applied(_) => status::APPLIED,
@@ -311,10 +316,11 @@ impl SessionReply {
         }
     }
 
-    /// Reads a reply. What the machine replied is a slice of `bytes`.
+    /// Decodes a reply. The state machine's reply is a slice of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] if it is none.
+    ///
+    /// Returns [`Malformed`] if `bytes` is not a valid reply.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         let reply = match head(VERSION, &mut rest, "no reply of sessions")? {
@@ -431,18 +437,18 @@ mod tests {
             b"",
             b"\x00",
             b"\xd0ab",             // another version
-            b"\xf0",               // a later one
-            b"\xe8",               // a kind to come
-            b"\xe1x",              // something follows
-            b"\xe2",               // cut off
-            b"\xe2\x01\x01",       // cut off
+            b"\xf0",               // a later version
+            b"\xe8",               // a future kind
+            b"\xe1x",              // trailing bytes
+            b"\xe2",               // truncated
+            b"\xe2\x01\x01",       // truncated
             b"\xe2\x00\x01\x00",   // session 0
             b"\xe2\x01\x00\x00",   // request 0
             b"\xe2\x01\x05\x05",   // first is 0
             b"\xe2\x01\x05\x06",   // first is below 0
             b"\xe2\x81\x00\x01\0", // not the shortest form
-            b"\xe4\x01\x01",       // something follows
-            b"\xe5\xff",           // cut off
+            b"\xe4\x01\x01",       // trailing bytes
+            b"\xe5\xff",           // truncated
             b"\xe6\x00\x02\x03\x04\x05\x06",
         ];
         for bytes in wrong {

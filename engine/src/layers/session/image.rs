@@ -1,4 +1,5 @@
-//! Sessions in snapshots: written ahead of the machine's chunks, read from any cut of them.
+//! The sessions section of a snapshot. It precedes the inner machine's chunks and can be read with
+//! any chunk boundaries.
 //!
 //! ```text
 //! image   = "CSE1" | limits (6 numbers) | wall clock | session clock | sessions | session ... | crc32 u32 LE
@@ -6,9 +7,11 @@
 //!         | id | last use | idle time | first | replies | owner | reply ...       if the id is 2^62 or more
 //! reply   = id - first | 0, or length + 1 and so many bytes
 //! ```
-//! All numbers are LEB128 in their shortest form. Sessions and replies are in the order of their ids, so equal
-//! tables give equal images. The checksum is of all bytes of the image before it. The image ends with a chunk; the
-//! chunks of the machine follow. The limits are together in the first chunk.
+//!
+//! All numbers are LEB128 in their shortest form. Sessions and replies are ordered by id, so equal
+//! tables have equal encodings. The checksum covers all preceding bytes of the section. The section
+//! ends at a chunk boundary, and the inner machine's chunks follow. The limits are entirely within
+//! the first chunk.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,18 +26,18 @@ use crate::layers::{CutOff, Parse, Records, take, varint};
 use crate::limits::{SESSION_REPLY_BYTES_MAX, SESSION_WINDOW_MAX, SESSIONS_MAX};
 use crate::{LogIndex, SnapshotError};
 
-/// The sessions of a moment, on their way into an image.
+/// Encodes a point-in-time view of the sessions as snapshot records.
 pub(crate) struct SessionRecords {
     /// The first record, until it is written.
     head: Option<Vec<u8>>,
     sessions: vec::IntoIter<(SessionId, Rc<Session>)>,
-    /// The session whose replies are being written, and the next of them.
+    /// The session whose replies are being written, and the id at which to continue.
     open: Option<(Rc<Session>, RequestId)>,
     clock_ms: u64,
 }
 
 impl SessionRecords {
-    /// Takes the sessions as they are now, with a pointer for each.
+    /// Captures the current sessions by cloning one pointer per session.
     pub(crate) fn new(table: &Table) -> Self {
         let sessions = table.share();
         let (wall_ms, clock_ms) = table.clocks();
@@ -91,14 +94,14 @@ fn opened_at(id: SessionId) -> u64 {
     if id.is_owned() { 0 } else { id.0 }
 }
 
-/// What comes next.
+/// The next record that the parser expects.
 #[derive(Debug, Default)]
 enum Expect {
     #[default]
     Head,
-    /// So many sessions.
+    /// This many sessions remain.
     Sessions(u64),
-    /// So many sessions after this one, which lacks so many replies.
+    /// The current session has `replies` replies left to read, and `sessions` more sessions follow.
     Replies {
         sessions: u64,
         id: SessionId,
@@ -108,7 +111,7 @@ enum Expect {
     End,
 }
 
-/// Sessions on their way out of an image.
+/// Decodes the sessions from snapshot records.
 #[derive(Debug, Default)]
 pub(crate) struct SessionParse {
     expect: Expect,

@@ -1,4 +1,4 @@
-//! [`Sessions`]: a state machine around another one.
+//! [`Sessions`]: a wrapper that adds client sessions to a state machine.
 
 use std::cell::Cell;
 
@@ -16,10 +16,10 @@ use crate::{
     Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
 };
 
-/// Gives a state machine client sessions; see the [module](super).
+/// Adds client sessions to a state machine. See the [module](super) documentation.
 ///
-/// It takes [`Entry`]s and answers with [`SessionReply`]s. Queries go to the machine as they are: they change
-/// nothing, so a client may always ask again.
+/// It applies [`Entry`] payloads and replies with a [`SessionReply`]. Queries are passed to the
+/// inner machine unchanged. They have no side effects, so a client can always retry them.
 #[derive(Debug)]
 pub struct Sessions<M> {
     machine: M,
@@ -28,15 +28,15 @@ pub struct Sessions<M> {
     behind: Behind,
 }
 
-/// What a leader remembers whose wall clock is behind the latest tick. It is no state of the shard.
+/// Local state of a leader whose wall clock lags behind the latest tick. It is not replicated.
 #[derive(Debug, Default)]
 struct Behind {
-    /// The term and its wall clock at the last tick, or when it was first seen to be behind.
+    /// The term and the leader's wall clock at its last tick, or when the lag was first noticed.
     since: Cell<Option<(Term, u64)>>,
 }
 
 impl Behind {
-    /// The next tick, if one is due.
+    /// Returns the time for the next tick, if one is due.
     fn tick(&self, call: HookCall, table: &Table) -> Option<u64> {
         let latest_ms = table.clocks().0;
         let period_ms = table.tick_period()?.as_millis() as u64;
@@ -47,7 +47,8 @@ impl Behind {
         match self.since.get() {
             Some((term, since_ms)) if term == call.term && since_ms <= call.unix_ms => {
                 let passed_ms = call.unix_ms - since_ms;
-                // Calls come by another clock: a period is over a little sooner by this one.
+                // Hook calls are scheduled by a different clock, so a period may look slightly
+                // shorter on the wall clock.
                 if passed_ms < period_ms / 2 {
                     return None;
                 }
@@ -63,17 +64,19 @@ impl Behind {
 }
 
 impl<M: StateMachine> Sessions<M> {
-    /// Sessions around `machine`, which must be empty. Every entry of the shard must be an [`Entry`], from the
-    /// first one on: others are refused as malformed.
+    /// Wraps `machine`, which must be empty. Every entry of the shard, from the first one on, must
+    /// be an [`Entry`]. Other payloads are rejected as malformed.
     pub fn new(machine: M) -> Self {
         Self::around(machine, false)
     }
 
-    /// Sessions around a machine that has been used without them. Payloads and snapshots which are not of
-    /// sessions go to the machine as they are, and its replies to them come as they are.
+    /// Wraps a state machine that has already been used without sessions. Payloads and snapshots
+    /// that are not in the session format are passed to the machine unchanged, and its replies to
+    /// them are returned unchanged.
     ///
-    /// The machine's own payloads must not begin with a byte from `0xE0` to `0xEF`, and its snapshots not
-    /// with `CSE1`. All nodes must have it before the first entry of sessions is proposed.
+    /// The machine's own payloads must not begin with a byte from `0xE0` to `0xEF`, and its
+    /// snapshots must not begin with `CSE1`. All nodes must have this layer before the first
+    /// session entry is proposed.
     pub fn over_old_log(machine: M) -> Self {
         Self::around(machine, true)
     }
@@ -83,17 +86,17 @@ impl<M: StateMachine> Sessions<M> {
         Self { machine, table, layers: Layers::new(takes_bare), behind }
     }
 
-    /// The machine inside.
+    /// Returns the inner state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// What sessions may take in this shard now.
+    /// Returns the shard's current session limits.
     pub fn limits(&self) -> SessionLimits {
         self.table.limits()
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions.
     pub fn count(&self) -> usize {
         self.table.len()
     }
@@ -193,8 +196,8 @@ impl<M: StateMachine> Sessions<M> {
         (self.layers.takes_bare() && !Entry::is_one(entry)).then_some(0)
     }
 
-    /// Applies the entries at the start of `run` that can be handled alike; `head` is the first of them. Returns true if
-    /// all of those were taken.
+    /// Applies the leading entries of `run` that can be handled as a group. `head` is the first of
+    /// them. Returns `true` if the whole group was consumed.
     fn apply_alike(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
         let command = CommandHeader::decode(head)
@@ -250,7 +253,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.table.sweep();
     }
 
-    /// Consecutive commands of one session cost one lookup, and reach the machine as a run. So do plain entries.
+    /// Passes consecutive commands of one session to the inner machine as one run, with a single
+    /// lookup. Consecutive plain entries also form a run.
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         while let Some(head) = run.peek().next()
             && self.apply_alike(head, run, scratch)
@@ -261,7 +265,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.query(request, reply);
     }
 
-    /// Entries that change nothing are the machine's own: those of this layer all change something.
+    /// Forwards a read to the inner machine. Only its payloads can be read-only, because all
+    /// session entries modify state.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.read(payload, reply);
@@ -275,7 +280,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         }
     }
 
-    /// What is the machine's own; other entries come one by one.
+    /// Prefetches only unwrapped payloads. Session entries are processed one at a time.
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         if self.layers.takes_bare() {
             self.machine.prefetch(&mut payloads.filter(|payload| !Entry::is_one(payload)));
@@ -295,7 +300,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                 | Entry::Request { payload, .. }
                 | Entry::RequestInTurn { payload, .. },
             ) => self.machine.frees_space(&payload),
-            // A tick ends sessions that nobody uses.
+            // A tick expires idle sessions.
             Ok(Entry::Close { .. } | Entry::Tick { .. }) => true,
             Ok(Entry::Open | Entry::KeepAlive { .. } | Entry::Configure(_)) | Err(_) => false,
         }
@@ -305,7 +310,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.memory_bytes().saturating_add(self.table.kept_bytes())
     }
 
-    /// Sessions have limits of their own, and clients need them to delete. A retry of an applied request gets its reply.
+    /// Reports only the inner machine's growth: sessions have their own limits, and clients need a
+    /// session to delete data. A retry of an applied request counts as zero, so that it gets its
+    /// reply.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.memory_growth(payload);
@@ -341,10 +348,11 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 }
 
-/// The clock of the sessions: while there are any, the leader's wall clock is proposed now and then.
+/// Drives the session clock by periodically proposing the leader's wall clock while sessions exist.
 ///
-/// If that is behind the latest tick, because another leader's clock was ahead or this one was set back, it says nothing
-/// new for as long. Then the leader proposes the latest tick and the time that has passed since its last call.
+/// The wall clock may lag behind the latest tick, because a previous leader's clock was ahead or
+/// this clock was set back. Proposing it would then have no effect until it caught up. In that
+/// case, the leader proposes the latest tick plus the time elapsed since its last call.
 impl<M: StateMachine> LeaderHook for Sessions<M> {
     fn times(&self) -> HookTimes {
         let within = HookTimes::of(self.machine.hook());
@@ -380,7 +388,8 @@ mod tests {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
 
-    /// After a leader whose clock was ahead, no session expired until all clocks had got there.
+    /// Sessions must expire without waiting for all clocks to catch up with a previous leader whose
+    /// clock was ahead.
     #[test]
     fn idle_sessions_expire_although_a_clock_was_ahead() {
         let mut machine = Sessions::new(Nothing);

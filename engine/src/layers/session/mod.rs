@@ -1,79 +1,95 @@
-//! Client sessions: a request is applied once, however often it is sent.
+//! Client sessions: a request is applied at most once, however often it is sent.
 //!
-//! A client whose proposal ended with *outcome unknown* can't tell whether it was applied. It may ask again only if
-//! the state machine knows a request when it meets it the second time. [`Sessions`] does that for any machine:
-//! it stands around it, gives each client a *session*, and keeps the reply of each request until the client says that
-//! it has it (Ongaro's thesis, 6.3). All of it is state of the shard: it changes by entries of the log alone, is
-//! the same on all replicas, and is part of snapshots. So it holds across retries, changes of leader, restarts
-//! and snapshots.
+//! A client whose proposal fails with *outcome unknown* cannot tell whether it was applied.
+//! Retrying is safe only if the state machine detects duplicates. [`Sessions`] adds this to any
+//! state machine. It gives each client a *session* and caches the reply to each request until the
+//! client acknowledges it (Ongaro's thesis, 6.3). Sessions are replicated shard state: they change
+//! only through log entries, are identical on all replicas and are included in snapshots. The
+//! guarantee therefore holds across retries, leader changes, restarts and snapshots.
 //!
 //! # Entries
-//! | entry | what it does |
+//!
+//! | entry | effect |
 //! |---|---|
-//! | plain | goes to the machine as it is, with nothing remembered: one byte more than without sessions |
-//! | open | makes a session. Its id is the index of this entry |
-//! | request | session, request id, lowest id whose reply the client still waits for, and what the machine gets |
-//! | keep alive | uses a session, and acknowledges replies |
+//! | plain | passed to the inner machine without deduplication, at an overhead of one byte |
+//! | open | creates a session whose id is the index of this entry |
+//! | request | carries the session, the request id, the lowest id still awaiting a reply, and the payload |
+//! | keep alive | marks a session as used and acknowledges replies |
 //! | close | drops a session |
-//! | tick | the leader's wall clock |
-//! | configure | new [`SessionLimits`] |
+//! | tick | carries the leader's wall clock |
+//! | configure | sets new [`SessionLimits`] |
 //! | command, ordered request | like a request, but applied only after its predecessor: see [`OrderedEntry`] |
 //!
-//! **A session's id is the index of its entry**, not a name that the client chose. An index comes once in the life of
-//! a shard, so a late copy of a request of a session that is gone never meets another one of that name. The
-//! price: a client that does not know whether its *open* was applied opens another, and the first one is dropped as
-//! idle. A service with several users can open sessions that have an [`Owner`] and a random id instead.
+//! **A session's id is the index of the entry that opened it**, not a name chosen by the client. A
+//! shard never reuses an index, so a delayed request from an expired session cannot match a newer
+//! session. The drawback is that a client that does not know whether its *open* was applied must
+//! open another session, and the first one expires as idle. A service with several users can
+//! instead open sessions that have an [`Owner`] and a random id.
 //!
-//! # What a request meets
-//! A session has `first`, the lowest id that is not acknowledged, and a reply for each request that was applied
-//! at or above it. Ids come in any order within a window.
+//! # Request handling
 //!
-//! | the session | the id | what happens |
+//! A session stores `first`, the lowest unacknowledged request id, and a reply for each applied
+//! request at or above it. Ids may arrive in any order within a window.
+//!
+//! | session | request id | result |
 //! |---|---|---|
-//! | is not there: expired, evicted, closed, never opened | any | refused: *unknown session* |
-//! | is there | below `first` | refused: *acknowledged*. It may have been applied; it is not any more |
-//! | is there | has a reply | not applied; the reply, marked as a duplicate |
-//! | is there | `first` + window or more | refused: *window full* |
-//! | has as many bytes of replies as it may | new, and not in turn | refused: *replies full* |
-//! | is there | new, in the window | applied, its reply kept |
+//! | missing: expired, evicted, closed or never opened | any | rejected: *unknown session* |
+//! | exists | below `first` | rejected: *acknowledged*. It may have been applied earlier, but is not applied now |
+//! | exists | has a cached reply | not applied; the cached reply is returned, marked as a duplicate |
+//! | exists | `first` + window or more | rejected: *window full* |
+//! | at its limit of reply bytes | new, and not in turn | rejected: *replies full* |
+//! | exists | new, within the window | applied, and its reply is cached |
 //!
-//! A request is in turn if it is `first` and its entry is [`Entry::RequestInTurn`].
+//! A request is in turn if its id is `first` and its entry is [`Entry::RequestInTurn`].
 //!
-//! Each request first raises `first` to what it says, never lowers it, and drops replies below it. Whatever was
-//! refused was not applied by this entry, and leaves no trace but that the session was used.
+//! Before these checks, each request raises the session's `first` to the value it carries and drops
+//! the replies below it. `first` never decreases. A rejected request is not applied by that entry,
+//! and has no other effect than marking the session as used.
 //!
 //! # Idle sessions
-//! Sessions have a clock of their own, which only ticks move: by the difference to the latest tick so far, and by a
-//! quarter of the timeout at most, so that a wall clock that jumps does not drop everybody. A session is used by each
-//! of its entries, also those that are answered from memory or refused. One that was not used for the timeout is
-//! gone: it is not found any more from the very tick on, and its memory is freed a few sessions with each entry.
-//! Ticks are proposed by the [hook](crate::hook) of the leader, as long as there are sessions: a shard without any sleeps.
-//! So the first tick after a time without sessions may age the new ones by a quarter of the timeout.
+//!
+//! Sessions have their own clock, which only ticks advance. A tick advances it by the difference
+//! from the latest earlier tick, capped at a quarter of the idle timeout so that a wall clock jump
+//! does not expire all sessions. Every entry of a session marks it as used, including duplicates
+//! and rejected entries. A session that is idle for the timeout expires: lookups fail from that
+//! tick on, and each later entry frees the memory of a few expired sessions.
+//!
+//! The leader's [hook](crate::hook) proposes ticks only while sessions exist, so a shard without
+//! sessions can quiesce. As a result, the first tick after a period without sessions may age new
+//! sessions by a quarter of the timeout.
 //!
 //! # Limits
-//! [`SessionLimits`] are state as well: a shard begins with the defaults, and only an entry changes them. Two
-//! replicas can't disagree about them, whatever they were started with.
-//! - **Sessions**: a new one takes the place of the one that was not used for longest.
-//! - **Requests in a session**: those outside of the window are refused.
-//! - **Bytes of replies in a session**: while there are as many, new requests are refused. The client acknowledges.
-//! - **Bytes of one reply, and of all**: a reply that would go beyond is not kept, only that the request was
-//!   applied. Its duplicates get *applied, but the reply is gone*; nobody else's requests suffer.
 //!
-//! # Failures, and what a client knows then
-//! - No answer, or *outcome unknown*: send the same bytes again, to whoever leads now.
-//! - *Unknown session*: the request will not be applied by this or any later copy. Whether an earlier one was, is
-//!   known if there was none; else it is not.
-//! - The client gives a request up and acknowledges it: from the next entry of the session on, it is not applied.
-//! - Any bytes that are no entry of this kind: refused as malformed, the same on all replicas.
+//! [`SessionLimits`] are replicated state too. A shard starts with the defaults and only an entry
+//! changes them, so replicas always agree on them regardless of their startup configuration.
+//!
+//! - **Sessions**: at the limit, a new session evicts the least recently used one.
+//! - **Requests per session**: requests outside the window are rejected.
+//! - **Reply bytes per session**: at the limit, new requests are rejected until the client
+//!   acknowledges replies.
+//! - **Bytes per reply and per shard**: a reply that would exceed either limit is not cached, and
+//!   the session records only that the request was applied. Duplicates of it get *applied, but the
+//!   reply is gone*. Other clients' requests are not affected.
+//!
+//! # Failure handling
+//!
+//! - No response, or *outcome unknown*: resend the same bytes to the current leader.
+//! - *Unknown session*: neither this nor any later copy of the request is applied. If an earlier
+//!   copy was sent, its outcome is unknown.
+//! - The client abandons a request and acknowledges it: the request cannot be applied from the
+//!   session's next entry on.
+//! - Bytes that are not a valid session entry: all replicas reject them as malformed.
 //!
 //! # Snapshots
-//! The sessions come first, in chunks of their own, then the chunks of the machine as it filled them. A session is
-//! shared with a snapshot under way and copied when it is used meanwhile, so beginning one costs a
-//! pointer for each session.
 //!
-//! Formats: `docs/log-records.md`.
+//! The sessions come first, in their own chunks, followed by the inner machine's chunks unchanged.
+//! Sessions are shared copy-on-write with a snapshot in progress, so starting a snapshot costs one
+//! pointer per session.
+//!
+//! The formats are described in `docs/log-records.md`.
 //!
 //! # Example
+//!
 //! ```
 //! use bytes::{BufMut, Bytes, BytesMut};
 //! use coracle_engine::session::{ClientSession, Sessions};
@@ -134,11 +150,12 @@ pub use machine::Sessions;
 pub use ordered::OrderedEntry;
 pub use owner::Owner;
 
-/// A session of a shard: the index of the entry that opened it, unless it is [owned](SessionId::owned).
+/// Identifies a session within a shard. It is the index of the entry that opened the session,
+/// unless the session is [owned](SessionId::owned).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// A request of a session, counted by its client from 1.
+/// Identifies a request within a session. The client numbers its requests from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 

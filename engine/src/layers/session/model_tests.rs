@@ -1,7 +1,9 @@
-//! Sessions beside a simple model: what is sent in any order and any number of times is applied once.
+//! Model-based tests of sessions: requests sent in any order and any number of times are applied at
+//! most once.
 //!
-//! The model keeps lists, looks through all of them, and forgets nothing but what the head of the module says. Its
-//! answers, the state behind the sessions, and snapshots must be those of the real thing.
+//! The model uses lists with linear search, and discards only what the session module's
+//! documentation specifies. Its replies, the inner machine's state and the snapshots must match the
+//! real implementation.
 
 #![allow(clippy::unwrap_used)]
 
@@ -19,7 +21,7 @@ use crate::{
     SnapshotStream, StateMachine, Term, restore_chunks,
 };
 
-/// Remembers all it was given; the reply is how many that are, and the payload.
+/// Records every payload, and replies with the journal's length followed by the payload.
 #[derive(Default)]
 struct Journal {
     entries: Vec<u8>,
@@ -27,7 +29,7 @@ struct Journal {
 }
 
 impl Journal {
-    /// The payloads in their order.
+    /// Returns the payloads in the order they were applied.
     fn payloads(&self) -> Vec<&[u8]> {
         self.entries.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).collect()
     }
@@ -65,7 +67,7 @@ fn apply(machine: &mut impl StateMachine, index: u64, payload: &Bytes) -> Bytes 
     reply.freeze()
 }
 
-/// All chunks of a snapshot, cut near `target`.
+/// Returns all chunks of a snapshot, each about `target` bytes long.
 fn chunks(mut stream: Box<dyn SnapshotStream>, target: usize) -> Vec<Vec<u8>> {
     let mut buf = AlignedBuf::zeroed(1 << 16);
     let mut chunks = Vec::new();
@@ -86,7 +88,7 @@ struct ModelSession {
     used: u64,
     used_ms: u64,
     first: u64,
-    /// Request, reply if it is kept.
+    /// The id of each applied request, and its reply if cached.
     applied: Vec<(u64, Option<Bytes>)>,
 }
 
@@ -228,19 +230,20 @@ impl Model {
     }
 }
 
-/// What comes next in the log, or happens to a replica.
+/// The next log entry, or an event on a replica.
 #[derive(Clone, Debug)]
 enum Step {
     Plain(u8),
     Open,
-    /// A new request: which session, how far its id goes beyond the last one, how far back it acknowledges.
+    /// A new request. `skip` is the gap after the session's last id, and `open` is how far the
+    /// acknowledgement lags behind.
     Request {
         session: usize,
         skip: u64,
         open: u64,
         bytes: usize,
     },
-    /// An entry that was there comes again: a client that sends again, or an entry of a slow leader.
+    /// A duplicate of an earlier entry, from a client retry or a slow leader.
     Again(usize),
     KeepAlive {
         session: usize,
@@ -255,7 +258,7 @@ enum Step {
         idle_ms: u64,
     },
     Garbage(Vec<u8>),
-    /// Another replica begins with a snapshot, in chunks of so many bytes.
+    /// Restores a second replica from a snapshot with this chunk size.
     Restore(usize),
 }
 
@@ -282,7 +285,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// Makes up entries of clients that keep to nothing but their ids.
+/// Generates entries for clients that follow no rule except unique request ids.
 #[derive(Default)]
 struct Clients {
     /// Sessions in the order they were opened, and the last request id of each.
@@ -293,7 +296,7 @@ struct Clients {
 
 impl Clients {
     fn entry(&mut self, step: &Step) -> Option<Bytes> {
-        // Of the newest sessions, so that most of them are there.
+        // Pick among the newest sessions, so that most picks still exist.
         let newest = |session: &usize, all: usize| all.checked_sub(1 + session % all.clamp(1, 6));
         let entry = match step {
             Step::Restore(_) => return None,
@@ -346,7 +349,7 @@ impl Clients {
     }
 }
 
-/// A snapshot, what it has to show, and what it has shown.
+/// A snapshot in progress, with its expected output and its output so far.
 struct UnderWay {
     stream: Box<dyn SnapshotStream>,
     expected: Vec<u8>,
@@ -361,7 +364,7 @@ proptest! {
         let mut clients = Clients::default();
         let mut model = Model::default();
         let mut full = Sessions::new(Journal::default());
-        // A replica that is restored again and again.
+        // A replica that is restored repeatedly.
         let mut other = Sessions::new(Box::new(Journal::default()) as Box<dyn StateMachine>);
         let small = Entry::Configure(SessionLimits {
             sessions: 3, window: 4, reply_bytes: 40, session_bytes: 400, shard_bytes: 700,
@@ -372,7 +375,7 @@ proptest! {
             if let Some(Step::Restore(target)) = step {
                 let image = chunks(full.snapshot().unwrap(), *target);
                 prop_assert_eq!(&image, &chunks(other.snapshot().unwrap(), *target));
-                // Half a restoration before it leaves nothing behind.
+                // An earlier partial restore must leave no trace.
                 other.restore(Restore::Begin).unwrap();
                 other.restore(Restore::Chunk(&image[0])).unwrap();
                 restore_chunks(&mut other, &image).unwrap();
@@ -469,13 +472,13 @@ fn an_old_log_goes_on_as_it_was() {
         assert_eq!(apply(&mut machine, index, payload), apply(&mut before, index, payload));
     }
     assert_eq!(machine.machine().entries, before.entries);
-    // A snapshot from before, also one of nothing.
+    // Snapshots taken before sessions were added are accepted, including an empty one.
     let image = chunks(before.snapshot().expect("a stream"), 2);
     restore_chunks(&mut machine, &image).expect("an old image");
     assert_eq!(machine.machine().entries, before.entries);
     restore_chunks(&mut machine, [b""; 0]).expect("an old image of nothing");
     assert_eq!(machine.machine().entries, b"");
-    // Sessions from now on.
+    // Start using sessions.
     let opened = SessionReply::decode(&apply(&mut machine, 9, &Entry::Open.encode()));
     assert!(matches!(opened, Ok(SessionReply::Opened { session: SessionId(9), .. })));
     let image = chunks(machine.snapshot().expect("a stream"), 2);
@@ -483,7 +486,7 @@ fn an_old_log_goes_on_as_it_was() {
     restore_chunks(&mut other, &image).expect("a new image");
     let close = Entry::Close { session: SessionId(9) }.encode();
     assert_eq!(SessionReply::decode(&apply(&mut other, 10, &close)), Ok(SessionReply::Done));
-    // What claims to be an entry of sessions is not given to the machine.
+    // A payload with a session prefix is not passed to the inner machine.
     let refused = apply(&mut other, 11, &Bytes::from_static(&[0xef]));
     assert_eq!(SessionReply::decode(&refused), Ok(SessionReply::Malformed));
 }

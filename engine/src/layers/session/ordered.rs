@@ -1,9 +1,10 @@
-//! Session entries that are applied only in the order of their numbers.
+//! Session entries that are applied strictly in sequence order.
 //!
 //! ```text
 //! command          = 0xE9 | session | sequence u64 LE | payload
 //! ordered request  = 0xEA | session | request | request - first | payload
 //! ```
+//!
 //! The sequence has a fixed width, so all commands of a session have headers of the same length.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -15,32 +16,33 @@ use crate::layers::varint;
 use crate::payloads::LENGTH_BYTES;
 use crate::{Payloads, Replies, SealedBatch};
 
-/// An entry of a session that is applied only after its predecessor. [`Sessions`](super::Sessions) takes these besides
-/// [`Entry`](super::Entry).
+/// A session entry that is applied only after its predecessor. [`Sessions`](super::Sessions)
+/// accepts these in addition to [`Entry`](super::Entry).
 ///
-/// An entry that would leave a gap is answered with [`WindowFull`](super::SessionReply::WindowFull). Nodes with a peer
-/// protocol older than 7 reject these entries, so all nodes must be upgraded before one is proposed. Owned sessions do
-/// not take them.
+/// An entry that would leave a gap gets the reply [`WindowFull`](super::SessionReply::WindowFull).
+/// Nodes with a peer protocol older than 7 reject these entries, so all nodes must be upgraded
+/// before one is proposed. Owned sessions do not accept them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderedEntry {
-    /// A command of a producer. Its reply is not kept, so a duplicate gets
+    /// A producer's command. Its reply is not cached, so a duplicate gets
     /// [`ReplyGone`](super::SessionReply::ReplyGone).
     Command {
         /// The session.
         session: SessionId,
-        /// The number of the command in its session, from 1.
+        /// The command's sequence number in its session, starting at 1.
         sequence: u64,
         /// The payload for the state machine.
         payload: Bytes,
     },
-    /// A request whose predecessor must be applied or acknowledged. Its reply is kept as that of any request.
+    /// A request whose predecessor must be applied or acknowledged. Its reply is cached like that
+    /// of any other request.
     Request {
         /// The session.
         session: SessionId,
-        /// The request, at least `first`.
+        /// The request id, at least `first`.
         request: RequestId,
-        /// The lowest request whose reply the client still waits for; at least 1.
+        /// The lowest request whose reply the client is still waiting for. At least 1.
         first: RequestId,
         /// The payload for the state machine.
         payload: Bytes,
@@ -70,7 +72,8 @@ impl OrderedEntry {
     /// Returns the bytes to propose.
     ///
     /// # Panics
-    /// If a request is below its `first`, or `first` is 0.
+    ///
+    /// Panics if a request's id is below its `first`, or if `first` is 0.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -87,10 +90,11 @@ impl OrderedEntry {
         out.freeze()
     }
 
-    /// Reads an entry. Its payload is a slice of `bytes`.
+    /// Decodes an entry. Its payload is a slice of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] if it is not a valid ordered entry.
+    ///
+    /// Returns [`Malformed`] if `bytes` is not a valid ordered entry.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         if let Some(mut rest) = bytes.strip_prefix(&[ORDERED_BYTE]) {
             let (session, request, first) = take_request(&mut rest)?;
@@ -101,8 +105,8 @@ impl OrderedEntry {
         Ok(Self::Command { session, sequence, payload: bytes.slice(header_bytes..) })
     }
 
-    /// Encodes `payloads` as the commands of `session` from `sequence` on, in a batch that asks for the last reply.
-    /// Returns `None` if they exceed the limits of a batch.
+    /// Encodes `payloads` as commands of `session`, numbered from `sequence`, in a batch that
+    /// requests only the last reply. Returns `None` if they exceed the batch limits.
     #[doc(hidden)]
     #[must_use]
     pub fn encode_commands(
@@ -131,7 +135,7 @@ fn command_prefix(session: SessionId) -> Vec<u8> {
     prefix
 }
 
-/// The fields in front of the payload of a command.
+/// The fields that precede a command's payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CommandHeader {
     pub(super) session: SessionId,
@@ -151,7 +155,8 @@ impl CommandHeader {
         (1..u64::MAX).contains(&sequence).then_some(Self { session, sequence, bytes })
     }
 
-    /// Counts the entries at the start of `entries` that are this command and its successors.
+    /// Counts the leading entries of `entries` that are this command and its consecutive
+    /// successors.
     pub(super) fn count_consecutive<'a>(self, entries: impl Iterator<Item = &'a [u8]>) -> usize {
         let expected = (self.sequence..u64::MAX).map(|sequence| Self { sequence, ..self });
         entries.zip(expected).take_while(|(entry, it)| Self::decode(entry) == Some(*it)).count()

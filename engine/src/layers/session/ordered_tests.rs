@@ -20,7 +20,7 @@ use crate::{
 #[derive(Default)]
 struct Journal {
     applied: Vec<(u64, Vec<u8>)>,
-    /// How many entries each call of `apply_run` takes at most, last call first.
+    /// The maximum number of entries that each call of `apply_run` consumes, last call first.
     appetites: Vec<usize>,
     runs: usize,
 }
@@ -214,7 +214,7 @@ fn stretch() -> impl Strategy<Value = Vec<Bytes>> {
     ]
 }
 
-/// Opens so many sessions that it takes several entries to free them once they have expired.
+/// Opens enough sessions that freeing them after expiry takes several entries.
 fn many_sessions() -> impl Iterator<Item = Bytes> {
     let limits = SessionLimits { idle_timeout_ms: 100, ..Default::default() };
     let opens = std::iter::repeat_n(Entry::Open, 5 * SESSIONS_SWEPT_MAX);

@@ -1,8 +1,9 @@
 //! Sessions that belong to an owner, such as a user of the server.
 //!
-//! An owned session has an id that its proposer chose at random, above all log indexes. A cluster that was restored from
-//! a backup repeats log indexes, but not these ids. Each entry of such a session names the owner, and an entry that
-//! names another owner or none finds no session.
+//! The proposer chooses an owned session's id at random from a range above all log indexes. A
+//! cluster restored from a backup reuses log indexes, but not these ids. Every entry of an owned
+//! session names its owner. An entry with a different owner, or none, is treated as if the session
+//! did not exist.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -14,12 +15,13 @@ use crate::layers::varint;
 /// Smallest id of an owned session. The largest still fits an `i64`.
 const OWNED_ID_MIN: u64 = 1 << 62;
 
-/// Identifies the owner of a session. The service that proposes entries has to authenticate it.
+/// Identifies the owner of a session. The service that proposes the entries must authenticate the
+/// owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner(pub(crate) u64);
 
 impl Owner {
-    /// Creates an owner from a number that no other owner has.
+    /// Creates an owner from a number that is unique to that owner.
     #[must_use]
     pub fn new(number: u64) -> Self {
         Self(number)
@@ -39,11 +41,11 @@ impl SessionId {
 }
 
 impl Entry {
-    /// Encodes an entry that opens, uses or closes `session` on behalf of `owner`. If `session` is not an
-    /// [owned](SessionId::owned) id, this is the same as [`Entry::encode`].
+    /// Encodes an entry that opens, uses or closes `session` on behalf of `owner`. If `session` is
+    /// not an [owned](SessionId::owned) id, this is the same as [`Entry::encode`].
     ///
-    /// Nodes with a peer protocol older than 7 reject these entries, so all nodes must be upgraded before an owned
-    /// session is opened. Propose the entry that opens it only once.
+    /// Nodes with a peer protocol older than 7 reject these entries, so all nodes must be upgraded
+    /// before an owned session is opened. Propose the entry that opens it only once.
     #[must_use]
     pub fn encode_as(&self, owner: Owner, session: SessionId) -> Bytes {
         let mut out = BytesMut::new();
@@ -58,10 +60,12 @@ impl Entry {
         out.freeze()
     }
 
-    /// Like [`Entry::decode`], but also reads the entries of owned sessions and returns their owner and session.
+    /// Like [`Entry::decode`], but also decodes the entries of owned sessions and returns their
+    /// owner and session.
     ///
     /// # Errors
-    /// [`Malformed`] for all bytes that [`Entry::encode_as`] does not produce.
+    ///
+    /// Returns [`Malformed`] for any input that [`Entry::encode_as`] cannot produce.
     pub fn decode_owned(bytes: &Bytes) -> Result<(Self, Option<(Owner, SessionId)>), Malformed> {
         let Some(mut rest) = bytes.strip_prefix(&[OWNED_BYTE]) else {
             return Ok((Self::decode(bytes)?, None));

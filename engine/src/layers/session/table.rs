@@ -1,4 +1,4 @@
-//! [`Table`]: all sessions of a shard, changed by one entry at a time.
+//! [`Table`]: all sessions of a shard, updated one entry at a time. Its invariants are:
 //!
 //! ```text
 //! first <= id of each reply              every session is in `by_use` at its `used`, and nothing else is
@@ -24,30 +24,30 @@ use crate::limits::{
 pub(crate) struct Session {
     /// `Some` if and only if the id is an owned one.
     pub(crate) owner: Option<Owner>,
-    /// The last entry that used it.
+    /// Index of the last entry that used the session.
     pub(crate) used: LogIndex,
-    /// What the clock of the sessions showed then.
+    /// The session clock at the last use.
     pub(crate) used_ms: u64,
-    /// Lowest request that is not acknowledged.
+    /// The lowest unacknowledged request.
     pub(crate) first: RequestId,
-    /// Requests that were applied, from `first` on; `None` where the reply was not kept.
+    /// Replies of the applied requests from `first` on. `None` if the reply was not cached.
     pub(crate) replies: BTreeMap<RequestId, Option<Bytes>>,
-    /// What `replies` count for.
+    /// The accounted size of `replies`.
     pub(crate) kept_bytes: u64,
 }
 
-/// What a kept reply counts for.
+/// Returns the accounted size of a cached reply.
 pub(crate) fn cost(reply: Option<&Bytes>) -> u64 {
     SESSION_REPLY_COST_BYTES + reply.map_or(0, |reply| reply.len() as u64)
 }
 
 impl Session {
-    /// Returns the highest number that an ordered entry can no longer have, because it is applied or acknowledged.
+    /// Returns the highest sequence number that is already applied or acknowledged.
     fn last_in_order(&self) -> RequestId {
         self.replies.last_key_value().map_or(RequestId(self.first.0 - 1), |(last, _)| *last)
     }
 
-    /// Raises `first`; returns what the replies below counted for.
+    /// Raises `first`, drops the replies below it and returns their accounted size.
     fn acknowledge(&mut self, first: RequestId) -> u64 {
         self.first = self.first.max(first);
         let before = self.kept_bytes;
@@ -60,12 +60,12 @@ impl Session {
     }
 }
 
-/// What is to be done about a request.
+/// The admission decision for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It is new: apply it, and say what the reply was ([`Table::applied`]).
+    /// The request is new. Apply it and record its reply with [`Table::applied`].
     Apply,
-    /// It was applied; this was the reply if it was kept.
+    /// The request was already applied. Contains its reply, if cached.
     Duplicate(Option<Bytes>),
     UnknownSession,
     Acknowledged,
@@ -77,19 +77,19 @@ pub(crate) enum Admission {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Table {
     limits: SessionLimits,
-    /// The latest wall clock of any tick.
+    /// The highest wall clock value of any tick.
     wall_ms: u64,
-    /// The clock of the sessions: the time that has passed as far as ticks tell.
+    /// The session clock: elapsed time as measured by ticks.
     clock_ms: u64,
-    /// Shared with a snapshot under way.
+    /// The sessions, shared copy-on-write with a snapshot in progress.
     sessions: BTreeMap<SessionId, Rc<Session>>,
-    /// The same by their last use; an entry uses one session at most.
+    /// The sessions, indexed by their last use. An entry uses at most one session.
     by_use: BTreeMap<LogIndex, SessionId>,
     kept_bytes: u64,
 }
 
 impl Table {
-    /// A table with these clocks and limits, and no session.
+    /// Creates an empty table with the given limits and clocks.
     pub(crate) fn restored(limits: SessionLimits, wall_ms: u64, clock_ms: u64) -> Self {
         Self { limits, wall_ms, clock_ms, ..Self::default() }
     }
@@ -98,12 +98,12 @@ impl Table {
         self.limits
     }
 
-    /// How many sessions there are; a few of them may be due.
+    /// Returns the number of sessions, including expired ones that are not freed yet.
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Returns the bytes that the kept replies count for.
+    /// Returns the accounted size of all cached replies.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.kept_bytes
     }
@@ -113,24 +113,24 @@ impl Table {
         self.sessions.get(&id).is_some_and(|session| session.replies.contains_key(&request))
     }
 
-    /// The latest wall clock, and the clock of the sessions.
+    /// Returns the latest wall clock and the session clock.
     pub(crate) fn clocks(&self) -> (u64, u64) {
         (self.wall_ms, self.clock_ms)
     }
 
-    /// All sessions as they are now; later changes are made to copies.
+    /// Returns shared pointers to all current sessions. Later changes are made to copies.
     pub(crate) fn share(&self) -> Vec<(SessionId, Rc<Session>)> {
         self.sessions.iter().map(|(id, session)| (*id, session.clone())).collect()
     }
 
-    /// Adds a session of a snapshot. False if that contradicts what is there.
+    /// Adds a session from a snapshot. Returns `false` if it conflicts with an existing session.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) -> bool {
         self.kept_bytes += session.kept_bytes;
         self.by_use.insert(session.used, id).is_none()
             && self.sessions.insert(id, Rc::new(session)).is_none()
     }
 
-    /// Makes the session of the entry at `index`.
+    /// Opens a session for the entry at `index`.
     pub(crate) fn open(&mut self, index: LogIndex) -> SessionId {
         let id = SessionId(index.0);
         self.add(index, id, None);
@@ -165,8 +165,9 @@ impl Table {
         assert!(is_new, "the entry at {index} was applied before");
     }
 
-    /// Decides about a request, which is the entry at `index`. One that comes `in_turn` and is the first whose reply
-    /// the client waits for is admitted however much the session keeps.
+    /// Decides whether to apply the request in the entry at `index`. A request that is `in_turn`
+    /// and is the client's oldest outstanding request is exempt from the session's limit on reply
+    /// bytes.
     pub(crate) fn admit(
         &mut self,
         index: LogIndex,
@@ -198,14 +199,14 @@ impl Table {
         Admission::Apply
     }
 
-    /// A request that was admitted was applied, with this reply.
+    /// Records the reply to an admitted request that has been applied.
     pub(crate) fn applied(&mut self, id: SessionId, request: RequestId, reply: &[u8]) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let bytes = reply.len() as u64;
         let fits = bytes <= self.limits.reply_bytes
             && self.kept_bytes.saturating_add(bytes + SESSION_REPLY_COST_BYTES)
                 <= self.limits.shard_bytes;
-        // A copy: the reply may be a slice of something much larger.
+        // Copy the reply, because it may be a slice of a much larger buffer.
         let kept = fits.then(|| Bytes::copy_from_slice(reply));
         let added = cost(kept.as_ref());
         let session = Rc::make_mut(session);
@@ -219,10 +220,10 @@ impl Table {
         self.sessions.get(&id).is_some_and(|session| number <= session.last_in_order())
     }
 
-    /// Decides about an ordered request, which is the entry at `index`.
+    /// Decides whether to apply the ordered request in the entry at `index`.
     ///
-    /// Applied requests have no gaps between them, so only the last one needs a slot if its reply was not kept. That is
-    /// why the window can be larger than the configured one.
+    /// Applied requests have no gaps, so among those without a cached reply only the last needs a
+    /// slot. The window can therefore be larger than the configured one.
     pub(crate) fn admit_ordered(
         &mut self,
         index: LogIndex,
@@ -261,7 +262,7 @@ impl Table {
         self.applied(id, request, reply);
     }
 
-    /// Decides about a command, without changing anything.
+    /// Decides whether to apply a command, without modifying the table.
     pub(crate) fn check_command(&self, id: SessionId, sequence: u64) -> Admission {
         let session = self.sessions.get(&id).filter(|it| it.owner.is_none() && !self.is_due(it));
         match session.map(|session| sequence.cmp(&session.first.0)) {
@@ -272,22 +273,23 @@ impl Table {
         }
     }
 
-    /// The entry at `index` keeps a session alive. False if there is none.
+    /// Marks a session as used by the entry at `index`. Returns `false` if the session does not
+    /// exist.
     pub(crate) fn keep_alive(&mut self, index: LogIndex, id: SessionId, first: RequestId) -> bool {
         self.find_used(index, id, first).is_some()
     }
 
-    /// Drops a session. False if there is none.
+    /// Drops a session. Returns `false` if it does not exist.
     pub(crate) fn close(&mut self, id: SessionId) -> bool {
         let was_there = self.sessions.get(&id).is_some_and(|found| !self.is_due(found));
         self.remove(id);
         was_there
     }
 
-    /// The leader's wall clock.
+    /// Advances the session clock from a reading of the leader's wall clock.
     pub(crate) fn tick(&mut self, now_ms: u64) {
         let passed = now_ms.saturating_sub(self.wall_ms);
-        // The first one tells what the clock shows, not that time has passed.
+        // The first tick only sets the baseline.
         if self.wall_ms > 0 {
             let step = passed.min(self.limits.step_ms_max());
             self.clock_ms = self.clock_ms.saturating_add(step);
@@ -295,27 +297,28 @@ impl Table {
         self.wall_ms = self.wall_ms.max(now_ms);
     }
 
-    /// How often the clock moves while there are sessions.
+    /// Returns the interval between ticks, or `None` if there are no sessions.
     pub(crate) fn tick_period(&self) -> Option<Duration> {
         let period_ms = (self.limits.idle_timeout_ms / SESSION_TICKS_PER_TIMEOUT).max(1);
         (!self.sessions.is_empty()).then_some(Duration::from_millis(period_ms))
     }
 
-    /// When a leader's wall clock is news: `None` while there are no sessions.
+    /// Returns the wall clock time at which the next tick is due, or `None` if there are no
+    /// sessions.
     pub(crate) fn tick_due_ms(&self) -> Option<u64> {
         let period_ms = (self.limits.idle_timeout_ms / SESSION_TICKS_PER_TIMEOUT).max(1);
-        // Before the first tick, any clock is.
+        // The first tick is due immediately.
         let due = if self.wall_ms == 0 { 0 } else { self.wall_ms.saturating_add(period_ms) };
         (!self.sessions.is_empty()).then_some(due)
     }
 
-    /// New limits, which make sense. Replies that are kept stay.
+    /// Sets new limits, which must be valid. Replies that are already cached are retained.
     pub(crate) fn configure(&mut self, limits: SessionLimits) {
         self.limits = limits;
         self.make_room(limits.sessions);
     }
 
-    /// Frees some sessions that are gone.
+    /// Frees a few expired sessions.
     pub(crate) fn sweep(&mut self) {
         self.sweep_after(1);
     }
@@ -332,12 +335,13 @@ impl Table {
         }
     }
 
-    /// Whether a session was idle for too long.
+    /// Returns `true` if a session has been idle for the timeout.
     fn is_due(&self, session: &Session) -> bool {
         self.clock_ms - session.used_ms >= self.limits.idle_timeout_ms
     }
 
-    /// The session, which the entry at `index` uses and acknowledges replies of.
+    /// Looks up a session, marks it as used by the entry at `index` and acknowledges the replies
+    /// below `first`.
     fn find_used(&mut self, index: LogIndex, id: SessionId, first: RequestId) -> Option<&Session> {
         if self.sessions.get(&id).is_some_and(|session| self.is_due(session)) {
             self.remove(id);
@@ -351,7 +355,7 @@ impl Table {
         Some(session)
     }
 
-    /// Drops sessions until there are at most so many: those first that were not used for longest.
+    /// Evicts the least recently used sessions until at most `sessions_max` remain.
     fn make_room(&mut self, sessions_max: u64) {
         while self.sessions.len() as u64 > sessions_max
             && let Some((_, id)) = self.by_use.first_key_value()
@@ -368,7 +372,7 @@ impl Table {
         }
     }
 
-    /// Checks what holds between the fields.
+    /// Checks the table's invariants.
     #[cfg(test)]
     pub(crate) fn assert_whole(&self) {
         assert_eq!(self.by_use.len(), self.sessions.len());
@@ -435,7 +439,8 @@ mod tests {
         assert_eq!(ask(&mut table, 14, id, u64::MAX, u64::MAX), Admission::Apply);
     }
 
-    /// Later ones kept so much that the oldest was refused for ever, and with it all that came behind.
+    /// Cached replies of later requests must not block the oldest request, and with it the whole
+    /// session, forever.
     #[test]
     fn the_request_that_is_waited_for_longest_is_admitted_in_its_turn() {
         let mut table = table(small());
@@ -459,12 +464,12 @@ mod tests {
         let shard_bytes = 3 * SESSION_REPLY_COST_BYTES + 4;
         let mut table = table(SessionLimits { session_bytes: 1 << 20, shard_bytes, ..small() });
         let id = table.open(LogIndex(5));
-        table.applied(id, FIRST, &[0; 11]); // more than one reply may have
+        table.applied(id, FIRST, &[0; 11]); // exceeds the limit per reply
         assert_eq!(ask(&mut table, 6, id, 1, 1), Admission::Duplicate(None));
         table.applied(id, RequestId(2), &[0; 4]);
         let reply = Some(Bytes::from_static(&[0; 4]));
         assert_eq!(ask(&mut table, 7, id, 2, 1), Admission::Duplicate(reply.clone()));
-        table.applied(id, RequestId(3), &[0; 1]); // more than all may have
+        table.applied(id, RequestId(3), &[0; 1]); // exceeds the limit per shard
         assert_eq!(ask(&mut table, 8, id, 3, 1), Admission::Duplicate(None));
         assert_eq!(ask(&mut table, 9, id, 4, 4), Admission::Apply);
         table.applied(id, RequestId(4), &[0; 4]); // all others were acknowledged

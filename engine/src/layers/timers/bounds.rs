@@ -1,4 +1,4 @@
-//! [`TimerLimits`]: how much the timers of a shard may take, as state of the shard.
+//! [`TimerLimits`]: resource limits for a shard's timers, stored as part of the shard's state.
 
 use bytes::BufMut;
 
@@ -9,14 +9,15 @@ use crate::limits::{
     TIMERS_MAX,
 };
 
-/// The limits of a shard's timers. They are part of its state; an entry changes them.
+/// The limits of a shard's timers. They are part of the replicated state and are changed by a log
+/// entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimerLimits {
-    /// Timers at a time.
+    /// Maximum number of pending timers.
     pub timers: u64,
-    /// Bytes of one timer's payload.
+    /// Maximum size of one timer's payload, in bytes.
     pub payload_bytes: u64,
-    /// What all timers may count for: their payloads, and 128 bytes for each.
+    /// Maximum total size of all timers. Each timer counts as its payload plus 128 bytes.
     pub bytes: u64,
 }
 
@@ -27,7 +28,7 @@ impl Default for TimerLimits {
 }
 
 impl TimerLimits {
-    /// The first limit that makes no sense, in words.
+    /// Returns a description of the first invalid limit.
     #[must_use]
     pub fn flaw(&self) -> Option<String> {
         let ranges = [
@@ -44,7 +45,7 @@ impl TimerLimits {
         [timers, payload_bytes, bytes].into_iter().for_each(|field| varint::put(out, field));
     }
 
-    /// Reads limits, sensible or not.
+    /// Decodes limits without validating them.
     pub(crate) fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let mut field = || number(bytes);
         Ok(Self { timers: field()?, payload_bytes: field()?, bytes: field()? })

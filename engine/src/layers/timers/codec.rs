@@ -1,4 +1,4 @@
-//! Entries and replies of timers as bytes.
+//! Encoding of timer entries and replies.
 //!
 //! ```text
 //! entry    = 0xD0 | kind          version 1 is the high half 0xD
@@ -18,8 +18,9 @@
 //!   7 too large
 //!   8 malformed
 //! ```
-//! All numbers are LEB128 in their shortest form. An entry is valid if and only if its fields are there, nothing
-//! follows them, ids are at least 1, and limits make sense.
+//!
+//! All numbers are LEB128 in their shortest form. An entry is valid if and only if all its fields
+//! are present, no bytes follow them, ids are at least 1 and limits are valid.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -30,7 +31,7 @@ use crate::layers::varint::{self, VARINT_BYTES_MAX};
 
 pub use crate::layers::fields::Malformed;
 
-/// The version, in the high half of the first byte.
+/// The format version, stored in the high nibble of the first byte.
 const VERSION: u8 = 0xd0;
 
 mod kind {
@@ -53,51 +54,53 @@ mod status {
     pub const MALFORMED: u8 = 8;
 }
 
-/// The first byte of the reply to an entry whose payload the machine is given: its own reply follows.
+/// The first byte of the reply to an entry that was passed to the inner machine. The machine's
+/// reply follows it.
 pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
-/// The same for a timer that fired.
+/// The first byte of the reply for a timer that fired. The machine's reply follows it.
 pub(crate) const FIRED_BYTE: u8 = VERSION | status::FIRED;
 
 /// The first byte of a plain entry.
 pub(crate) const PLAIN_BYTE: u8 = VERSION | kind::PLAIN;
 
-/// One entry of the log, as [`Timers`](super::Timers) takes it.
+/// A log entry in the format of [`Timers`](super::Timers).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Something for the machine, now.
+    /// A payload that is passed to the inner machine immediately.
     Plain(Bytes),
-    /// Something for the machine, later.
+    /// Sets a timer that passes a payload to the inner machine later.
     Set {
-        /// When, by the leader's wall clock, milliseconds since 1970. One that is past fires at once.
+        /// The deadline on the leader's wall clock, in milliseconds since the Unix epoch. A
+        /// deadline in the past fires immediately.
         at_ms: u64,
-        /// What the machine gets then.
+        /// The payload that the inner machine receives when the timer fires.
         payload: Bytes,
     },
-    /// A timer is not wanted any more.
+    /// Cancels a timer.
     Cancel {
         /// The timer.
         timer: TimerId,
     },
-    /// The leader's clock shows the time of a timer.
+    /// Fires a timer whose deadline the leader's clock has reached.
     Fire {
         /// The timer.
         timer: TimerId,
-        /// The clock, milliseconds since 1970.
+        /// The leader's wall clock, in milliseconds since the Unix epoch.
         now_ms: u64,
     },
-    /// New limits.
+    /// Sets new limits.
     Configure(TimerLimits),
 }
 
 impl Entry {
-    /// Whether some bytes claim to be an entry of timers, of whatever version.
+    /// Returns `true` if the first byte marks `bytes` as a timer entry. The rest is not validated.
     #[must_use]
     pub(crate) fn is_one(bytes: &[u8]) -> bool {
         fields::is_of(VERSION, bytes)
     }
 
-    /// The bytes to propose.
+    /// Encodes the entry as a payload to propose.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -130,10 +133,11 @@ impl Entry {
         out.freeze()
     }
 
-    /// Reads an entry. Payloads are slices of `bytes`.
+    /// Decodes an entry. Payloads are slices of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] for all bytes that [`Entry::encode`] does not give.
+    ///
+    /// Returns [`Malformed`] for any input that [`Entry::encode`] cannot produce.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         let kind = head(VERSION, &mut rest, "no entry of timers")?;
@@ -162,31 +166,32 @@ impl Entry {
     }
 }
 
-/// What an entry is answered.
+/// The reply to a timer entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TimerReply {
-    /// The machine was given the payload; what it replied.
+    /// The payload was applied. Contains the inner machine's reply.
     Applied(Bytes),
-    /// There is a timer.
+    /// The timer was set.
     Set(TimerId),
-    /// A timer was cancelled, or limits were taken.
+    /// A timer was cancelled, or new limits were set.
     Done,
-    /// A timer fired; what the machine replied. Only whoever has proposed to fire it gets to know.
+    /// A timer fired. Contains the inner machine's reply, which only the proposer of the fire entry
+    /// receives.
     Fired(Bytes),
-    /// There is no such timer: it has fired, was cancelled, or was never set.
+    /// The timer does not exist: it has fired, was cancelled or was never set.
     UnknownTimer,
-    /// The timer's time is later.
+    /// The timer's deadline has not been reached.
     NotDue,
-    /// There are as many timers, or as many bytes of them, as there may be. Not set.
+    /// The limit on the number or total size of timers is reached. The timer was not set.
     Full,
-    /// The payload is larger than that of a timer may be. Not set.
+    /// The payload exceeds the limit for one timer. The timer was not set.
     TooLarge,
-    /// No entry of timers. Not applied.
+    /// The entry is not a valid timer entry and was not applied.
     Malformed,
 }
 
 impl TimerReply {
-    /// Appends the bytes of a reply.
+    /// Appends the encoded reply to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         let status = match self {
             Self::Applied(_) => status::APPLIED,
@@ -207,10 +212,11 @@ impl TimerReply {
         }
     }
 
-    /// Reads a reply. What the machine replied is a slice of `bytes`.
+    /// Decodes a reply. The inner machine's reply is a slice of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] if it is none.
+    ///
+    /// Returns [`Malformed`] if `bytes` is not a valid reply.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         let reply = match head(VERSION, &mut rest, "no reply of timers")? {
@@ -281,15 +287,15 @@ mod tests {
         let wrong: [&[u8]; 12] = [
             b"",
             b"\x00",
-            b"\xe0ab",        // one of sessions
-            b"\xd5",          // a kind to come
-            b"\xd1",          // cut off
-            b"\xd1\xff",      // cut off
+            b"\xe0ab",        // a session entry
+            b"\xd5",          // a future kind
+            b"\xd1",          // truncated
+            b"\xd1\xff",      // truncated
             b"\xd1\x81\x00",  // not the shortest form
             b"\xd2\x00",      // timer 0
-            b"\xd2\x01\x01",  // something follows
-            b"\xd3\x01",      // cut off
-            b"\xd3\x01\x01x", // something follows
+            b"\xd2\x01\x01",  // trailing bytes
+            b"\xd3\x01",      // truncated
+            b"\xd3\x01\x01x", // trailing bytes
             b"\xd4\xff\xff\xff\x7f\x02\x03",
         ];
         for bytes in wrong {

@@ -1,12 +1,14 @@
-//! Timers in snapshots: written ahead of the machine's chunks, read from any cut of them.
+//! The timers section of a snapshot. It precedes the inner machine's chunks and can be read with
+//! any chunk boundaries.
 //!
 //! ```text
 //! image = "CTI1" | limits (3 numbers) | timers | timer ... | crc32 u32 LE
 //! timer = id - id of the one before (the first: id) | time, ms since 1970 | length | so many bytes
 //! ```
-//! All numbers are LEB128 in their shortest form. Timers are in the order of their ids, so equal tables give equal
-//! images. The checksum is of all bytes before it. The image ends with a chunk; the chunks of the machine follow. The
-//! limits are together in the first chunk.
+//!
+//! All numbers are LEB128 in their shortest form. Timers are ordered by id, so equal tables have
+//! equal encodings. The checksum covers all preceding bytes. The section ends at a chunk boundary,
+//! and the inner machine's chunks follow. The limits are entirely within the first chunk.
 
 use std::vec;
 
@@ -19,7 +21,7 @@ use crate::layers::timers::table::{Table, Timer};
 use crate::layers::{CutOff, Parse, Records, take, varint};
 use crate::limits::{TIMER_PAYLOAD_BYTES_MAX, TIMERS_MAX};
 
-/// The timers of a moment, on their way into an image.
+/// Encodes a point-in-time view of the timers as snapshot records.
 pub(crate) struct TimerRecords {
     /// The first record, until it is written.
     head: Option<Vec<u8>>,
@@ -28,7 +30,7 @@ pub(crate) struct TimerRecords {
 }
 
 impl TimerRecords {
-    /// Takes the timers as they are now, with a pointer for each.
+    /// Captures the current timers by cloning one pointer per timer.
     pub(crate) fn new(table: &Table) -> Self {
         let timers = table.share();
         let mut head = TimerParse::MAGIC.to_vec();
@@ -53,11 +55,11 @@ impl Records for TimerRecords {
     }
 }
 
-/// Timers on their way out of an image.
+/// Decodes the timers from snapshot records.
 #[derive(Debug, Default)]
 pub(crate) struct TimerParse {
     table: Table,
-    /// So many timers are to come; `None` before the first record.
+    /// Number of timers still to read, or `None` before the first record.
     lacks: Option<u64>,
     last: u64,
 }
@@ -80,7 +82,7 @@ impl Parse for TimerParse {
                 return Err(Self::damaged(&flaw));
             }
             let timers = take!(rest);
-            // There may be more than the limits allow now.
+            // The count may exceed the currently configured limit.
             if timers > TIMERS_MAX {
                 return Err(Self::damaged("there are too many"));
             }

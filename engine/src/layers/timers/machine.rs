@@ -1,4 +1,4 @@
-//! [`Timers`]: a state machine around another one.
+//! [`Timers`]: a wrapper that adds timers to a state machine.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -12,9 +12,10 @@ use crate::layers::{Layers, pass};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
-/// Gives a state machine timers; see the [module](super).
+/// Adds timers to a state machine. See the [module](super) documentation.
 ///
-/// It takes [`Entry`]s and answers with [`TimerReply`]s. Queries go to the machine as they are.
+/// It applies [`Entry`] payloads and replies with a [`TimerReply`]. Queries are passed to the inner
+/// machine unchanged.
 #[derive(Debug)]
 pub struct Timers<M> {
     machine: M,
@@ -23,17 +24,19 @@ pub struct Timers<M> {
 }
 
 impl<M: StateMachine> Timers<M> {
-    /// Timers around `machine`, which must be empty. Every entry of the shard must be an [`Entry`], from the first
-    /// one on: others are refused as malformed.
+    /// Wraps `machine`, which must be empty. Every entry of the shard, from the first one on, must
+    /// be an [`Entry`]. Other payloads are rejected as malformed.
     pub fn new(machine: M) -> Self {
         Self::around(machine, false)
     }
 
-    /// Timers around a machine that has been used without them. Payloads and snapshots which are not of timers go
-    /// to the machine as they are, and its replies to them come as they are.
+    /// Wraps a state machine that has already been used without timers. Payloads and snapshots that
+    /// are not in the timer format are passed to the machine unchanged, and its replies to them are
+    /// returned unchanged.
     ///
-    /// The machine's own payloads must not begin with a byte from `0xD0` to `0xDF`, and its snapshots not with
-    /// `CTI1`. All nodes must have it before the first timer is set.
+    /// The machine's own payloads must not begin with a byte from `0xD0` to `0xDF`, and its
+    /// snapshots must not begin with `CTI1`. All nodes must have this layer before the first timer
+    /// is set.
     pub fn over_old_log(machine: M) -> Self {
         Self::around(machine, true)
     }
@@ -42,17 +45,17 @@ impl<M: StateMachine> Timers<M> {
         Self { machine, table: Table::default(), layers: Layers::new(takes_bare) }
     }
 
-    /// The machine inside.
+    /// Returns the inner state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// What timers may take in this shard now.
+    /// Returns the shard's current timer limits.
     pub fn limits(&self) -> TimerLimits {
         self.table.limits()
     }
 
-    /// How many timers there are.
+    /// Returns the number of pending timers.
     pub fn count(&self) -> usize {
         self.table.len()
     }
@@ -129,7 +132,8 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         self.machine.query(request, reply);
     }
 
-    /// Entries that change nothing are the machine's own: those of this layer all change something.
+    /// Forwards a read to the inner machine. Only its payloads can be read-only, because all timer
+    /// entries modify state.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.read(payload, reply);
@@ -143,7 +147,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         }
     }
 
-    /// What is the machine's own; other entries come one by one.
+    /// Prefetches only unwrapped payloads. Timer entries are processed one at a time.
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
         if self.layers.takes_bare() {
             self.machine.prefetch(&mut payloads.filter(|payload| !Entry::is_one(payload)));
@@ -156,7 +160,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         }
         match Entry::decode(payload) {
             Ok(Entry::Plain(payload)) => self.machine.frees_space(&payload),
-            // What a timer has for the machine leaves the timers with it.
+            // Removing a timer frees its payload.
             Ok(Entry::Cancel { .. } | Entry::Fire { .. }) => true,
             Ok(Entry::Set { .. } | Entry::Configure(_)) | Err(_) => false,
         }
@@ -166,7 +170,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
         self.machine.memory_bytes().saturating_add(self.table.bytes())
     }
 
-    /// Timers that were accepted fire even above the limit.
+    /// Counts fire entries as zero, so that accepted timers fire even above the memory limit.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.layers.takes_bare() && !Entry::is_one(payload) {
             return self.machine.memory_growth(payload);
@@ -191,7 +195,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     }
 }
 
-/// Firing: what is due by the leader's wall clock is proposed to fire.
+/// Proposes fire entries for the timers that are due on the leader's wall clock.
 impl<M: StateMachine> LeaderHook for Timers<M> {
     fn times(&self) -> HookTimes {
         HookTimes::of(self.machine.hook()).or_at(self.table.next_ms())

@@ -1,63 +1,77 @@
-//! Timers that fire once in the cluster.
+//! Replicated timers that fire exactly once in the cluster.
 //!
-//! [`Timers`] stands around a state machine. A timer is set by an entry, with a time and a payload; when the time has
-//! come, the machine is given the payload as if somebody had proposed it: once, whatever crashes, changes of leader,
-//! repeated proposals, restarts and snapshots do. Timers are state of the shard: they change by entries of the log alone,
-//! are the same on all replicas, and are part of snapshots.
+//! [`Timers`] wraps a state machine. An entry sets a timer with a deadline and a payload. At the
+//! deadline, the inner machine receives the payload as if a client had proposed it. This happens
+//! once, regardless of crashes, leader changes, repeated proposals, restarts and snapshots. Timers
+//! are replicated shard state: they change only through log entries, are identical on all replicas
+//! and are included in snapshots.
 //!
 //! # Entries
-//! | entry | what it does |
+//!
+//! | entry | effect |
 //! |---|---|
-//! | plain | goes to the machine as it is: one byte more than without timers |
-//! | set | makes a timer. Its id is the index of this entry |
+//! | plain | passed to the inner machine unchanged, at an overhead of one byte |
+//! | set | creates a timer whose id is the index of this entry |
 //! | cancel | removes a timer |
-//! | fire | removes a timer that is due, and gives its payload to the machine |
-//! | configure | new [`TimerLimits`] |
+//! | fire | removes a timer that is due and passes its payload to the inner machine |
+//! | configure | sets new [`TimerLimits`] |
 //!
-//! **A timer's id is the index of its entry.** It comes once in the life of a shard, so a late *cancel* or *fire* never
-//! meets another timer of that name. The price: who does not know whether its *set* was applied does not know the id
-//! either. Sessions around the timers mend that: a *set* that is sent again is answered again.
+//! **A timer's id is the index of the entry that set it.** A shard never reuses an index, so a
+//! delayed *cancel* or *fire* cannot match a different timer. The drawback is that a client that
+//! does not know whether its *set* was applied does not know the id either. Wrapping the timers in
+//! sessions solves this, because a retried *set* gets the original reply.
 //!
-//! # Who fires
-//! The replica that leads, by its [hook](crate::hook): when its wall clock shows the time of a timer or more, it
-//! proposes to *fire* it, with the timer's id and that clock. **Applying that entry** is what fires the timer: all
-//! replicas see the same id, the same clock, and the same timers, so all of them fire it there, or nobody does.
+//! # Firing
 //!
-//! | the entry names a timer that | what happens |
+//! When the leader's wall clock reaches a timer's deadline, its [hook](crate::hook) proposes a
+//! *fire* entry with the timer's id and the clock reading. The timer fires **when that entry is
+//! applied**. All replicas see the same id, clock reading and timers, so either all of them fire it
+//! at that entry or none does.
+//!
+//! | timer named by the entry | result |
 //! |---|---|
-//! | is there, and whose time is at or before the clock of the entry | it is removed, and the machine gets the payload |
-//! | is there, and whose time is later | nothing: *not due* |
-//! | is not there: fired, cancelled, never set | nothing: *unknown timer* |
+//! | exists, with a deadline at or before the entry's clock reading | it is removed, and the inner machine receives the payload |
+//! | exists, with a later deadline | no effect: *not due* |
+//! | missing: fired, cancelled or never set | no effect: *unknown timer* |
 //!
 //! # Failures
-//! - **The leader dies before the entry is committed**: the timer is there, and the next leader proposes to fire it. It may
-//!   do so although the entry of the old one is committed yet, or the same entry may be in the log twice: the second one
-//!   finds no timer.
-//! - **The leader's proposal is refused** (overloaded, disk full): the timer is late.
-//! - **A replica starts from a snapshot**: it has the timers that were there at that entry. What fired before is not
-//!   among them, what fires after it is in the log.
+//!
+//! - **The leader fails before the entry is committed**: the timer still exists, and the next
+//!   leader proposes to fire it. The old leader's entry may still be committed as well, or the same
+//!   entry may be in the log twice. The second entry then finds no timer.
+//! - **The leader's proposal is rejected** (overloaded, disk full): the timer fires late.
+//! - **A replica starts from a snapshot**: it has the timers that existed at the snapshot's last
+//!   entry. Timers that fired earlier are not included, and later fire entries are in the log.
 //!
 //! # Clocks
-//! No replica looks at its clock while it applies. A timer fires **never before some leader's wall clock has shown its
-//! time**, and as soon as that of the present leader does, within ticks and the time of a commit. So with clocks that are
-//! wrong or jump:
-//! - *ahead*: what is due by that clock fires, too early by as much as the clock is wrong, and never again;
-//! - *back*: timers are late until the clock has caught up, or somebody with a better one leads;
-//! - *another leader whose clock is behind*: what has fired stays fired, the rest is late.
 //!
-//! Nothing of a wrong clock is kept: timers that are set later know nothing of it.
+//! Replicas never read their clocks while applying entries. A timer **never fires before some
+//! leader's wall clock has reached its deadline**. It fires once the current leader's clock does,
+//! with a delay of a few ticks plus one commit. Wrong or jumping clocks have these effects:
+//!
+//! - *The clock is ahead*: timers that are due on that clock fire early by the clock error, and do
+//!   not fire again.
+//! - *The clock is set back*: timers are late until the clock catches up or a node with a better
+//!   clock becomes leader.
+//! - *A new leader's clock lags*: timers that have fired stay fired, and the others are late.
+//!
+//! Clock readings are not stored, so a wrong clock does not affect timers that are set later.
 //!
 //! # Limits
-//! [`TimerLimits`] are state as well, changed by an entry only. A *set* beyond them is refused as *full*, and one with a
-//! payload that is too large as *too large*; the timers that are there stay.
+//!
+//! [`TimerLimits`] are replicated state too, and only an entry changes them. A *set* that exceeds
+//! them is rejected as *full*, or as *too large* if its payload is too large. Existing timers are
+//! not affected.
 //!
 //! # Snapshots
-//! As with [sessions](crate::layers::session): the timers first, in chunks of their own, then those of the machine. Beginning
-//! one costs a pointer for each timer.
 //!
-//! Formats: `docs/log-records.md`.
+//! As with [sessions](crate::layers::session), the timers come first, in their own chunks, followed
+//! by the inner machine's chunks. Starting a snapshot costs one pointer per timer.
+//!
+//! The formats are described in `docs/log-records.md`.
 //!
 //! # Example
+//!
 //! ```
 //! use bytes::{Bytes, BytesMut};
 //! use coracle_engine::hook::{HookCall, LeaderHook};
@@ -112,7 +126,7 @@ pub use bounds::TimerLimits;
 pub use codec::{Entry, Malformed, TimerReply};
 pub use machine::Timers;
 
-/// A timer of a shard: the index of the entry that set it.
+/// Identifies a timer within a shard. It is the index of the entry that set the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimerId(pub u64);
 

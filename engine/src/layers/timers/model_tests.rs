@@ -1,4 +1,5 @@
-//! Timers beside a simple model: each fires once, in its time, whatever is proposed again and whoever is restored.
+//! Model-based tests of timers: each timer fires once and on time, despite repeated proposals and
+//! restores.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,8 +17,8 @@ use crate::{
     SnapshotStream, StateMachine, Term, restore_chunks, snapshot_chunks,
 };
 
-/// Remembers all it was given, with the index; the reply is the payload. Wants to be called every second, and at
-/// 1,000,000 by the wall clock.
+/// Records every payload with its index, and replies with the payload. Its hook is due every second
+/// and at wall clock time 1,000,000.
 #[derive(Default)]
 struct Journal {
     entries: Vec<u8>,
@@ -78,7 +79,7 @@ fn call(unix_ms: u64) -> HookCall {
     HookCall { shard: ShardId(0), term: Term(1), unix_ms, interval: false }
 }
 
-/// Lists, and a look through all of them.
+/// A reference implementation that uses linear scans.
 #[derive(Default)]
 struct Model {
     limits: TimerLimits,
@@ -126,7 +127,7 @@ impl Model {
     }
 }
 
-/// What comes next in the log, or happens to a replica.
+/// The next log entry, or an event on a replica.
 #[derive(Clone, Debug)]
 enum Step {
     Plain(u8),
@@ -134,25 +135,26 @@ enum Step {
         at_ms: u64,
         bytes: usize,
     },
-    /// Of the newest timers.
+    /// Cancels one of the newest timers.
     Cancel(u64),
     Fire {
         back: u64,
         now_ms: u64,
     },
-    /// The leader's hook is called; with a second leader that has not seen what the first one proposed.
+    /// Calls the leader's hook. `twice` simulates a second leader that has not seen the first one's
+    /// proposals.
     Hook {
         now_ms: u64,
         twice: bool,
     },
-    /// An entry that was there comes again.
+    /// A duplicate of an earlier entry.
     Again(usize),
     Configure {
         timers: u64,
         payload_bytes: u64,
     },
     Garbage(Vec<u8>),
-    /// Another replica begins with a snapshot.
+    /// Restores a second replica from a snapshot.
     Restore,
 }
 
@@ -179,7 +181,7 @@ proptest! {
     fn timers_fire_once_and_as_the_model_says(steps in steps()) {
         let mut model = Model::default();
         let mut full = Timers::new(Journal::default());
-        // A replica that is restored again and again.
+        // A replica that is restored repeatedly.
         let mut other = Timers::new(Box::new(Journal::default()) as Box<dyn StateMachine>);
         let (mut log, mut fired) = (Vec::<Bytes>::new(), BTreeMap::new());
         for step in &steps {
@@ -189,7 +191,7 @@ proptest! {
                 Step::Restore => {
                     let chunks = image(&mut full);
                     prop_assert_eq!(&chunks, &image(&mut other));
-                    // Half a restoration before it leaves nothing behind.
+                    // An earlier partial restore must leave no trace.
                     other.restore(Restore::Begin).unwrap();
                     other.restore(Restore::Chunk(&chunks[0])).unwrap();
                     restore_chunks(&mut other, &chunks).unwrap();
@@ -234,7 +236,7 @@ proptest! {
             }
         }
         prop_assert_eq!(&full.machine().entries, &model.journal.entries);
-        // In the end, everything fires, in bounded steps.
+        // All timers eventually fire, in a bounded number of steps.
         while full.count() > 0 {
             let before = full.count();
             for payload in full.call(call(u64::MAX)) {
@@ -262,7 +264,7 @@ fn a_stream_shows_its_moment_while_timers_fire() {
     assert_eq!(machine.count(), 5);
     assert_eq!(snapshot_chunks(stream).unwrap(), before);
     assert_ne!(image(&mut machine), before);
-    // A restoration ends the streams before it.
+    // A restore aborts earlier snapshot streams.
     let stream = machine.snapshot().unwrap();
     restore_chunks(&mut machine, &before).unwrap();
     assert!(matches!(snapshot_chunks(stream), Err(SnapshotError::Abandoned(_))));
@@ -317,8 +319,8 @@ fn an_old_log_goes_to_the_machine_as_it_is() {
     );
 }
 
-/// Sessions around timers: a *set* that is sent again is answered again, and the clock of the sessions and the
-/// timers come from one hook.
+/// With sessions wrapping timers, a retried *set* gets the original reply, and one hook drives both
+/// the session clock and the timers.
 #[test]
 fn timers_are_set_once_in_sessions() {
     let mut machine = Sessions::new(Timers::new(Journal::default()));

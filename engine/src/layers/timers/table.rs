@@ -1,4 +1,4 @@
-//! [`Table`]: all timers of a shard, changed by one entry at a time.
+//! [`Table`]: all timers of a shard, updated one entry at a time. Its invariants are:
 //!
 //! ```text
 //! every timer is in `by_time` at its time, and nothing else is       `bytes` is the sum of what they count for
@@ -15,13 +15,13 @@ use crate::limits::TIMER_COST_BYTES;
 /// One timer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Timer {
-    /// When it is due, milliseconds since 1970.
+    /// The deadline, in milliseconds since the Unix epoch.
     pub(crate) at_ms: u64,
     pub(crate) payload: Bytes,
 }
 
 impl Timer {
-    /// What it counts for.
+    /// Returns the timer's accounted size.
     pub(crate) fn cost(&self) -> u64 {
         TIMER_COST_BYTES + self.payload.len() as u64
     }
@@ -51,12 +51,12 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// A table with these limits, and no timer.
+    /// Creates an empty table with the given limits.
     pub(crate) fn restored(limits: TimerLimits) -> Self {
         Self { limits, ..Self::default() }
     }
 
-    /// Returns the bytes that the timers count for.
+    /// Returns the accounted size of all timers.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -65,17 +65,17 @@ impl Table {
         self.limits
     }
 
-    /// How many timers there are.
+    /// Returns the number of timers.
     pub(crate) fn len(&self) -> usize {
         self.timers.len()
     }
 
-    /// All timers as they are now.
+    /// Returns a copy of all current timers.
     pub(crate) fn share(&self) -> Vec<(TimerId, Timer)> {
         self.timers.iter().map(|(id, timer)| (*id, timer.clone())).collect()
     }
 
-    /// Adds a timer whatever the limits.
+    /// Adds a timer without checking the limits.
     pub(crate) fn insert(&mut self, id: TimerId, timer: Timer) {
         self.bytes += timer.cost();
         self.by_time.insert((timer.at_ms, id));
@@ -83,7 +83,7 @@ impl Table {
         assert!(before.is_none(), "timer {id} is there already");
     }
 
-    /// Makes the timer of the entry with this index.
+    /// Sets a timer, unless it would exceed the limits.
     pub(crate) fn set(&mut self, id: TimerId, at_ms: u64, payload: &[u8]) -> Result<(), Refused> {
         if payload.len() as u64 > self.limits.payload_bytes {
             return Err(Refused::TooLarge);
@@ -93,17 +93,17 @@ impl Table {
         if is_full || self.bytes + cost > self.limits.bytes {
             return Err(Refused::Full);
         }
-        // A copy: the payload may be a slice of something much larger.
+        // Copy the payload, because it may be a slice of a much larger buffer.
         self.insert(id, Timer { at_ms, payload: Bytes::copy_from_slice(payload) });
         Ok(())
     }
 
-    /// Removes a timer. False if there is none.
+    /// Removes a timer. Returns `false` if it does not exist.
     pub(crate) fn cancel(&mut self, id: TimerId) -> bool {
         self.remove(id).is_some()
     }
 
-    /// Removes a timer if it is due at this time; gives what the machine is to get.
+    /// Removes a timer if it is due at `now_ms`, and returns its payload.
     pub(crate) fn fire(&mut self, id: TimerId, now_ms: u64) -> Result<Bytes, Unfired> {
         let timer = self.timers.get(&id).ok_or(Unfired::Unknown)?;
         if timer.at_ms > now_ms {
@@ -112,17 +112,17 @@ impl Table {
         self.remove(id).map(|timer| timer.payload).ok_or(Unfired::Unknown)
     }
 
-    /// New limits, which make sense. The timers that are there stay.
+    /// Sets new limits, which must be valid. Existing timers are retained.
     pub(crate) fn configure(&mut self, limits: TimerLimits) {
         self.limits = limits;
     }
 
-    /// When the next timer is due.
+    /// Returns the earliest deadline.
     pub(crate) fn next_ms(&self) -> Option<u64> {
         self.by_time.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// The timers that are due at this time, those first that are due longest.
+    /// Returns the timers that are due at `now_ms`, earliest deadline first.
     pub(crate) fn due(&self, now_ms: u64) -> impl Iterator<Item = TimerId> {
         self.by_time.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms).map(|(_, id)| *id)
     }
@@ -134,7 +134,7 @@ impl Table {
         Some(timer)
     }
 
-    /// Checks what holds between the fields.
+    /// Checks the table's invariants.
     #[cfg(test)]
     pub(crate) fn assert_whole(&self) {
         assert_eq!(self.by_time.len(), self.timers.len());

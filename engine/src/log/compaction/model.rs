@@ -1,5 +1,6 @@
-//! A core's log that is compacted as this module decides, step by step, with shards of several kinds. After
-//! each step the disk must be within its bounds and everything that counts in the log.
+//! A step-by-step model of a core's log, with several kinds of shards, that carries out the
+//! compactor's decisions. After each step, disk usage must be within bounds and all live records
+//! must still be in the log.
 
 #![allow(clippy::unwrap_used)]
 
@@ -22,12 +23,12 @@ pub(crate) struct Replica {
     pub(crate) no_quorum: bool,
     /// Bytes since the last snapshot.
     log_bytes: u64,
-    /// A snapshot under way: at which index, and when it is done.
+    /// The running snapshot: its index and the step at which it finishes.
     snapshot: Option<(LogIndex, u64)>,
-    /// What is read to be written again, and when that is done.
+    /// The running rewrite and the step at which its read finishes.
     rewrite: Option<(Action, u64)>,
     pub(crate) state_bytes: u64,
-    /// Its snapshot had no room; it is not tried again before this step.
+    /// Step before which a snapshot that ran out of space is not retried.
     paused_until: u64,
 }
 
@@ -44,17 +45,17 @@ pub(crate) struct World {
     durable: Lsn,
     pub(crate) appended: Lsn,
     pub(crate) pressure: Pressure,
-    /// Bytes of records that clients gave.
+    /// Bytes of records written by clients.
     pub(crate) written: u64,
-    /// Bytes of records that were written again.
+    /// Bytes of rewritten records.
     pub(crate) rewritten: u64,
-    /// Steps in which something was decided, per kind: trim, compact, snapshot, rewrite.
+    /// Number of actions of each kind: trim, compact, snapshot, rewrite.
     pub(crate) decided: [u64; 4],
     pub(crate) highest: u64,
     pub(crate) snapshots_max: usize,
-    /// How many shards are written again at the same time.
+    /// Maximum number of concurrent rewrites.
     pub(crate) rewrites_max: usize,
-    /// The level at which it is decided at least.
+    /// Minimum pressure level for decisions.
     pub(crate) least: Pressure,
     trimmed: bool,
     /// Whether anything was done in the last step.
@@ -86,7 +87,7 @@ impl World {
         }
     }
 
-    /// A number below `bound`.
+    /// Returns a random number below `bound`.
     pub(crate) fn random(&mut self, bound: u64) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// A client's entries, unless they are refused.
+    /// Appends entries from a client. Returns `false` if they are rejected.
     pub(crate) fn propose(&mut self, shard: ShardId, count: u64, bytes: usize) -> bool {
         if self.pressure == Pressure::Refuse {
             return false;
@@ -134,7 +135,7 @@ impl World {
         true
     }
 
-    /// A vote: never refused.
+    /// Stores a vote. Votes are never rejected.
     pub(crate) fn vote(&mut self, shard: ShardId) {
         let replica = self.replicas.entry(shard).or_default();
         replica.hard_state += 1;
@@ -142,7 +143,8 @@ impl World {
         self.append(shard, &[Given::HardState(state)]);
     }
 
-    /// One turn of the core: time passes, what is under way ends, and what is decided begins.
+    /// Runs one iteration of the core: advances time, completes running work and starts new
+    /// actions.
     pub(crate) fn turn(&mut self) {
         self.step += 1;
         if self.random(3) > 0 {
@@ -197,7 +199,7 @@ impl World {
                 group.push(Given::Kept(entry(at, 1, bytes as usize)));
             }
         }
-        // As many at a time as one batch takes.
+        // Append one batch's worth at a time.
         for part in group.chunks(64) {
             self.append(shard, part);
         }
@@ -208,7 +210,7 @@ impl World {
         let states: ShardStates =
             self.replicas.iter().map(|(id, replica)| (*id, replica.state.clone())).collect();
         let running = self.replicas.values().filter(|r| r.snapshot.is_some()).count();
-        // One that is being taken has its space.
+        // The running snapshot's space is already counted.
         let taken = self.replicas.iter().find(|(_, replica)| replica.snapshot.is_some());
         let next = states.next_snapshot_bytes(taken.map(|(id, _)| *id), u64::MAX);
         let situation = Situation {
@@ -272,7 +274,7 @@ impl World {
                 self.decided[3] += 1;
                 assert!(entries.is_some() || hard_state || base);
                 let (delay, step) = (self.random(4), self.step);
-                // What is not begun is asked for again.
+                // A rewrite that is not started is requested again.
                 let running = self.replicas.values().filter(|r| r.rewrite.is_some()).count();
                 if running < self.rewrites_max {
                     let replica = self.replicas.get_mut(&shard).unwrap();
@@ -320,7 +322,7 @@ impl World {
         }
     }
 
-    /// Nothing that counted and was durable is lost by a power cut now.
+    /// Checks that a power failure now would lose no live, durable record.
     fn check_crash(&self) {
         let mut recovery = Recovery::new(0);
         for stored in self.log.segments.iter().flat_map(|segment| &segment.records) {
@@ -335,7 +337,7 @@ impl World {
         for (id, replica) in &self.replicas {
             let shard = found.shards.get(id).map(|shard| shard.as_ref().unwrap());
             let last = shard.map_or(0, |shard| shard.last.0);
-            // Whatever of it is durable by now is in the log, or in the snapshot.
+            // All durable entries of the shard are in the log or in the snapshot.
             let newest = self.log.segments.iter().flat_map(|segment| &segment.records);
             let volatile = newest.filter(|r| r.shard == *id && r.place.end > self.durable).count();
             assert!(last + volatile as u64 >= replica.last, "{id}: {last} of {}", replica.last);

@@ -1,4 +1,4 @@
-//! Tests of the decisions about a log that grows, over the simulated core of `model.rs`.
+//! Tests of the compaction policy, using the simulated core of `model.rs`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,8 +18,8 @@ fn replica(world: &mut World, shard: u32) -> &mut Replica {
     world.replicas.entry(ShardId(shard)).or_default()
 }
 
-/// The shards of a usual core: some busy, one with a follower that is always far behind, many idle, one
-/// that has no quorum and more uncommitted than a segment holds.
+/// Runs one step of a typical workload: a few busy shards, one with a follower that always lags,
+/// many idle ones, and one without a quorum whose uncommitted entries exceed a segment.
 fn step(world: &mut World, step: u64) {
     for shard in 0..4 {
         let (count, bytes) = (1 + world.random(8), 100 + world.random(3000) as usize);
@@ -68,7 +68,7 @@ fn the_disk_stays_within_its_bounds_for_10_000_steps() {
     assert_eq!(world.replicas[&ShardId(30)].last, 600);
     assert_eq!(world.index.shard(ShardId(30)).unwrap().base().0, LogIndex(0));
 
-    // Nobody writes any more: it comes to rest.
+    // Compaction stops once the writes stop.
     let mut acted = 0;
     for _ in 0..2000 {
         world.turn();
@@ -84,7 +84,8 @@ fn the_disk_stays_within_its_bounds_for_10_000_steps() {
     assert!(world.index.shard(ShardId(30)).unwrap().base().0 > LogIndex(0));
 }
 
-/// More is uncommitted than half of the disk: writes are refused, and nothing is written round and round.
+/// With more than half of the disk uncommitted, writes are rejected and the data is not rewritten
+/// endlessly.
 #[test]
 fn what_cannot_be_freed_is_refused_and_left_alone() {
     let mut world = World::new(budget(8), 3);
@@ -110,7 +111,8 @@ fn what_cannot_be_freed_is_refused_and_left_alone() {
     assert!(world.propose(ShardId(0), 1, 100));
 }
 
-/// Snapshots that are larger than the reserve: each finds room beside the log, and the log goes on.
+/// Snapshots that are larger than the reserve still fit beside the log, and the log keeps making
+/// progress.
 #[test]
 fn a_large_state_has_room_for_its_next_snapshot() {
     let mut world = World::new(budget(24), 9);
@@ -120,14 +122,14 @@ fn a_large_state_has_room_for_its_next_snapshot() {
             let (count, bytes) = (1 + world.random(8), 100 + world.random(3000) as usize);
             world.propose(ShardId(shard), count, bytes);
         }
-        world.turn(); // looks at the bounds
+        world.turn(); // checks the bounds
     }
-    // If the log may take that room, there is one snapshot and nothing after it.
+    // If the log could use that space, progress would stop after the first snapshot.
     let [trims, _, snapshots, _] = world.decided;
     assert!(trims > 10 && snapshots > 10, "{:?}", world.decided);
 }
 
-/// On a full disk, the log may get no segment before it has given up one.
+/// On a full disk, the log may have to free a segment before it can get a new one.
 #[test]
 fn a_small_log_frees_its_oldest_segment_if_it_gets_no_other() {
     let mut world = World::new(budget(24), 5);
@@ -142,7 +144,7 @@ fn a_small_log_frees_its_oldest_segment_if_it_gets_no_other() {
     assert!(world.log.segments.len() < 3, "{:?}", world.decided);
 }
 
-/// What is written again takes room, which a log that gets no further segment must keep for bases and votes.
+/// Rewrites use space that a log without another segment must keep for bases and votes.
 #[test]
 fn a_log_without_room_asks_for_snapshots_of_what_it_would_write_again() {
     let mut world = World::new(budget(24), 5);
@@ -178,7 +180,7 @@ fn a_log_without_room_asks_for_snapshots_of_what_it_would_write_again() {
     assert!(snapshots(&cramped) && !rewrites(&cramped), "{cramped:?}");
 }
 
-/// A thousand small shards, each of which holds a little of every segment.
+/// A thousand small shards, each with a few records in every segment.
 #[test]
 fn many_small_shards_are_not_all_asked_for_snapshots() {
     let mut world = World::new(budget(24), 11);
@@ -265,7 +267,8 @@ fn what_is_kept_behind_a_snapshot_is_about_as_much_as_is_asked_for() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Any mix of shards: within bounds, nothing lost, and at rest when nobody writes.
+    /// For any mix of shards, disk usage stays within bounds, nothing is lost, and compaction stops
+    /// when the writes stop.
     #[test]
     fn any_core_stays_within_bounds_and_comes_to_rest(
         seed in any::<u64>(),

@@ -61,7 +61,7 @@ fn what_is_not_durable_stays_and_so_does_all_behind_it() {
     assert_eq!(memory.bytes(), 0);
 }
 
-/// A group that was cut must not take what came in its place with it.
+/// Evicting a truncated group must not evict the entries that replaced its tail.
 #[test]
 fn a_group_that_was_cut_evicts_only_what_is_left_of_it() {
     let mut memory = Memory::new(0);
@@ -129,8 +129,8 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 }
 
 proptest! {
-    /// The bytes counted are those of the entries that a list of them holds, and never more than the budget
-    /// and what can't leave.
+    /// The byte count matches a model that lists all entries, and never exceeds the budget plus the
+    /// entries that cannot be evicted.
     #[test]
     fn bytes_are_those_of_the_entries_in_memory(
         ops in ops(),
@@ -142,7 +142,7 @@ proptest! {
             _ => LogIndex(u64::MAX),
         };
         let mut memory = Memory::new(budget);
-        // Per shard: index to cost and end.
+        // Per shard, maps each index to its cost and end position.
         let mut model: BTreeMap<u32, BTreeMap<u64, (u64, u64)>> = BTreeMap::new();
         let (mut end, mut durable) = (0u64, 0u64);
         for op in ops {

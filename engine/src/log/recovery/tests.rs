@@ -1,4 +1,4 @@
-//! Tests of what a restart makes of a log, against shards without one.
+//! Tests of log recovery, against a model of the shards that has no log.
 
 #![allow(clippy::unwrap_used)]
 
@@ -44,7 +44,7 @@ fn finish(recovery: Recovery, snapshot: Option<(u64, u64)>) -> Result<RecoveredS
     recovered.unwrap().shards.remove(&SHARD).unwrap().map_err(|unusable| unusable.error)
 }
 
-/// Base, last index and the terms, in short.
+/// Returns the base, last index and terms in compact form.
 fn shape(shard: &RecoveredShard) -> ((u64, u64), u64, Vec<(u64, u64)>) {
     let terms = shard.terms.iter().map(|(index, term)| (index.0, term.0)).collect();
     ((shard.base.0.0, shard.base.1.0), shard.last.0, terms)
@@ -94,7 +94,7 @@ fn reconfiguration(index: u64, term: u64, configuration: &Configuration) -> Entr
     Entry { kind, payload: configuration.encode(), ..entry(index, term, 8) }
 }
 
-/// Also those that are not in memory any more, and of those that were overwritten only what is there now.
+/// This includes entries that are no longer in memory, and excludes overwritten ones.
 #[test]
 fn configurations_are_found_wherever_they_lie() {
     let change = |index, term, count| reconfiguration(index, term, &voters(count));
@@ -115,7 +115,8 @@ fn configurations_are_found_wherever_they_lie() {
     assert_eq!(found(&anew, Some((9, 2))).unwrap().configurations, []);
 }
 
-/// A summary has no payloads: a segment with a configuration has none, and is read.
+/// Summaries have no payloads, so a segment with a configuration gets no summary and is read in
+/// full.
 #[test]
 fn segments_with_configurations_have_no_summary() {
     let mut log = FakeLog::new();
@@ -137,7 +138,7 @@ fn what_lies_below_the_base_is_ignored() {
     let shard = found(&groups, Some((5, 1))).unwrap();
     assert_eq!(shape(&shard), ((5, 1), 10, vec![(6, 1)]));
     assert_eq!(shard.entries.len(), 5);
-    // An older base that comes again, and entries at it.
+    // An older base is replayed again, along with entries around it.
     let groups = [base(5, 1, false), base(3, 1, false), entries(2, 6, 1)];
     assert_eq!(shape(&found(&groups, Some((5, 1))).unwrap()), ((5, 1), 6, vec![(6, 1)]));
 }
@@ -174,7 +175,7 @@ fn a_hole_makes_the_shard_unusable_unless_a_snapshot_covers_it() {
     // Entry 5 follows entry 4 of the same term, for one leader wrote both.
     let shard = found(&groups, Some((4, 1))).unwrap();
     assert_eq!((shard.base.0, shard.last), (LogIndex(4), LogIndex(8)));
-    // Of another term, it may or may not.
+    // With a different term, entry 5 may or may not follow the snapshot.
     let groups = [entries(1, 2, 1), entries(5, 8, 2)];
     assert_eq!(found(&groups, Some((4, 1))), gap(2, 5));
     assert_eq!(found(&[entries(3, 4, 1)], None), gap(0, 3));
@@ -187,7 +188,8 @@ fn a_snapshot_that_was_being_installed_replaces_the_log() {
         let shard = found(&[groups, vec![state(4, 3)]].concat(), Some((9, 3))).unwrap();
         assert_eq!((shape(&shard), shard.entries.len()), (((9, 3), 9, vec![]), 0));
         assert_eq!((shard.unstored, shard.hard_state.commit), (reset(9, 3), LogIndex(9)));
-        // Written again before the base is, it must not name entries that the log lacks.
+        // If the hard state is rewritten before the base is stored, it must not refer to entries
+        // that the log lacks.
         assert_eq!(shard.recorded.commit, LogIndex(3));
     }
     let shard = found(&[entries(1, 12, 3)], Some((9, 3))).unwrap();
@@ -242,7 +244,7 @@ fn a_shard_that_was_found_damaged_stays_so_until_it_begins_anew() {
     assert!(found(&[&groups[..], &[base(0, 0, true), state(2, 0)]].concat(), None).is_ok());
 }
 
-/// Earlier programs marked a shard as damaged when its state machine refused a snapshot.
+/// Earlier versions marked a shard as damaged when its state machine rejected a snapshot.
 #[test]
 fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
     let damaged = HardState { standing: VotingStatus::DAMAGED, ..hard_state(2, Some(3), 1) };
@@ -263,7 +265,7 @@ fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
     );
     let hole = trusting(&[base(2, 1, false), entries(6, 7, 2), mark.clone()], Some((4, 2)));
     assert!(matches!(hole, Err(ShardError::Gap { .. })), "{hole:?}");
-    // What came behind them may have been given up.
+    // Entries after the rewritten ones may have been freed.
     let cut = trusting(&[base(2, 1, false), kept(3, 5, 2), mark], Some((4, 2)));
     assert_eq!(cut, Err(ShardError::FoundBefore { shard: SHARD }));
 }
@@ -283,7 +285,7 @@ fn a_shard_that_is_left_keeps_its_place_in_the_index() {
     assert_eq!((index.base().0, index.last()), (LogIndex(0), LogIndex(5)));
 }
 
-/// What a restart makes of `before`, a damaged part, and `after`.
+/// Recovers a log that consists of `before`, a damaged part, and `after`.
 fn found_around_damage(
     before: &[Vec<Given>],
     after: &[Vec<Given>],
@@ -294,7 +296,7 @@ fn found_around_damage(
         log.append(SHARD, group);
     }
     log.seal();
-    // What would be there is left out; another shard stands for it.
+    // A record of another shard stands in for the damaged part.
     let (_, behind) = log.append(ShardId(99), &state(1, 0));
     log.seal();
     for group in after {
@@ -324,14 +326,14 @@ fn a_shard_outlives_damage_if_all_that_counts_lies_behind_it() {
         let found = found_around_damage(&before, &after, Some((5, 1)));
         assert!(found.is_ok(), "{before:?} {after:?}: {found:?}");
     }
-    // No hard state, nothing at all, or entries that begin before it.
+    // After the damage there is no hard state, no record at all, or only part of the entries.
     assert!(is_damaged(&[state(1, 0)], &[entries(1, 3, 1)], None));
     assert!(is_damaged(&[state(1, 0), entries(1, 3, 1)], &[], None));
     assert!(is_damaged(&[entries(1, 3, 1)], &[state(1, 0), entries(4, 4, 1)], None));
     assert!(is_damaged(&[entries(1, 3, 1)], &[state(1, 0)], None));
-    // Written again, they don't tell where the log ended.
+    // Rewritten entries do not show where the log ended.
     assert!(is_damaged(&[], &[state(1, 0), kept(1, 3, 1)], None));
-    // A snapshot has what is before the damage; but not up to it.
+    // One snapshot covers the entries before the damage; the other ends too early.
     let around = ([entries(1, 3, 1)], [state(1, 0), entries(4, 6, 1)]);
     let shard = found_around_damage(&around.0, &around.1, Some((4, 1))).unwrap();
     assert_eq!(shape(&shard), ((4, 1), 6, vec![(5, 1)]));
@@ -384,11 +386,11 @@ fn the_newest_entries_that_fit_are_in_memory() {
     assert!((50_000..=60_000).contains(&recovered.memory.bytes()));
 }
 
-/// What a shard is, without a log.
+/// The expected state of a shard.
 #[derive(Clone, Debug, Default)]
 struct Model {
     base: (u64, u64),
-    /// Index to term and bytes.
+    /// Maps each index to its term and payload size.
     entries: BTreeMap<u64, (u64, usize)>,
     term: u64,
     hard_state: HardState,
@@ -436,7 +438,7 @@ enum Op {
     },
     EndBatch,
     Seal,
-    /// Writes what the oldest segment still holds again, and gives it up.
+    /// Rewrites the live records of the oldest segment and frees it.
     Free,
 }
 
@@ -460,7 +462,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 1..120)
 }
 
-/// A log, the index that a core would keep of it, and what its shards are.
+/// A log, the index that a core would keep for it, and the expected state of its shards.
 struct World {
     log: FakeLog,
     index: Index,
@@ -573,7 +575,7 @@ impl World {
 }
 
 proptest! {
-    /// A restart finds what the shards are; with summaries, the very same index as without.
+    /// Recovery yields the expected shards, and the same index with or without summaries.
     #[test]
     fn a_restart_finds_every_shard_as_it_was(
         ops in ops(),
@@ -583,7 +585,7 @@ proptest! {
         let mut world =
             World { log: FakeLog::new(), index: Index::default(), shards: BTreeMap::new() };
         ops.iter().for_each(|op| world.run(op));
-        // As long as nothing was trimmed, all that the core's index knows can be read again.
+        // If nothing was trimmed, recovery reproduces the core's index exactly.
         let is_whole = world.log.segments[0].start == Lsn(4096);
         world.index.interrupt();
         let World { log, shards, index } = &world;
@@ -631,7 +633,7 @@ proptest! {
         prop_assert!(cost <= budget);
     }
 
-    /// An index that was told of every record says of each live entry where its record is.
+    /// An index that has seen every record locates the record of each live entry.
     #[test]
     fn every_entry_lies_where_the_index_says(ops in ops(), pick in any::<Pick>()) {
         let mut world =

@@ -87,12 +87,13 @@ fn holes_are_found() {
     assert_eq!(runs.locate(LogIndex(13)), None);
 }
 
-/// What is known of one entry, one by one.
+/// Maps each entry's index to its term and end position.
 type Model = BTreeMap<u64, (u64, u64)>;
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// Entries from some distance before the end on, so many, in the same or the next term.
+    /// Appends `count` entries, starting `back` entries before the end, in the same or the next
+    /// term.
     Append {
         back: u64,
         count: u64,
@@ -124,8 +125,8 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 }
 
 proptest! {
-    /// Runs say of every entry what a list of all entries says: its term, and a part of the log that holds
-    /// its record; and they are few.
+    /// For every entry, the runs agree with the model on its term and on a bounded part of the log
+    /// that holds its record.
     #[test]
     fn runs_agree_with_a_list_of_entries(ops in ops(), size in 50u64..60_000) {
         let (mut runs, mut model, mut base) = (Runs::default(), Model::new(), 0u64);

@@ -1,4 +1,4 @@
-//! What waits for a log that has no room, and what goes ahead.
+//! Tests of which records wait, and which overtake them, when the log is full.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ use crate::Term;
 
 const ENTRY_BYTES: usize = 10 << 10;
 
-/// A log of three segments, and what does its work.
+/// Returns storage over a three-segment log, and a function that polls the log's driver.
 fn storage() -> (Storage<MemDisk>, impl FnMut()) {
     let mut options = Options::default();
     options.segment_bytes = SEGMENT_BYTES_MIN;
@@ -42,7 +42,7 @@ fn take(storage: &mut Storage<MemDisk>, shard: u32, change: impl FnOnce(&mut Rea
     storage.take(ShardId(shard), &mut ready);
 }
 
-/// Entries of shard 0 until the log has no room for them; gives the last that it took.
+/// Appends entries of shard 0 until the log is full. Returns the index of the last accepted entry.
 fn fill(storage: &mut Storage<MemDisk>, mut work: impl FnMut(), bytes: usize) -> u64 {
     for index in 1.. {
         work();
@@ -78,7 +78,7 @@ fn what_the_log_has_no_room_for_is_in_nobody_elses_way() {
     assert_eq!(storage.waiting().0, 4, "{what}");
 }
 
-/// However small the entries are that fill the log.
+/// This holds however small the entries that fill the log are.
 #[test]
 fn entries_leave_room_for_the_votes_of_other_shards() {
     let (mut storage, mut work) = storage();
@@ -88,7 +88,8 @@ fn entries_leave_room_for_the_votes_of_other_shards() {
     assert_eq!(storage.hard_state(ShardId(1)), Some(vote(5)));
 }
 
-/// Whoever gives up what a record replaces waits until everything is durable that was appended.
+/// Replaced records are freed only once the log is durable up to the appended position, so that
+/// position must be current.
 #[test]
 fn a_group_that_is_taken_in_part_counts_as_appended_so_far() {
     let (mut storage, mut work) = storage();
@@ -103,7 +104,7 @@ fn a_group_that_is_taken_in_part_counts_as_appended_so_far() {
     assert_eq!(Some(storage.appended()), shard.runs.iter().map(|run| run.end).max());
 }
 
-/// Who needs them can read them there only, and waits for that.
+/// Readers can only read the new copy, so they wait for it to become durable.
 #[test]
 fn entries_that_are_written_again_are_announced_when_that_is_durable() {
     let (mut storage, mut work) = storage();

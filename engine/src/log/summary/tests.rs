@@ -1,4 +1,4 @@
-//! Tests of the summaries of segments, and the bytes of their format.
+//! Tests of segment summaries and their encoding.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,7 +25,7 @@ fn items() -> Vec<Item> {
     ]
 }
 
-/// The bytes that `docs/log-records.md` describes.
+/// Checks the bytes described in `docs/log-records.md`.
 #[test]
 fn the_format_is_that_of_version_1() {
     let mut golden = vec![1, 0, 0x20, 0, 0, 0, 0, 0, 0];
@@ -57,7 +57,7 @@ fn what_is_not_of_this_segment_or_version_is_not_understood() {
 fn collect(summaries: &mut Summaries, stretch: u64, index: u64) {
     let batch = Lsn(stretch + 100 * index);
     let place = Place { batch, end: Lsn(batch.0 + 100) };
-    // Terms differ, so no two make one run.
+    // Use distinct terms so that the entries do not merge into one run.
     let run = Run::new(LogIndex(index), LogIndex(index), Term(index), place, 100);
     let item = Item::Run { shard: ShardId(1), run, kept: false };
     summaries.collect(Stretch(Lsn(stretch)), item);
@@ -79,7 +79,7 @@ fn a_summary_is_of_its_segment_and_fits() {
     assert_eq!((summaries.count, summaries.parts.len()), (0, 0));
 }
 
-/// Nobody asks for summaries, or a segment holds more than fits one.
+/// Memory stays bounded if summaries are never taken, or if a segment has too many items for one.
 #[test]
 fn what_is_collected_is_bounded() {
     let mut summaries = Summaries::default();

@@ -1,4 +1,4 @@
-//! The log by hand, and against a model that keeps everything.
+//! Example-based and model-based tests of the Raft log.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -70,8 +70,8 @@ fn ranges_stop_at_the_ends() {
     assert_eq!(indexes(3, 2), [0; 0]);
 }
 
-/// The write of (1, 2) was overtaken by two overwritings and its report comes late: it says
-/// nothing about the entry that now sits there with the same term.
+/// The durability report for (1, 2) arrives after two overwrites. It must not count for the entry
+/// that now has the same index and term.
 #[test]
 fn a_stale_report_of_durability_does_not_count_after_two_overwritings() {
     let mut log = log(&[1]);
@@ -108,13 +108,13 @@ fn committed_entries_stay() {
     log.truncate_from(LogIndex(2));
 }
 
-/// All entries that ever were, and the positions beside them.
+/// A reference log that keeps every entry, with its cursors.
 #[derive(Default)]
 struct Model {
-    /// Entry 1 first. Those at or below the base are still here.
+    /// All entries from index 1, including those at or below the base.
     entries: Vec<Entry>,
     base: u64,
-    /// What is at most in memory.
+    /// The lowest index that may be in memory.
     memory: u64,
     committed: u64,
 }
@@ -168,19 +168,19 @@ impl Model {
     }
 }
 
-/// Numbers are taken modulo what is possible.
+/// An operation on the log. Arguments are reduced modulo their valid range.
 #[derive(Clone, Debug)]
 enum Op {
-    /// So many entries, in a term that is so much later.
+    /// Appends entries: their count, and the increase of the term.
     Append(u64, u64),
-    /// Everything written is durable.
+    /// Marks all entries as durable.
     Flush,
     Commit(u64),
-    /// Cut from so many before the end, and one entry in the next term.
+    /// Truncates this many entries, and appends one in the next term.
     Overwrite(u64),
     Evict(u64),
     Compact(u64),
-    /// A snapshot so far beyond the end.
+    /// Installs a snapshot this far beyond the end.
     Reset(u64),
 }
 
@@ -282,8 +282,8 @@ fn runs_that_can_t_be_are_refused() {
     assert!(matches!(found, Err(StartError::TermsBroken { .. })), "{found:?}");
 }
 
-/// The report of what was written before a snapshot replaced the log says nothing about what is written
-/// after it at the same places.
+/// A durability report from before a snapshot replaced the log must not count for later entries at
+/// the same indexes.
 #[test]
 fn a_report_from_before_a_replacement_does_not_count() {
     let mut log = log(&[1, 1, 1]);

@@ -1,16 +1,16 @@
-//! The share of bandwidth that transfers of one core may take together, so that commits are not hurt.
+//! Limits the combined bandwidth of a core's transfers, so that they do not slow down commits.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use crate::env::Env;
 
-/// A token bucket that never refuses: it says how long to wait.
+/// A token bucket that never rejects a request, and instead returns how long to wait.
 ///
-/// It keeps one number, the time at which it would be full again. Taking bytes moves that time on, also
-/// beyond the depth of the bucket; who takes then waits until the bytes are there. Whoever asks first is
-/// served first, so that connections that take equal pieces in turn get equal shares; and who goes away
-/// while it waits leaves nothing behind but the bytes of one piece.
+/// Its only state is the time at which it will be full again. Taking bytes advances that time, even
+/// beyond the bucket's depth, and the caller then waits until the bytes are available. Callers are
+/// served in order, so connections that take equal pieces in turn get equal shares. A caller that
+/// is cancelled while waiting wastes at most one piece.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {
     bytes_per_second: u64,
@@ -19,14 +19,14 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// A full bucket. 0 bytes per second: no limit.
+    /// Creates a full bucket. A rate of 0 means unlimited.
     #[must_use]
     pub fn new(bytes_per_second: u64, burst_bytes: u64) -> Self {
         Self { bytes_per_second, burst_bytes, full_at: Duration::ZERO }
     }
 
-    /// Takes `bytes` at the time `now` and returns how long to wait before they are used. In any span
-    /// of time, what is used is at most the burst, the rate times the span, and one piece.
+    /// Takes `bytes` at time `now` and returns how long to wait before using them. Usage in any
+    /// interval is at most the burst, plus the rate times the interval, plus one piece.
     pub fn take(&mut self, bytes: u64, now: Duration) -> Duration {
         if self.bytes_per_second == 0 {
             return Duration::ZERO;
@@ -37,14 +37,14 @@ impl TokenBucket {
         self.full_at.saturating_sub(now).saturating_sub(depth)
     }
 
-    /// How long `bytes` take to flow in.
+    /// Returns the time it takes to refill `bytes`.
     fn time_of(&self, bytes: u64) -> Duration {
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
 
-/// The budget of one core, shared by all its transfers in both directions.
+/// The bandwidth budget of one core, shared by all its transfers in both directions.
 #[derive(Debug)]
 pub struct TransferBudget {
     bucket: RefCell<TokenBucket>,
@@ -52,24 +52,28 @@ pub struct TransferBudget {
 }
 
 impl TransferBudget {
-    /// So many bytes per second, and so many at once after a quiet time. 0 bytes per second: no limit.
+    /// Creates a budget with the given rate, and the burst allowed after an idle period. A rate of
+    /// 0 means unlimited.
     ///
-    /// A rate below [`PIECE_BYTES`](crate::snapshot::transfer::limits::PIECE_BYTES) times the connections of the core per
-    /// [`SILENCE_MAX`](crate::snapshot::transfer::limits::SILENCE_MAX) makes peers take a slow transfer for a dead one.
+    /// If the rate allows less than [`PIECE_BYTES`](crate::snapshot::transfer::limits::PIECE_BYTES)
+    /// for each of the core's connections per
+    /// [`SILENCE_MAX`](crate::snapshot::transfer::limits::SILENCE_MAX), peers mistake a slow
+    /// transfer for a dead one.
     #[must_use]
     pub fn new(bytes_per_second: u64, burst_bytes: u64) -> Self {
         let bucket = RefCell::new(TokenBucket::new(bytes_per_second, burst_bytes));
         Self { bucket, waited: Cell::default() }
     }
 
-    /// No limit.
+    /// Creates an unlimited budget.
     #[must_use]
     pub fn unlimited() -> Self {
         Self::new(0, 0)
     }
 
-    /// From now on it is as if it had been [made](TransferBudget::new) with these, unless it was; who waits already,
-    /// waits on. Returns whether it was made with others.
+    /// Resets the budget as if [created](TransferBudget::new) with these parameters, unless they
+    /// are unchanged. Callers that are already waiting are not affected. Returns `true` if the
+    /// parameters changed.
     pub fn set_rate(&self, bytes_per_second: u64, burst_bytes: u64) -> bool {
         let bucket = &mut *self.bucket.borrow_mut();
         let changes =
@@ -90,7 +94,7 @@ impl TransferBudget {
         }
     }
 
-    /// Time that transfers have waited for it, all together.
+    /// Returns the total time that transfers have waited for the budget.
     #[must_use]
     pub fn waited(&self) -> Duration {
         self.waited.get()
@@ -146,8 +150,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Takers that ask for the next piece when the last one was granted: no span of time sees more
-        /// than it may, and all of them get the same.
+        /// When callers request the next piece as soon as the previous one is granted, no interval
+        /// exceeds the limit and all callers get equal shares.
         #[test]
         fn no_span_of_time_sees_more_than_its_share(
             rate in 1_000_u64..10_000_000,
@@ -181,7 +185,8 @@ mod tests {
             }
         }
 
-        /// Nor does it hold back: waiting is never longer than what was taken before explains.
+        /// The bucket does not over-throttle: no wait is longer than the bytes taken so far
+        /// require.
         #[test]
         fn nobody_waits_longer_than_needed(
             rate in 1_u64..1_000_000_000,

@@ -1,53 +1,57 @@
-//! Bounds of transfers of snapshots, each with its reason.
+//! Limits for snapshot transfers, each with its rationale.
 
 use std::time::Duration;
 
-/// Requests that a puller may have outstanding, and that a sender takes before it stops reading: with
-/// chunks of 1 MiB more than any product of bandwidth and delay that one connection fills.
+/// Maximum outstanding requests of a puller, and the number that a sender queues before it stops
+/// reading. With 1 MiB chunks, this exceeds any bandwidth-delay product that one connection can
+/// fill.
 pub const REQUESTS_OUTSTANDING_MAX: usize = 32;
 
-/// Requests outstanding unless the owner says otherwise: what a sender reads ahead, and as much again for
-/// what lies in the buffers of both sockets, up to 10 MiB. Measured: 8 keep the sender's disk idle at times.
+/// Default number of outstanding requests: the sender's read-ahead, plus as much again for the
+/// buffers of both sockets, which hold up to 10 MiB. In measurements, 8 sometimes left the sender's
+/// disk idle.
 pub const REQUESTS_OUTSTANDING_DEFAULT: usize = 16;
 
-/// Chunks that a sender reads ahead or holds on one connection: what a disk needs to be read at its full
-/// speed while it writes, too. With usual chunks 8 MiB, with the largest 16 MiB.
+/// Maximum chunks that a sender reads ahead or holds per connection. This is enough to read a disk
+/// at full speed while it is also being written. It takes 8 MiB with typical chunks and 16 MiB with
+/// the largest.
 pub const CHUNKS_READ_AHEAD_MAX: usize = 8;
 
-/// Connections that one core serves at a time; whoever comes beyond is told to come again later. A
-/// cluster's other members, all at once, for what is usually one of them.
+/// Maximum connections that one core serves concurrently. Further peers are asked to retry later.
+/// This allows all other members of a cluster to pull at once, although usually only one does.
 pub const CONNECTIONS_SERVED_MAX: usize = 4;
 
-/// What is sent or received at a stretch before other tasks of the core run and the budget is asked
-/// again: about 50 us of copying.
+/// Bytes sent or received before yielding to the core's other tasks and consulting the budget
+/// again. Copying them takes about 50 us.
 pub const PIECE_BYTES: usize = 256 << 10;
 
-/// Received bytes after which the chunks so far are made durable: what a crash of the receiver costs at
-/// most. Nothing is received meanwhile: every 64 MiB, it cost a tenth of the speed.
+/// Bytes received between syncs, which is the most that a receiver crash can lose. Receiving pauses
+/// during a sync, and syncing every 64 MiB cost a tenth of the throughput.
 pub const SYNC_EVERY_BYTES: u64 = 256 << 20;
 
-/// How often one chunk is asked for before the snapshot is given up: damage on the way does not repeat
-/// itself, damage at the source does.
+/// Maximum requests for one chunk before the download is aborted. Corruption in transit does not
+/// recur, but corruption at the source does.
 pub const CHUNK_TRIES_MAX: u32 = 4;
 
-/// How long a piece may take to arrive or to be taken before the connection is given up.
+/// Maximum time to send or receive one piece before the connection is closed.
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How long a sender keeps a connection on which nothing is asked.
+/// How long a sender keeps a connection without requests open.
 pub const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// How long the snapshot of a shard that was served last stays after its connection: time for the puller to come
-/// back.
+/// How long a shard's most recently served snapshot stays pinned after its connection ends, so that
+/// the puller can reconnect.
 pub const PIN_GRACE: Duration = Duration::from_secs(60);
 
-/// How many connections in a row may bring nothing, not even that the sender is busy, before a pull is given
-/// up. It costs little: what is there is kept, and whoever leads by then offers a snapshot with each heartbeat.
+/// Maximum consecutive connections that yield neither a chunk nor a busy response before a pull is
+/// aborted. Aborting is cheap: the received chunks are kept, and the current leader offers a
+/// snapshot with each heartbeat.
 pub const CONNECTIONS_IN_VAIN_MAX: u32 = 8;
 
-/// First pause before a puller connects again; it doubles up to [`RECONNECT_PAUSE_MAX`].
+/// Initial backoff before a puller reconnects. It doubles up to [`RECONNECT_PAUSE_MAX`].
 pub const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(50);
 
-/// Longest pause before a puller connects again.
+/// Maximum backoff before a puller reconnects.
 pub const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 const _: () = assert!(REQUESTS_OUTSTANDING_DEFAULT <= REQUESTS_OUTSTANDING_MAX);

@@ -1,5 +1,5 @@
-//! Requests and answers of a transfer: two headers of fixed size, and nothing by which memory is taken
-//! before it is checked.
+//! Requests and responses of a snapshot transfer. Both have fixed-size headers, and lengths are
+//! validated before memory is allocated for them.
 //!
 //! ```text
 //! request, 32 bytes
@@ -10,10 +10,12 @@
 //!  0       2         3      4        5      8       12       16         20         24
 //!  | C0 AE | version | kind | status | zero | chunk | length | body crc | head crc | body ...
 //! ```
-//! All numbers are little-endian, both checksums CRC-32 (IEEE); the head's covers all bytes before it. A
-//! header is valid if and only if magic and version are ours, the checksum matches, kind and status are
-//! known, what must be zero is, and the length is within the limit of its kind. After an invalid one the
-//! connection can't be trusted. `docs/wire-format.md` says the rest.
+//!
+//! All numbers are little-endian and both checksums are CRC-32 (IEEE). The header checksum covers
+//! all preceding bytes. A header is valid if and only if the magic, version and checksum match, the
+//! kind and status are known, fields that must be zero are zero, and the length is within the limit
+//! for its kind. After an invalid header, the connection cannot be trusted. See
+//! `docs/wire-format.md` for details.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -22,24 +24,24 @@ use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_MANIFEST_BYTES_MAX, TERM_
 use crate::snapshot::SnapshotId;
 use crate::{LogIndex, ShardId, Term};
 
-/// Bytes of a request.
+/// Length of a request.
 pub const REQUEST_BYTES: usize = 32;
 
-/// Bytes of an answer's header.
+/// Length of a response header.
 pub const ANSWER_BYTES: usize = 24;
 
-/// Version of requests and answers.
+/// Version of the transfer protocol.
 pub const TRANSFER_VERSION: u8 = 1;
 
 const REQUEST_MAGIC: [u8; 2] = [0xC0, 0xAD];
 const ANSWER_MAGIC: [u8; 2] = [0xC0, 0xAE];
 
-/// What is asked for.
+/// The requested part of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// The manifest.
     Manifest,
-    /// The chunk of that number.
+    /// The chunk with this number.
     Chunk(u32),
 }
 
@@ -60,7 +62,7 @@ impl Part {
         }
     }
 
-    /// Longest body of this part.
+    /// Returns the maximum body length for this part.
     fn bytes_max(self) -> usize {
         match self {
             Self::Manifest => SNAPSHOT_MANIFEST_BYTES_MAX,
@@ -72,13 +74,13 @@ impl Part {
 /// A request for one part of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Of which snapshot.
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Which part.
+    /// The requested part.
     pub part: Part,
 }
 
-/// How a request went. The numbers are part of the format.
+/// The outcome of a request. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Status {
@@ -86,66 +88,67 @@ pub enum Status {
     Ok = 0,
     /// There is no such snapshot, or no such chunk in it.
     Unknown = 1,
-    /// The chunk could not be read as it was written.
+    /// The chunk is corrupt or unreadable on the sender's disk.
     Damaged = 2,
-    /// Not now, or too many are served: close, and come again later.
+    /// The sender is temporarily unavailable or has too many connections. Disconnect and retry
+    /// later.
     Busy = 3,
 }
 
-/// The header of an answer.
+/// The header of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// What was asked for.
+    /// The requested part.
     pub part: Part,
-    /// How it went.
+    /// The outcome of the request.
     pub status: Status,
-    /// Bytes of the body; 0 unless [`Status::Ok`].
+    /// Length of the body. 0 unless the status is [`Status::Ok`].
     pub bytes: u32,
-    /// CRC-32 of the body; 0 unless [`Status::Ok`].
+    /// CRC-32 of the body. 0 unless the status is [`Status::Ok`].
     pub checksum: u32,
 }
 
-/// A header is not valid: the connection must be closed.
+/// An error for an invalid header. The connection must be closed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum MessageError {
-    /// The first bytes are not those of such a header.
+    /// The header starts with the wrong magic bytes.
     #[error("a header of a transfer begins with {found:02x?}, not with {expected:02x?}")]
     Magic {
-        /// What was received.
+        /// The received bytes.
         found: [u8; 2],
-        /// What it should begin with.
+        /// The expected bytes.
         expected: [u8; 2],
     },
-    /// The peer speaks another version.
+    /// The peer uses a different protocol version.
     #[error(
         "the peer speaks version {0} of the transfer of snapshots, this node speaks {TRANSFER_VERSION}"
     )]
     Version(u8),
-    /// It was damaged on the way.
+    /// The header was corrupted in transit.
     #[error("damaged header of a transfer: checksum {found:08x}, computed {computed:08x}")]
     Checksum {
-        /// The checksum it carries.
+        /// The checksum in the header.
         found: u32,
-        /// The checksum of what was received.
+        /// The checksum computed from the received bytes.
         computed: u32,
     },
-    /// It says what no sender should.
+    /// A field has an invalid value.
     #[error("malformed header of a transfer: {0}")]
     Malformed(&'static str),
-    /// The body would be longer than its kind allows.
+    /// The body length exceeds the limit for its kind.
     #[error("a body of {bytes} bytes for {part:?}, at most {max} are allowed")]
     TooLong {
-        /// Of what.
+        /// The part that the body belongs to.
         part: Part,
-        /// Length it states.
+        /// The length in the header.
         bytes: u32,
-        /// Longest of its kind.
+        /// The maximum length for this kind.
         max: usize,
     },
 }
 
 impl Request {
-    /// The request as it is sent.
+    /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> [u8; REQUEST_BYTES] {
         let (kind, chunk) = self.part.numbers();
@@ -161,10 +164,11 @@ impl Request {
         bytes
     }
 
-    /// The request in `bytes`.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// [`MessageError`] if it is not valid.
+    ///
+    /// Returns a [`MessageError`] if the request is invalid.
     pub fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<Self, MessageError> {
         check(bytes, REQUEST_MAGIC)?;
         let snapshot = SnapshotId {
@@ -181,21 +185,21 @@ impl Request {
 }
 
 impl Answer {
-    /// The answer that has `body`, whose checksum is known.
+    /// Creates a response header for `body`, whose checksum is already known.
     #[must_use]
     pub fn with_body(part: Part, body: &Bytes, checksum: u32) -> Self {
         let bytes = u32::try_from(body.len()).expect("bodies are limited by their store");
         Self { part, status: Status::Ok, bytes, checksum }
     }
 
-    /// An answer without a body.
+    /// Creates a response header without a body.
     #[must_use]
     pub fn without(part: Part, status: Status) -> Self {
         assert!(status != Status::Ok, "an answer that is right has a body");
         Self { part, status, bytes: 0, checksum: 0 }
     }
 
-    /// The header as it is sent.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; ANSWER_BYTES] {
         let (kind, chunk) = self.part.numbers();
@@ -211,10 +215,11 @@ impl Answer {
         bytes
     }
 
-    /// The header in `bytes`.
+    /// Decodes a response header.
     ///
     /// # Errors
-    /// [`MessageError`] if it is not valid.
+    ///
+    /// Returns a [`MessageError`] if the header is invalid.
     pub fn decode(bytes: &[u8; ANSWER_BYTES]) -> Result<Self, MessageError> {
         check(bytes, ANSWER_MAGIC)?;
         let status = match bytes[4] {
@@ -244,13 +249,13 @@ impl Answer {
     }
 }
 
-/// Puts the checksum at the end of a header.
+/// Writes the checksum at the end of a header.
 fn seal<const N: usize>(bytes: &mut [u8; N]) {
     let checksum = crc32fast::hash(&bytes[..N - 4]);
     bytes[N - 4..].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// In the order that gives the most telling error.
+/// Checks the magic, version and checksum, in the order that gives the most informative error.
 fn check<const N: usize>(bytes: &[u8; N], expected: [u8; 2]) -> Result<(), MessageError> {
     let found = [bytes[0], bytes[1]];
     if found != expected {
@@ -339,8 +344,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Any bytes, with a checksum that is right or not, are an error or a header that can be written
-        /// in one way only, and that states no length beyond its limit.
+        /// Arbitrary bytes, with or without a valid checksum, either fail to decode or are the
+        /// unique encoding of a header whose length is within its limit.
         #[test]
         fn any_bytes_are_an_error_or_the_one_way_to_write_a_header(
             mut bytes in any::<[u8; REQUEST_BYTES]>(),

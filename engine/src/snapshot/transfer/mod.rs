@@ -1,27 +1,30 @@
-//! Snapshots pulled from a peer, over connections of their own, so that bulk never delays heartbeats or
-//! entries.
+//! Downloads snapshots from peers over dedicated connections, so that bulk data never delays
+//! heartbeats or entries.
 //!
-//! # How it is used
-//! 1. A core that has snapshots to give makes one [`SnapshotService`](serve::SnapshotService) over its
-//!    store and hands it to what accepts its peers; it gets every connection that was greeted with
-//!    SnapshotHello.
-//! 2. A core that was offered a snapshot makes a [`Pull`](pull::Pull) and runs it with a function that
-//!    [connects](dial::connect) to the core that hosts the shard over there. It ends with the snapshot
-//!    durable in the store, or says why it gave up.
-//! 3. Both take what they send or receive from the core's one [`TransferBudget`](budget::TransferBudget).
+//! # Usage
 //!
-//! # The protocol
-//! The puller asks, the sender answers in the order of the requests ([`message`]). What is outstanding is
-//! the credit: the sender sends nothing that was not asked for, so that neither end needs more memory than
-//! the puller's window and the sender's read-ahead. Pulling makes it resumable: after a broken connection
-//! only what is missing is asked for, and a bad chunk is asked for again alone.
+//! 1. A core that serves snapshots creates one [`SnapshotService`](serve::SnapshotService) for its
+//!    store and passes it to its peer listener. The service receives every connection that starts
+//!    with `SnapshotHello`.
+//! 2. A core that was offered a snapshot creates a [`Pull`](pull::Pull) and runs it with a function
+//!    that [connects](dial::connect) to the remote core that hosts the shard. The pull ends with
+//!    the snapshot durable in the store, or with an error.
+//! 3. Both sides charge their traffic to their core's [`TransferBudget`](budget::TransferBudget).
 //!
-//! Chunks go through no other memory than the aligned buffer that they are read into: the sender's from
-//! its file to the socket, the receiver's from the socket to its file. They are sent without the padding
-//! of the file, which the receiver's store adds.
+//! # Protocol
 //!
-//! Decisions ([`window`], [`budget`], [`message`]) are plain functions; the sequences around them are
-//! [`serve`] and [`pull`].
+//! The puller sends requests, and the sender responds in the same order ([`message`]). Outstanding
+//! requests act as credit: the sender sends only requested data, so memory use is bounded by the
+//! puller's window and the sender's read-ahead. Pulling also makes transfers resumable. After a
+//! broken connection only the missing chunks are requested, and a bad chunk is requested again
+//! individually.
+//!
+//! Each side keeps a chunk in a single aligned buffer without copying it: the sender from the file
+//! to the socket, the receiver from the socket to the file. Chunks are sent without the file
+//! padding, which the receiver's store adds back.
+//!
+//! [`window`], [`budget`] and [`message`] contain the decision logic as plain functions. [`serve`]
+//! and [`pull`] contain the I/O around it.
 
 pub mod budget;
 pub mod limits;
@@ -37,7 +40,7 @@ pub mod cancel {
     pub use crate::cancel::Cancel;
 }
 
-/// How a connection for snapshots begins.
+/// Establishes connections for snapshot transfers.
 pub mod dial {
     pub use crate::transport::snapshot_dial::{Greeted, connect};
 }

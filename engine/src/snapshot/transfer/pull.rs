@@ -1,4 +1,4 @@
-//! The receiver's side: fetches a snapshot into the store, over as many connections as it takes.
+//! The receiving side of a transfer: downloads a snapshot into the store, reconnecting as needed.
 //!
 //! # States
 //!
@@ -7,27 +7,31 @@
 //!    ^           |            |
 //!    +--pause----+------------+   (connection broken, nothing heard, a bad header, busy)
 //! ```
-//! Every connection begins with the manifest: if it is the one that was being received, only what is
-//! missing is asked for; if the sender has another one under the same id by now, the reception begins
-//! anew. What was received before a restart of this node is there too: the store has verified it.
+//!
+//! Every connection starts by fetching the manifest. If it matches the one being received, only the
+//! missing chunks are requested. If the sender now has a different manifest with the same id, the
+//! download starts over. Chunks received before this node restarted are reused after the store has
+//! verified them.
 //!
 //! # Failure cases
 //!
-//! | found | what is done |
+//! | condition | action |
 //! |---|---|
-//! | no connection, end of the stream, nothing heard, a bad header, busy | pause (growing, jittered), connect again, ask for what is missing |
-//! | the same, several times without a chunk in between | given up: the sender may be gone for good, and another one leads and offers |
-//! | a chunk whose bytes are wrong, or that the sender can't read | it alone is asked for again, a few times; then the snapshot is given up, naming the chunk |
-//! | a manifest that is damaged or of another snapshot | the same |
-//! | the sender does not have the snapshot (any more) | given up: a newer one will be offered |
-//! | our disk fails or is full | given up; what is there stays for the next time |
-//! | told to give up | given up at the next wait |
+//! | failed connection, end of stream, timeout, invalid header, busy sender | back off with jitter, reconnect and request the missing chunks |
+//! | the same, except busy, several times without a chunk in between | abort: the sender may be permanently gone, and a new leader will offer a snapshot |
+//! | a chunk is corrupt or the sender cannot read it | request that chunk again a few times, then abort with an error that names it |
+//! | the manifest is corrupt or describes another snapshot | request it again a few times, then abort |
+//! | the sender does not have the snapshot, or no longer has it | abort: a newer one will be offered |
+//! | the local disk fails or is full | abort with the store's error |
+//! | the pull is cancelled | abort at the next await |
 //!
-//! Whatever fails, the snapshot before is not touched.
+//! No failure affects the previous snapshot.
 //!
 //! # Memory
-//! The writes in flight and the chunk that is received, each the largest chunk of the manifest: at most
-//! 10 MiB; the manifest; 4 bytes for each missing chunk.
+//!
+//! The in-flight writes and the chunk being received each use a buffer the size of the manifest's
+//! largest chunk, at most 10 MiB in total. The pull also holds the manifest and 4 bytes per missing
+//! chunk.
 
 use std::cell::Cell;
 use std::io;
@@ -59,14 +63,15 @@ use crate::snapshot::{
 
 pub use crate::transport::snapshot_dial::ConnectError;
 
-/// What one pull is bounded by.
+/// The limits of one pull.
 #[derive(Clone, Copy, Debug)]
 pub struct PullLimits {
-    /// Requests outstanding: the sender's credit. 1 to [`REQUESTS_OUTSTANDING_MAX`].
+    /// Maximum outstanding requests, which is the sender's credit. From 1 to
+    /// [`REQUESTS_OUTSTANDING_MAX`].
     pub requests_outstanding: usize,
     /// See [`SYNC_EVERY_BYTES`].
     pub sync_every_bytes: u64,
-    /// See [`CHUNK_TRIES_MAX`]; also for the manifest.
+    /// See [`CHUNK_TRIES_MAX`]. Also applies to the manifest.
     pub chunk_tries_max: u32,
     /// See [`CONNECTIONS_IN_VAIN_MAX`].
     pub connections_in_vain_max: u32,
@@ -92,100 +97,100 @@ impl Default for PullLimits {
     }
 }
 
-/// How far a pull is. The caller may look at any time.
+/// The progress of a pull. The caller can read it at any time.
 #[derive(Debug, Default)]
 pub struct PullProgress {
-    /// Bytes of the whole snapshot; 0 until its manifest is there.
+    /// Size of the whole snapshot in bytes, or 0 until the manifest has arrived.
     pub bytes_total: Cell<u64>,
-    /// Bytes of chunks that were taken in by this pull.
+    /// Bytes of chunks stored by this pull.
     pub bytes: Cell<u64>,
-    /// Chunks of the whole snapshot.
+    /// Number of chunks in the whole snapshot.
     pub chunks_total: Cell<u64>,
-    /// Chunks that are there, those of an earlier reception included.
+    /// Number of chunks present, including those from an earlier download.
     pub chunks: Cell<u64>,
-    /// Chunks that were no good and were asked for again.
+    /// Number of bad chunks that were requested again.
     pub retries: Cell<u64>,
-    /// Connections that broke and after which the pull went on.
+    /// Number of reconnects after a broken connection.
     pub reconnects: Cell<u64>,
-    /// How often a reception was gone on with that had chunks already.
+    /// Number of times a partial download with existing chunks was resumed.
     pub resumes: Cell<u64>,
 }
 
-/// Why a snapshot was given up.
+/// The reason why a pull was aborted.
 #[derive(Debug, Error)]
 pub enum PullError {
-    /// It was told to.
+    /// The pull was cancelled.
     #[error("pulling {id} was cancelled")]
     Cancelled {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
     },
-    /// The sender does not have it (any more): a newer one will be offered.
+    /// The sender does not have the snapshot, or no longer has it. A newer one will be offered.
     #[error("the sender does not have {id}")]
     Unknown {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
     },
-    /// The sender can't be reached any more, or has nothing to give.
+    /// The sender is unreachable or delivers no data.
     #[error("{id} is given up: {connections} connections in a row brought nothing: {cause}")]
     Unreachable {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// How many.
+        /// The number of consecutive failed connections.
         connections: u32,
-        /// How the last one ended.
+        /// The reason why the last connection ended.
         cause: String,
     },
-    /// One chunk could not be had as the manifest says it is.
+    /// A chunk repeatedly failed to match the manifest or could not be read.
     #[error("{id} is given up: {tries} times, chunk {number} was no good: {cause}")]
     Chunk {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// Which chunk.
+        /// The chunk number.
         number: u32,
-        /// How often it was asked for.
+        /// The number of attempts.
         tries: u32,
-        /// What was wrong the last time.
+        /// The error of the last attempt.
         cause: String,
     },
-    /// The manifest could not be had.
+    /// No valid manifest was received.
     #[error("{id} is given up: {tries} times, its manifest was no good: {cause}")]
     Manifest {
-        /// Which snapshot.
+        /// The snapshot.
         id: SnapshotId,
-        /// How often it was asked for.
+        /// The number of attempts.
         tries: u32,
-        /// What was wrong the last time.
+        /// The error of the last attempt.
         cause: ManifestFlaw,
     },
-    /// It could not be stored here.
+    /// The snapshot could not be stored locally.
     #[error(transparent)]
     Store(#[from] WriteError),
 }
 
-/// What is wrong with a manifest that was received.
+/// A problem with a received manifest.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ManifestFlaw {
-    /// Its bytes are not those that the sender read.
+    /// The manifest was corrupted in transit.
     #[error("its checksum is {found:#010x} instead of {expected:#010x}")]
     Checksum {
-        /// Of what was received.
+        /// The checksum of the received bytes.
         found: u32,
-        /// What the header of the answer says.
+        /// The checksum in the response header.
         expected: u32,
     },
-    /// They are no manifest.
+    /// The bytes are not a valid manifest.
     #[error("{0}")]
     Format(#[from] ManifestError),
-    /// It is that of another snapshot.
+    /// The manifest describes a different snapshot.
     #[error("it is that of {found}")]
     Other {
-        /// Which.
+        /// The snapshot that the manifest describes.
         found: SnapshotId,
     },
 }
 
-/// Why a connection ended before its time.
+/// The reason why a connection ended prematurely.
 #[derive(Debug, Error)]
 enum Broken {
     #[error("cannot connect: {0}")]
@@ -206,11 +211,11 @@ enum Broken {
     Manifest(ManifestFlaw),
 }
 
-/// How a connection ended, if not with all chunks.
+/// The outcome of a connection that did not deliver all chunks.
 enum Ended {
-    /// Connect again.
+    /// Reconnect and continue.
     Broken(Broken),
-    /// For good.
+    /// Abort the pull.
     GaveUp(PullError),
 }
 
@@ -220,25 +225,25 @@ impl<T: Into<Broken>> From<T> for Ended {
     }
 }
 
-/// What a pull needs besides a way to connect.
+/// The parameters of a snapshot download, except for the connect function.
 pub struct Pull<'a, E: Env> {
     /// The core's environment.
     pub env: &'a E,
-    /// Where the snapshot goes.
+    /// The destination store.
     pub store: &'a SnapshotStore<E::Disk>,
-    /// Which snapshot.
+    /// The snapshot to download.
     pub id: SnapshotId,
-    /// What it is bounded by.
+    /// The limits of the pull.
     pub limits: PullLimits,
-    /// The core's budget of bandwidth.
+    /// The core's bandwidth budget.
     pub budget: &'a TransferBudget,
-    /// Where to note how far it is.
+    /// Counters that the pull updates with its progress.
     pub progress: &'a PullProgress,
-    /// Tells it to give up.
+    /// Cancels the pull.
     pub cancel: &'a Cancel,
 }
 
-/// What a pull has so far.
+/// The state of a download in progress.
 struct Reception<D: Disk> {
     receiver: Receiver<D>,
     window: Window,
@@ -246,12 +251,13 @@ struct Reception<D: Disk> {
 }
 
 impl<E: Env> Pull<'_, E> {
-    /// Fetches the snapshot and makes it durable. `connect` opens a connection that was greeted; it is
-    /// called again whenever one has broken.
+    /// Downloads the snapshot and makes it durable. `connect` opens a connection and completes its
+    /// handshake. It is called again whenever a connection breaks.
     ///
     /// # Errors
-    /// [`PullError`] when the snapshot was given up. What was received stays in the store, for the next
-    /// attempt to go on with.
+    ///
+    /// Returns a [`PullError`] if the pull is aborted. Unless writing failed, the received chunks
+    /// stay in the store for the next attempt.
     pub async fn run<R, W, C>(&self, mut connect: C) -> Result<Rc<Manifest>, PullError>
     where
         R: StreamReader,
@@ -275,7 +281,7 @@ impl<E: Env> Pull<'_, E> {
             (Ok(None), None) => unreachable!("all chunks of {} without a manifest", self.id),
             (Err(error), reception) => {
                 if let Some(Reception { mut receiver, .. }) = reception {
-                    // Best effort: what is not durable now is asked for again.
+                    // Best effort: chunks that are not durable are requested again.
                     let _ = receiver.sync().await;
                 }
                 Err(error)
@@ -283,7 +289,8 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// Connects until all chunks are stored. Gives the manifest if the snapshot was there all along.
+    /// Reconnects until all chunks are stored. Returns the manifest if the store already had the
+    /// snapshot.
     async fn pull_all<R, W, C>(
         &self,
         connect: &mut C,
@@ -337,7 +344,7 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// How long to wait before the next connection.
+    /// Returns the backoff before the next connection.
     fn pause(&self, attempts: u32) -> Duration {
         pause(self.limits.pause_min, self.limits.pause_max, attempts, self.env.random())
     }
@@ -382,7 +389,7 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// Asks for the manifest and checks it.
+    /// Requests the manifest and validates it.
     async fn manifest<R: StreamReader, W: StreamWriter>(
         &self,
         incoming: &mut Incoming<R>,
@@ -417,7 +424,7 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// Begins the reception of `manifest`, or goes on with it.
+    /// Starts or resumes receiving the snapshot described by `manifest`.
     async fn begin(
         &self,
         manifest: Manifest,
@@ -475,7 +482,7 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// Receives the header of an answer.
+    /// Receives a response header.
     async fn answer<R: StreamReader>(
         &self,
         incoming: &mut Incoming<R>,
@@ -522,7 +529,7 @@ impl<E: Env> Pull<'_, E> {
         }
     }
 
-    /// Takes in the answer for a chunk.
+    /// Processes the response to a chunk request.
     async fn take_in<R: StreamReader>(
         &self,
         answer: Answer,
@@ -550,7 +557,7 @@ impl<E: Env> Pull<'_, E> {
                 return self.failed(window, number, "the sender can't read it".to_owned());
             }
         }
-        // Asked for by this manifest, so it has that chunk.
+        // The request was derived from this manifest, so the chunk exists.
         let expected = receiver.manifest().chunks[number as usize];
         if (answer.bytes, answer.checksum) != (expected.bytes, expected.checksum) {
             window.returned(number);
@@ -583,7 +590,7 @@ impl<E: Env> Pull<'_, E> {
         Ok(())
     }
 
-    /// A chunk is no good: it is asked for again, or the snapshot is given up.
+    /// Handles a bad chunk by requesting it again or aborting the pull.
     fn failed(&self, window: &mut Window, number: u32, cause: String) -> Result<(), Ended> {
         match window.failed(number) {
             Verdict::AskAgain => {
@@ -601,7 +608,8 @@ impl<E: Env> Pull<'_, E> {
     }
 }
 
-/// The pause before a connection: half of what the attempts so far say, and up to half of it at random.
+/// Returns an exponential backoff with jitter: half of the base delay, plus a random share of the
+/// other half.
 fn pause(min: Duration, max: Duration, attempts: u32, random: u64) -> Duration {
     let base = min.saturating_mul(1 << attempts.min(16)).min(max);
     base / 2 + base.mul_f64((random % 1000) as f64 / 2000.0)

@@ -1,4 +1,4 @@
-//! The requests of one connection that the sender has not come to yet.
+//! The requests of one connection that the sender has not processed yet.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,7 +24,7 @@ pub(crate) enum RequestsEnd {
     Message(#[from] MessageError),
 }
 
-/// A queue between the part that receives requests and the part that answers them.
+/// A queue between the future that receives requests and the future that responds to them.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     queue: RefCell<VecDeque<Request>>,
@@ -33,8 +33,8 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Receives requests for as long as there are any; stops reading while too many wait, so that TCP
-    /// holds the peer back.
+    /// Receives requests until the stream ends. Stops reading while the queue is full, so that TCP
+    /// applies backpressure.
     pub(crate) async fn receive<R: StreamReader>(&self, incoming: &mut Incoming<R>) -> RequestsEnd {
         let mut buf = BytesMut::new();
         loop {
@@ -60,14 +60,14 @@ impl Requests {
         }
     }
 
-    /// The oldest request.
+    /// Removes and returns the oldest request.
     pub(crate) fn pop(&self) -> Option<Request> {
         let request = self.queue.borrow_mut().pop_front();
         self.taken.set();
         request
     }
 
-    /// Ready when there are requests.
+    /// Returns `Ready` when a request is queued.
     pub(crate) fn poll_any(&self, cx: &Context<'_>) -> Poll<()> {
         while self.queue.borrow().is_empty() {
             if self.arrived.poll_take(cx).is_pending() {

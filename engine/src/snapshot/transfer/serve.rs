@@ -1,25 +1,29 @@
-//! The sender's side: one task for each connection, which reads chunks ahead of what it sends.
+//! The sending side of a transfer: one task per connection, which reads chunks ahead of sending
+//! them.
 //!
-//! # States of a connection
-//! Nothing asked (for at most [`idle_max`](ServeLimits::idle_max)); then, for each request in the order of
-//! arrival: *reading* (up to [`chunks_read_ahead`](ServeLimits::chunks_read_ahead) at a time), *ready*,
-//! *sending*. A chunk goes from its file to the socket in the buffer it was read into.
+//! # Connection states
+//!
+//! A connection is idle, for at most [`idle_max`](ServeLimits::idle_max), until requests arrive. In
+//! arrival order, each request then passes through *reading* (up to
+//! [`chunks_read_ahead`](ServeLimits::chunks_read_ahead) at a time), *ready* and *sending*. A chunk
+//! is sent directly from the buffer it was read into.
 //!
 //! # Failure cases
 //!
-//! | found | answer |
+//! | condition | response |
 //! |---|---|
-//! | too many connections | `Busy`, and the end |
-//! | a file that can't be opened or read for a reason that passes | `Busy`; the puller comes again |
-//! | a file that is gone | `Busy`; another snapshot takes its place |
-//! | no such snapshot or chunk | `Unknown`; the puller decides |
-//! | a chunk that can't be read as it was written | `Damaged`; it is never sent |
-//! | a header that is not valid | the end: what follows can't be told |
-//! | a puller that takes nothing, or asks nothing, for too long | the end |
+//! | too many connections | `Busy`, then close |
+//! | transient error opening or reading a file | `Busy`; the puller retries |
+//! | missing file | `Busy`; another snapshot will replace this one |
+//! | no such snapshot or chunk | `Unknown`; the puller decides how to proceed |
+//! | corrupt or unreadable chunk | `Damaged`; the chunk is never sent |
+//! | invalid header | close, because the rest of the stream cannot be parsed |
+//! | the puller stops reading or requesting for too long | close |
 //!
 //! # Memory
-//! Of one connection: chunks read ahead times the largest chunk, 16 MiB; its requests; a manifest while
-//! that is sent.
+//!
+//! Each connection uses the read-ahead times the largest chunk size (16 MiB), plus its queued
+//! requests and a manifest while one is being sent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -49,7 +53,7 @@ use crate::snapshot::{Pin, ReadError, Reader, SnapshotId, SnapshotStore};
 use crate::transport::manager::ServeSnapshots;
 use crate::transport::wire::VERSION;
 
-/// What a service is bounded by.
+/// The limits of a snapshot service.
 #[derive(Clone, Copy, Debug)]
 pub struct ServeLimits {
     /// See [`CONNECTIONS_SERVED_MAX`].
@@ -76,47 +80,49 @@ impl Default for ServeLimits {
     }
 }
 
-/// What a service has done since it began.
+/// A service's counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServeCounters {
-    /// Connections that were served or are.
+    /// Connections accepted, including active ones.
     pub connections: u64,
-    /// Connections that were told to come again later.
+    /// Connections rejected as busy.
     pub refused: u64,
     /// Chunks that were sent.
     pub chunks: u64,
     /// Bytes of chunks and manifests that were sent.
     pub bytes: u64,
-    /// Chunks that could not be read as they were written.
+    /// Chunks found corrupt or unreadable.
     pub damaged: u64,
 }
 
-/// Gives the snapshots of one core to peers that ask for them.
+/// A service that sends one core's snapshots to peers on request.
 pub struct SnapshotService<D: Disk> {
     store: SnapshotStore<D>,
     budget: Rc<TransferBudget>,
     limits: ServeLimits,
     serving: Cell<usize>,
     counters: Cell<ServeCounters>,
-    /// Snapshots that are kept for a puller to come back, and until when: of each shard the last one that was
-    /// served, or a leader that takes them often would fill its disk.
+    /// Snapshots kept pinned for a reconnecting puller, with their expiry times. Only the most
+    /// recently served one per shard is kept, since a leader that takes frequent snapshots would
+    /// otherwise fill its disk.
     lingering: RefCell<BTreeMap<ShardId, (Pin, Duration)>>,
-    /// For each shard, the furthest chunk that was served since [`SnapshotService::forget_progress`].
+    /// For each shard, the furthest chunk that was served since
+    /// [`SnapshotService::forget_progress`].
     furthest: RefCell<BTreeMap<ShardId, (SnapshotId, u32)>>,
 }
 
-/// A snapshot that a connection has asked for.
+/// A snapshot that a connection has requested.
 struct Held<D: Disk> {
     id: SnapshotId,
-    /// Keeps its files while the connection asks for them.
+    /// Pins the snapshot's files while the connection uses them.
     reader: Reader<D>,
 }
 
-/// An answer, and its body.
+/// A response header and its body.
 type Outgoing = (Answer, Bytes);
 
 impl<D: Disk> SnapshotService<D> {
-    /// A service for the snapshots in `store`.
+    /// Creates a service for the snapshots in `store`.
     #[must_use]
     pub fn new(
         store: SnapshotStore<D>,
@@ -134,13 +140,13 @@ impl<D: Disk> SnapshotService<D> {
         })
     }
 
-    /// What it has done so far.
+    /// Returns the service's counters.
     #[must_use]
     pub fn counters(&self) -> ServeCounters {
         self.counters.get()
     }
 
-    /// Connections that are served now.
+    /// Returns the number of active connections.
     #[must_use]
     pub fn serving(&self) -> usize {
         self.serving.get()
@@ -152,8 +158,8 @@ impl<D: Disk> SnapshotService<D> {
         self.counters.set(counters);
     }
 
-    /// Answers the requests of one connection until it ends. `early` are bytes that came along with the
-    /// greeting, `from` is the peer, for messages.
+    /// Serves the requests of one connection until it ends. `early` holds bytes that were received
+    /// with the handshake. `from` names the peer in log messages.
     pub async fn serve<E, R, W>(
         self: Rc<Self>,
         env: E,
@@ -168,7 +174,8 @@ impl<D: Disk> SnapshotService<D> {
         self.serve_peer(env, stream, early, (from, VERSION)).await;
     }
 
-    /// The same for a peer that speaks this version of the peer protocol, and reads the manifests of that time.
+    /// Serves a peer with the given peer protocol version, using a manifest format that this
+    /// version can read.
     async fn serve_peer<E, R, W>(
         self: Rc<Self>,
         env: E,
@@ -186,7 +193,7 @@ impl<D: Disk> SnapshotService<D> {
             tracing::info!(from, "too many pull snapshots here, told to come again later");
             let busy = Answer::without(Part::Manifest, Status::Busy).encode();
             let mut bufs = vec![Bytes::copy_from_slice(&busy)];
-            // A peer that does not wait for it comes again just the same.
+            // A peer that misses this response retries anyway.
             let _ = within(&env, self.limits.silence_max, writer.write_all(&mut bufs)).await;
             return writer.shutdown();
         };
@@ -210,7 +217,7 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// Answers requests in order, until something is wrong; returns what.
+    /// Responds to requests in order until the connection fails or is idle, and returns the reason.
     async fn answer_all<E, W>(
         self: &Rc<Self>,
         env: &E,
@@ -252,7 +259,7 @@ impl<D: Disk> SnapshotService<D> {
                 None => {
                     poll_fn(|cx| match reads.poll_next_unpin(cx) {
                         Poll::Ready(next) => Poll::Ready(next),
-                        // Another read may begin meanwhile.
+                        // Wake up for a new request, so that its read can start.
                         Poll::Pending if room => requests.poll_any(cx).map(|()| None),
                         Poll::Pending => Poll::Pending,
                     })
@@ -271,7 +278,8 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// The snapshot `id`, pinned, or what is to be answered without it. One at a time for each connection.
+    /// Opens and pins snapshot `id`, or returns the error status to respond with. A connection
+    /// holds one snapshot at a time.
     async fn hold<E: Env<Disk = D>>(
         self: &Rc<Self>,
         env: &E,
@@ -299,12 +307,12 @@ impl<D: Disk> SnapshotService<D> {
         Ok(new)
     }
 
-    /// Reads what is asked for.
+    /// Reads the requested part and builds the response.
     async fn read(&self, held: Rc<Held<D>>, request: Request, protocol: u8) -> Outgoing {
         let part = request.part;
         let number = match part {
             Part::Manifest => {
-                // The log's id is of this core's files; over there it means nothing.
+                // The log id only applies to this core's files and means nothing to the peer.
                 let (manifest, log_id) = (held.reader.manifest(), [0; 16]);
                 let body = Bytes::from(match protocol < IDENTITY_SINCE {
                     true => manifest.encode_without_cluster(&log_id),
@@ -340,7 +348,7 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// Sends an answer piece by piece, while reads go on.
+    /// Sends a response piece by piece while driving the pending reads.
     async fn send<E: Env, W: StreamWriter>(
         &self,
         env: &E,
@@ -372,7 +380,7 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// Keeps a snapshot for a while after a connection that asked for it.
+    /// Keeps a snapshot pinned for a grace period after a connection stops using it.
     fn linger<E: Env<Disk = D>>(self: &Rc<Self>, env: &E, id: SnapshotId) {
         let Some(pin) = self.store.pin(id) else { return };
         let until = env.now().saturating_add(self.limits.pin_grace);
@@ -388,7 +396,8 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// Returns the furthest chunk of `shard` that was served. It does not change while a puller keeps starting over.
+    /// Returns the furthest chunk of `shard` that was served. It does not change while a puller
+    /// keeps starting over.
     pub(crate) fn progress(&self, shard: ShardId) -> Option<(SnapshotId, u32)> {
         self.furthest.borrow().get(&shard).copied()
     }
@@ -403,7 +412,7 @@ impl<D: Disk> SnapshotService<D> {
         self.lingering.borrow_mut().retain(|_, (pin, _)| pin.id() != id);
     }
 
-    /// Removes what was kept of a shard and is outdated.
+    /// Removes a shard's outdated snapshots.
     async fn remove_older(&self, shard: ShardId) {
         if let Err(error) = self.store.remove_older(shard).await {
             tracing::warn!(%shard, "a snapshot that was served could not be removed: {error}");
@@ -411,7 +420,7 @@ impl<D: Disk> SnapshotService<D> {
     }
 }
 
-/// Ends the lingering of a shard's snapshot when its time has come, and removes it if it is outdated by then.
+/// Unpins a shard's snapshot when its grace period ends, and removes it if it is outdated by then.
 async fn expire<E: Env>(env: E, service: Rc<SnapshotService<E::Disk>>, shard: ShardId) {
     loop {
         let until = service.lingering.borrow().get(&shard).map(|(_, until)| *until);
@@ -426,7 +435,7 @@ async fn expire<E: Env>(env: E, service: Rc<SnapshotService<E::Disk>>, shard: Sh
     service.remove_older(shard).await;
 }
 
-/// A place among the connections that are served.
+/// A guard for one of the service's connection slots.
 struct Seat<D: Disk>(Rc<SnapshotService<D>>);
 
 impl<D: Disk> Seat<D> {

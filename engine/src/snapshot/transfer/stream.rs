@@ -1,4 +1,4 @@
-//! What both ends of a transfer need of streams and time.
+//! Stream and timeout helpers for both sides of a transfer.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -14,19 +14,19 @@ use futures_util::stream::{Stream, StreamExt};
 
 use crate::env::{Env, StreamReader, no_such_place, place_in};
 
-/// A receiving half, and what was read of it before it was ours.
+/// The read half of a connection, plus the bytes that were already read from it.
 pub(crate) struct Incoming<R> {
     reader: R,
     early: BytesMut,
 }
 
 impl<R: StreamReader> Incoming<R> {
-    /// `early` came along with the greeting.
+    /// Creates a reader that first yields `early`, the bytes received with the handshake.
     pub(crate) fn new(reader: R, early: BytesMut) -> Self {
         Self { reader, early }
     }
 
-    /// As [`StreamReader::read_aligned`].
+    /// Like [`StreamReader::read_aligned`].
     pub(crate) async fn exactly(
         &mut self,
         mut buf: AlignedBuf,
@@ -47,7 +47,8 @@ impl<R: StreamReader> Incoming<R> {
         self.reader.read_aligned(buf, at + early, len - early).await
     }
 
-    /// Appends to `buf` what is there, at most its spare capacity. 0 is the end of the stream.
+    /// Appends the available bytes to `buf`, up to its spare capacity. Returns 0 at the end of the
+    /// stream.
     pub(crate) async fn some(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
         let early = self.early.len().min(buf.capacity() - buf.len());
         if early > 0 {
@@ -59,7 +60,7 @@ impl<R: StreamReader> Incoming<R> {
     }
 }
 
-/// What `future` gives within `time`.
+/// Awaits `future`, or returns `None` if it takes longer than `time`.
 pub(crate) async fn within<E: Env, F: Future>(
     env: &E,
     time: Duration,
@@ -71,7 +72,7 @@ pub(crate) async fn within<E: Env, F: Future>(
     }
 }
 
-/// What `future` gives, while `others` go on; what they yield meanwhile goes to the end of `yielded`.
+/// Awaits `future` while driving `others`, and appends their items to `yielded`.
 pub(crate) async fn beside<S: Stream + Unpin, F: Future>(
     others: &mut S,
     yielded: &mut VecDeque<S::Item>,
@@ -95,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// Gives its bytes a few at a time.
+    /// A reader that returns a few bytes at a time.
     struct Trickle(Vec<u8>, usize);
 
     impl StreamReader for Trickle {

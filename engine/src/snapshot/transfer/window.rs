@@ -1,7 +1,7 @@
-//! Which chunks to ask for next, which are outstanding, and what to do about one that failed: the
-//! decisions of a puller, apart from its I/O.
+//! The puller's request window, without I/O: which chunks to request next, which are outstanding,
+//! and how to handle failed ones.
 //!
-//! A chunk is in one of these places:
+//! A chunk moves through these states:
 //!
 //! ```text
 //! wanted --ask--> outstanding --answered--> in hand --stored--> (gone)
@@ -10,27 +10,26 @@
 //!    +------failed (to the front, a few times)-+
 //! ```
 //!
-//! Answers come in the order of the requests; one that does not is a defect of the sender, and ends the
-//! connection. The number of outstanding requests is the credit that the sender has: it sends nothing
-//! that was not asked for.
+//! Responses arrive in request order. An out-of-order response is a sender bug and ends the
+//! connection. The outstanding requests are the sender's credit: it sends only what was requested.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// An answer came out of order.
+/// An error for a response that arrived out of order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfOrder {
-    /// The chunk that was asked for first, of those outstanding.
+    /// The oldest outstanding chunk.
     pub expected: Option<u32>,
 }
 
-/// What to do about a chunk that failed.
+/// The action to take for a failed chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It will be asked for again, before all others.
+    /// The chunk will be requested again before all others.
     AskAgain,
-    /// It has failed this often; that is enough.
+    /// The chunk has reached the maximum number of failures.
     GiveUp {
-        /// How often.
+        /// The number of failures.
         tries: u32,
     },
 }
@@ -43,13 +42,13 @@ pub struct Window {
     wanted: VecDeque<u32>,
     outstanding: VecDeque<u32>,
     in_hand: usize,
-    /// How often chunks have failed that have.
+    /// The failure count of each chunk that has failed.
     tries: BTreeMap<u32, u32>,
 }
 
 impl Window {
-    /// A window over `missing`, in that order, with at most `credit` requests outstanding and at most
-    /// `tries_max` failures of one chunk; both at least 1.
+    /// Creates a window that requests `missing` in order, with at most `credit` outstanding
+    /// requests and at most `tries_max` failures per chunk. Both limits are raised to at least 1.
     #[must_use]
     pub fn new(missing: impl IntoIterator<Item = u32>, credit: usize, tries_max: u32) -> Self {
         Self {
@@ -62,7 +61,8 @@ impl Window {
         }
     }
 
-    /// The next chunk to ask for, now; `None` while the credit is used up or nothing is wanted.
+    /// Returns the next chunk to request and marks it as outstanding. Returns `None` if the credit
+    /// is used up or no chunk is left to request.
     pub fn ask(&mut self) -> Option<u32> {
         if self.outstanding.len() >= self.credit {
             return None;
@@ -72,10 +72,11 @@ impl Window {
         Some(number)
     }
 
-    /// An answer for `number` came.
+    /// Records that the response for chunk `number` has arrived.
     ///
     /// # Errors
-    /// [`OutOfOrder`] if it is not the one that comes next.
+    ///
+    /// Returns [`OutOfOrder`] if it is not the oldest outstanding chunk.
     pub fn answered(&mut self, number: u32) -> Result<(), OutOfOrder> {
         match self.outstanding.front() {
             Some(first) if *first == number => {
@@ -87,14 +88,14 @@ impl Window {
         }
     }
 
-    /// A chunk in hand is stored.
+    /// Records that a received chunk was stored.
     pub fn stored(&mut self, number: u32) {
         assert!(self.in_hand > 0, "chunk {number} was not in hand");
         self.in_hand -= 1;
         self.tries.remove(&number);
     }
 
-    /// A chunk in hand is no good.
+    /// Records that a received chunk is invalid.
     pub fn failed(&mut self, number: u32) -> Verdict {
         assert!(self.in_hand > 0, "chunk {number} was not in hand");
         self.in_hand -= 1;
@@ -105,27 +106,28 @@ impl Window {
         if tries >= self.tries_max { Verdict::GiveUp { tries } } else { Verdict::AskAgain }
     }
 
-    /// A chunk in hand is not there after all, through no fault of its own: its connection broke.
+    /// Requeues a chunk whose transfer was interrupted, without counting a failure.
     pub fn returned(&mut self, number: u32) {
         assert!(self.in_hand > 0, "chunk {number} was not in hand");
         self.in_hand -= 1;
         self.wanted.push_front(number);
     }
 
-    /// The connection is lost with all that was outstanding. What is in hand still is.
+    /// Requeues all outstanding chunks after a lost connection. Chunks already received are not
+    /// affected.
     pub fn broken_off(&mut self) {
         while let Some(number) = self.outstanding.pop_back() {
             self.wanted.push_front(number);
         }
     }
 
-    /// Requests outstanding.
+    /// Returns the number of outstanding requests.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()
     }
 
-    /// Whether nothing is wanted, outstanding or in hand any more.
+    /// Returns `true` if all chunks are stored.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.wanted.is_empty() && self.outstanding.is_empty() && self.in_hand == 0
@@ -209,8 +211,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// Whatever happens, in the end every chunk is stored once, and nothing was asked for twice
-        /// without a reason.
+        /// In any sequence of events, every chunk is eventually stored once and is requested again
+        /// only after a failure.
         #[test]
         fn every_chunk_is_stored_in_the_end(
             chunks in 0_u32..40,

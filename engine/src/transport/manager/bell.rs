@@ -1,28 +1,29 @@
-//! A wake-up for all tasks that deal with one peer: each hears every ring, whoever heard it before.
+//! A notifier for all tasks that handle one peer. Every task receives every notification,
+//! independently of the others.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Rings for everybody. Several rings before a task listens are one.
+/// A broadcast notifier. Several notifications before a task waits are coalesced into one.
 #[derive(Debug, Default)]
 pub(crate) struct Bell {
     rings: Cell<u64>,
     waiting: RefCell<Vec<Waker>>,
 }
 
-/// How many rings a task has heard.
+/// The number of notifications that a task has seen.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Heard(u64);
 
 impl Bell {
-    /// Wakes every task that waits, now or later, and has not heard this ring.
+    /// Notifies every task that is waiting now or waits later.
     pub(crate) fn ring(&self) {
         self.rings.set(self.rings.get() + 1);
         self.waiting.borrow_mut().drain(..).for_each(Waker::wake);
     }
 
-    /// Waits for a ring that the task has not heard.
+    /// Waits for a notification that the task has not seen yet.
     pub(crate) async fn wait(&self, heard: &mut Heard) {
         poll_fn(|cx| {
             if self.rings.get() != heard.0 {
@@ -45,7 +46,7 @@ mod tests {
 
     use super::*;
 
-    /// Of several tasks that dialled the cores of one peer, only the first was woken when it was back.
+    /// When a peer returns, all tasks that dial its cores must wake up, not only the first.
     #[test]
     fn everybody_hears_each_ring_once() {
         let bell = Bell::default();

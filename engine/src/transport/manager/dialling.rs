@@ -1,4 +1,5 @@
-//! How a core reaches the other nodes: it introduces itself at their core 0, and dials their cores if that is its task.
+//! Outgoing connections. A core introduces itself to core 0 of each other node, and dials that
+//! node's cores if it is the dialing side.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -21,9 +22,9 @@ use crate::{CoreId, NodeId, ShardId};
 /// The cores of one member that have a [`dial`] task.
 type Dialled = Rc<RefCell<BTreeSet<CoreId>>>;
 
-/// Learns a member's core count from its core 0, and dials its cores if that is ours to do. The count changes when the
-/// member is replaced by another machine. Core 0 also introduces itself while the two nodes have not said yet that they
-/// belong to the same cluster.
+/// Learns a member's core count from its core 0, and dials its cores if this node is the dialing
+/// side. The count can change when the member is replaced by another machine. Core 0 also keeps
+/// introducing itself until both nodes have confirmed that they belong to the same cluster.
 pub(crate) async fn introduce<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
@@ -32,8 +33,9 @@ pub(crate) async fn introduce<E: Env>(
 ) {
     let (mut pause, mut reported) = (Pause::at(&manager, member), String::new());
     let (dials, first) = (manager.own.node < member, manager.own.core == CoreId(0));
-    // Core 0 of a node that does not dial must announce itself to a member that may have lost its disk. The other cores of
-    // a node that dials must ask for the core count, because the cores that they dial may no longer exist.
+    // On the side that does not dial, core 0 must announce itself to a member that may have lost
+    // its disk. On the dialing side, the other cores must request the core count, because the cores
+    // that they dial may no longer exist.
     let is_cut_off = || {
         first != dials && !manager.has_link(member) && !shared_cores(&manager, member).is_empty()
     };
@@ -66,17 +68,19 @@ fn cores_of(manager: &ConnectionManager, member: NodeId) -> Option<u16> {
     manager.endpoint.cluster.view.borrow().member(member)?.cores
 }
 
-/// Returns the cores of `member` that share shards with this core, by the member's latest core count.
+/// Returns the cores of `member` that share shards with this core, based on the member's latest
+/// core count.
 fn shared_cores(manager: &ConnectionManager, member: NodeId) -> BTreeSet<CoreId> {
     let Some(cores) = cores_of(manager, member) else { return BTreeSet::new() };
     let own = &manager.own;
-    // The inverse of `CoreId::hosting`: the shards of a core are a range.
+    // The inverse of `CoreId::hosting`: each core hosts a contiguous range of shards.
     let first_of = |core: u64| (core * u64::from(own.shards)).div_ceil(own.cores.into()) as u32;
     let hosted = first_of(own.core.0.into())..first_of(u64::from(own.core.0) + 1);
     hosted.map(|shard| CoreId::hosting(ShardId(shard), own.shards, cores)).collect()
 }
 
-/// Introduces this core, and takes the address book of a node that may know our cluster better.
+/// Introduces this core, and reads the peer's member table if its cluster identity differs from
+/// this node's.
 async fn meet<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -89,13 +93,14 @@ async fn meet<E: Env>(
         && ours.map(|own| own.uuid) != theirs.identity.map(|id| id.uuid)
     {
         let list = read_book(env, &mut reader, received).await?;
-        // Without room for it: it is asked for again.
+        // If the queue is full, the table is requested again later.
         let _ = manager.endpoint.cluster.hear_members(theirs.node, theirs.protocol, list);
     }
     Ok(())
 }
 
-/// Keeps one connection up for as long as the core runs, the other node is a member, and the two cores share shards.
+/// Maintains one connection while the core runs, the other node is a member and the two cores share
+/// shards.
 async fn dial<E: Env>(
     env: E,
     manager: Rc<ConnectionManager>,
@@ -111,13 +116,14 @@ async fn dial<E: Env>(
                 Ok((hello, reader, writer, received)) => {
                     pause.begin_anew();
                     reported.clear();
-                    peer.meet.ring(); // the greeting may have had another core count
+                    peer.meet.ring(); // the handshake may have reported a new core count
                     if is_needed() {
                         manager.run_link(&env, &hello, (reader, writer), received).await;
                     }
                 }
                 Err(error) => {
-                    // It may have lost its disk, and does not know our cluster until we introduce ourselves again.
+                    // The member may have lost its disk, and needs a new introduction to learn the
+                    // cluster.
                     if matches!(error, DialError::Busy(_)) && peer.agrees.replace(false) {
                         peer.meet.ring();
                     }
@@ -132,7 +138,7 @@ async fn dial<E: Env>(
     dialled.borrow_mut().remove(&core);
 }
 
-/// Logs a failure once, not at each attempt.
+/// Logs a failure, unless it is the same as the previous one.
 pub(crate) fn report(peer: &impl fmt::Display, error: &DialError, reported: &mut String) {
     let text = error.to_string();
     if *reported != text {
@@ -145,7 +151,7 @@ pub(crate) fn report(peer: &impl fmt::Display, error: &DialError, reported: &mut
     }
 }
 
-/// Growing, jittered pauses between attempts.
+/// Exponential backoff with jitter between connection attempts.
 pub(crate) struct Pause {
     longest: Duration,
     attempts: u32,
@@ -159,10 +165,10 @@ impl Default for Pause {
 }
 
 impl Pause {
-    /// Pauses between attempts to reach `member`.
+    /// Creates the backoff for connecting to `member`.
     fn at(manager: &ConnectionManager, member: NodeId) -> Self {
         let view = manager.endpoint.cluster.view.borrow();
-        // Hosts are addresses by now.
+        // Host names are already resolved to addresses here.
         let is_local = |host: &str| host.starts_with("127.") || host == "[::1]";
         let longest = match view.member(member) {
             Some(known) if is_local(&known.peer_host) => DIAL_PAUSE_LOCAL_MAX,
@@ -171,12 +177,13 @@ impl Pause {
         Self { longest, ..Self::default() }
     }
 
-    /// The next pause is as short as the first.
+    /// Resets the backoff to its initial delay.
     fn begin_anew(&mut self) {
         self.attempts = 0;
     }
 
-    /// Waits for the next attempt, which a ring of the bell brings forward; with `content` for that alone.
+    /// Waits for the backoff delay or a notification on `bell`, whichever comes first. If `content`
+    /// is set, waits only for the notification.
     pub(crate) async fn wait<E: Env>(&mut self, env: &E, bell: &Bell, content: bool) {
         if content {
             self.attempts = 0;

@@ -1,5 +1,5 @@
-//! Collects evidence from failed handshakes that this node's data directory must not serve. The membership service
-//! decides.
+//! Collects evidence from failed handshakes that this node's data directory must not be used. The
+//! membership service makes the decision.
 
 use std::time::Duration;
 
@@ -13,18 +13,19 @@ use crate::transport::manager::{ConnectionManager, read_book};
 use crate::transport::members::Observed;
 use crate::transport::wire::{Hello, RefuseReason};
 
-/// How a member has answered this core since it started.
+/// How a member has responded to this core's handshakes since the core started.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Acceptance {
     #[default]
     Unknown,
-    /// It has not accepted this core, and first named another process with this node id at this time.
+    /// The member has not accepted this core, and has reported another process with this node id
+    /// since this time.
     DuplicateSince(Duration),
     Accepted,
 }
 
 impl ConnectionManager {
-    /// Records that `member` has accepted a greeting.
+    /// Records that `member` has accepted a handshake.
     pub(super) fn note_acceptance(&self, member: NodeId) {
         if let Some(peer) = self.peers.borrow().get(&member)
             && !matches!(peer.acceptance.replace(Acceptance::Accepted), Acceptance::Accepted)
@@ -33,17 +34,18 @@ impl ConnectionManager {
         }
     }
 
-    /// Reacts to a failed attempt to greet `member`.
+    /// Handles a failed handshake with `member`.
     pub(super) fn note_refusal(&self, member: NodeId, error: &DialError, now: Duration) {
         let DialError::Refused { reason, .. } = error else { return };
         let Some(peer) = self.peers.borrow().get(&member).cloned() else { return };
         match (reason, peer.acceptance.get()) {
-            // It may have lost its disk and founded a cluster. An introduction carries the table that shows it.
+            // The member may have lost its disk and founded a new cluster. An introduction sends it
+            // the member table that proves this.
             (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.ring(),
             (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
                 peer.acceptance.set(Acceptance::DuplicateSince(now));
             }
-            // Peers consider a dead process live for half this time at most.
+            // Peers consider a dead process live for at most half this time.
             (RefuseReason::DuplicateNode, Acceptance::DuplicateSince(since))
                 if now.saturating_sub(since) >= self.silence_max =>
             {
@@ -54,7 +56,8 @@ impl ConnectionManager {
     }
 }
 
-/// Reads the member table after a refused introduction from another cluster, and reports its record of this node.
+/// Reads the member table after a refused introduction from another cluster, and reports its record
+/// of this node.
 pub(super) async fn read_claim<E: Env>(
     env: &E,
     manager: &ConnectionManager,

@@ -1,10 +1,11 @@
-//! How a node that knows one address of a cluster learns the rest.
+//! Joins a cluster from a single known address.
 //!
-//! Core 0 of the node introduces itself at that address, which is the peer port of any core of any member. Whoever
-//! accepts the introduction sends its address book after the answer, and dials us from then on. A cluster that does
-//! not know us refuses us: somebody has to add us first, so we ask again and again, with pauses, and say in the log
-//! what is missing. It ends when a connection is up: from then on the book is enough, and so it is after a restart, for
-//! as long as one of its addresses is right.
+//! Core 0 of the node introduces itself at that address, which is the peer port of any core of any
+//! member. A member that accepts the introduction sends its member table after the reply, and dials
+//! this node from then on. The cluster rejects a node that has not been added yet, so the node
+//! retries with backoff and logs the missing step. Joining ends once a connection is established.
+//! From then on the member table is sufficient, including after a restart, as long as one of its
+//! addresses is correct.
 
 use std::rc::Rc;
 
@@ -16,7 +17,7 @@ use crate::transport::manager::{
 };
 use crate::transport::wire::RefuseReason;
 
-/// Asks at `address` until a connection is up.
+/// Requests the member table from `address` until a peer connection is established.
 pub(crate) async fn join<E: Env>(env: E, manager: Rc<ConnectionManager>, address: String) {
     let (mut pause, mut reported) = (Pause::default(), String::new());
     let peer = format!("the cluster at {address}");
@@ -33,7 +34,7 @@ pub(crate) async fn join<E: Env>(env: E, manager: Rc<ConnectionManager>, address
     }
 }
 
-/// Learns the members from the node at `address`. Gives how many there are.
+/// Fetches the member table from the node at `address`, and returns the number of members.
 async fn ask<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -49,7 +50,7 @@ async fn ask<E: Env>(
     Ok(members)
 }
 
-/// The same error with what to do about it.
+/// Adds the suggested remedy to a rejection.
 fn explained(manager: &ConnectionManager, error: DialError) -> DialError {
     let DialError::Refused { peer, reason, text } = error else { return error };
     let id = manager.own.node;

@@ -6,7 +6,7 @@ use crate::transport::members::{FLOOR_VERSION, Greeting, Observed, UpgradeStage}
 use crate::transport::wire::{Hello, RefuseReason, VERSION_MIN};
 
 impl ConnectionManager {
-    /// Returns the oldest protocol version that this node speaks.
+    /// Returns the oldest protocol version that this node accepts.
     pub(super) fn version_min(&self) -> u8 {
         match self.endpoint.cluster.stage() {
             UpgradeStage::Reversible => VERSION_MIN,
@@ -14,7 +14,8 @@ impl ConnectionManager {
         }
     }
 
-    /// Closes connections to peers that are too old now, and greets all members again to announce the new stage.
+    /// Closes connections to peers that are now too old, and repeats the handshake with all members
+    /// to announce the new stage.
     pub(crate) fn stage_changed(&self) {
         let version_min = self.version_min();
         for connection in self.connections.borrow().values() {
@@ -25,7 +26,7 @@ impl ConnectionManager {
         self.identity_changed();
     }
 
-    /// Returns the refusal for a peer below the floor.
+    /// Returns the rejection for a peer below the version floor.
     pub(super) fn outdated(&self, hello: &Hello) -> Option<(RefuseReason, String)> {
         (hello.protocol < self.version_min()).then(|| {
             let text = format!(
@@ -37,7 +38,7 @@ impl ConnectionManager {
         })
     }
 
-    /// Adds advice to a peer's refusal if the floor rules out trying an older version.
+    /// Adds advice to a peer's rejection if the version floor rules out trying an older version.
     pub(super) fn explain_refusal(&self, reason: RefuseReason, text: String) -> String {
         if reason != RefuseReason::Version || self.version_min() < FLOOR_VERSION {
             return text;
@@ -48,8 +49,8 @@ impl ConnectionManager {
         )
     }
 
-    /// Reports a peer's stage to the membership service. Returns why the connection has to wait, if the peer may send
-    /// entries that this node must not store yet.
+    /// Reports a peer's upgrade stage to the membership service. Returns the reason to defer the
+    /// connection if the peer may send entries that this node must not store yet.
     pub(super) fn note_stage(
         &self,
         hello: &Hello,
@@ -58,7 +59,8 @@ impl ConnectionManager {
     ) -> Option<String> {
         let cluster = &self.endpoint.cluster;
         let own = cluster.stage();
-        // Core 0 greets every member again after each change, so the other cores have nothing to add.
+        // Core 0 repeats the handshake with every member after each change, so the other cores have
+        // nothing to add.
         let is_first = self.own.core == CoreId(0) && hello.core == CoreId(0);
         if own != UpgradeStage::Complete && is_first && purpose != Purpose::Snapshots {
             let uuid = hello.identity.map(|identity| identity.uuid);

@@ -4,16 +4,19 @@ use std::fmt;
 
 use crate::NodeId;
 
-/// Evidence that a node's data directory must not serve. A fenced node halts all replicas and talks to no peer.
+/// Evidence that a node's data directory must not be used. A fenced node halts all replicas and
+/// does not communicate with peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fence {
-    /// The node created a new cluster after losing its disk, and a member of its old cluster made contact.
+    /// The node created a new cluster after losing its disk, and a member of its old cluster made
+    /// contact.
     Refounded {
         /// The member of the old cluster.
         witness: NodeId,
     },
-    /// The data directory was started at a new address while the node it was copied from still runs.
+    /// A copy of the data directory was started at a new address while the original node is still
+    /// running.
     Copied {
         /// The member that is connected to the original.
         witness: NodeId,

@@ -1,32 +1,38 @@
-//! How a node comes to know its cluster and who belongs to it: decisions only, no files, clocks or threads.
+//! The logic by which a node learns its cluster and the members. It uses no files, clocks or
+//! threads.
 //!
-//! The owner feeds [`MembershipService`] with what other nodes say and what operators want. It stores
-//! [`Knowledge`] durably whenever that has changed, and tells the cores afterwards. A node that acted on an identity that
-//! is not on its disk could serve writes and come back as a blank one.
+//! The owner feeds [`MembershipService`] with messages from other nodes and requests from
+//! operators. Whenever the [`Knowledge`] changes, the owner persists it before notifying the cores.
+//! A node that acted on an identity that is not on disk could serve writes and then restart as a
+//! blank node.
 //!
 //! # Founding a cluster
-//! A blank node must not found a cluster when there is one: its old peers may be down, and it would acknowledge writes in
-//! a second history. So it starts without an identity, and its replicas wait.
 //!
-//! | what it hears | what it does |
+//! A blank node must not found a cluster if one already exists: its old peers may be down, and it
+//! would acknowledge writes in a second history. It therefore starts without an identity, and its
+//! replicas wait.
+//!
+//! | observation | action |
 //! |---|---|
-//! | a node that has an identity, in whose address book it is a member | takes over the identity: it lost its data, or joins |
-//! | the same, while that cluster is being founded | takes part in the founding, unless it is the only first voter: then it lost its data |
-//! | a node of version 5, which knows no identities | draws a provisional one ([`identity`](crate::identity)) |
-//! | all nodes that were named at the start are as blank as itself | the first voter with the lowest id founds the cluster |
-//! | nobody, and nobody else was named | what [`Alone`] says |
+//! | a node with an identity lists this node as a member | adopts the identity: this node lost its data or is joining |
+//! | the same, while that cluster is being founded | takes part in the founding, unless it is the only initial voter, in which case it lost its data |
+//! | a node with protocol version 5, which has no identities | generates a provisional identity ([`identity`](crate::identity)) |
+//! | all nodes in the startup configuration are blank too | the initial voter with the lowest id founds the cluster |
+//! | no contact, and no other node is configured | depends on [`Alone`] |
 //!
-//! It waits a little before it founds a cluster, so that nodes that it does not know can reach it, and counts only what
-//! the others say after that.
+//! A node waits briefly before founding a cluster, so that nodes missing from its configuration can
+//! reach it. Only reports received after that delay count.
 //!
 //! # Fencing
-//! An operator can still order a node that lost its disk to found a cluster. The node [fences](Fence) itself when a member
-//! of its old cluster makes contact. So that a stranger cannot stop an established cluster, all of this must hold:
 //!
-//! - this process founded the cluster, or was again ordered to found one;
-//! - the cluster has never had another member;
-//! - the caller has the same cluster name and shard count, and lists this node's id at this node's peer address with
-//!   another data directory.
+//! An operator can still order a node that lost its disk to found a cluster. The node
+//! [fences](Fence) itself when a member of its old cluster makes contact. To prevent an unrelated
+//! node from stopping an established cluster, all of the following must hold:
+//!
+//! - This process founded the cluster, or was again ordered to found one.
+//! - The cluster has never had another member.
+//! - The caller has the same cluster name and shard count, and lists this node's id at this node's
+//!   peer address with a different data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -37,64 +43,67 @@ use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, 
 use crate::transport::members::upgrade::{FLOOR_VERSION, Greeting, Greetings, UpgradeStage};
 use crate::transport::members::{BookError, Fence, MemberList, MemberRecord, MemberTable};
 
-/// What a node has to know after a restart.
+/// The membership state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Knowledge {
-    /// The cluster that it belongs to. `None` while it has found none.
+    /// The node's cluster, or `None` if it has not found one yet.
     pub identity: Option<ClusterIdentity>,
-    /// Voters of every shard before its first entry, as of the first start.
+    /// The initial voters of every shard, as configured at the first start.
     pub voters: Vec<NodeId>,
-    /// Where it asks for the members, until it knows another one.
+    /// The address from which to request the member table, until another member is known.
     pub join: Option<String>,
-    /// The members and how they are reached.
+    /// The member table.
     pub book: MemberTable,
 }
 
-/// Whether a blank node may found a cluster of its own when no other node was named.
+/// Whether a blank node may found its own cluster when no other node is configured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Alone {
-    /// Others that it can't reach may have the cluster's data.
+    /// Wait, because unreachable nodes may have the cluster's data.
     #[default]
     Waits,
-    /// There can be no others.
+    /// Found a cluster, because no other nodes can exist.
     Founds,
-    /// The operator says that there are none. This holds for others that were named, too, if they have no vote at first.
+    /// Found a cluster, because the operator states that no other node has data. This also covers
+    /// other configured nodes that are not initial voters.
     Ordered,
 }
 
-/// What a node is told at its start.
+/// A node's startup configuration.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// What it says of itself.
+    /// The node's own record.
     pub own: MemberRecord,
-    /// The members that its configuration names, itself included.
+    /// The members in the node's configuration, including itself.
     pub named: Vec<MemberRecord>,
-    /// Whether it may found a cluster without others.
+    /// Whether the node may found a cluster on its own.
     pub alone: Alone,
-    /// Not before this time, on the clock of [`MembershipService::look`].
+    /// The earliest time to found a cluster, on the clock of [`MembershipService::look`].
     pub found_after: Duration,
 }
 
-/// What a node makes of what it hears about its cluster.
+/// Derives a node's cluster identity and member table from the reports of other nodes.
 #[derive(Debug)]
 pub struct MembershipService {
     knowledge: Knowledge,
     start: Start,
-    /// Nodes that know no cluster either, and when they said so.
+    /// Nodes that reported having no cluster, and the time of each report.
     blank: BTreeMap<NodeId, Duration>,
     /// Members that have the same identity.
     agreeing: BTreeSet<NodeId>,
     greetings: Greetings,
-    /// This process founded the cluster.
+    /// Whether this process founded the cluster.
     founded: bool,
-    /// The upgrade stage of the new cluster has not been decided yet.
+    /// Whether the upgrade stage of the new cluster is still undecided.
     just_founded: bool,
-    /// The data directory was used at another peer address, and not all members have accepted the new one.
+    /// Whether the data directory was previously used at another peer address, which requires all
+    /// members to accept the new one.
     moved: bool,
     accepted_by: BTreeSet<NodeId>,
-    /// For each member whose configured addresses take precedence, the version of the record that they replaced.
+    /// For each member whose configured addresses take precedence, the version of the record that
+    /// they replaced.
     replaced: BTreeMap<NodeId, u64>,
-    /// The stored member table was lost, so that this node cannot tell whether it is alone.
+    /// Whether the stored member table was lost, so that this node cannot tell whether it is alone.
     table_lost: bool,
 }
 
@@ -107,32 +116,34 @@ pub struct PeerReport {
 
 #[derive(Debug)]
 pub(crate) enum Observed {
-    /// The peer's greeting was accepted.
+    /// The peer's handshake was accepted.
     Greeting(Greeting),
-    /// The peer belongs to another cluster, which has this record under our node id.
+    /// The peer belongs to another cluster, which has this record for this node's id.
     Claim(MemberRecord),
-    /// The peer has accepted our greeting.
+    /// The peer has accepted this node's handshake.
     Accepted,
-    /// The peer keeps refusing us because it is connected to another process with our node id.
+    /// The peer keeps rejecting this node because it is connected to another process with the same
+    /// node id.
     Duplicate,
 }
 
-/// Why a blank node does not found a cluster yet.
+/// The reason why a blank node has not founded a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Waiting {
-    /// It joins a cluster, and was not added yet.
+    /// The node is joining a cluster and has not been added yet.
     ForJoin,
-    /// Another node founds the cluster.
+    /// Another node is responsible for founding the cluster.
     ForFounder(NodeId),
-    /// These have not said that they are blank.
+    /// These nodes have not yet reported that they are blank.
     ForOthers(Vec<NodeId>),
-    /// It knows nobody, and can't know whether there is a cluster.
+    /// No other node is configured, so the node cannot tell whether a cluster exists.
     ForOrder,
-    /// Nodes that it does not know have a little time to reach it.
+    /// The node is waiting briefly for contact from nodes that are missing from its configuration.
     ForCallers,
 }
 
-/// What the node waits for and how an operator helps it, after "node N has found no cluster yet: ".
+/// Formats the wait reason and the operator's remedy, to follow "node N has found no cluster yet:
+/// ".
 impl fmt::Display for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -165,7 +176,7 @@ impl fmt::Display for Waiting {
 }
 
 impl MembershipService {
-    /// Begins with what was found on disk; `None` on a blank one.
+    /// Creates the service from the persisted state. `found` is `None` for a blank disk.
     #[must_use]
     pub fn new(found: Option<Knowledge>, voters: Vec<NodeId>, start: Start) -> Self {
         let Knowledge { identity, join, book, .. } = found.unwrap_or_default();
@@ -192,25 +203,26 @@ impl MembershipService {
         service
     }
 
-    /// What is to be stored, and to be told to the cores.
+    /// Returns the state to persist and then pass to the cores.
     #[must_use]
     pub fn knowledge(&self) -> &Knowledge {
         &self.knowledge
     }
 
-    /// What the node says of itself.
+    /// Returns the node's own record.
     #[must_use]
     pub fn own(&self) -> &MemberRecord {
         &self.start.own
     }
 
-    /// Goes back to earlier knowledge, because the new one could not be stored.
+    /// Reverts to an earlier state after the new one could not be persisted.
     pub fn restore(&mut self, knowledge: Knowledge) {
         self.founded &= knowledge.identity.is_some();
         self.knowledge = knowledge;
     }
 
-    /// Another node says which cluster it belongs to, and perhaps who its members are. `random` gives 128 random bits.
+    /// Processes another node's cluster identity and its member table, if included. `random`
+    /// returns 128 random bits.
     pub fn hear(
         &mut self,
         now: Duration,
@@ -229,7 +241,8 @@ impl MembershipService {
                 match (compare(Some(own), list.identity), list.identity) {
                     (Comparison::Same, theirs) => {
                         self.agreeing.insert(from);
-                        // A first voter finds out by itself: the others may be ahead of it.
+                        // An initial voter must determine this itself, because the others may be
+                        // ahead of it.
                         let voters = &self.knowledge.voters;
                         if theirs.is_some_and(|theirs| theirs.phase == Phase::Formed)
                             && !voters.contains(&self.start.own.id)
@@ -241,7 +254,7 @@ impl MembershipService {
                     (Comparison::Unsettled, Some(theirs)) if self.is_member(from) => {
                         let agreed = ClusterIdentity::adopt(Some(own), theirs);
                         if agreed.uuid != own.uuid {
-                            self.agreeing.clear(); // all are told the new one, and answer
+                            self.agreeing.clear(); // all members must confirm the new identity
                         }
                         self.knowledge.identity = Some(agreed);
                     }
@@ -254,7 +267,7 @@ impl MembershipService {
         self.settle();
     }
 
-    /// Takes note of an observation from a handshake.
+    /// Records an observation from a handshake.
     pub fn report(&mut self, PeerReport { from, observed }: PeerReport) {
         let fence = match observed {
             Observed::Greeting(greeting) => {
@@ -274,19 +287,22 @@ impl MembershipService {
         self.knowledge.book.fence = self.knowledge.book.fence.or(fence);
     }
 
-    /// Returns whether this node has a new address that not all members have accepted yet, so that it may be a copy.
+    /// Returns `true` if this node has a new address that not all members have accepted yet, which
+    /// means that it may be a copy.
     #[must_use]
     pub fn is_move_unconfirmed(&self) -> bool {
         let mut members = self.knowledge.book.members().map(|record| record.id);
         self.moved && members.any(|id| id != self.start.own.id && !self.accepted_by.contains(&id))
     }
 
-    /// Continues a move that was still [unconfirmed](Self::is_move_unconfirmed) when the last process ended.
+    /// Continues a move that was still [unconfirmed](Self::is_move_unconfirmed) when the last
+    /// process ended.
     pub fn resume_move(&mut self) {
         self.moved = true;
     }
 
-    /// Keeps the configured addresses of `member` although other nodes have a record of up to this version.
+    /// Keeps the configured addresses of `member` in preference to other nodes' records up to
+    /// `version`.
     pub fn prefer_configured(&mut self, member: NodeId, version: u64) {
         self.replaced.insert(member, version);
     }
@@ -301,7 +317,8 @@ impl MembershipService {
         }
     }
 
-    /// Returns whether another cluster's record of this node shows that this node founded its cluster by mistake.
+    /// Returns whether another cluster's record of this node shows that this node founded its
+    /// cluster by mistake.
     fn was_refounded(&self, claim: &MemberRecord) -> bool {
         let own = &self.start.own;
         let mut others = self.knowledge.book.records().filter(|record| record.id != own.id);
@@ -313,21 +330,21 @@ impl MembershipService {
             && claim.incarnation.is_some_and(|theirs| Some(theirs) != own.incarnation)
     }
 
-    /// Raises the [`UpgradeStage`] as far as the greetings so far allow. Call it at the start and after every other
-    /// change, before the knowledge is stored.
+    /// Raises the [`UpgradeStage`] as far as the handshakes so far allow. Call it at startup and
+    /// after every other change, before the state is persisted.
     pub fn advance_upgrade(&mut self) {
         let Some(identity) = self.knowledge.identity else { return };
         let book = &mut self.knowledge.book;
         let was_founder = self.knowledge.voters.contains(&self.start.own.id);
         if book.records().len() <= 1 && (self.table_lost || !was_founder) {
-            return; // there may be members that it has not heard of
+            return; // there may be unknown members
         }
         let is_new = std::mem::take(&mut self.just_founded);
         let stage = self.greetings.stage((self.start.own.id, identity.uuid), book, is_new);
         book.stage = book.stage.max(stage);
     }
 
-    /// A node without an identity hears of another one.
+    /// Processes another node's report while this node has no identity.
     fn find_cluster(
         &mut self,
         now: Duration,
@@ -341,9 +358,10 @@ impl MembershipService {
             Some(theirs) => {
                 let known = list.records.iter().find(|record| record.id == own);
                 if known.is_none_or(|record| record.removed) {
-                    return; // it only greeted us, or does not count us among the members
+                    return; // the sender sent no table, or does not list this node as a member
                 }
-                // The only first voter founds the cluster itself: if others know one, it has lost its data.
+                // The only initial voter is always the founder. If others already have an identity,
+                // it has lost its data.
                 let lost = self.knowledge.voters == [own];
                 ClusterIdentity { phase: if lost { Phase::Formed } else { theirs.phase }, ..theirs }
             }
@@ -351,9 +369,11 @@ impl MembershipService {
                 self.blank.insert(from, now);
                 return;
             }
-            // Its member table follows. Without that, this node would take itself for the only member.
+            // Wait for the sender's member table. Without it, this node would consider itself the
+            // only member.
             None if list.records.is_empty() && !self.is_member(from) => return,
-            // Whether that cluster is new, only the voters of each shard can find out; one that votes alone can ask nobody.
+            // Only the voters of each shard can determine whether the cluster is new, and a sole
+            // voter has no peers to ask.
             None => {
                 let asks = votes_first && self.knowledge.voters.len() > 1;
                 let phase = if asks { Phase::Founding } else { Phase::Formed };
@@ -364,7 +384,7 @@ impl MembershipService {
         self.merge_table(from, list.records);
     }
 
-    /// Looks whether this node is to found a cluster now. `random` gives 128 random bits.
+    /// Founds a cluster if this node should do so now. `random` returns 128 random bits.
     pub fn look(&mut self, now: Duration, random: impl FnOnce() -> u128) {
         if self.knowledge.identity.is_none() && self.waits_for(now).is_none() {
             let uuid = ClusterUuid::from_random(random());
@@ -373,7 +393,8 @@ impl MembershipService {
         }
     }
 
-    /// Why this node, which has no identity, founds no cluster at `now`; `None` if it does.
+    /// Returns the reason why this node, which has no identity, cannot found a cluster at `now`, or
+    /// `None` if it can.
     #[must_use]
     pub fn waits_for(&self, now: Duration) -> Option<Waiting> {
         let (own, voters) = (self.start.own.id, &self.knowledge.voters);
@@ -396,39 +417,43 @@ impl MembershipService {
         (now < self.start.found_after).then_some(Waiting::ForCallers)
     }
 
-    /// All replicas of this node have been part of the cluster. A blank one has lost its data from now on.
+    /// Records that all replicas of this node have participated in the cluster. From now on, a
+    /// blank replica indicates data loss.
     pub fn note_formed(&mut self) {
         if let Some(own) = &mut self.knowledge.identity {
             own.phase = Phase::Formed;
         }
     }
 
-    /// Whether the cluster's identity is provisional no more: every member has shown that it has the same.
+    /// Marks the cluster identity as final once every member has reported the same one.
     fn settle(&mut self) {
         let Some(own) = &mut self.knowledge.identity else { return };
         if self.knowledge.book.members().count() > 1 {
-            self.knowledge.join = None; // from now on the book is enough
+            self.knowledge.join = None; // the member table is sufficient from now on
         }
         let others = self.knowledge.book.members().filter(|record| record.id != self.start.own.id);
         own.settled |= others.map(|record| record.id).all(|id| self.agreeing.contains(&id));
     }
 
-    /// Whether `node` is a member of the cluster.
+    /// Returns `true` if `node` is a member of the cluster.
     fn is_member(&self, node: NodeId) -> bool {
         self.knowledge.book.get(node).is_some_and(|record| !record.removed)
     }
 
-    /// Where to ask for the members. It is remembered until another one is known.
+    /// Sets the address from which to request the member table. It is remembered until another
+    /// member is known.
     pub fn join_at(&mut self, address: Option<String>) {
         if self.knowledge.book.members().count() <= 1 {
             self.knowledge.join = address.or(self.knowledge.join.take());
         }
     }
 
-    /// Adds a member, or changes how one is reached. What `record` leaves open stays as it is known.
+    /// Adds a member or changes its addresses. Optional fields that `record` omits keep their
+    /// current values.
     ///
     /// # Errors
-    /// [`BookError`]; nothing has changed then.
+    ///
+    /// Returns a [`BookError`] and leaves the table unchanged.
     pub fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, BookError> {
         let record = match self.knowledge.book.get(record.id) {
             Some(known) => complete(&record, known),
@@ -437,30 +462,30 @@ impl MembershipService {
         self.knowledge.book.put(MemberRecord { removed: false, ..record }).cloned()
     }
 
-    /// Removes a member; `None` if it is none.
+    /// Removes a member. Returns `None` if `id` is not a member.
     pub fn remove(&mut self, id: NodeId) -> Option<MemberRecord> {
         let known = self.knowledge.book.get(id).filter(|known| !known.removed)?;
         let removed = MemberRecord { removed: true, ..known.clone() };
         self.knowledge.book.put(removed).ok().cloned()
     }
 
-    /// Whether others say other things of this node than it says itself.
+    /// Returns `true` if this node's record in the member table is missing or differs from its own.
     #[must_use]
     pub fn is_misknown(&self) -> bool {
         let known = self.knowledge.book.get(self.start.own.id);
         known.is_none_or(|known| is_misknown(known, &self.start.own))
     }
 
-    /// Says again what this node says of itself. Gives why the others are not told, if they are not.
+    /// Updates this node's record in the member table. Returns the error if the update fails.
     pub fn announce(&mut self) -> Option<BookError> {
         announce(&mut self.knowledge.book, &self.start.own)
     }
 }
 
-/// Applies the configured addresses of other members to the stored table. They get version 0, so they are not passed on
-/// to other nodes, and give way to any change that a member reports.
+/// Applies the configured addresses of other members to the stored table. They get version 0, so
+/// they do not override other nodes' records, and any change that a member reports replaces them.
 fn configured(mut book: MemberTable, start: &Start) -> MemberTable {
-    // This node's own record is left to `announce`, which passes a change on.
+    // This node's own record is handled by `announce`, which propagates changes.
     for named in start.named.iter().filter(|named| named.id != start.own.id) {
         if book.get(named.id).is_some_and(|known| !known.removed && !known.has_addresses_of(named))
         {
@@ -471,7 +496,7 @@ fn configured(mut book: MemberTable, start: &Start) -> MemberTable {
     book
 }
 
-/// Puts what a record does not say from what is known.
+/// Fills the optional fields that `record` omits from `known`.
 fn complete(record: &MemberRecord, known: &MemberRecord) -> MemberRecord {
     MemberRecord {
         admin: record.admin.clone().or_else(|| known.admin.clone()),
@@ -480,20 +505,21 @@ fn complete(record: &MemberRecord, known: &MemberRecord) -> MemberRecord {
     }
 }
 
-/// What a node says of itself beside what is known of it. Only the node knows whether it has an admin port.
+/// Combines a node's own record with the stored one. The admin address always comes from `own`,
+/// since only the node itself can report it.
 fn as_of_own(own: &MemberRecord, known: &MemberRecord) -> MemberRecord {
     MemberRecord { admin: own.admin.clone(), ..complete(own, known) }
 }
 
-/// Whether a record says other things of a node than the node says itself, and is to be replaced.
+/// Returns `true` if the stored record differs from the node's own and must be replaced.
 fn is_misknown(known: &MemberRecord, own: &MemberRecord) -> bool {
     !known.removed && !known.says_the_same(&as_of_own(own, known))
 }
 
-/// Has the book say of this node what that says itself, unless it was removed.
+/// Updates this node's record in the member table, unless the node was removed.
 fn announce(book: &mut MemberTable, own: &MemberRecord) -> Option<BookError> {
     let Some(known) = book.get(own.id) else {
-        book.merge([own.clone()]); // as of version 0: others have it by their configurations, or add it
+        book.merge([own.clone()]); // version 0: other nodes get this record from their configuration or by adding the node
         return None;
     };
     if !is_misknown(known, own) {

@@ -1,4 +1,4 @@
-//! The address book: merging in any order ends with the same book, and its bounds hold.
+//! Tests that member tables converge when merged in any order, and stay within their limits.
 #![allow(clippy::unwrap_used)]
 
 use proptest::collection::vec;
@@ -40,7 +40,8 @@ proptest! {
         let expected = book(&records);
         let backwards: Vec<_> = records.iter().rev().cloned().collect();
         prop_assert_eq!(&book(&backwards), &expected);
-        // Two nodes that heard a part each, and then of each other, the one more than once.
+        // Two nodes each receive part of the records and then exchange tables, in one direction
+        // repeatedly.
         let (first, second) = records.split_at(split.index(records.len() + 1));
         let (mut one, mut other) = (book(first), book(second));
         let told: Vec<_> = one.records().cloned().collect();

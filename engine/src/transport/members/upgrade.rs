@@ -1,18 +1,20 @@
-//! The version floor: when a cluster may write log entries and snapshots that older releases would misapply.
+//! The version floor, which determines when a cluster may write log entries and snapshots that
+//! older releases would misapply.
 //!
-//! Each node goes through the stages of [`UpgradeStage`], stores each one before it acts on it, and names its stage in
-//! every greeting. It takes two steps because a follower must be closed to older programs before a leader sends it a new
-//! kind of entry.
+//! Each node advances through the stages of [`UpgradeStage`]. It persists each stage before acting
+//! on it, and reports its stage in every handshake. Two steps are needed because a follower must
+//! lock out older programs before a leader sends it a new kind of entry.
 //!
-//! | a node becomes | when every other member's last greeting | or when any member |
+//! | a node becomes | when every other member's last handshake | or when any member |
 //! |---|---|---|
-//! | `Committed` | was in version [`FLOOR_VERSION`] | is `Committed` |
-//! | `Complete` | said `Committed` or `Complete` | is `Complete` |
+//! | `Committed` | used version [`FLOOR_VERSION`] | is `Committed` |
+//! | `Complete` | reported `Committed` or `Complete` | is `Complete` |
 //!
-//! A greeting counts for the middle column only with that member's table, which may name members that this node has missed.
+//! A handshake counts for the middle column only together with that member's table, which may list
+//! members that this node has missed.
 //!
-//! A node that joins later, or has lost its disk, starts as `Reversible`. It opens no connection to a `Complete` node
-//! until it has stored that stage too.
+//! A node that joins later or has lost its disk starts as `Reversible`. It opens no connection to a
+//! `Complete` node until it has persisted that stage too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,20 +26,21 @@ use crate::transport::members::MemberTable;
 /// The version of the peer protocol that [`UpgradeStage`] refers to.
 pub const FLOOR_VERSION: u8 = 7;
 
-/// A node's progress in leaving releases older than [`FLOOR_VERSION`] behind. It never decreases.
+/// A node's progress in dropping compatibility with releases older than [`FLOOR_VERSION`]. It never
+/// decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum UpgradeStage {
     /// The node accepts older peers, and an older program can open its data directory.
     #[default]
     Reversible,
-    /// The node refuses older peers, and older programs refuse its data directory.
+    /// The node rejects older peers, and older programs refuse to open its data directory.
     Committed,
     /// All members are committed, so new kinds of entries and snapshots may be written.
     Complete,
 }
 
-/// The parts of a greeting that matter for the upgrade.
+/// The parts of a handshake that matter for the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Greeting {
     pub(crate) cluster: Option<ClusterUuid>,
@@ -45,7 +48,7 @@ pub(crate) struct Greeting {
     pub(crate) stage: UpgradeStage,
 }
 
-/// The greetings received from other nodes since this process started.
+/// The handshakes received from other nodes since this process started.
 #[derive(Debug, Default)]
 pub(super) struct Greetings {
     last: BTreeMap<NodeId, Greeting>,
@@ -66,8 +69,8 @@ impl Greetings {
         self.tables.insert(from);
     }
 
-    /// Returns the stage that these greetings justify for node `own` of `cluster`. `is_new` means that the cluster
-    /// is being founded now, so that no member has data or connections yet.
+    /// Returns the stage that these handshakes justify for node `own` of `cluster`. `is_new` means
+    /// that the cluster is being founded now, so no member has data or connections yet.
     pub(super) fn stage(
         &self,
         (own, cluster): (NodeId, ClusterUuid),

@@ -1,8 +1,8 @@
-//! Bodies of Raft frames, to and from bytes.
+//! Encoding and decoding of Raft frame bodies.
 //!
-//! An append's body is a fixed part, a table with one line per entry, then all payloads in a row.
-//! With the table in front, all lengths are checked before a payload is touched, and the payloads
-//! are slices of the receive buffer.
+//! An append's body consists of a fixed part, a table with one row per entry, and then the
+//! concatenated payloads. Because the table comes first, all lengths are checked before any payload
+//! is touched, and payloads can be slices of the receive buffer.
 
 use std::num::NonZeroU64;
 
@@ -18,12 +18,12 @@ use crate::raft::{
 use crate::transport::wire::header::Kind;
 use crate::{LogIndex, Term};
 
-/// Fixed part of an append's body.
+/// Length of the fixed part of an append's body.
 const APPEND_FIXED_BYTES: usize = 40;
-/// One line of the table in an append's body.
+/// Length of one table row in an append's body.
 const ENTRY_LINE_BYTES: usize = 16;
 
-/// First version whose votes name their candidacy.
+/// The first version in which votes identify their candidacy.
 pub(crate) const CANDIDACY_SINCE: u8 = 6;
 
 const ACCEPTED: u8 = 0;
@@ -32,7 +32,7 @@ const REJECTED: u8 = 1;
 const MEMBER: u8 = 0;
 const RETURNING: u8 = 1;
 
-/// What is wrong with a body.
+/// A description of why a body is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Problem(pub(crate) &'static str);
 
@@ -135,7 +135,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// Bytes of the body of an append.
+/// Returns the length of an append's body.
 pub(crate) fn append_bytes(m: &Append) -> usize {
     let payloads: usize = m.entries.iter().map(|entry| entry.payload.len()).sum();
     APPEND_FIXED_BYTES + m.entries.len() * ENTRY_LINE_BYTES + payloads
@@ -173,7 +173,7 @@ fn encode_append(m: &Append, out: &mut BytesMut) {
     out.put_u64_le(m.prev_index.0);
     out.put_u64_le(m.prev_term.0);
     out.put_u64_le(m.commit.0);
-    out.put_u32_le(m.entries.len() as u32); // the frame's length is checked, and it is far below
+    out.put_u32_le(m.entries.len() as u32); // fits, because the frame length is checked against a much lower limit
     out.put_u32_le(0);
     for entry in &m.entries {
         out.put_u64_le(entry.term.0);
@@ -227,7 +227,7 @@ fn encode_standing(standing: VotingStatus, out: &mut BytesMut) {
     out.put_u64_le(incarnation);
 }
 
-/// Reads the body of a Raft frame. `None` for a kind that is no Raft message.
+/// Decodes the body of a Raft frame. Returns `None` if `kind` is not a Raft message.
 pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<Message>, Problem> {
     let b = &mut body;
     let message = match kind {
@@ -359,7 +359,7 @@ fn decode_append(body: &mut Bytes) -> Result<Append, Problem> {
     Ok(Append { term, prev_index, prev_term, commit, entries })
 }
 
-/// Reads one line of the table and takes its payload off the front of `payloads`.
+/// Decodes one table row and takes its payload from the front of `payloads`.
 fn decode_entry(
     index: LogIndex,
     table: &mut Bytes,
@@ -424,7 +424,7 @@ fn decode_standing(body: &mut impl Buf) -> Result<VotingStatus, Problem> {
     }
 }
 
-/// A term that somebody leads or wants to lead: 0 is before the first.
+/// Decodes the term of a leader or candidate, which cannot be 0.
 pub(super) fn begun_term(body: &mut impl Buf) -> Result<Term, Problem> {
     match get_u64(body)? {
         0 => Err(Problem("term 0 has no leader and no candidate")),

@@ -6,8 +6,10 @@
 //! append  = term | previous index | previous term | commit | runs u32 | line ... | buffer ...
 //! line    = term u64 | entry kind u8 | entries u32 | bytes u32
 //! ```
-//! The buffer of a run of one is its payload, and that of a longer run is its [packed](crate::payloads) payloads. The
-//! receiver checks the lengths, and logs the buffer as it is.
+//!
+//! The buffer of a single-entry run is its payload. The buffer of a longer run holds its
+//! [packed](crate::payloads) payloads. The receiver checks the lengths and appends the buffer to
+//! its log unchanged.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -69,7 +71,7 @@ pub(super) fn carries(message: &Message) -> bool {
     matches!(message, Append(_) | AppendReply(_) | Heartbeat(_) | HeartbeatReply(_))
 }
 
-/// Returns the bytes that an append of `runs` takes in a bundle.
+/// Returns the encoded size of an append of `runs` in a bundle.
 pub(super) fn append_bytes(runs: &[EntryRun]) -> usize {
     APPEND_HEAD_BYTES + runs.iter().map(|run| LINE_BYTES + run.buffer().len()).sum::<usize>()
 }
@@ -93,7 +95,7 @@ pub(super) fn encode_head(
     for number in [append.term.0, append.prev_index.0, append.prev_term.0, append.commit.0] {
         fields.put_u64_le(number);
     }
-    fields.put_u32_le(runs.len() as u32); // the length of the frame is checked, and is far below
+    fields.put_u32_le(runs.len() as u32); // fits, because the frame length is checked against a much lower limit
     out.extend_from_slice(&head);
     for run in runs {
         let mut line = [0; LINE_BYTES];
@@ -106,7 +108,7 @@ pub(super) fn encode_head(
     }
 }
 
-/// `rest` is a part of `frame`.
+/// Decodes an append from `rest`, which must be a slice of `frame`.
 fn decode_append(frame: &Bytes, rest: &mut &[u8], runs: &mut Runs) -> Result<Append, Problem> {
     let term = begun_term(rest)?;
     let (prev_index, prev_term) = (LogIndex(get_u64(rest)?), Term(get_u64(rest)?));

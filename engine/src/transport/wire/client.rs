@@ -1,11 +1,14 @@
-//! The client protocol: proposals and queries of other processes, on the peer port of a core.
+//! The client protocol, with which other processes send proposals and queries to a core's peer
+//! port.
 //!
 //! ```text
 //!  0       2         3      4        8    16         20         24
 //!  | C0 AF | version | kind | length | id | body crc | head crc | body ...
 //! ```
-//! The client numbers its [`Request`]s, and each [`Response`] repeats the number; responses come in any order. A core
-//! recognises a client by the first two bytes of the connection. `docs/wire-format.md` has the layout of every body.
+//!
+//! The client assigns an id to each [`Request`], and the [`Response`] repeats it. Responses may
+//! arrive in any order. A core recognizes a client by the first two bytes of the connection. See
+//! `docs/wire-format.md` for the layout of each body.
 
 mod batch;
 
@@ -27,9 +30,9 @@ use crate::{CoreId, LogIndex, NodeId, ShardId, Term};
 
 pub(crate) const MAGIC: [u8; 2] = [0xC0, 0xAF];
 const VERSION: u8 = 1;
-/// Version of the peer protocol whose encoding of members a [`Description`] uses.
+/// The peer protocol version whose member encoding a [`Description`] uses.
 const MEMBERS_VERSION: u8 = 6;
-/// Bytes of a body besides its payload or reply.
+/// Maximum length of a body's fields, excluding its payload or reply.
 const FIELDS_BYTES_MAX: usize = 16;
 
 mod kind {
@@ -47,74 +50,76 @@ mod kind {
     pub(super) const BATCH_DROPPED: u8 = 135;
 }
 
-/// A request of a client.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// With id 0, asks for a [`Description`]. Clients repeat it as their heartbeat.
+    /// With id 0, requests a [`Description`]. Clients repeat it as their heartbeat.
     ///
-    /// With any other id, asks for the layers of the core's shards: see [`Response::layers`].
+    /// With any other id, requests the layers of the core's shards. See [`Response::layers`].
     Describe,
     /// Proposes a payload to a shard.
     Propose(ShardId, Bytes),
     /// A linearizable query to the leader of a shard.
     Query(ShardId, Bytes),
-    /// A query to any replica whose state is at most this old; `None` accepts any age.
+    /// A query to any replica, with a maximum staleness. `None` accepts any staleness.
     QueryReplica(ShardId, Bytes, Option<Duration>),
 }
 
-/// The response of a core.
+/// A core's response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// To [`Request::Describe`].
+    /// The response to [`Request::Describe`].
     Description(Box<Description>),
     /// The position of an applied proposal, and the reply of the state machine.
     Committed(Term, LogIndex, Bytes),
     /// The reply of the state machine to a query.
     Answer(Bytes),
-    /// There is no reply.
+    /// The request failed.
     Failed {
-        /// The cause, for programs.
+        /// The machine-readable cause.
         cause: Cause,
-        /// The leader of the shard, if it is known to be another node. See also [`Response::rejection`].
+        /// The leader of the shard, if it is known to be another node. See also
+        /// [`Response::rejection`].
         leader: Option<NodeId>,
-        /// The cause, for people.
+        /// A human-readable message.
         text: String,
     },
 }
 
-/// A core and its cluster.
+/// A description of a core and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// The node that answers.
+    /// The responding node.
     pub node: NodeId,
-    /// The core that answers.
+    /// The responding core.
     pub core: CoreId,
     /// Number of cores of the node.
     pub cores: u16,
     /// Number of shards of the cluster.
     pub shards: u32,
-    /// Election timeout of the node, from which clients derive how long it may be silent.
+    /// The node's election timeout, from which clients derive their timeout for a silent node.
     pub election_timeout: Duration,
     /// Identity and members of the cluster.
     pub members: MemberList,
 }
 
-/// The text of a failure with [`Cause::NoSpace`] that is due to a memory limit. It is part of the format.
+/// The message of a [`Cause::NoSpace`] failure that is caused by a memory limit. It is part of the
+/// wire format.
 pub const OUT_OF_MEMORY_TEXT: &str = "out of memory";
 
-/// The cause of a [`Response::Failed`]. The numbers are part of the format.
+/// The cause of a [`Response::Failed`]. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Cause {
-    /// Not done: try another node.
+    /// The request was not executed. Try another node.
     Elsewhere = 1,
-    /// Not done: try this node again later.
+    /// The request was not executed. Retry on this node later.
     Overloaded = 2,
-    /// Not done: the disks are full.
+    /// The request was not executed because the disks are full.
     NoSpace = 3,
     /// The proposal may or may not be applied.
     OutcomeUnknown = 4,
-    /// Done, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
+    /// The request was executed, but the reply exceeds [`REMOTE_REPLY_BYTES_MAX`].
     ReplyTooLarge = 5,
 }
 
@@ -134,7 +139,7 @@ impl Cause {
     }
 }
 
-/// The stream does not follow the protocol, and must be closed.
+/// An error for a protocol violation. The connection must be closed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("invalid message: {0}")]
 pub struct InvalidMessage(&'static str);
@@ -164,10 +169,12 @@ impl Request {
         });
     }
 
-    /// Takes the next request and its id off `received`; `None` until it has arrived in full.
+    /// Consumes the next request and its id from `received`. Returns `None` if the request is
+    /// incomplete.
     ///
     /// # Errors
-    /// [`InvalidMessage`].
+    ///
+    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
         let message = take_message(received, |_| PAYLOAD_BYTES_MAX)?;
         message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
@@ -189,10 +196,12 @@ impl Request {
 }
 
 impl Response {
-    /// Returns the reason if the state machine rejected the request, so that repeating it does not help.
+    /// Returns the reason if the state machine rejected the request, in which case retrying does
+    /// not help.
     ///
-    /// Older clients close the connection on an unknown cause. A rejection is therefore sent as a cause that they handle
-    /// safely, with the answering node as `leader`, a field that these causes do not use otherwise.
+    /// Older clients close the connection on an unknown cause. A rejection is therefore sent with a
+    /// cause that they handle safely, and is marked by setting `leader` to the responding node.
+    /// These causes do not otherwise use that field.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
         match self {
@@ -205,8 +214,8 @@ impl Response {
         }
     }
 
-    /// Reads the response to a [`Request::Describe`] whose id is not 0. Returns `None` for an older node, which sends a
-    /// [`Description`] instead.
+    /// Decodes the response to a [`Request::Describe`] whose id is not 0. Returns `None` for an
+    /// older node, which sends a [`Description`] instead.
     #[must_use]
     pub fn layers(&self) -> Option<LayerMap> {
         let Self::Answer(map) = self else { return None };
@@ -239,10 +248,12 @@ impl Response {
         });
     }
 
-    /// Takes the next response and its id off `received`; `None` until it has arrived in full.
+    /// Consumes the next response and its id from `received`. Returns `None` if the response is
+    /// incomplete.
     ///
     /// # Errors
-    /// [`InvalidMessage`].
+    ///
+    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
         let message = take_message(received, |_| REMOTE_REPLY_BYTES_MAX)?;
         message.map(|(id, kind, body)| Ok((id, Self::from_body(kind, body)?))).transpose()
@@ -310,24 +321,26 @@ fn put_message(id: u64, out: &mut BytesMut, put_body: impl FnOnce(&mut BytesMut)
     checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
 }
 
-/// Makes room in `received` for the next read, after a call of `decode` has returned `None`.
+/// Reserves space in `received` for the next read, after `decode` has returned `None`.
 pub fn reserve_for_read(received: &mut BytesMut) {
-    // A large message has a buffer of its own size by now.
+    // A large message already has a buffer of its exact size.
     if received.capacity() <= RECEIVE_CHUNK_BYTES || !is_large(received) {
         received.reserve(RECEIVE_CHUNK_BYTES);
     }
 }
 
-/// Returns true if `received` starts with the header of a message whose body is larger than one read.
+/// Returns true if `received` starts with the header of a message whose body is larger than one
+/// read.
 fn is_large(received: &[u8]) -> bool {
     let length = received.get(..HEADER_BYTES).map(|head| (&head[4..]).get_u32_le() as usize);
     length.is_some_and(|length| length > RECEIVE_CHUNK_BYTES)
 }
 
-/// Takes id, kind and body of the next message off `received`. `content_bytes_max` gives the limit for a kind.
+/// Consumes the next message from `received` and returns its id, kind and body. `content_bytes_max`
+/// returns the size limit for a kind.
 ///
-/// The start of a large message is moved to a buffer of the size of the message. The rest is then read in place, and the
-/// buffer becomes the body.
+/// The start of a large message is moved to a buffer of the message's exact size. The rest is then
+/// read in place, and that buffer becomes the body.
 fn take_message(
     received: &mut BytesMut,
     content_bytes_max: impl FnOnce(u8) -> usize,
@@ -362,7 +375,8 @@ fn take_message(
     if has_own_buffer && is_large(received) {
         return Ok(Some((id, kind, std::mem::take(received).freeze().slice(HEADER_BYTES..))));
     }
-    // A slice would keep the whole receive buffer alive for as long as the log holds a small payload.
+    // A slice would keep the whole receive buffer alive for as long as the log holds a small
+    // payload.
     let body = Bytes::copy_from_slice(body);
     received.advance(HEADER_BYTES + length);
     Ok(Some((id, kind, body)))

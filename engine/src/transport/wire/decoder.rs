@@ -1,4 +1,4 @@
-//! Received bytes to frames.
+//! Decodes received bytes into frames.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -20,9 +20,9 @@ use crate::{NodeId, ShardId};
 pub enum AnyFrame {
     /// A frame of a type that all supported versions have.
     Basic(Frame),
-    /// Asks which shards this node leads, because the sender cannot reach it.
+    /// Asks which shards the given node leads, because the sender cannot reach that node.
     LeaderQuery(NodeId),
-    /// The answer to a leader query.
+    /// The response to a leader query.
     LeaderReport(LeaderReport),
     /// Raft messages of any number of shards.
     Bundle(Bundle),
@@ -31,30 +31,30 @@ pub enum AnyFrame {
 /// A valid frame of a type that all supported versions have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// The greeting of the side that connected.
+    /// The handshake of the connecting side.
     Hello(Hello),
-    /// Its answer.
+    /// The reply to `Hello`.
     HelloReply(HelloReply),
-    /// A greeting that only wants the answer: the connection ends with it.
+    /// A handshake that only requests the reply, after which the connection ends.
     Introduction(Hello),
-    /// The greeting of a side that connected to ask for snapshots.
+    /// The handshake of a connection for downloading snapshots.
     SnapshotHello(Hello),
-    /// Its answer; if it accepts, what follows is not in frames.
+    /// The reply to `SnapshotHello`. If it accepts, the rest of the connection does not use frames.
     SnapshotHelloReply(HelloReply),
-    /// The sender's address book.
+    /// The sender's member table.
     Members(MemberList),
-    /// The sender is alive, with each heartbeat interval.
+    /// A node heartbeat, sent once per heartbeat interval.
     Pulse(NodeHeartbeat),
     /// A message between two replicas.
     Raft {
-        /// Their shard.
+        /// The shard.
         shard: ShardId,
         /// The message. Payloads of entries are slices of the receive buffer.
         message: Message,
     },
 }
 
-/// Cuts a byte stream into frames.
+/// A decoder that splits a byte stream into frames.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -66,17 +66,17 @@ pub enum Frame {
 /// ```
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
-    /// Version of the protocol that the sender speaks: that of its first frame.
+    /// The sender's protocol version, taken from its first frame.
     version: Option<u8>,
-    /// Header of a frame whose body has not arrived in full.
+    /// The header of a frame whose body is still incomplete.
     header: Option<Header>,
-    /// The memory room in the latest node heartbeat.
+    /// The memory headroom in the latest node heartbeat.
     memory_room: Option<u64>,
     stage: UpgradeStage,
 }
 
 impl FrameDecoder {
-    /// A decoder at the beginning of a stream.
+    /// Creates a decoder for a new stream.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -85,7 +85,8 @@ impl FrameDecoder {
     /// Like [`decode_any`](Self::decode_any), for the types that [`Frame`] can represent.
     ///
     /// # Errors
-    /// As for `decode_any`, and [`WireError::UnknownType`] for the other types.
+    ///
+    /// Fails like `decode_any`, and with [`WireError::UnknownType`] for other types.
     pub fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Frame>, WireError> {
         let unknown = |kind: Kind| Err(WireError::UnknownType(kind as u8));
         match self.decode_any(received)? {
@@ -97,12 +98,14 @@ impl FrameDecoder {
         }
     }
 
-    /// Takes the next frame off the front of `received`; `None` if it is not there in full. Then
-    /// receive more (at least [`missing`](Self::missing) bytes) and ask again.
+    /// Consumes the next frame from the front of `received`. Returns `None` if the frame is
+    /// incomplete. In that case, receive at least [`missing`](Self::missing) more bytes and call
+    /// this again.
     ///
     /// # Errors
-    /// [`WireError`] when the stream is not a sequence of valid frames. Close the connection: what
-    /// follows can't be trusted.
+    ///
+    /// Returns a [`WireError`] if the stream is not a sequence of valid frames. Close the
+    /// connection, because the remaining bytes cannot be trusted.
     pub fn decode_any(&mut self, received: &mut BytesMut) -> Result<Option<AnyFrame>, WireError> {
         let header = match self.header {
             Some(header) => header,
@@ -128,7 +131,7 @@ impl FrameDecoder {
         self.header.map(|header| header.length)
     }
 
-    /// Decodes that frame from a body that was received elsewhere.
+    /// Decodes the pending frame from a body that was received into a separate buffer.
     pub(crate) fn decode_pending(&mut self, body: Bytes) -> Result<Option<AnyFrame>, WireError> {
         self.header.map(|header| self.finish(header, body)).transpose()
     }
@@ -146,26 +149,26 @@ impl FrameDecoder {
             .map_err(|Problem(problem)| WireError::Malformed { kind: kind as u8, shard, problem })
     }
 
-    /// Version of the protocol that the sender speaks, once a frame has arrived.
+    /// Returns the sender's protocol version, once a frame has arrived.
     #[must_use]
     pub fn version(&self) -> Option<u8> {
         self.version
     }
 
-    /// Returns the bytes that the sender's memory limit has room for, according to the latest [`Frame::Pulse`]. `None` if
-    /// the sender has no limit.
+    /// Returns the headroom under the sender's memory limit in bytes, according to the latest
+    /// [`Frame::Pulse`]. Returns `None` if the sender has no limit.
     #[must_use]
     pub fn memory_room(&self) -> Option<u64> {
         self.memory_room
     }
 
-    /// Returns the sender's upgrade stage, if the last frame was a greeting.
+    /// Returns the sender's upgrade stage, if the last frame was a handshake.
     #[must_use]
     pub fn stage(&self) -> UpgradeStage {
         self.stage
     }
 
-    /// How many bytes are missing at least until the next frame is complete, given what is there.
+    /// Returns the minimum number of bytes that `received` still needs to complete the next frame.
     #[must_use]
     pub fn missing(&self, received: &BytesMut) -> usize {
         let body = self.header.map_or(0, |header| header.length);

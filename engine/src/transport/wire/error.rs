@@ -1,39 +1,39 @@
-//! What can be wrong with a frame.
+//! Errors from encoding and decoding frames.
 
 use thiserror::Error;
 
 use crate::ShardId;
 
-/// A received frame is not valid. The connection must be closed.
+/// An error for an invalid received frame. The connection must be closed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WireError {
-    /// The first bytes are not those of a frame: the other side speaks another protocol.
+    /// The magic bytes are wrong, which means that the other side uses a different protocol.
     #[error(
         "not a peer of this kind: the frame begins with {found:02x?}, not with {expected:02x?}"
     )]
     Magic {
-        /// What was received.
+        /// The received bytes.
         found: [u8; 2],
-        /// What a frame begins with.
+        /// The expected bytes.
         expected: [u8; 2],
     },
-    /// The peer speaks another version of the protocol.
+    /// The peer uses a different protocol version.
     #[error("the peer speaks version {found} of the peer protocol, this node speaks {expected}")]
     Version {
-        /// Its version.
+        /// The peer's version.
         found: u8,
-        /// Ours.
+        /// The expected version.
         expected: u8,
     },
-    /// The header was damaged on the way.
+    /// The header was corrupted in transit.
     #[error("damaged frame header: checksum {found:08x}, computed {computed:08x}")]
     HeaderChecksum {
-        /// The checksum it carries.
+        /// The checksum in the header.
         found: u32,
-        /// The checksum of what was received.
+        /// The checksum computed from the received bytes.
         computed: u32,
     },
-    /// A type of frame that this version does not know.
+    /// The frame type is unknown to this version.
     #[error("unknown frame type {0}")]
     UnknownType(u8),
     /// Flags or reserved bytes are set that have no meaning in this version.
@@ -46,36 +46,37 @@ pub enum WireError {
         kind: u8,
         /// Length of the body.
         bytes: usize,
-        /// Longest body of this type.
+        /// Maximum body length for this type.
         max: usize,
     },
-    /// The body was damaged on the way.
+    /// The body was corrupted in transit.
     #[error(
         "damaged frame of type {kind} for shard {shard}: checksum {found:08x}, computed {computed:08x}"
     )]
     BodyChecksum {
         /// Type of the frame.
         kind: u8,
-        /// Shard in its header.
+        /// The shard in the frame's header.
         shard: ShardId,
-        /// The checksum it carries.
+        /// The checksum in the header.
         found: u32,
-        /// The checksum of what was received.
+        /// The checksum computed from the received bytes.
         computed: u32,
     },
-    /// The body is not what its type says, although its checksum is right: a defect of the sender.
+    /// The body is invalid for its type although its checksum matches, which indicates a bug in the
+    /// sender.
     #[error("malformed frame of type {kind} for shard {shard}: {problem}")]
     Malformed {
         /// Type of the frame.
         kind: u8,
-        /// Shard in its header.
+        /// The shard in the frame's header.
         shard: ShardId,
-        /// What is wrong.
+        /// A description of the problem.
         problem: &'static str,
     },
 }
 
-/// A frame can't be built.
+/// An error from encoding a frame.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EncodeError {
     /// The body would be longer than a receiver accepts.
@@ -85,7 +86,7 @@ pub enum EncodeError {
         kind: u8,
         /// Length of the body.
         bytes: usize,
-        /// Longest body of this type.
+        /// Maximum body length for this type.
         max: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! The fixed part in front of every frame.
+//! The fixed-size header of every frame.
 
 use crate::ShardId;
 use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, MEMBERS_BYTES_MAX};
@@ -8,16 +8,17 @@ use crate::transport::wire::error::WireError;
 use crate::transport::wire::hello::{stage_flags, stage_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 
-/// Largest body of a node heartbeat.
+/// Maximum body length of a node heartbeat.
 const PULSE_BYTES: usize = 21;
 
-/// Bytes of a frame header.
+/// Length of a frame header in bytes.
 pub const HEADER_BYTES: usize = 24;
 
 /// Version of the peer protocol.
 pub const VERSION: u8 = 7;
 
-/// Oldest supported version. Nodes of earlier releases run beside this one while a cluster is upgraded.
+/// The oldest supported protocol version. Nodes of earlier releases run alongside this one during a
+/// rolling upgrade.
 pub const VERSION_MIN: u8 = 5;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
@@ -25,8 +26,8 @@ const MAGIC: [u8; 2] = [0xC0, 0xAC];
 /// Bytes that the header checksum covers.
 const CHECKED_BYTES: usize = 20;
 
-/// What a frame is. The numbers are part of the format; 34 and up are reserved for more about snapshots; 4 was used by
-/// earlier versions.
+/// The frame type. The numeric values are part of the wire format. Values from 34 up are reserved
+/// for snapshot extensions, and 4 was used by earlier versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -92,7 +93,7 @@ impl Kind {
         })
     }
 
-    /// Longest body of this type.
+    /// Returns the maximum body length for this type.
     pub(crate) fn body_bytes_max(self) -> usize {
         match self {
             Self::Hello
@@ -112,10 +113,10 @@ impl Kind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Version of the protocol that the frame is written in.
+    /// The protocol version of the frame.
     pub(crate) version: u8,
     pub(crate) kind: Kind,
-    /// The sender's upgrade stage. Only greetings carry it.
+    /// The sender's upgrade stage. Only handshake frames carry it.
     pub(crate) stage: UpgradeStage,
     pub(crate) shard: ShardId,
     pub(crate) length: usize,
@@ -138,9 +139,10 @@ impl Header {
         bytes
     }
 
-    /// Checks in the order that gives the most telling error: a peer of another protocol first, then damage, then
-    /// another version, then what only a defective peer sends. A damaged byte must not pass for another version: peers
-    /// answer that by an older one.
+    /// Decodes a header, checking in the order that gives the most informative error: a different
+    /// protocol, corruption, a different version, and then errors that only a faulty peer causes.
+    /// Corruption must not be mistaken for a different version, because peers react to that by
+    /// falling back to an older one.
     pub(crate) fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, WireError> {
         let found = [bytes[0], bytes[1]];
         if found != MAGIC {

@@ -1,4 +1,4 @@
-//! The greeting: who is at the other end, and whether the two ends may talk.
+//! Handshake messages, which identify both ends of a connection and accept or reject it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -9,47 +9,47 @@ use crate::transport::wire::body::{Problem, finish, get_u16, get_u32, get_u64};
 use crate::transport::wire::header::Kind;
 use crate::{CoreId, NodeId};
 
-/// Who a core is, as it introduces itself.
+/// A core's description of itself in a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Keeps clusters apart; at most [`CLUSTER_ID_BYTES_MAX`] bytes.
+    /// The name that distinguishes the cluster from others, at most [`CLUSTER_ID_BYTES_MAX`] bytes.
     pub cluster_id: String,
     /// The node.
     pub node: NodeId,
-    /// The core that speaks.
+    /// The sending core.
     pub core: CoreId,
-    /// How many cores the node has.
+    /// The node's number of cores.
     pub cores: u16,
-    /// How many shards its cluster has.
+    /// The cluster's number of shards.
     pub shards: u32,
-    /// Drawn anew at each start of the process: tells a restarted node from a second one with the
-    /// same id.
+    /// A random value chosen at each process start. It distinguishes a restarted node from a second
+    /// node with the same id.
     pub instance: u128,
-    /// The cluster that the node belongs to, if it knows one. Version 5 does not say it.
+    /// The node's cluster, if it has one. Protocol version 5 does not carry it.
     pub identity: Option<ClusterIdentity>,
-    /// Version of the protocol that the greeting came in.
+    /// The protocol version of the handshake.
     pub protocol: u8,
 }
 
-/// Why a greeting was refused. The numbers are part of the format.
+/// The reason why a handshake was rejected. The numeric values are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RefuseReason {
-    /// Another version of the protocol.
+    /// The protocol version is not supported.
     Version = 1,
-    /// Another cluster.
+    /// The node belongs to a different cluster.
     Cluster = 2,
-    /// Not a member of the cluster.
+    /// The node is not a member of the cluster.
     UnknownNode = 3,
     /// Another process with the same node id is connected.
     DuplicateNode = 4,
     /// The core does not exist or is not the one this port belongs to.
     WrongCore = 5,
-    /// Another number of shards.
+    /// The shard count differs.
     Shards = 6,
-    /// Not now: shutting down, or too many connections.
+    /// A temporary condition, such as a shutdown or too many connections.
     Busy = 7,
-    /// Was a member of the cluster, and was removed.
+    /// The node was removed from the cluster.
     Removed = 8,
 }
 
@@ -69,16 +69,16 @@ impl RefuseReason {
     }
 }
 
-/// The answer to a [`Hello`].
+/// The reply to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelloReply {
-    /// Welcome; and this is who answers.
+    /// The connection is accepted. Contains the responder's own `Hello`.
     Accepted(Hello),
-    /// The connection will be closed.
+    /// The connection is rejected and will be closed.
     Refused {
-        /// Why, for the program.
+        /// The machine-readable reason.
         reason: RefuseReason,
-        /// Why, for the operator; cut to [`REFUSAL_TEXT_BYTES_MAX`] bytes when sent.
+        /// A message for the operator, truncated to [`REFUSAL_TEXT_BYTES_MAX`] bytes when sent.
         text: String,
     },
 }
@@ -158,7 +158,8 @@ pub(super) fn stage_flags(version: u8, kind: Kind, stage: UpgradeStage) -> u8 {
     }
 }
 
-/// Returns the stage that header flags stand for, or `None` if this frame cannot have them.
+/// Returns the stage that the header flags encode, or `None` if the flags are invalid for this
+/// frame.
 pub(super) fn stage_of(version: u8, kind: Kind, flags: u32) -> Option<UpgradeStage> {
     match flags {
         0 => Some(UpgradeStage::Reversible),
@@ -172,7 +173,7 @@ const KNOWN: u8 = 1;
 const FOUNDING: u8 = 2;
 const SETTLED: u8 = 4;
 
-/// Writes flags and number of a cluster; all zero where none is known.
+/// Writes the flags and UUID of a cluster identity, or all zeros if there is none.
 pub(crate) fn encode_identity(identity: Option<ClusterIdentity>, out: &mut BytesMut) {
     let Some(ClusterIdentity { uuid, phase, settled }) = identity else {
         return out.put_bytes(0, 17);
@@ -196,7 +197,7 @@ pub(crate) fn decode_identity(body: &mut Bytes) -> Result<Option<ClusterIdentity
     Ok(Some(ClusterIdentity { uuid, phase, settled: flags & SETTLED != 0 }))
 }
 
-/// Writes a text with its length, cut at a character boundary where it is too long.
+/// Writes a length-prefixed string, truncated at a character boundary if it exceeds `max`.
 pub(crate) fn encode_text(text: &str, max: usize, out: &mut BytesMut) {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {

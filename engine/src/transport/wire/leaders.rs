@@ -1,4 +1,4 @@
-//! The frames with which a core asks a peer about a node that it cannot reach itself.
+//! Frames with which a core asks a peer about a node that the core cannot reach directly.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -12,18 +12,19 @@ pub(crate) const LEADERS_SINCE: u8 = 7;
 /// Size of the body of a query.
 pub(super) const QUERY_BYTES: usize = 8;
 
-/// Largest body of a report.
+/// Maximum size of the body of a report.
 pub(super) const REPORT_BYTES_MAX: usize = 8 + 2 + REPORTED_LEADERS_MAX * (4 + 8);
 
-/// The answer to a leader query: the sender is connected to a node, and follows it in some shards.
+/// The response to a leader query: the sender is connected to the queried node and follows it in
+/// these shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaderReport {
     /// The node that the query was about.
     pub node: NodeId,
-    /// Its number of cores.
+    /// The queried node's number of cores.
     pub cores: u16,
-    /// The shards that it leads, each with its term.
+    /// The shards that the queried node leads, each with its term.
     pub shards: Vec<(ShardId, Term)>,
 }
 

@@ -1,13 +1,14 @@
-//! The body of a frame with an address book.
+//! The body of a frame that carries a member table.
 //!
-//! A count, then one record after the other in the order of their ids:
+//! It consists of a count followed by the records, ordered by id:
 //!
 //! ```text
 //! | id u64 | version u64 | flags u8 | incarnation u128 | client port u16 | peer port u16 | client host | peer host | admin |
 //! ```
-//! Hosts are texts with their length in front. Flag 1 says that the member was removed, flag 2 that there is an
-//! incarnation, flag 4 that there is an admin address; what is not there is zero or empty. From version 6 on the cluster
-//! whose members these are comes first, as in a greeting.
+//!
+//! Hosts are length-prefixed strings. Flag 1 marks a removed member, flag 2 the presence of an
+//! incarnation, and flag 4 the presence of an admin address. Absent fields are zero or empty. From
+//! version 6 on, the body starts with the cluster identity, encoded as in a handshake.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -31,7 +32,7 @@ pub(crate) fn encode<'a>(
     if version >= IDENTITY_SINCE {
         encode_identity(identity, out);
     }
-    // A book too large by far makes a body too long, which is refused: the count need not be right then.
+    // If the count overflows, the body is too long and is rejected anyway.
     out.put_u16_le(u16::try_from(records.len()).unwrap_or(u16::MAX));
     for record in records {
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };

@@ -1,25 +1,28 @@
-//! The peer protocol: what goes over a connection between two cores.
+//! The peer protocol, which is used on connections between two cores.
 //!
-//! A connection carries frames in both directions. The first frame from the side that connected is
-//! [`Hello`]; the other side answers with [`HelloReply`] and, if it refused, closes. After that both
-//! send Raft messages of any shard that the two cores share, in any order, and a [`NodeHeartbeat`] with each
-//! heartbeat interval.
+//! A connection carries frames in both directions. The connecting side first sends [`Hello`]. The
+//! other side responds with [`HelloReply`], and closes the connection if it rejects it. Both sides
+//! then send the Raft messages of all shards that the two cores share, in any order, and one
+//! [`NodeHeartbeat`] per heartbeat interval.
 //!
 //! ```text
 //!  0       2         3      4       6       8       12       16          20          24
 //!  | magic | version | type | flags | zero  | shard | length | body crc  | head crc  | body ...
 //! ```
-//! All numbers are little-endian. `length` counts the bytes of the body. Both checksums are CRC-32
-//! (IEEE); the head's covers bytes 0 to 20, so that length and body checksum can be believed before
-//! anything is read or allocated by them. A frame is valid if and only if magic and version are known,
-//! the type is known, flags and reserved bytes are zero, the length is within the type's limit, both
-//! checksums match, and the body is exactly what its type says, without a byte more. After an
-//! invalid frame the connection can't be trusted and must be closed: there is no resynchronisation.
 //!
-//! Both directions of a connection speak the version of the older side, so that a cluster is upgraded node by node:
-//! whoever connects tries the newest version first, and once more with [`VERSION_MIN`] when that is refused.
+//! All numbers are little-endian. `length` is the length of the body in bytes. Both checksums are
+//! CRC-32 (IEEE). The header checksum covers the first 20 bytes, so the length and the body
+//! checksum can be trusted before the body is read or allocated. A frame is valid if and only if
+//! its magic, version and type are known, its flags and reserved bytes are zero (except for the
+//! upgrade stage in a handshake), its length is within the type's limit, both checksums match, and
+//! its body matches its type with no trailing bytes. There is no resynchronization: after an
+//! invalid frame, the connection must be closed.
 //!
-//! `docs/wire-format.md` has the layout of every body.
+//! Both directions of a connection use the older side's version, so a cluster can be upgraded one
+//! node at a time. The connecting side tries the newest version first, and falls back to older
+//! ones, down to [`VERSION_MIN`], while it is rejected.
+//!
+//! See `docs/wire-format.md` for the layout of each body.
 
 mod body;
 mod bundle;
@@ -47,7 +50,7 @@ pub use pulse::NodeHeartbeat;
 #[allow(deprecated)]
 pub use pulse::Pulse;
 
-/// Whether bytes begin with an alert or a handshake of TLS, where a frame was expected.
+/// Returns `true` if `received` starts with a TLS alert or handshake record instead of a frame.
 #[must_use]
 pub fn is_tls(received: &[u8]) -> bool {
     matches!(received, [0x15 | 0x16, 3, ..])

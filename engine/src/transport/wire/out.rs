@@ -1,4 +1,5 @@
-//! Frames to bytes to send: many small ones in one piece, large payloads by reference.
+//! Encodes outgoing frames. Small frames are coalesced into one buffer, and large payloads are
+//! included by reference.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -16,18 +17,20 @@ use crate::transport::wire::members;
 use crate::transport::wire::pulse::NodeHeartbeat;
 use crate::{NodeId, ShardId};
 
-/// What one connection has to send, in order. Frames are encoded at the end; a payload of
-/// [`GATHER_BYTES_MIN`] bytes or more is not copied but referenced, as one element of a gather write.
+/// The ordered send buffer of one connection. New frames are encoded at the end. A payload of
+/// [`GATHER_BYTES_MIN`] bytes or more is not copied, and becomes a separate element of a gather
+/// write.
 #[derive(Debug)]
 pub struct OutBuf {
-    /// Version of the protocol that the receiver speaks.
+    /// The receiver's protocol version.
     version: u8,
-    /// The upgrade stage that greetings name.
+    /// The upgrade stage to report in handshakes.
     stage: UpgradeStage,
     pieces: Vec<Bytes>,
-    /// What comes after the last piece.
+    /// The bytes that follow the last piece.
     tail: BytesMut,
-    /// The position in `tail` of a bundle that takes more messages. Its header is not written yet.
+    /// The position in `tail` of a bundle that can accept more messages. Its header is not written
+    /// yet.
     open_bundle: Option<usize>,
     bytes: usize,
 }
@@ -39,13 +42,13 @@ impl Default for OutBuf {
 }
 
 impl OutBuf {
-    /// An empty buffer for frames of the newest version.
+    /// Creates an empty buffer for the newest protocol version.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty buffer for a receiver that speaks `version` of the protocol.
+    /// Creates an empty buffer for a receiver that uses protocol `version`.
     #[must_use]
     pub fn speaking(version: u8) -> Self {
         assert!((VERSION_MIN..=VERSION).contains(&version), "version {version}");
@@ -60,31 +63,31 @@ impl OutBuf {
         }
     }
 
-    /// Sets the upgrade stage that greetings name from now on.
+    /// Sets the upgrade stage to report in later handshakes.
     pub fn set_stage(&mut self, stage: UpgradeStage) {
         self.stage = stage;
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of bytes waiting to be sent.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether nothing waits to be sent.
+    /// Returns `true` if no bytes are waiting to be sent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// Gives back the memory of a buffer that was long and is empty now.
+    /// Frees the excess capacity of a buffer that grew large and is now empty.
     pub(crate) fn give_back(&mut self) {
         if self.is_empty() && self.tail.capacity() > OUT_BYTES_KEPT {
             self.tail = BytesMut::new();
         }
     }
 
-    /// Moves everything to the end of `pieces`, for one gather write.
+    /// Moves all buffered data to the end of `pieces`, for one gather write.
     pub fn take(&mut self, pieces: &mut Vec<Bytes>) {
         self.close_bundle(&[]);
         self.cut();
@@ -92,58 +95,66 @@ impl OutBuf {
         self.bytes = 0;
     }
 
-    /// Adds a greeting.
+    /// Adds a `Hello` frame.
     ///
     /// # Errors
-    /// [`EncodeError::TooLong`] never in practice: its parts are cut to their limits.
+    ///
+    /// Does not fail with [`EncodeError::TooLong`] in practice, because the fields are truncated to
+    /// their limits.
     pub fn push_hello(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
         self.finish(start, Kind::Hello, ShardId(0))
     }
 
-    /// Adds a greeting that only wants the answer.
+    /// Adds an introduction: a handshake that only requests the reply.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_hello`].
+    ///
+    /// Same as [`OutBuf::push_hello`].
     pub fn push_introduction(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
         self.finish(start, Kind::Introduction, ShardId(0))
     }
 
-    /// Adds a greeting that asks for snapshots.
+    /// Adds the handshake of a snapshot connection.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_hello`].
+    ///
+    /// Same as [`OutBuf::push_hello`].
     pub fn push_snapshot_hello(&mut self, hello: &Hello) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_hello(self.version, hello, &mut self.tail);
         self.finish(start, Kind::SnapshotHello, ShardId(0))
     }
 
-    /// Adds the answer to a greeting that asks for snapshots.
+    /// Adds the reply to the handshake of a snapshot connection.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_hello`].
+    ///
+    /// Same as [`OutBuf::push_hello`].
     pub fn push_snapshot_hello_reply(&mut self, reply: &HelloReply) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_reply(self.version, reply, &mut self.tail);
         self.finish(start, Kind::SnapshotHelloReply, ShardId(0))
     }
 
-    /// Adds a sign of life.
+    /// Adds a node heartbeat.
     ///
     /// # Errors
-    /// [`EncodeError::TooLong`] never: heartbeats are short.
+    ///
+    /// Never fails with [`EncodeError::TooLong`], because heartbeats are short.
     pub fn push_pulse(&mut self, pulse: &NodeHeartbeat) -> Result<(), EncodeError> {
         self.push_heartbeat(pulse, None)
     }
 
-    /// Adds a node heartbeat with the bytes that the sender's memory limit has room for, if it has a limit.
+    /// Adds a node heartbeat with the headroom under the sender's memory limit in bytes, if it has
+    /// a limit.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_pulse`].
+    ///
+    /// Same as [`OutBuf::push_pulse`].
     pub fn push_heartbeat(
         &mut self,
         heartbeat: &NodeHeartbeat,
@@ -154,20 +165,23 @@ impl OutBuf {
         self.finish(start, Kind::NodeHeartbeat, ShardId(0))
     }
 
-    /// Adds the answer to a greeting.
+    /// Adds the reply to a handshake.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_hello`].
+    ///
+    /// Same as [`OutBuf::push_hello`].
     pub fn push_hello_reply(&mut self, reply: &HelloReply) -> Result<(), EncodeError> {
         let start = self.begin();
         hello::encode_reply(self.version, reply, &mut self.tail);
         self.finish(start, Kind::HelloReply, ShardId(0))
     }
 
-    /// Adds an address book.
+    /// Adds a member table.
     ///
     /// # Errors
-    /// [`EncodeError::TooLong`] when there are more or longer records than a book may have; nothing is added.
+    ///
+    /// Returns [`EncodeError::TooLong`] and adds nothing if the records exceed the size limit of a
+    /// member table.
     pub fn push_members<'a>(
         &mut self,
         identity: Option<ClusterIdentity>,
@@ -185,17 +199,19 @@ impl OutBuf {
         self.finish(start, Kind::LeaderQuery, ShardId(0))
     }
 
-    /// Adds the answer to a leader query.
+    /// Adds the response to a leader query.
     pub(crate) fn push_leader_report(&mut self, report: &LeaderReport) -> Result<(), EncodeError> {
         let start = self.begin();
         report.encode(&mut self.tail);
         self.finish(start, Kind::LeaderReport, ShardId(0))
     }
 
-    /// Adds a message of `shard`.
+    /// Adds a Raft message of `shard`.
     ///
     /// # Errors
-    /// [`EncodeError::TooLong`] when the entries of an append do not fit a frame; nothing is added.
+    ///
+    /// Returns [`EncodeError::TooLong`] and adds nothing if the entries of an append do not fit in
+    /// a frame.
     pub fn push_message(&mut self, shard: ShardId, message: &Message) -> Result<(), EncodeError> {
         if let Message::Append(append) = message {
             return self.push_append(shard, message, append);
@@ -205,11 +221,12 @@ impl OutBuf {
         self.finish(start, kind_of(message), shard)
     }
 
-    /// Adds a message of `shard` in the most compact form that the receiver understands. The entries of an append are
-    /// given as `runs`, and its own list must be empty.
+    /// Adds a Raft message of `shard` in the most compact form that the receiver supports. For an
+    /// append, the entries are given as `runs` and the message's own entry list must be empty.
     ///
     /// # Errors
-    /// As for [`OutBuf::push_message`].
+    ///
+    /// Same as [`OutBuf::push_message`].
     pub fn push_with_runs(
         &mut self,
         shard: ShardId,
@@ -248,7 +265,8 @@ impl OutBuf {
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(body);
         runs.iter().for_each(|run| checksum.update(run.buffer()));
-        // The header must be complete before the first reference closes the piece it lies in.
+        // Write the header first, because adding a payload by reference freezes the piece that
+        // contains it.
         self.put_header(start, Kind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
         runs.iter().for_each(|run| self.put_payload(run.buffer()));
         self.bytes += buffers;
@@ -265,7 +283,7 @@ impl OutBuf {
         let start = self.begin();
         let payloads = || append.entries.iter().map(|entry| &entry.payload);
         if payloads().all(|payload| payload.len() < GATHER_BYTES_MIN) {
-            // The whole frame lies in one piece: one pass of the checksum, at full speed.
+            // The whole frame is contiguous, so the checksum takes a single fast pass.
             self.tail.reserve(length);
             encode_fixed(self.version, message, &mut self.tail);
             payloads().for_each(|payload| self.tail.put_slice(payload));
@@ -275,7 +293,8 @@ impl OutBuf {
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(&self.tail[start + HEADER_BYTES..]);
         payloads().for_each(|payload| checksum.update(payload));
-        // The header must be complete before the first reference closes the piece it lies in.
+        // Write the header first, because adding a payload by reference freezes the piece that
+        // contains it.
         self.put_header(start, Kind::Append, shard, length, checksum.finalize());
         payloads().for_each(|payload| self.put_payload(payload));
         self.bytes += HEADER_BYTES + length;
@@ -291,7 +310,7 @@ impl OutBuf {
         }
     }
 
-    /// Leaves room for a header; gives its place in the tail.
+    /// Reserves space for a header and returns its position in `tail`.
     fn begin(&mut self) -> usize {
         self.close_bundle(&[]);
         let start = self.tail.len();
@@ -299,7 +318,7 @@ impl OutBuf {
         start
     }
 
-    /// Completes a frame that lies in the tail as a whole.
+    /// Completes a frame that is entirely in `tail`.
     fn finish(&mut self, start: usize, kind: Kind, shard: ShardId) -> Result<(), EncodeError> {
         let body = &self.tail[start + HEADER_BYTES..];
         let (length, checksum) = (body.len(), crc32fast::hash(body));

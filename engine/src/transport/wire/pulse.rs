@@ -1,12 +1,15 @@
-//! A sign of life between two cores, which stands for all shards that sleep between them.
+//! The node heartbeat between two cores, which replaces the heartbeats of all quiescent shards that
+//! they share.
 //!
-//! It carries a *digest* of the replicas of the receiver that, as the sender knows, sleep behind leaders on the
-//! sender: how many, and the sum (exclusive or) of a hash of shard and term of each. The receiver has one of the
-//! replicas that do sleep behind the sender's. Two that differ for longer than messages are under way mean that
-//! somebody sleeps who should not, or is awake and has nobody to listen to.
+//! It carries a *digest* of the receiver's replicas that the sender's leaders consider quiescent:
+//! their count, and the XOR of a hash of each one's shard and term. The receiver keeps its own
+//! digest of the replicas that are actually quiescent under those leaders. A mismatch that outlasts
+//! the messages in flight means that a replica is wrongly quiescent, or is active but gets no
+//! heartbeats from its leader.
 //!
-//! It also says whether the sender's log runs out of space, so that leaders stop in time to send it what takes more.
-//! A node with a [memory limit](crate::MemoryLimit) adds the bytes that it still has room for.
+//! The heartbeat also reports whether the sender's log is low on space, so that leaders can stop
+//! sending it space-consuming entries in time. A node with a [memory limit](crate::MemoryLimit)
+//! adds its remaining headroom in bytes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -17,31 +20,31 @@ use crate::{ShardId, Term};
 #[deprecated = "renamed to NodeHeartbeat"]
 pub type Pulse = NodeHeartbeat;
 
-/// First version whose heartbeats say whether there is space.
+/// The first version whose heartbeats report low space.
 const SPACE_SINCE: u8 = 6;
 
-/// First version whose heartbeats may carry the memory room of the sender's node.
+/// The first version whose heartbeats may carry the memory headroom of the sender's node.
 const MEMORY_SINCE: u8 = 7;
 
-/// A digest of the replicas that sleep, and the state of the sender's log; see the head of the module.
+/// A node heartbeat: a digest of the quiescent replicas, and the state of the sender's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeHeartbeat {
-    /// How many.
+    /// The number of quiescent replicas.
     pub count: u32,
-    /// Exclusive or of a hash of each.
+    /// The XOR of the hashes of each replica's shard and term.
     pub hash: u64,
-    /// The sender's log runs out of space.
+    /// Whether the sender's log is low on space.
     pub lacks_space: bool,
 }
 
 impl NodeHeartbeat {
-    /// Counts a replica.
+    /// Adds a replica to the digest.
     pub fn add(&mut self, shard: ShardId, term: Term) {
         self.count = self.count.wrapping_add(1);
         self.hash ^= hash(shard, term);
     }
 
-    /// Counts it no longer.
+    /// Removes a replica from the digest.
     pub fn remove(&mut self, shard: ShardId, term: Term) {
         self.count = self.count.wrapping_sub(1);
         self.hash ^= hash(shard, term);
@@ -58,7 +61,7 @@ impl NodeHeartbeat {
         }
     }
 
-    /// Returns the heartbeat and the memory room that it carries.
+    /// Decodes a heartbeat and the memory headroom that it carries.
     pub(crate) fn decode(version: u8, mut bytes: Bytes) -> Result<(Self, Option<u64>), Problem> {
         let (count, hash) = (body::get_u32(&mut bytes)?, body::get_u64(&mut bytes)?);
         let lacks_space = version >= SPACE_SINCE && body::decode_bool(&mut bytes)?;
@@ -69,7 +72,8 @@ impl NodeHeartbeat {
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014) over both numbers: part of the protocol.
+/// Hashes both numbers with SplitMix64 (Steele, Lea, Flood 2014). The function is part of the
+/// protocol.
 fn hash(shard: ShardId, term: Term) -> u64 {
     let mix = |z: u64| {
         let z = z.wrapping_add(0x9e37_79b9_7f4a_7c15);

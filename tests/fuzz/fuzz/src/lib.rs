@@ -1,18 +1,19 @@
-//! What all libFuzzer entries share: the body of a target, and a mutator that mends checksums.
+//! Code shared by all libFuzzer entry points: the body of a target, and a mutator that repairs
+//! checksums.
 
 pub use libfuzzer_sys;
 
 use coracle_fuzz::{Target, target};
 
-/// The target called `name`.
+/// Returns the target called `name`.
 ///
 /// # Panics
-/// If there is none.
+/// If there is no such target.
 pub fn named(name: &str) -> &'static Target {
     target(name).expect("a target of coracle-fuzz")
 }
 
-/// Mutates as libFuzzer does, then mends the checksums of every other input.
+/// Applies libFuzzer's mutation, then repairs the checksums of half of the inputs.
 pub fn mutate(target: &Target, data: &mut [u8], size: usize, max_size: usize, seed: u32) -> usize {
     let size = libfuzzer_sys::fuzzer_mutate(data, size, max_size);
     if let Some(mend) = target.mend
@@ -23,7 +24,7 @@ pub fn mutate(target: &Target, data: &mut [u8], size: usize, max_size: usize, se
     size
 }
 
-/// The entry of one target.
+/// Defines the entry point of one target.
 #[macro_export]
 macro_rules! entry {
     ($name:literal) => {

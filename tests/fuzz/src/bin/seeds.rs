@@ -1,4 +1,4 @@
-//! Writes the generated inputs of all targets anew: `cargo run -p coracle-fuzz --bin seeds`.
+//! Regenerates the seed inputs of all targets: `cargo run -p coracle-fuzz --bin seeds`.
 
 use std::io;
 

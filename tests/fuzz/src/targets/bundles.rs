@@ -34,7 +34,8 @@ fn decode(stream: &[u8]) -> Messages {
     messages
 }
 
-/// Encodes `messages` after the frames in `out`, with each entry as a run of its own. `None` if one does not fit a frame.
+/// Encodes `messages` after the frames in `out`, with one run per entry. Returns `None` if a
+/// message does not fit in a frame.
 fn encode(mut out: OutBuf, messages: Messages) -> Option<Vec<u8>> {
     for (shard, mut message) in messages {
         let runs: Vec<EntryRun> = match &mut message {

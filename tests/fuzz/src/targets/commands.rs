@@ -1,4 +1,4 @@
-//! Commands of clients: requests are parsed as the server does and take effect on a shard.
+//! Fuzzes client commands, which are parsed as in the server and executed on a shard.
 
 use bytes::{Bytes, BytesMut};
 use coracle::server::Kv;
@@ -25,13 +25,13 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The shard is emptied when it has grown beyond this: the values are not what is tested.
+/// The shard is reset when it grows beyond this, since large values are not under test.
 const STORE_BYTES_MAX: usize = 16 << 10;
 
-/// Largest chunk of a snapshot: a key as long as an input fits.
+/// Maximum snapshot chunk size. Fits a key as long as a whole input.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// 2026-01-01, where the clock starts.
+/// The initial time of the clock, 2026-01-01.
 const START_MS: u64 = 1_767_225_600_000;
 
 /// A shard and the clock of its only client.
@@ -77,7 +77,8 @@ impl Shard {
         ExpiryReport::decode(self.query(&asked).freeze()).expect("a report")
     }
 
-    /// All chunks of a snapshot. They are small: it is taken often, and values are cut at chunks.
+    /// Takes a snapshot and returns its chunks. Chunks are small because snapshots are frequent,
+    /// and so that values are split across chunks.
     pub(super) fn image(&mut self) -> Vec<Vec<u8>> {
         let mut stream = self.kv.snapshot().expect("it takes snapshots");
         let mut buf = AlignedBuf::zeroed(CHUNK_BYTES);
@@ -90,14 +91,14 @@ impl Shard {
         chunks
     }
 
-    /// The same state, from an image.
+    /// Restores a shard from a snapshot.
     pub(super) fn restored(image: &[Vec<u8>]) -> Self {
         let mut shard = Self::new();
         restore_chunks(&mut shard.kv, image).expect("an image that was written can be read");
         shard
     }
 
-    /// Asserts that an image of the state is all of it.
+    /// Asserts that a snapshot captures the whole state.
     pub(super) fn survives_a_snapshot(&mut self) {
         let image = self.image();
         let mut copy = Self::restored(&image);
@@ -119,7 +120,7 @@ impl Shard {
     }
 
     fn execute(&mut self, head: Head, spec: &Spec, args: Args<'_>) -> Result<(), CommandError> {
-        // Due keys go first, so that what is left of a change is its own.
+        // Expire due keys first, so that any later change is caused by the command.
         self.tick(head.now_ms);
         let before = self.image();
         match spec.handler {
@@ -154,7 +155,7 @@ impl Shard {
         }
         spec.slot_of(args)?;
         let protocol = if number.is_multiple_of(2) { Protocol::Resp2 } else { Protocol::Resp3 };
-        // A second for each request: short deadlines pass.
+        // Advance one second per request, so that short deadlines expire.
         let head = Head { protocol, stale: false, now_ms: START_MS + number * 1000 };
         self.execute(head, spec, args)
     }

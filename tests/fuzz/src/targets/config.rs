@@ -1,4 +1,4 @@
-//! Configuration files: any text.
+//! Fuzzes configuration files with arbitrary text.
 
 use coracle::{Config, Pin};
 
@@ -38,7 +38,7 @@ fn run(data: &[u8]) {
     }
 }
 
-/// The file that says what `config` says.
+/// Serializes `config` as a configuration file.
 fn write(config: &Config) -> String {
     let quoted = |text: &str| toml::Value::from(text).to_string();
     let members: Vec<String> =

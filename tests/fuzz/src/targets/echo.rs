@@ -1,7 +1,7 @@
-//! What the targets of machines around other machines share.
+//! Code shared by the targets for state machines that wrap other state machines.
 //!
-//! The first byte of their inputs chooses: entries of the log, or a snapshot. Entries come one after another, each behind
-//! its length in one byte.
+//! The first byte of an input selects log entries or a snapshot. Each entry is prefixed with a
+//! one-byte length.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::{
@@ -11,7 +11,7 @@ use coracle_engine::{
 
 use crate::Seed;
 
-/// The machine inside: keeps nothing, and replies with what it gets.
+/// The inner state machine, which stores nothing and echoes each payload.
 #[derive(Default)]
 pub(super) struct Echo(SnapshotBuffer);
 
@@ -44,7 +44,7 @@ fn image(machine: &mut impl StateMachine) -> Vec<u8> {
     snapshot_chunks(stream).expect("nothing is in the way").concat()
 }
 
-/// Gives the input to `entry`, one payload after another, or restores a snapshot.
+/// Passes each payload of the input to `entry`, or restores the input as a snapshot.
 pub(super) fn run<M: StateMachine>(
     mut machine: M,
     data: &[u8],
@@ -67,7 +67,7 @@ pub(super) fn run<M: StateMachine>(
     assert_eq!(image(&mut machine), before);
 }
 
-/// The checksum ends an image.
+/// Repairs the checksum at the end of a snapshot.
 pub(super) fn mend(data: &mut [u8]) {
     let Some((choice, data)) = data.split_first_mut() else { return };
     if *choice % 2 == 1
@@ -77,7 +77,8 @@ pub(super) fn mend(data: &mut [u8]) {
     }
 }
 
-/// A log of these entries, an image of the machine that applied them, and one of a new machine.
+/// Returns three seeds: the entries of `log`, a snapshot after applying them, and a snapshot of a
+/// new machine.
 pub(super) fn seeds<M: StateMachine>(new: impl Fn() -> M, log: &[Bytes]) -> Vec<Seed> {
     let mut entries = vec![0];
     let mut machine = new();

@@ -1,4 +1,4 @@
-//! Frames between nodes: any bytes in any pieces.
+//! Fuzzes peer frames with arbitrary bytes, split into arbitrary pieces.
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
@@ -31,7 +31,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// Decodes all frames of `stream`, which arrives in pieces of these sizes.
+/// Decodes all frames of `stream`, fed to the decoder in pieces whose sizes come from `steps`.
 pub(super) fn decode(
     stream: &[u8],
     mut steps: impl Iterator<Item = usize>,
@@ -56,22 +56,22 @@ pub(super) fn decode(
     }
 }
 
-/// The bytes of frames.
+/// Encodes `frames`.
 ///
 /// # Panics
-/// If one can't be encoded.
+/// If a frame can't be encoded.
 pub(super) fn encode(frames: &[Frame]) -> Vec<u8> {
     encode_like(&[], frames)
 }
 
-/// The bytes of frames, in the version of the protocol in which `data` begins.
+/// Encodes `frames` in the protocol version of the first frame in `data`.
 ///
 /// # Panics
-/// If one can't be encoded.
+/// If a frame can't be encoded.
 pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
     let version = data.get(2).copied().filter(|found| (VERSION_MIN..=VERSION).contains(found));
     let mut out = OutBuf::speaking(version.unwrap_or(VERSION));
-    // The memory room of a heartbeat is not a part of its `Frame`.
+    // A heartbeat's memory headroom is not part of its `Frame`, so decode it again from `data`.
     let (mut decoder, mut received) = (FrameDecoder::new(), BytesMut::from(data));
     for frame in frames {
         let _ = decoder.decode(&mut received);
@@ -99,7 +99,7 @@ fn run(data: &[u8]) {
     assert!(data.starts_with(&encoded), "every frame can be written in one way only");
 }
 
-/// Makes the checksums of all frames in a row right.
+/// Repairs the checksums of consecutive frames.
 pub(super) fn mend(data: &mut [u8]) {
     mend_with_length_at(12, data);
 }
@@ -118,7 +118,7 @@ pub(super) fn mend_with_length_at(offset: usize, mut data: &mut [u8]) {
     }
 }
 
-/// A greeting.
+/// Returns an example handshake message.
 pub(super) fn hello() -> Hello {
     Hello {
         cluster_id: "coracle".to_owned(),
@@ -132,7 +132,7 @@ pub(super) fn hello() -> Hello {
     }
 }
 
-/// An address book.
+/// Returns an example member table.
 pub(super) fn members() -> MemberList {
     let record = |id, host| MemberRecord::new(NodeId(id), (host, 7001), (host, 8001));
     let records = vec![
@@ -143,7 +143,7 @@ pub(super) fn members() -> MemberList {
     MemberList { identity: Some(ClusterIdentity::founded(ClusterUuid::from_random(7))), records }
 }
 
-/// A frame of every type, with a name.
+/// Returns a named example of every frame type.
 pub(super) fn examples() -> Vec<(&'static str, Frame)> {
     let (term, last_term) = (Term(7), Term(6));
     let last_index = LogIndex(0x0102_0304);

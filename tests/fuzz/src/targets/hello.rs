@@ -1,6 +1,6 @@
-//! The greeting of a connection between nodes: bodies of any content in a frame that is right.
+//! Fuzzes the peer handshake with arbitrary bodies inside a valid frame.
 //!
-//! The first byte of the input chooses the type of frame, the rest is its body.
+//! The first byte of the input selects the frame type, and the rest is the body.
 
 use coracle_engine::limits::{CLUSTER_ID_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX};
 use coracle_engine::wire::{Frame, HEADER_BYTES, Hello, HelloReply, VERSION};
@@ -20,8 +20,8 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The types of frames that greet: hello, its answer, an introduction; one that asks for snapshots, its
-/// answer.
+/// The handshake frame types: hello, hello reply, introduction, snapshot hello and snapshot hello
+/// reply.
 const KINDS: [u8; 5] = [1, 2, 5, 32, 33];
 
 fn run(data: &[u8]) {

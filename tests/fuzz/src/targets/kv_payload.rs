@@ -1,6 +1,7 @@
-//! Log entries and queries of the key-value state machine: a committed entry must never stop a replica.
+//! Fuzzes the log entries and queries of the key-value state machine. A committed entry must never
+//! stop a replica.
 //!
-//! The input is a row of payloads, each behind its length in two bytes.
+//! The input is a sequence of payloads, each prefixed with a two-byte length.
 
 use bytes::Bytes;
 use coracle::server::kv::op::{
@@ -26,7 +27,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The shards are emptied when they have grown beyond this.
+/// The shards are reset when they grow beyond this.
 const STORE_BYTES_MAX: usize = 16 << 10;
 
 fn payloads(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -61,7 +62,8 @@ fn run(data: &[u8]) {
                 assert!(shard.image() == before, "what is not valid changes nothing");
             }
             Some(Op::Read(Read::Scan { .. } | Read::Expiring | Read::FirstDeadline { .. })) => {}
-            // Replies that are known already may be any bytes here; the server has only its own.
+            // Precomputed replies can be arbitrary bytes here. In the server, they are always its
+            // own.
             Some(Op::Read(Read::Each { steps }) | Op::Write(Write::Exec { steps, .. }))
                 if steps.iter().any(|step| matches!(Step::decode(step), Some(Step::Reply(_)))) => {}
             Some(Op::Read(_)) => {
@@ -82,7 +84,8 @@ fn run(data: &[u8]) {
     shard.survives_a_snapshot();
 }
 
-/// Encodes what was decoded. Lengths can be written in several ways, so bytes may change once, not twice.
+/// Re-encodes a decoded payload. Lengths have several encodings, so the first round trip may change
+/// the bytes, but the second must not.
 fn round_trip(decoded: &Payload<'_>, is_atomic: bool) {
     let once = encode(decoded, is_atomic);
     let again = Payload::decode(&once).expect("what was encoded can be decoded");
@@ -96,7 +99,7 @@ fn encode(payload: &Payload<'_>, is_atomic: bool) -> Bytes {
     encoder.set_short(payload.short);
     fn all(list: List<'_>) -> Steps {
         let mut steps = Steps::default();
-        // Each is pushed as a payload, whose head is left out.
+        // `push` takes a whole payload and strips its head, so prepend a dummy head.
         list.iter().for_each(|step| steps.push(&[&[0; 9], step].concat()));
         steps
     }

@@ -1,4 +1,4 @@
-//! Manifests of snapshots, from a file or another node.
+//! Fuzzes snapshot manifests, which come from a file or another node.
 
 use coracle_engine::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNKS_MAX};
 use coracle_engine::raft::membership::Configuration;
@@ -22,7 +22,7 @@ pub(super) const TARGET: Target = Target {
 fn run(data: &[u8]) {
     let Ok((manifest, log_id)) = Manifest::decode(data) else { return };
     assert_eq!(Manifest::encoded_bytes(data), Ok(data.len()));
-    // Voters may come in another order than they are written in.
+    // Compare decoded values, because encoding may reorder the voters.
     let again = Manifest::decode(&manifest.encode(&log_id));
     assert_eq!(again, Ok((manifest.clone(), log_id)), "it can be written and read");
     assert!(manifest.chunks.len() <= SNAPSHOT_CHUNKS_MAX);

@@ -43,19 +43,20 @@ pub const TARGETS: &[Target] = &[
     config::TARGET,
 ];
 
-/// Sizes of the pieces in which an input arrives: all of them small or a mix, by the input itself.
+/// Returns the sizes of the pieces in which an input arrives. The input's hash decides whether they
+/// are all small or mixed.
 fn steps(data: &[u8]) -> impl Iterator<Item = usize> {
     let mut rng = fastrand::Rng::with_seed(u64::from(crc32fast::hash(data)));
     let largest = [1, 3, 40, 5000][rng.usize(..4)];
     std::iter::repeat_with(move || rng.usize(1..=largest))
 }
 
-/// Little-endian number at `at`, if it is there.
+/// Reads a little-endian number at `at`, if it is in bounds.
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Little-endian number at `at`, if it is there.
+/// Reads a little-endian number at `at`, if it is in bounds.
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }

@@ -1,9 +1,11 @@
-//! A reader of replies that knows nothing of the server's writer: is a reply one value, and which kind?
+//! A reply parser that is independent of the server's writer. It checks that a reply is exactly one
+//! value, and whether it is an error.
 
-/// Nesting that no reply of the server has.
+/// A nesting depth that no server reply reaches.
 const DEPTH_MAX: usize = 8;
 
-/// Length of the value at the start of `bytes`; `None` unless it is there in full.
+/// Returns the length of the value at the start of `bytes`, or `None` if it is incomplete or
+/// invalid.
 fn value(bytes: &[u8], depth: usize) -> Option<usize> {
     let kind = *bytes.first()?;
     let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;

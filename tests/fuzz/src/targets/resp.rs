@@ -1,4 +1,4 @@
-//! RESP requests of clients: the decoder alone.
+//! Fuzzes the RESP request decoder on its own.
 
 use bytes::BytesMut;
 use coracle::server::limits::REQUEST_BYTES_MAX;
@@ -22,7 +22,8 @@ pub(super) const TARGET: Target = Target {
 
 type Request = Vec<Vec<u8>>;
 
-/// All requests at once, and the error that ended them.
+/// Decodes the whole stream at once. Returns the requests and the error that ended decoding, if
+/// any.
 fn whole(stream: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
     let (mut decoder, mut rest, mut requests) = (Decoder::new(), stream, Vec::new());
     loop {
@@ -39,7 +40,7 @@ fn whole(stream: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
     }
 }
 
-/// The same, as it arrives.
+/// Like `whole`, but feeds the stream to the decoder in pieces.
 fn in_pieces(stream: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
     let (mut decoder, mut start, mut end, mut requests) = (Decoder::new(), 0, 0, Vec::new());
     let mut steps = steps(stream);

@@ -1,4 +1,4 @@
-//! Client sessions: entries of the log, and sessions in snapshots.
+//! Fuzzes client sessions, both their log entries and their snapshots.
 
 use bytes::Bytes;
 use coracle_engine::session::{

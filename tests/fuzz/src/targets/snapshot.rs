@@ -1,6 +1,6 @@
-//! Images of a shard: restoring from any bytes.
+//! Fuzzes restoring a shard's snapshot from arbitrary bytes.
 //!
-//! The input is a row of chunks, each behind its length in four bytes.
+//! The input is a sequence of chunks, each prefixed with a four-byte length.
 
 use coracle::restore_chunks;
 use coracle::server::Kv;
@@ -23,7 +23,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// Chunks, each behind its length in four bytes.
+/// Splits the input into chunks, each prefixed with a four-byte length.
 fn chunks(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = data.split_first_chunk::<4>()?;
@@ -46,10 +46,11 @@ fn run(data: &[u8]) {
     if restore_chunks(&mut kv, chunks(data)).is_err() {
         return;
     }
-    // What was ahead of its turn is not any more, and values are cut elsewhere.
+    // A new snapshot may differ from the input: out-of-order items are now in order, and values are
+    // split differently.
     let mut shard = Shard::of(kv);
     shard.survives_a_snapshot();
-    // It goes on: due keys are removed, the rest can be read.
+    // The shard keeps working: expired keys are removed and the rest are readable.
     shard.tick(u64::MAX / 2);
     shard.survives_a_snapshot();
 }
@@ -62,7 +63,8 @@ fn mend(data: &mut [u8]) {
     }
 }
 
-/// Items ahead of their turn, and a value in two parts: rare in what a small shard writes.
+/// Returns a snapshot with out-of-order items and a value split in two, which a small shard rarely
+/// writes.
 fn rare() -> Vec<Vec<u8>> {
     let key = |key: u8, value: &[u8]| {
         let lengths = [1_u32, value.len() as u32].map(u32::to_le_bytes).concat();

@@ -1,4 +1,5 @@
-//! Timers: entries of the log, and timers in snapshots. An entry without a byte stands for a call of the hook.
+//! Fuzzes timers, both their log entries and their snapshots. An empty entry stands for a call of
+//! the hook.
 
 use bytes::Bytes;
 use coracle_engine::hook::{HookCall, LeaderHook};
@@ -20,7 +21,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// The clock that hooks are called with.
+/// The time passed to hooks.
 const NOW_MS: u64 = 1_700_000_000_000;
 
 fn run(data: &[u8]) {
@@ -39,7 +40,7 @@ fn run(data: &[u8]) {
     });
 }
 
-/// Applies what the hook proposes; all of it fires, once.
+/// Applies the hook's proposals and checks that each timer fires exactly once.
 fn fire(machine: &mut Timers<Echo>, mut index: u64) -> u64 {
     let call = HookCall { shard: ShardId(0), term: Term(1), unix_ms: NOW_MS, interval: false };
     let proposed = machine.call(call);

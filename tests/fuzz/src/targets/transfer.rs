@@ -1,6 +1,7 @@
-//! Requests for parts of snapshots and headers of answers.
+//! Fuzzes snapshot transfer requests and answer headers.
 //!
-//! The first byte of the input chooses which of them follows; what is too short is filled with zeros.
+//! The first byte of the input selects which of the two follows. Short inputs are padded with
+//! zeros.
 
 use bytes::Bytes;
 use coracle_engine::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_MANIFEST_BYTES_MAX};
@@ -46,7 +47,7 @@ fn run(data: &[u8]) {
     }
 }
 
-/// The checksum is the last field of both.
+/// Repairs the checksum, which is the last field of both message types.
 fn mend(data: &mut [u8]) {
     let Some((choice, data)) = data.split_first_mut() else { return };
     let len = if *choice % 2 == 0 { REQUEST_BYTES } else { ANSWER_BYTES };

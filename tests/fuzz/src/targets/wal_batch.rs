@@ -1,7 +1,7 @@
-//! A segment's header and a batch of the log, against a second reader of the format.
+//! Fuzzes segment headers and log batches against an independent parser of the format.
 //!
-//! The input is one batch at a fixed place of a fixed segment, without zeros at its end; and it is tried as the
-//! header block of a segment.
+//! The input, without trailing zeros, is parsed as one batch at a fixed offset in a fixed segment,
+//! and also as the header block of a segment.
 
 use coracle_wal::fuzzing::{Claims, Segment, decode_batch, encode_batch};
 use coracle_wal::{Record, RecordView};
@@ -22,7 +22,7 @@ pub(super) const TARGET: Target = Target {
     },
 };
 
-/// Where every batch lies.
+/// The offset of every batch.
 const OFFSET: u64 = BLOCK as u64;
 const PLACE: wal_oracle::Segment = wal_oracle::Segment {
     generation: 3,
@@ -62,7 +62,7 @@ fn run(data: &[u8]) {
     let records: Vec<Record<'_>> = found
         .iter()
         .map(|found| {
-            // Both parts of a payload are used.
+            // Exercise both the head and the body of a record.
             let (head, body) = found.payload.split_at(found.payload.len() / 3);
             Record { stream: found.stream, kind: found.kind, head, body }
         })
@@ -71,14 +71,14 @@ fn run(data: &[u8]) {
     assert_eq!(read(&encoded), Some((claims, found)), "what was read can be written and read");
 }
 
-/// Any block as the header of a segment.
+/// Parses an arbitrary block as a segment header.
 fn header(block: &[u8]) {
     let Some(segment) = Segment::decode(block, &LOG_ID) else { return };
     assert!(wal_oracle::Segment::is_valid(block), "as the document says");
     let mut encoded = vec![0; BLOCK];
     segment.encode(&mut encoded, &LOG_ID);
     assert_eq!(Segment::decode(&encoded, &LOG_ID), Some(segment));
-    // No batch of zeros, wherever it may lie.
+    // A block of zeros is not a valid batch in any segment.
     assert!(decode_batch(&[0; BLOCK], &segment, OFFSET, &mut |_| ()).is_none());
 }
 
@@ -93,7 +93,7 @@ fn mend(data: &mut [u8]) {
     data.copy_from_slice(&bytes[..data.len()]);
 }
 
-/// Zeros at the end are not part of an input.
+/// Pads an input with zeros to whole blocks.
 fn padded(data: &[u8]) -> Vec<u8> {
     let mut bytes = data.to_vec();
     bytes.resize(data.len().max(1).next_multiple_of(BLOCK), 0);

@@ -1,39 +1,41 @@
-//! The directory of a log in few bytes, so that a mutation of the bytes is one of the log.
+//! A compact encoding of a log directory, so that mutating the bytes mutates the log.
 //!
 //! ```text
 //! image = file ...
 //! file  = name u8 | blocks of the file u8 | stored blocks u8 | stored block ...
 //! block = length u16 LE | that many bytes; zeros up to 4096
 //! ```
-//! The number of blocks of a `tail-N-G`, which is empty, is its G. What is cut short is read as far as it goes: every input is an image.
+//!
+//! A `tail-N-G` file is empty, and its block count encodes G. Truncated input is decoded as far as
+//! it goes, so every input is valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::wal_oracle::{BLOCK, mend_segment};
 
-/// Files of an image; more are ignored.
+/// Maximum number of files. Further ones are ignored.
 const FILES_MAX: usize = 8;
-/// Blocks of a file.
+/// Maximum number of blocks in a file.
 const BLOCKS_MAX: u8 = 0x3f;
-/// Bit of the size: the file ends within a block.
+/// Flag in the size byte: the file ends in the middle of a block.
 const CUT: u8 = 0x40;
-/// How much is missing then.
+/// Bytes missing from the last block if that flag is set.
 const CUT_BYTES: usize = 100;
 
-/// Numbers of the last names: those that arithmetic does not like.
+/// The numbers that the highest name values map to, chosen to provoke overflows.
 const LARGE_NUMBERS: [u64; 4] = [1 << 32, 1 << 62, u64::MAX - 1, u64::MAX];
 const LARGE_FROM: u8 = 0x40 - LARGE_NUMBERS.len() as u8;
 
-/// What files there are, by the first two bits of their names.
+/// The kinds of files, indexed by the top two bits of the name byte.
 const KINDS: [&str; 4] = [TAIL, "seg", "spare", "fill"];
 const TAIL: &str = "tail";
 
-/// A file of an image.
+/// One encoded file.
 struct File {
     name: u8,
     bytes: usize,
-    /// Where the stored blocks are in the image.
+    /// The ranges of the stored blocks in the input.
     blocks: Vec<Range<usize>>,
 }
 
@@ -84,15 +86,15 @@ fn files(image: &[u8]) -> Vec<File> {
     files
 }
 
-/// The files of an image by name. A later one replaces one of the same name.
+/// Decodes the files, keyed by name. A later file replaces an earlier one of the same name.
 pub(super) fn unpack(image: &[u8]) -> BTreeMap<String, Vec<u8>> {
     files(image).into_iter().map(|file| (file.name(), file.contents(image))).collect()
 }
 
-/// The image of files whose numbers are small and whose names are those of the log.
+/// Encodes `files`, which must have log file names with small numbers.
 ///
 /// # Panics
-/// If a file is not.
+/// If a file does not meet these conditions.
 pub(super) fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
     let mut image = Vec::new();
     for (name, contents) in files {
@@ -116,7 +118,7 @@ pub(super) fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
     image
 }
 
-/// Makes the checksums of all segments in an image right, where they are stored.
+/// Repairs the checksums of all segments in place, as far as their bytes are stored in the input.
 pub(super) fn mend(image: &mut [u8]) {
     let relink = crc32fast::hash(image).is_multiple_of(3);
     for file in files(image) {

@@ -1,5 +1,5 @@
-//! The log's format a second time, written from `docs/wal-format.md` and not from the product: what a batch is
-//! and is not, and how its checksums are made right after a change.
+//! An independent implementation of the log format, written from `docs/wal-format.md` rather than
+//! from the production code. It validates batches and repairs their checksums after a mutation.
 
 use crc32fast::Hasher;
 
@@ -11,10 +11,10 @@ const BATCH_HEAD: usize = 72;
 const RECORD_HEAD: usize = 16;
 const SUMMARY_HEAD: usize = 88;
 
-/// Whose log all images are.
+/// The log id of all inputs.
 pub(super) const LOG_ID: [u8; 16] = *b"a log of a test!";
 
-/// A record and the position behind it.
+/// A record and its end position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Found {
     pub(super) lsn: u64,
@@ -35,7 +35,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Reads what may be a header: only its form, not its checksum.
+    /// Parses a header without verifying its checksum.
     pub(super) fn of(file: &[u8]) -> Option<Self> {
         (file.get(8..16)? == b"CORACLEW").then_some(())?;
         Some(Self {
@@ -55,7 +55,7 @@ impl Segment {
         hasher.finalize()
     }
 
-    /// Whether its header is right.
+    /// Returns whether the segment header of `file` is valid.
     pub(super) fn is_valid(file: &[u8]) -> bool {
         file.get(..BLOCK).is_some_and(|block| {
             u32_at(block, 0) == Some(crc32fast::hash(&block[4..]))
@@ -64,8 +64,8 @@ impl Segment {
         })
     }
 
-    /// The batch at `offset`: up to where it says that records were given up, and its records. `None` unless
-    /// it is valid.
+    /// Parses the batch at `offset`. Returns its trim position and its records, or `None` if it is
+    /// invalid.
     pub(super) fn batch(&self, bytes: &[u8], offset: u64) -> Option<(u64, Vec<Found>)> {
         let position = self.base.checked_add(offset)?;
         let head = bytes.get(..BATCH_HEAD)?;
@@ -118,7 +118,7 @@ fn record_end(batch: &[u8], at: usize) -> Option<usize> {
     (end <= batch.len()).then_some(end)
 }
 
-/// Makes the checksums of what may be a batch right, as far as its records reach.
+/// Repairs the checksums of a possible batch, as far as its records can be parsed.
 pub(super) fn mend_batch(bytes: &mut [u8], seed: u32) {
     if bytes.len() < BATCH_HEAD {
         return;
@@ -138,8 +138,8 @@ pub(super) fn mend_batch(bytes: &mut [u8], seed: u32) {
     bytes[..4].copy_from_slice(&head);
 }
 
-/// Makes all checksums of a segment's file right. With `relink` every batch also says that it lies where it
-/// lies, behind the one before it in the file: so that copied and moved batches form a chain.
+/// Repairs all checksums in a segment file. With `relink`, also rewrites each batch's position and
+/// its link to the previous batch, so that copied and moved batches form a chain.
 pub(super) fn mend_segment(file: &mut [u8], relink: bool) {
     let Some(segment) = Segment::of(file) else { return };
     if file.len() < BLOCK {
@@ -173,7 +173,7 @@ pub(super) fn mend_segment(file: &mut [u8], relink: bool) {
     mend_summary(file, &segment);
 }
 
-/// Makes the checksum of what may be a segment's summary right.
+/// Repairs the checksum of a segment's summary, if it appears to have one.
 fn mend_summary(file: &mut [u8], segment: &Segment) {
     let at = segment.bytes.checked_sub(segment.summary).map_or(usize::MAX, |at| at as usize);
     let Some(bytes) = file.get_mut(at..) else { return };

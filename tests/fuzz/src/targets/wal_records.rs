@@ -1,6 +1,6 @@
-//! Records of a core's log: what a restart makes of them, and whether Raft starts with it.
+//! Fuzzes replaying the records of a core's log, and starting Raft from the result.
 //!
-//! The input is a row of records: stream (1 byte), kind (1 byte), length (2 bytes), payload.
+//! The input is a sequence of records: stream (1 byte), kind (1 byte), length (2 bytes), payload.
 
 use std::time::Duration;
 
@@ -54,7 +54,8 @@ fn run(data: &[u8]) {
     let Ok(shards) = replay(views(&records)) else { return };
     let mut encoded = Records::new();
     let mut whole = shards.clone();
-    // What was written again is not in memory, nor is what precedes it.
+    // Skip shards with rewritten entries, because those and the entries before them are not kept in
+    // memory.
     whole.retain(|_, found| found.entries.len() as u64 == found.last.0);
     for found in shards.values() {
         for (entry, index) in found.entries.iter().rev().zip((1..=found.last.0).rev()) {
@@ -77,7 +78,8 @@ fn run(data: &[u8]) {
     }
 }
 
-/// Starts a replica with what was found. It is refused, or it can stand for election.
+/// Starts a replica from the recovered state. Either the state is rejected, or the replica can
+/// start an election.
 fn start(shard: ShardId, found: RecoveredShard) {
     let RecoveredShard { hard_state: state, base: (base, base_term), .. } = found;
     let log = RaftLog::restore(base, base_term, found.terms, found.last, found.entries);

@@ -1,7 +1,8 @@
-//! Recovery of a log from a directory of any content.
+//! Fuzzes log recovery from a directory with arbitrary content.
 //!
-//! The input is an image as `wal_image.rs` describes it. What recovery makes of it must be records that are in
-//! it, in order, the same each time, and the same after the log has been opened.
+//! The input is a directory encoded as described in `wal_image.rs`. Recovery must return only
+//! records that are in the input, in order. The result must be deterministic, and the same when the
+//! log is opened again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ type Opened = Result<(Wal<MemDisk>, Driver<MemDisk>, Recovery), OpenError>;
 fn options(start_on_damage: bool) -> Options {
     let mut options = Options::default();
     options.segment_bytes = 16 * BLOCK as u64;
-    // Each one is filled with zeros, which is most of the work of a run.
+    // Keep only one spare, because filling spares with zeros dominates the run time.
     options.spares = 1;
     options.log_id = LOG_ID;
     options.start_on_damage = start_on_damage;
@@ -65,7 +66,7 @@ fn open(disk: &MemDisk, start_on_damage: bool) -> (Opened, Vec<Found>) {
     (opened, found)
 }
 
-/// An owner that takes every summary.
+/// A visitor that accepts every summary.
 #[derive(Default)]
 struct Taker {
     found: u64,
@@ -82,7 +83,8 @@ impl Replay for Taker {
     }
 }
 
-/// Opens the log with its summaries: it ends as without them, but for damage that they pass over.
+/// Opens the log using its summaries. The result must match a full replay, except for damage that
+/// the summaries skip over.
 fn open_quickly(files: &Files, full: &Opened, story: &str) {
     let mut taker = Taker::default();
     let opened = run_to_end(Wal::open(disk(files), options(false), &mut taker));
@@ -97,8 +99,7 @@ fn open_quickly(files: &Files, full: &Opened, story: &str) {
     }
 }
 
-/// The largest position before which records were given up, and all records of valid batches, wherever
-/// these lie.
+/// Returns the highest trim position, and the records of all valid batches at any offset.
 fn valid_records(files: &Files) -> (u64, BTreeSet<Found>) {
     let (mut trimmed, mut valid) = (0, BTreeSet::new());
     for file in files.values().filter(|file| Segment::is_valid(file)) {
@@ -143,7 +144,8 @@ fn run(data: &[u8]) {
     }
 }
 
-/// The log that was opened dies at once and is opened again, is written to, and is opened again.
+/// Reopens the log as if it had crashed right after opening, appends to it, and reopens it once
+/// more.
 fn go_on(disk: &MemDisk, start_on_damage: bool, mut found: Vec<Found>, trimmed: u64, story: &str) {
     let (opened, again) = open(disk, start_on_damage);
     assert_eq!(again, found, "opening changes nothing: {story}");
@@ -163,7 +165,7 @@ fn go_on(disk: &MemDisk, start_on_damage: bool, mut found: Vec<Found>, trimmed: 
     let last = again.pop().map(|record| (record.lsn, record.payload));
     assert!(opened.is_ok(), "{:?}; then {story}", opened.err());
     assert_eq!(last, Some((lsn.0, b"one more".to_vec())), "the new record: {story}");
-    // Segments that had been given up may be gone by now.
+    // Trimmed segments may have been deleted by now.
     again.retain(|record| record.lsn >= trimmed);
     found.retain(|record| record.lsn >= trimmed);
     assert_eq!(again, found, "and all others: {story}");
@@ -174,7 +176,7 @@ fn files_of(disk: &MemDisk) -> Files {
     names.into_iter().filter_map(|name| Some((name.clone(), disk.contents(&name)?))).collect()
 }
 
-/// Opens the log, appends records one after the other, and closes it or lets it die.
+/// Opens the log, appends records sequentially, and either closes it or simulates a crash.
 fn write(disk: &MemDisk, payloads: &[&[u8]], trim: bool, close: bool) {
     let (opened, _) = open(disk, false);
     let (wal, driver, _) = opened.expect("a log");
@@ -197,7 +199,7 @@ fn write(disk: &MemDisk, payloads: &[&[u8]], trim: bool, close: bool) {
         };
         let driver = driver.run();
         futures_util::pin_mut!(driver, work);
-        // Without a close the driver is dropped where it is, as by the end of the process.
+        // Without a close, the driver is dropped in its current state, as when the process exits.
         match futures_util::future::select(work, driver).await {
             futures_util::future::Either::Left(((), driver)) if close => {
                 driver.await.expect("a disk without faults");
@@ -207,7 +209,7 @@ fn write(disk: &MemDisk, payloads: &[&[u8]], trim: bool, close: bool) {
     });
 }
 
-/// Writes three segments, two of them sealed and with summaries, and lets the log die.
+/// Writes three segments, two of them sealed and with summaries, then simulates a crash.
 fn write_with_summaries(disk: &MemDisk, payload: &[u8]) {
     let (opened, _) = open(disk, false);
     let (wal, driver, _) = opened.expect("a log");
@@ -234,7 +236,7 @@ fn seeds() -> Vec<Seed> {
     let mut seeds = vec![Seed::new("empty", [])];
     let mut add = |name: &str, files: &Files| seeds.push(Seed::new(name, pack(files)));
     let disk = MemDisk::new();
-    // Zeros: they take segments, but no room in the image.
+    // Zeros fill segments without taking space in the encoded input.
     let large = [0; 9000];
     write(&disk, &[b"one", b"two", b"three"], false, true);
     let closed = files_of(&disk);

@@ -1,4 +1,4 @@
-//! Nodes that come up in any order, blank or not, and what they make of each other.
+//! Tests of cluster discovery among blank and existing nodes that start in any order.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -14,14 +14,14 @@ fn ids(ids: &[u64]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// A blank node that was told these members and first voters.
+/// Creates a blank node configured with these members and initial voters.
 fn blank(id: u64, named: &[u64], voters: &[u64], alone: Alone) -> MembershipService {
     let own = MemberRecord { incarnation: Some(id.into()), ..record(id) };
     let named = named.iter().copied().map(record).collect();
     MembershipService::new(None, ids(voters), Start { own, named, alone, found_after: SOON })
 }
 
-/// `from` introduces itself to `to`, which answers.
+/// Simulates an introduction from `from` to `to`, and the reply.
 fn meet(now: Duration, from: &mut MembershipService, to: &mut MembershipService) {
     for _ in 0..2 {
         let list = said(from);
@@ -58,7 +58,8 @@ fn nodes_that_name_each_other_found_one_cluster_when_all_are_there() {
     assert!(three.knowledge().book.get(NodeId(1)).unwrap().incarnation.is_some());
 }
 
-/// The others had said that they were blank before nodes that they did not know could reach anybody.
+/// A report of being blank is ignored if it predates the wait, when unconfigured nodes could not
+/// have made contact yet.
 #[test]
 fn answers_from_before_the_wait_do_not_count() {
     let [mut one, mut two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
@@ -68,7 +69,8 @@ fn answers_from_before_the_wait_do_not_count() {
     assert_eq!(one.waits_for(SOON), None);
 }
 
-/// It founded a second cluster, and both became one.
+/// A founder that lost its disk must rejoin its cluster instead of founding a second one that
+/// merges with the first.
 #[test]
 fn a_founder_without_its_disk_comes_back_to_its_cluster() {
     for (named, voters) in
@@ -103,7 +105,7 @@ fn a_node_alone_founds_a_cluster_only_where_there_can_be_no_other() {
         founds.look(SOON, || 7);
         assert!(identity(&founds).settled);
     }
-    // The order is about nodes without a vote, too; voters have to be there anyway.
+    // The order also covers non-voters. Initial voters must still be present.
     assert_eq!(blank(1, &[1, 2], &[1], Alone::Ordered).waits_for(SOON), None);
     let others = Some(Waiting::ForOthers(ids(&[2])));
     assert_eq!(blank(1, &[1, 2], &[1, 2], Alone::Ordered).waits_for(SOON), others);
@@ -130,7 +132,7 @@ fn a_node_that_joins_remembers_where_until_it_is_added() {
     first.look(SOON, || 7);
     meet(SOON, &mut joins, &mut first);
     assert_eq!((joins.knowledge().identity, joins.waits_for(SOON)), (None, Some(Waiting::ForJoin)));
-    // Started again, without being told.
+    // Restart without the join address.
     let start =
         Start { own: record(2), named: vec![record(2)], alone: Alone::Waits, found_after: SOON };
     let mut joins = MembershipService::new(Some(joins.knowledge().clone()), Vec::new(), start);
@@ -142,7 +144,7 @@ fn a_node_that_joins_remembers_where_until_it_is_added() {
     assert_eq!(joins.knowledge().join, None);
 }
 
-/// A node whose data directory was written by a version without identities.
+/// Creates a node whose data directory was written by a version without identities.
 fn upgraded(id: u64, members: &[u64], bits: u128) -> MembershipService {
     let mut book = MemberTable::default();
     book.merge(members.iter().copied().map(record));
@@ -166,7 +168,7 @@ fn a_cluster_that_is_upgraded_takes_on_one_identity() {
         "node 3 may still run the old version"
     );
     assert_eq!(identity(&one).uuid, identity(&two).uuid);
-    // The old version of node 3 is heard.
+    // Node 3 reports in, still running the old version.
     let old = MemberList { identity: None, records: vec![record(3)] };
     one.hear(SOON, (NodeId(3), IDENTITY_SINCE - 1), old, || 9);
     assert!(!identity(&one).settled);
@@ -207,7 +209,8 @@ fn a_removed_node_does_not_bring_itself_back() {
     assert!(book.get(NodeId(1)).unwrap().removed);
 }
 
-/// A wiped node, whose book is empty: the others know it with another directory and a version.
+/// A wiped node has an empty member table, while the others have a newer record with its old data
+/// directory.
 #[test]
 fn a_node_that_others_know_otherwise_says_so_with_a_newer_record() {
     let own = MemberRecord { incarnation: Some(2), ..record(1) };
@@ -225,7 +228,7 @@ fn a_node_that_others_know_otherwise_says_so_with_a_newer_record() {
     assert!(!is_misknown(said, &own));
 }
 
-/// Nodes with lists of members never learned where the others are administered.
+/// Nodes with a configured member list must still learn the other nodes' admin addresses.
 #[test]
 fn what_only_a_node_itself_knows_is_taken_from_its_word() {
     let [mut one, mut two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
@@ -248,7 +251,7 @@ fn stage(service: &MembershipService) -> UpgradeStage {
     service.knowledge().book.stage()
 }
 
-/// Delivers a greeting of `from` to `to`, and returns the stage of `to`.
+/// Delivers a handshake from `from` to `to`, and returns the stage of `to`.
 fn greet(from: &MembershipService, to: &mut MembershipService) -> UpgradeStage {
     let cluster = from.knowledge().identity.map(|identity| identity.uuid);
     let greeting = Greeting { cluster, protocol: VERSION, stage: stage(from) };

@@ -1,5 +1,5 @@
-//! The messages for batches. They are used only in a cluster whose upgrade is complete, because an older node closes the
-//! connection on a kind of request that it does not know.
+//! Client protocol messages for batches. They are used only once a cluster's upgrade is complete,
+//! because an older node closes the connection on an unknown kind of request.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -15,38 +15,40 @@ use crate::{CommittedBatch, LogIndex, Payloads, Replies, SealedBatch, ShardId, T
 /// Set in the id of a Describe message that is an [`AnyRequest::IsUpgraded`].
 const IS_UPGRADED_BIT: u64 = 1 << 63;
 
-/// The replies that a batch can ask for, in the order of their numbers.
+/// The reply modes of a batch, indexed by their wire values.
 const REPLIES: [Replies; 3] = [Replies::None, Replies::Last, Replies::All];
 
-/// A request of any version of the client.
+/// A request from a client of any version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyRequest {
     /// A request that all nodes understand.
     Basic(Request),
-    /// Asks whether all nodes support batches and ordered session entries: see [`AnyResponse::is_upgraded`]. It is safe
-    /// to send to any node.
+    /// Asks whether all nodes support batches and ordered session entries. It is safe to send to
+    /// any node. See [`AnyResponse::is_upgraded`].
     IsUpgraded,
     /// Proposes a batch to a shard.
     Batch(ShardId, SealedBatch),
 }
 
-/// A response of any version of a node.
+/// A response from a node of any version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyResponse {
-    /// A response that all clients understand. A batch gets [`Response::Failed`] if no command is known to be applied.
+    /// A response that all clients understand. A batch gets [`Response::Failed`] if no command is
+    /// known to be applied.
     Basic(Response),
     /// The whole batch is applied.
     Committed(CommittedBatch),
-    /// The first commands are applied. The cause and its text hold for the rest.
+    /// A prefix of the batch is applied. The cause and the message describe the remaining commands.
     Interrupted(CommittedBatch, Cause, String),
-    /// The whole batch is committed, but a layer dropped the command at this position, for this reason.
+    /// The whole batch is committed, but a layer dropped the command at this position, for this
+    /// reason.
     Dropped(u32, String),
 }
 
 impl AnyRequest {
-    /// Returns the id under which to send this request as the `number`th of its connection.
+    /// Returns the id to use for this request when it is request `number` on its connection.
     #[must_use]
     pub fn id(&self, number: u64) -> u64 {
         if matches!(self, Self::IsUpgraded) { number | IS_UPGRADED_BIT } else { number }
@@ -73,10 +75,12 @@ impl AnyRequest {
         }
     }
 
-    /// Takes the next request and its id off `received`; `None` until it has arrived in full.
+    /// Consumes the next request and its id from `received`. Returns `None` if the request is
+    /// incomplete.
     ///
     /// # Errors
-    /// [`InvalidMessage`].
+    ///
+    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
         let limit = |kind| if kind == kind::BATCH { BATCH_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
         let Some((id, kind, mut body)) = take_message(received, limit)? else { return Ok(None) };
@@ -103,7 +107,8 @@ impl AnyResponse {
         Self::Basic(Response::Answer(Bytes::from_static(if is_upgraded { &[1] } else { &[0] })))
     }
 
-    /// Reads the response to [`AnyRequest::IsUpgraded`]. Returns `None` if the node that answers is itself too old.
+    /// Decodes the response to [`AnyRequest::IsUpgraded`]. Returns `None` if the responding node is
+    /// itself too old.
     #[must_use]
     pub fn is_upgraded(&self) -> Option<bool> {
         let Self::Basic(Response::Answer(answer)) = self else { return None };
@@ -132,10 +137,12 @@ impl AnyResponse {
         }
     }
 
-    /// Takes the next response and its id off `received`; `None` until it has arrived in full.
+    /// Consumes the next response and its id from `received`. Returns `None` if the response is
+    /// incomplete.
     ///
     /// # Errors
-    /// [`InvalidMessage`].
+    ///
+    /// Returns [`InvalidMessage`] if the bytes violate the protocol.
     pub fn decode(received: &mut BytesMut) -> Result<Option<(u64, Self)>, InvalidMessage> {
         let limit = |kind| match kind {
             kind::BATCH_COMMITTED | kind::BATCH_INTERRUPTED => {
