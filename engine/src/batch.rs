@@ -258,7 +258,8 @@ pub enum BatchError<E = ProposeError> {
     Failed(E),
     /// The first commands are applied, and the cause holds for the rest as it does in
     /// [`Failed`](Self::Failed).
-    #[error("only the first {} commands of the batch are known to be applied: {cause}", .applied.count)]
+    #[error("only the first {} commands of the batch are known to have been applied: \
+        {cause}", .applied.count)]
     Interrupted {
         /// The commands that are applied.
         applied: CommittedBatch,

@@ -98,7 +98,9 @@ use crate::core::other_cores::MissedUpdates;
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
-use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS, SILENCE_TIMEOUTS};
+use crate::limits::{
+    APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS, SILENCE_TIMEOUTS,
+};
 use crate::log::disk_share::DiskShare;
 use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
@@ -544,8 +546,8 @@ impl<E: Env> Core<E> {
         if let Some(fault) = fault {
             self.counters.faults += 1;
             let reason = format!(
-                "a peer contradicts what was promised before: {fault}; acknowledged data was lost \
-                 somewhere, or two processes have the same node id"
+                "a peer violated a Raft invariant: {fault}; either acknowledged data was lost, or \
+                 two processes have the same node id"
             );
             self.halt(at, &reason);
         }

@@ -45,7 +45,7 @@ pub enum ProposeError {
     )]
     NoSpace,
     /// The core's log failed; the core acknowledges nothing more until it is restarted.
-    #[error("the log of this core failed: {0}; restart the node after mending the disk")]
+    #[error("the log of this core failed: {0}; repair the disk, then restart the node")]
     StorageFailed(String),
     /// The local replica has stopped, and no other leader is known. Its state machine panicked or
     /// rejected its snapshot, or its stored data cannot be trusted.
@@ -75,7 +75,7 @@ pub enum ProposeError {
 pub enum QueryError {
     /// This replica could not confirm in time that its state meets the staleness bound. It cannot
     /// reach a leader, has not applied enough entries, or is damaged.
-    #[error("the replica of shard {shard} here may be too old for this read: {}", hint(.leader))]
+    #[error("the local replica of shard {shard} may be too stale for this read: {}", hint(.leader))]
     TooStale {
         /// The requested shard.
         shard: ShardId,
@@ -119,7 +119,7 @@ pub enum SnapshotRequestError {
     #[error("the state machine of shard {0} takes no snapshots")]
     Unsupported(ShardId),
     /// The snapshot was abandoned. Try again later.
-    #[error("the snapshot of shard {shard} was given up: {reason}; try again later")]
+    #[error("the snapshot of shard {shard} was abandoned: {reason}; try again later")]
     Abandoned {
         /// The requested shard.
         shard: ShardId,
@@ -133,7 +133,7 @@ pub enum SnapshotRequestError {
     #[error("no space: the disk of this core has no room for a snapshot of shard {0}")]
     NoSpace(ShardId),
     /// The core's log or directory failed; the core does nothing more until it is restarted.
-    #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
+    #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
     StorageFailed(String),
     /// The node is stopping.
     #[error("{}", crate::origin::shutting_down())]
@@ -147,7 +147,7 @@ pub enum SnapshotRequestError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AddMemberError {
     /// The cluster already has [`MEMBERS_MAX`] members.
-    #[error("there are {MEMBERS_MAX} members already: remove one that is not needed")]
+    #[error("the cluster already has {MEMBERS_MAX} members: remove one that is not needed")]
     Full,
     /// The member record is invalid.
     #[error("member {id} was not added: {flaw}")]
@@ -181,8 +181,8 @@ pub enum RemoveMemberError {
     Unknown(NodeId),
     /// According to this node, the member still belongs to shards.
     #[error(
-        "node {id} still belongs to {shards} shard(s), {example} among them: remove it from them first, or it can't be \
-         reached for them any more"
+        "node {id} still belongs to {shards} shard(s), including {example}: remove it from them \
+         first, or they will no longer be able to reach it"
     )]
     InUse {
         /// The member.
@@ -212,7 +212,7 @@ pub enum RemoveMemberError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReconfigureError {
     /// This replica does not lead the shard; nothing was changed.
-    #[error("shard {shard} is not led here; {}", hint(leader))]
+    #[error("this node does not lead shard {shard}; {}", hint(leader))]
     NotLeader {
         /// The requested shard.
         shard: ShardId,
@@ -230,7 +230,8 @@ pub enum ReconfigureError {
     /// Leadership was lost while the change was in flight, so it may or may not take effect. Check
     /// the shard's status on the current leader. The same change may be requested again.
     #[error(
-        "shard {shard}: outcome of the configuration change unknown, leadership was lost meanwhile"
+        "shard {shard}: outcome of the configuration change unknown: leadership was lost while it \
+         was in flight"
     )]
     OutcomeUnknown {
         /// The requested shard.
@@ -240,7 +241,7 @@ pub enum ReconfigureError {
     #[error("overloaded: {0}; try again later")]
     Overloaded(&'static str),
     /// The core's log failed; the core does nothing more until it is restarted.
-    #[error("the storage of this core failed: {0}; restart the node after mending the disk")]
+    #[error("the storage of this core failed: {0}; repair the disk, then restart the node")]
     StorageFailed(String),
     /// The node is stopping.
     #[error("{}", crate::origin::shutting_down())]
@@ -290,8 +291,8 @@ pub enum TransferError {
     },
     /// The chosen node did not take over within an election timeout. This node remains leader.
     #[error(
-        "node {to} did not take over shard {shard} within an election timeout; see whether it is up, \
-         connected and not far behind, and try again"
+        "node {to} did not take over shard {shard} within an election timeout; check that it is \
+         up, connected and not far behind, then try again"
     )]
     TimedOut {
         /// The requested shard.

@@ -790,7 +790,7 @@ impl Limits {
             return Some(format!("{name} is {value}; it must be 1 to {max}"));
         }
         if self.entries_per_turn_max == 0 {
-            return Some("entries_per_turn_max is 0; at least 1".to_owned());
+            return Some("entries_per_turn_max is 0; it must be at least 1".to_owned());
         }
         let orders = [
             ("append_bytes_min", self.append_bytes_min, "append_bytes_max", self.append_bytes_max),
@@ -810,8 +810,8 @@ impl Limits {
         let group = self.payload_bytes_max.max(self.append_group_bytes_max);
         if group + APPEND_GROUP_MARGIN_BYTES > group_bytes_max {
             return Some(format!(
-                "payload_bytes_max and append_group_bytes_max allow groups of {group} bytes; the \
-                 log takes {group_bytes_max}: its segments or batches are too small for them"
+                "payload_bytes_max and append_group_bytes_max allow groups of {group} bytes, but \
+                 the log accepts at most {group_bytes_max}: its segments or batches are too small"
             ));
         }
         None

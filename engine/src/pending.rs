@@ -14,7 +14,7 @@ use crate::origin::Origin;
 /// proposal.
 ///
 /// In the child of a `fork`, an outstanding request immediately resolves to an error.
-#[must_use = "a request does nothing for you unless its answer is awaited"]
+#[must_use = "the result of a request is lost unless it is awaited"]
 pub struct Pending<T, E>(State<T, E>);
 
 enum State<T, E> {
@@ -69,14 +69,14 @@ impl<T, E> Future for Pending<T, E> {
             State::Waiting { answer, gone, origin } => match Pin::new(answer).poll(cx) {
                 Poll::Ready(Ok(result)) => Poll::Ready(result),
                 Poll::Pending if !origin.is_inherited() => Poll::Pending,
-                _ => Poll::Ready(Err(gone.take().expect("not polled after its end"))),
+                _ => Poll::Ready(Err(gone.take().expect("polled after completion"))),
             },
         }
     }
 }
 
 /// A core-local [`Pending`] that needs no allocation.
-#[must_use = "a request does nothing for you unless its answer is awaited"]
+#[must_use = "the result of a request is lost unless it is awaited"]
 pub struct CorePending<T, E>(CoreState<T, E>);
 
 enum CoreState<T, E> {

@@ -51,7 +51,7 @@ pub enum SnapshotError {
     Unsupported,
     /// The stream failed or was replaced by another. The state is intact, and a later snapshot may
     /// succeed.
-    #[error("the snapshot was given up: {0}")]
+    #[error("the snapshot was abandoned: {0}")]
     Abandoned(String),
     /// An item that cannot be split is larger than a chunk.
     #[error("a part of the state does not fit a chunk: {0}")]
@@ -102,7 +102,7 @@ pub trait SnapshotStream {
 }
 
 /// Unused. See [`StateMachine::fold`].
-#[deprecated = "nothing calls it: take snapshots with StateMachine::snapshot"]
+#[deprecated = "never called: take snapshots with StateMachine::snapshot"]
 pub trait Fold: SnapshotStream {
     /// Never called.
     ///
@@ -341,7 +341,7 @@ pub trait StateMachine: 'static {
 
     /// Never called. Implement [`StateMachine::snapshot`], whose stream may do the same work: it is
     /// filled chunk by chunk while `apply` goes on.
-    #[deprecated = "nothing calls it: take snapshots with StateMachine::snapshot"]
+    #[deprecated = "never called: take snapshots with StateMachine::snapshot"]
     #[allow(deprecated)]
     fn fold(&self) -> Option<Box<dyn Fold>> {
         None

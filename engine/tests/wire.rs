@@ -616,16 +616,16 @@ fn an_address_book_that_is_none_is_refused() {
     changed(&|record| record.admin = Some("x\n".to_owned()));
     changed(&|record| record.peer_port = 0);
     let twice = [good[0].clone(), good[0].clone()];
-    assert_eq!(refused(&body(&twice)), "members are not in the order of their ids");
+    assert_eq!(refused(&body(&twice)), "members are not sorted by id");
     let mut flags = body(&good[..1]);
     let place = IDENTITY_BYTES + 2 + 16;
     flags[place] = 8;
-    assert_eq!(refused(&flags), "unknown flags of a member");
+    assert_eq!(refused(&flags), "unknown member flags");
     flags[place] = 0;
-    assert_eq!(refused(&flags), "a member has what its flags say is not there");
+    assert_eq!(refused(&flags), "a member has a field that its flags mark as absent");
     let mut many = body(&[]);
     many[IDENTITY_BYTES..][..2].copy_from_slice(&(BOOK_RECORDS_MAX as u16 + 1).to_le_bytes());
-    assert_eq!(refused(&many), "more members than a book has");
+    assert_eq!(refused(&many), "more members than a member table holds");
     let on_a_shard = sealed(6, 1, &body(&good));
     assert!(matches!(decode(&on_a_shard, &[1000]), Err(WireError::Malformed { .. })));
 }

@@ -42,13 +42,13 @@ use crate::{Disk, Lsn, OpenMode, Wal};
 #[derive(Debug, Error)]
 pub enum ReadError {
     /// The batch was removed by [`Wal::trim`].
-    #[error("the log was trimmed: position {at} is no longer there")]
+    #[error("the log was trimmed: position {at} no longer exists")]
     Trimmed {
         /// The reader's position.
         at: Lsn,
     },
     /// The batch is damaged. None of its records were returned.
-    #[error("the log is damaged: {extent}; restore it, or get what it held from elsewhere")]
+    #[error("the log is damaged: {extent}; restore it, or recover its records from another source")]
     Damaged {
         /// The damaged range, up to the segment's next intact batch or the end of its records.
         extent: Extent,

@@ -68,7 +68,10 @@ impl InflightWrites {
     /// Records a write of the batch that ends at `end`. Returns its number for `complete`.
     pub(crate) fn submit(&mut self, end: Lsn, trimmed: Lsn) -> u64 {
         debug_assert!(self.may_submit(), "more writes in flight than allowed");
-        debug_assert!(self.queue.back().is_none_or(|last| last.end < end), "positions grow");
+        debug_assert!(
+            self.queue.back().is_none_or(|last| last.end < end),
+            "positions must increase"
+        );
         self.queue.push_back(Flight { end, trimmed, done: false });
         self.first + self.queue.len() as u64 - 1
     }

@@ -116,7 +116,7 @@ impl SyncLatch {
     /// # Errors
     /// Fails if `sync` fails, or if an earlier or concurrent sync has failed.
     pub async fn sync<T>(&self, sync: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let lost = || io::Error::other("an earlier sync of it has failed: open it again");
+        let lost = || io::Error::other("an earlier sync of this file failed: reopen it");
         let under_way = {
             let mut syncs = self.0.borrow_mut();
             if syncs.failed {

@@ -201,7 +201,7 @@ impl<D: Disk> Driver<D> {
             Finished::NotRemoved { spare, fault } => {
                 if state.postpone_removal(spare) {
                     let Fault { action, file, source } = fault;
-                    tracing::warn!(error = %source, "{action} {file} failed: tried again later");
+                    tracing::warn!(error = %source, "{action} {file} failed, will retry later");
                 }
                 Vec::new()
             }

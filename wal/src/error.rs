@@ -13,7 +13,7 @@ use crate::recovery::Extent;
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// An option is invalid.
-    #[error("the log's options are wrong: {0}")]
+    #[error("invalid log options: {0}")]
     Options(String),
     /// The disk failed while reading the log or preparing its first segment.
     #[error("{action} {file} failed: {source}")]
@@ -48,7 +48,8 @@ pub enum OpenError {
     },
     /// The directory was written by a newer version of this program.
     #[error(
-        "{file} has format version {version}, this program knows versions up to {supported}; use a newer program"
+        "{file} has format version {version}, but this program supports versions up to \
+         {supported}; use a newer program"
     )]
     Newer {
         /// The file with the newer format.
@@ -59,12 +60,14 @@ pub enum OpenError {
         supported: u32,
     },
     /// Records that had been acknowledged are damaged.
-    #[error("acknowledged records are damaged: {}; restore them, or start with what is left", list(.0))]
+    #[error("acknowledged records are damaged: {}; restore them, or start with the remaining \
+        records", list(.0))]
     Damaged(Vec<Extent>),
     /// The files contain positions or counters too large for the log to continue. Normal writing
     /// never reaches such values.
     #[error(
-        "log positions exhausted: no log gets there by writing, so its files are damaged; restore them"
+        "log positions exhausted: normal writes cannot cause this, so the log's files are damaged; \
+         restore them"
     )]
     Exhausted,
 }
@@ -74,7 +77,7 @@ pub enum OpenError {
 pub enum AppendError {
     /// Too much data is waiting to become durable. Retry after
     /// [`Wal::durable`](crate::Wal::durable) has advanced.
-    #[error("the log's buffer is full: {backlog_bytes} bytes wait to become durable")]
+    #[error("the log's buffer is full: {backlog_bytes} bytes are waiting to become durable")]
     Full {
         /// Bytes waiting to become durable.
         backlog_bytes: usize,
@@ -82,10 +85,10 @@ pub enum AppendError {
     /// The current segment is full and no other can be created now. Either the disk or the log's
     /// budget has no room, or the disk returned a transient error. The diagnostic log reports
     /// which.
-    #[error("the log has no space: trim it, free some on its disk, or raise its budget")]
+    #[error("the log has no space: trim it, free disk space, or raise its budget")]
     NoSpace,
     /// The group exceeds the maximum batch size.
-    #[error("the group takes {bytes} bytes in the log, at most {max} are possible")]
+    #[error("the group takes {bytes} bytes in the log, at most {max} are allowed")]
     TooLarge {
         /// Size of the group, including record headers.
         bytes: usize,
@@ -107,7 +110,7 @@ pub enum AppendError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WalFailure {
     /// A write, flush or directory operation failed.
-    #[error("{action} {file} failed: {message}; open the log again after mending the disk")]
+    #[error("{action} {file} failed: {message}; repair the disk, then reopen the log")]
     Io {
         /// The operation that failed.
         action: &'static str,

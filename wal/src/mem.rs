@@ -655,5 +655,5 @@ pub fn run_to_end<T>(future: impl Future<Output = T>) -> T {
             return result;
         }
     }
-    panic!("the future waits for something that will not come");
+    panic!("the future is blocked and will never complete");
 }

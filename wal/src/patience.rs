@@ -94,7 +94,8 @@ impl Patience {
     pub(crate) async fn wait<D: Disk>(&mut self, disk: &D, fault: Fault) -> Result<(), Fault> {
         let Fault { action, file, source } = &fault;
         if self.tries == 0 && may_pass(source) {
-            tracing::warn!(error = %source, "{action} {file} failed while the log opens: trying again");
+            tracing::warn!(error = %source, "{action} {file} failed while opening the log, trying \
+                again");
         }
         if self.again(disk, source).await { Ok(()) } else { Err(fault) }
     }
@@ -144,7 +145,7 @@ pub(crate) async fn step<D: Disk, T>(
             Ok(done) => return Ok(done),
             Err(Trouble::Passing(fault)) => patience.wait(disk, fault).await?,
             Err(Trouble::Final(fault)) => return Err(fault),
-            Err(Trouble::Stopped) => unreachable!("nobody stops an opening"),
+            Err(Trouble::Stopped) => unreachable!("opening cannot be stopped"),
         }
     }
 }

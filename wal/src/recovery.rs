@@ -171,7 +171,7 @@ impl Row {
 /// Returns the label for the evidence.
 pub fn label(evidence: Evidence) -> Label {
     let row = TABLE.iter().find(|row| row.fits(&evidence));
-    row.expect("the table has a row for every evidence; a test tries them all").label
+    row.expect("the table covers every combination of evidence, which a test checks").label
 }
 
 /// A range of the log, for error reports.

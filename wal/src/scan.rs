@@ -176,7 +176,7 @@ async fn head<D: Disk>(
     name: &str,
     len: usize,
 ) -> Result<(u64, Vec<u8>), Fault> {
-    let size = while_opening(disk, "looking at", name, async || file.size().await).await?;
+    let size = while_opening(disk, "getting the size of", name, async || file.size().await).await?;
     let read = async || {
         let (result, bytes) = transfer::read(file, 0, AlignedBuf::zeroed(len), len).await;
         result.map(|got| bytes[..got].to_vec())

@@ -128,7 +128,7 @@ pub(crate) async fn create<D: Disk>(
 /// removes it.
 pub(crate) async fn discard<D: Disk>(disk: &D, name: &str) {
     if let Err(error) = disk.remove(name).await {
-        tracing::debug!(%error, file = name, "a file without use stays for now");
+        tracing::debug!(%error, file = name, "cannot remove an unused file yet");
     }
 }
 
@@ -326,7 +326,9 @@ pub(crate) async fn write_header<F: DiskFile>(
     let (read, found) = transfer::read(file, 0, AlignedBuf::zeroed(BLOCK_BYTES), BLOCK_BYTES).await;
     if read? != BLOCK_BYTES || found[..BLOCK_BYTES] != block[..BLOCK_BYTES] {
         sometimes!(header_written_elsewhere);
-        return Err(io::Error::other("the disk does not give back what was written"));
+        return Err(io::Error::other(
+            "the data read back from the disk differs from the data written",
+        ));
     }
     Ok(())
 }

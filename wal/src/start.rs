@@ -275,7 +275,7 @@ impl Found {
                 Err(Trouble::Passing(fault)) if is_no_room(&fault.source) => return Err(fault),
                 Err(Trouble::Passing(fault)) => patience.wait(disk, fault).await?,
                 Err(Trouble::Final(fault)) => return Err(fault),
-                Err(Trouble::Stopped) => unreachable!("nobody stops an opening"),
+                Err(Trouble::Stopped) => unreachable!("opening cannot be stopped"),
             }
         }
     }

@@ -438,7 +438,7 @@ impl<F: Clone> State<F> {
         for bytes in self.flight_bytes.drain(..before - self.flights.len()) {
             self.backlog -= bytes;
         }
-        debug_assert!(self.durable < prefix.durable, "durable grows");
+        debug_assert!(self.durable < prefix.durable, "the durable position must increase");
         self.durable = prefix.durable;
         self.trim_durable = prefix.trimmed;
         self.waiters.advanced(self.durable)

@@ -121,7 +121,7 @@ async fn write<F: DiskFile>(
             Err(error) => return (Err(error), buf),
         }
         if in_vain > RESUBMITS_MAX {
-            let error = io::Error::other("the write was answered 'try again' without end");
+            let error = io::Error::other("the write kept failing with 'try again'");
             return (Err(error), buf);
         }
     }

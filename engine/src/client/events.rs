@@ -361,6 +361,6 @@ mod tests {
         drop(changes);
         subscribers.tell(|| leader(1));
         assert!(subscribers.0.is_empty());
-        subscribers.tell(|| unreachable!("nobody is there to be told"));
+        subscribers.tell(|| unreachable!("there are no subscribers"));
     }
 }

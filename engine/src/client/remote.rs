@@ -61,14 +61,14 @@ impl<E: Env> ServeClients<E> for ClientService {
         let result = if is_admitted {
             self.exchange(&env, reader, &mut writer, received).await
         } else {
-            let text = format!("this core serves {REMOTE_CLIENTS_MAX} clients already");
+            let text = format!("this core already serves {REMOTE_CLIENTS_MAX} clients");
             let mut out = BytesMut::new();
             failed(Cause::Overloaded, None, &text).encode(0, &mut out);
             send(&env, &mut writer, &mut out).await
         };
         self.connections.set(self.connections.get() - 1);
         if let Err(error) = result {
-            tracing::debug!("connection of a remote client closed: {error}");
+            tracing::debug!("remote client connection closed: {error}");
         }
     }
 }

@@ -22,9 +22,9 @@ impl<E: Env> Core<E> {
             Command::Reconfigure { shard, change, answer } => {
                 let error = match self.position_of(shard) {
                     Some(_) if self.failed => ProposeError::StorageFailed(self.failure_text()),
-                    Some(_) if !self.storage.is_accepting() => {
-                        ProposeError::Overloaded("the log of this core takes nothing at the moment")
-                    }
+                    Some(_) if !self.storage.is_accepting() => ProposeError::Overloaded(
+                        "the log of this core is not accepting writes at the moment",
+                    ),
                     Some(at) if self.shards[at].halted().is_none() => {
                         return self.reconfigure(at, change, answer);
                     }
@@ -135,7 +135,10 @@ impl<E: Env> Core<E> {
             Some(at) if self.shards[at].halted().is_none() => {
                 let shard = &self.shards[at];
                 // The commit that the proposal waits for brings the next visit.
-                if !(self.is_collecting() && shard.is_between_visits() && shard.has_room_to_collect(bytes)) {
+                if !(self.is_collecting()
+                    && shard.is_between_visits()
+                    && shard.has_room_to_collect(bytes))
+                {
                     self.touch(at);
                 }
                 Ok(at)

@@ -191,12 +191,14 @@ impl<E: Env> Core<E> {
         let shard = self.shards[at].id;
         match outcome.try_recv() {
             Ok(Some(Err(refused))) => {
-                tracing::debug!(%shard, %node, "a node that was removed from the cluster stays for now: {refused}");
+                tracing::debug!(%shard, %node, "cannot remove a decommissioned node from the shard \
+                    yet: {refused}");
                 false
             }
             // An accepted change is answered only when it commits.
             _ => {
-                tracing::info!(%shard, %node, "the node leaves the shard: it was removed from the cluster");
+                tracing::info!(%shard, %node, "removing the node from the shard: it was removed \
+                    from the cluster");
                 true
             }
         }

@@ -145,7 +145,8 @@ impl<E: Env> Core<E> {
         let moves = self.plan_moves();
         for (at, to) in moves {
             let shard = &self.shards[at];
-            tracing::debug!(shard = %shard.id, %to, "handed over: this core leads more than its share");
+            tracing::debug!(shard = %shard.id, %to, "transferring leadership: this core leads more \
+                than its share");
             self.balancer.tried.push((at, shard.raft.term()));
             self.counters.leaders_spread += 1;
             self.touch(at);

@@ -95,7 +95,8 @@ impl<E: Env> Core<E> {
         let after = self.maintenance.pressure();
         share.note_refusing(after == Pressure::Refuse);
         if after != before {
-            tracing::info!(core = %self.config.core, "disk pressure: {before:?}, now {after:?}");
+            tracing::info!(core = %self.config.core, "disk pressure changed from {before:?} to \
+                {after:?}");
         }
         for action in actions {
             self.carry_out(action, now);

@@ -270,7 +270,10 @@ fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpen
 }
 
 fn uses(data: &str, layer: Layer) -> String {
-    format!("its {data} was written with {layer} in a place where the machine has none")
+    format!(
+        "its {data} was written with {layer} at a position where the state machine has no such \
+         layer"
+    )
 }
 
 fn mismatch(shard: ShardId, layers: &[Layer], evidence: String) -> CheckedOpenError {

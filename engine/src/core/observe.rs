@@ -163,7 +163,7 @@ impl<E: Env> Core<E> {
         for shard in self.shards.iter().filter(|_| self.observer.is_some()) {
             let until = self.commands.local_reads.open_until(shard.id);
             let allowed = if self.failed { None } else { shard.answers_until() };
-            assert!(until <= allowed.unwrap_or_default(), "shard {} answers reads", shard.id);
+            assert!(until <= allowed.unwrap_or_default(), "shard {} is serving reads", shard.id);
         }
     }
 

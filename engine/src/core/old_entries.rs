@@ -47,7 +47,7 @@ impl<E: Env> Core<E> {
         let ms = (self.env.now() - begun).as_millis();
         tracing::info!(
             core = %self.config.core, %from, to = %reader.position(), ms,
-            "applied what the snapshots do not have"
+            "applied the log entries that follow the snapshots"
         );
     }
 
@@ -62,8 +62,8 @@ impl<E: Env> Core<E> {
             None => {
                 let shard = self.shards[at].id;
                 let reason = format!(
-                    "entry {first} of shard {shard} is committed, and neither its log nor a snapshot \
-                     has it"
+                    "entry {first} of shard {shard} is committed, but is in neither the log nor a \
+                     snapshot"
                 );
                 self.lose_log(at, &reason);
             }
@@ -208,7 +208,7 @@ impl<E: Env> Core<E> {
                     error => {
                         let ReadRequest { first, shard, .. } = want;
                         let reason = format!(
-                            "entry {first} of shard {shard} can't be read to be applied: {error}"
+                            "cannot read entry {first} of shard {shard} to apply it: {error}"
                         );
                         self.lose_log(at, &reason);
                     }
@@ -222,7 +222,8 @@ impl<E: Env> Core<E> {
     pub(crate) fn lose_log(&mut self, at: usize, reason: &str) {
         if self.shards[at].raft.is_only_voter() {
             let reason = format!(
-                "{reason}; restore this shard from a backup, or keep what is left of it with `coraclectl recover`"
+                "{reason}; restore this shard from a backup, or salvage its remaining data with \
+                 `coraclectl recover`"
             );
             return self.halt(at, &reason);
         }

@@ -237,7 +237,8 @@ impl<E: Env> Core<E> {
             tracing::error!(%core, "the log is damaged: {lost} can't be read");
         }
         if let Some(cut) = &recovery.cut {
-            tracing::warn!(%core, "the log's torn end was cut off, nothing in it is known to have been durable: {cut}");
+            tracing::warn!(%core, "the log's torn end was cut off; none of it is known to have \
+                been durable: {cut}");
         }
         if let Some(behind) = damaged {
             replay.damaged(behind);
@@ -340,8 +341,8 @@ impl<E: Env> Core<E> {
                 }
                 tracing::error!(
                     %core, shard = %id,
-                    "this replica is damaged: {reason}; when it hears the leader of the shard, it gives \
-                     up what is left of its log, and comes back as one that lost its data"
+                    "this replica is damaged: {reason}; once the shard's leader contacts it, it \
+                     will discard the rest of its log and recover as a replica that lost its data"
                 );
             }
             let (raft, ready, applied) = bring_up(&config, id, found, snapshot, &env)
@@ -581,8 +582,8 @@ fn judge(
         (Some(Ok(found)), _) if found.last_term() > found.hard_state.term => {
             sometimes!(hard_state_lost);
             let reason = format!(
-                "what shard {shard} has is of term {}, but the newest vote in its log is of term {}: later \
-                 ones, which were stored before, are lost",
+                "shard {shard} has data from term {}, but the newest vote in its log is from term \
+                 {}: later votes were stored and have been lost",
                 found.last_term(),
                 found.hard_state.term
             );
@@ -595,8 +596,8 @@ fn judge(
                 return Found::Whole(found);
             }
             let reason = format!(
-                "the log of shard {shard} begins behind {}, and {lost}, which has what was before, can't \
-                 be read",
+                "the log of shard {shard} starts after entry {}, and {lost}, which covers the \
+                 earlier entries, can't be read",
                 found.base.0
             );
             Found::Damaged { hard_state: found.hard_state, reason }

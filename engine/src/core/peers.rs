@@ -40,7 +40,10 @@ impl<E: Env> Core<E> {
             return;
         }
         let from = connection.peer.node;
-        if let Message::AppendReply(AppendReply { outcome: AppendOutcome::Accepted { .. }, .. }) = message {
+        if let Message::AppendReply(AppendReply {
+            outcome: AppendOutcome::Accepted { .. }, ..
+        }) = message
+        {
             return self.acknowledge(at, |shard| shard.receive(from, envelope));
         }
         self.touch(at);
@@ -56,7 +59,8 @@ impl<E: Env> Core<E> {
         message: &Message,
     ) {
         if self.position_of(shard).is_none() && !self.lost.contains_key(&shard) {
-            return tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not here");
+            return tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is \
+                not on this core");
         }
         if let Message::Append(_) | Message::Heartbeat(_) = message {
             self.note_leader(shard, message.term(), Some(connection.peer.node));
@@ -146,7 +150,7 @@ impl<E: Env> Core<E> {
         let view = self.cluster.view.borrow();
         let mut attached = shard.raft.take_attached().peekable();
         for (position, (to, message)) in shard.ready.messages.drain(..).enumerate() {
-            debug_assert_ne!(to, self.config.node, "a replica's own vote waits for the log");
+            debug_assert_ne!(to, self.config.node, "a replica's own vote must wait for the log");
             let runs = attached.next_if(|(of, _)| *of == position);
             let runs = runs.as_ref().map_or(&[][..], |(_, runs)| runs);
             let connection = connection_to(&self.connections, &view, to, shard.id);
@@ -175,7 +179,7 @@ impl<E: Env> Core<E> {
         let Found { suspected, doubted } =
             self.liveness.look(&self.connections, now, self.config.election_timeout);
         for (peer, heard) in suspected {
-            tracing::info!(%peer, "the peer is silent");
+            tracing::info!(%peer, "the peer is not responding");
             self.step_shards_of(peer, |node| raft::Event::PeerSuspected { node, heard });
         }
         for peer in doubted {
@@ -280,6 +284,6 @@ mod tests {
         assert!(!is_full(&[2], &[]), "two have space");
         assert!(is_full(&[2, 3], &[]));
         assert!(is_full(&[2], &[3]), "the one that is there can't store it");
-        assert!(!is_full(&[], &[2, 3]), "whoever comes back may have space");
+        assert!(!is_full(&[], &[2, 3]), "a node that reconnects may have space");
     }
 }

@@ -79,7 +79,7 @@ impl<E: Env> Core<E> {
             let Some(shard) = self.snapshots.scheduler.next() else { return };
             let Some(at) = self.position_of(shard) else { continue };
             if !self.shards[at].has_state() || self.snapshots.installer.is_busy(shard) {
-                let reason = "this replica does not run, or installs a snapshot itself".to_owned();
+                let reason = "this replica is not running, or is installing a snapshot".to_owned();
                 let error = SnapshotRequestError::Abandoned { shard, reason };
                 self.snapshots.scheduler.refuse(shard, &error, now);
                 continue;
@@ -93,7 +93,8 @@ impl<E: Env> Core<E> {
             let configuration = self.shards[at].raft.log().configuration_at(index).clone();
             if configuration.incoming().is_empty() {
                 sometimes!(snapshot_without_configuration);
-                let reason = "this replica joins, and has not come to who belongs to the shard yet";
+                let reason =
+                    "this replica is joining and does not have the shard's configuration yet";
                 let error = SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() };
                 self.snapshots.scheduler.refuse(shard, &error, now);
                 continue;
@@ -135,8 +136,9 @@ impl<E: Env> Core<E> {
                     let error = SnapshotRequestError::Unsupported(shard);
                     self.snapshots.scheduler.refuse(shard, &error, now);
                     if self.shards[at].raft.awaits_snapshot() {
-                        let reason = "its log is damaged, and its state machine takes no snapshots: \
-                                      restart this node, and it gets the whole log from the others";
+                        let reason = "its log is damaged, and its state machine takes no \
+                            snapshots: restart this node to fetch the whole log from the other \
+                            replicas";
                         self.halt(at, reason);
                     }
                 }
@@ -191,7 +193,7 @@ impl<E: Env> Core<E> {
             Err(TakeError::Store(WriteError::NoRoom { .. })) => {
                 sometimes!(snapshot_no_room);
                 self.counters.snapshots_failed += 1;
-                tracing::warn!(%shard, "no room for a snapshot; the log stays as it is");
+                tracing::warn!(%shard, "no room for a snapshot; the log is not compacted");
                 self.storage.wal().give_back_spares(usize::MAX);
                 self.withdraw_old_offers();
             }
@@ -289,7 +291,7 @@ impl<E: Env> Core<E> {
                 self.snapshots.unreadable.insert(shard, id);
                 continue;
             }
-            tracing::warn!(%shard, "{id}, which can't be read, is removed");
+            tracing::warn!(%shard, "removing unreadable snapshot: {id}");
             let store = self.snapshots.store.clone();
             self.env.spawn(async move {
                 if let Err(error) = store.discard(id).await {
@@ -482,8 +484,8 @@ impl<E: Env> Core<E> {
 /// Returns the error text, with advice, for a replica whose state machine rejects its snapshot.
 pub(crate) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
     format!(
-        "its state machine refuses {id}: {refusal}; nothing on the disk is damaged or changed by that: start this node \
-         with a program whose state machine takes it"
+        "its state machine refuses {id}: {refusal}; no data on disk is damaged or changed: start \
+         this node with a program whose state machine accepts the snapshot"
     )
 }
 

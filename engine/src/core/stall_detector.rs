@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(look(&mut stall, true, 5, 1699), Found::Nothing, "tried again a timeout later");
         assert_eq!(look(&mut stall, true, 5, 1700), Found::Stalled);
         assert_eq!(look(&mut stall, true, 6, 1701), Found::Recovered);
-        assert_eq!(look(&mut stall, true, 6, 2000), Found::Nothing, "patience begins anew");
+        assert_eq!(look(&mut stall, true, 6, 2000), Found::Nothing, "the timeout restarts");
         assert_eq!(look(&mut stall, true, 6, 2001), Found::Stalled);
         assert_eq!(look(&mut stall, false, 6, 2002), Found::Recovered);
     }

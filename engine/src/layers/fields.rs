@@ -34,7 +34,7 @@ pub(crate) fn head(
 pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match varint::take(rest) {
         Taken::Number(number) => Ok(number),
-        Taken::CutOff => Err(Malformed("a field is cut off")),
+        Taken::CutOff => Err(Malformed("a field is truncated")),
         Taken::Wrong => Err(Malformed("a number is not in its shortest form")),
     }
 }
@@ -51,6 +51,6 @@ pub(crate) fn positive(rest: &mut &[u8]) -> Result<u64, Malformed> {
 pub(crate) fn ended(rest: &[u8]) -> Result<(), Malformed> {
     match rest.is_empty() {
         true => Ok(()),
-        false => Err(Malformed("something follows its end")),
+        false => Err(Malformed("unexpected trailing bytes")),
     }
 }

@@ -46,7 +46,10 @@ pub const INCOMPLETE: &[u8] = &[MARK];
 /// Panics if the payload is empty or longer than [`LONG_ENTRY_BYTES_MAX`].
 pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
     let length = payload.len();
-    assert!((1..=LONG_ENTRY_BYTES_MAX).contains(&length), "{length} bytes are no long entry");
+    assert!(
+        (1..=LONG_ENTRY_BYTES_MAX).contains(&length),
+        "invalid length for a long entry: {length} bytes"
+    );
     payload.chunks(LONG_PART_BYTES_MAX).enumerate().map(move |(number, bytes)| {
         let mut part = BytesMut::with_capacity(1 + 8 + 4 + 4 + bytes.len());
         part.put_u8(MARK);
@@ -291,7 +294,7 @@ struct GatheredParse {
 
 impl Parse for GatheredParse {
     const MAGIC: &'static [u8; 4] = b"CLE1";
-    const NAME: &'static str = "its long entry";
+    const NAME: &'static str = "long entry section";
     type State = Gathered;
 
     fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
@@ -311,7 +314,7 @@ impl Parse for GatheredParse {
         let bytes = take!(rest);
         let room = self.gathered.length - self.gathered.bytes();
         if bytes == 0 || bytes >= room as u64 {
-            return Err(Self::damaged("a part does not fit it"));
+            return Err(Self::damaged("a part has an invalid length"));
         }
         let Some(part) = rest.split_off(..bytes as usize) else { return Ok(Err(CutOff)) };
         self.gathered.parts.push(Bytes::copy_from_slice(part));

@@ -201,11 +201,11 @@ impl<P: Parse> ImageReader<P> {
             return Ok(None);
         }
         if rest.get_u32_le() != self.crc.clone().finalize() {
-            return Err(P::damaged("the checksum is wrong"));
+            return Err(P::damaged("checksum mismatch"));
         }
         match rest.is_empty() {
             true => Ok(Some(self.parse.finish())),
-            false => Err(P::damaged("something follows the end")),
+            false => Err(P::damaged("unexpected trailing bytes")),
         }
     }
 }
@@ -288,7 +288,9 @@ impl<P: Parse> Layers<P> {
         outer: &mut P::State,
         inner: &mut impl StateMachine,
     ) -> Result<(), SnapshotError> {
-        let early = || SnapshotError::Damaged("its chunks come without a beginning".to_owned());
+        let early = || {
+            SnapshotError::Damaged("received snapshot chunks before the restore began".to_owned())
+        };
         match part {
             Restore::Begin => {
                 self.restorations.set(self.restorations.get() + 1);
@@ -321,7 +323,7 @@ impl<P: Parse> Layers<P> {
                 Restoring::Begun if self.takes_bare => inner.restore(part),
                 Restoring::No => Err(early()),
                 Restoring::Begun | Restoring::Outer(_) => {
-                    Err(P::damaged("the snapshot ends before them"))
+                    Err(P::damaged("the snapshot ends before this section is complete"))
                 }
             },
         }

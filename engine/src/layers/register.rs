@@ -177,7 +177,7 @@ struct ContentParse(Option<Content>);
 
 impl Parse for ContentParse {
     const MAGIC: &'static [u8; 4] = b"CRG1";
-    const NAME: &'static str = "its register";
+    const NAME: &'static str = "register section";
     type State = Content;
 
     fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {

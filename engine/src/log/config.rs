@@ -74,10 +74,12 @@ impl TierConfig {
     #[must_use]
     pub fn flaw(&self, wal: &coracle_wal::Options) -> Option<String> {
         if self.snapshot_log_bytes == 0 {
-            return Some("snapshot_log_bytes is 0; at least 1".to_owned());
+            return Some("snapshot_log_bytes is 0; it must be at least 1".to_owned());
         }
         if self.snapshot_interval == Some(Duration::ZERO) {
-            return Some("snapshot_interval is 0; leave it out to have none".to_owned());
+            return Some(
+                "snapshot_interval is 0; omit it to disable periodic snapshots".to_owned(),
+            );
         }
         let disk_min = DISK_SEGMENTS_MIN * wal.segment_bytes;
         if self.disk_bytes_max != 0 && self.disk_bytes_max < disk_min {

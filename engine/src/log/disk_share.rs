@@ -105,7 +105,7 @@ impl<D: Disk> DiskShare<D> {
                 self.shared.free.set(free);
             }
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "the disk does not say how much is free"),
+            Err(error) => tracing::debug!(%error, "cannot determine the free disk space"),
         }
     }
 

@@ -156,7 +156,7 @@ impl FakeLog {
             {
                 assert!(
                     recovery.summary(segment.start, segment.end, summary),
-                    "it is of this version"
+                    "the record has the current format"
                 );
                 continue;
             }

@@ -95,10 +95,10 @@ impl ReadRequest {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum ColdError {
     /// The entries were rewritten, and the log was durable only up to this position.
-    #[error("where they were written again the log was durable only up to {0}")]
+    #[error("the entries were rewritten, and the log was durable only up to {0}")]
     NotYet(Lsn),
     /// The segment was deleted, or the entries moved.
-    #[error("the log does not have them where they were: {0}")]
+    #[error("the entries are no longer at their position in the log: {0}")]
     Gone(String),
     /// The segment is damaged or missing.
     #[error("{0}")]
@@ -267,7 +267,7 @@ impl<D: Disk> LogFetcher<D> {
 
     /// Queues a read. The caller must have no other outstanding read for the same reader and shard.
     pub(crate) fn want(&self, want: ReadRequest) {
-        assert!(want.first <= want.last, "a read of nothing: {want:?}");
+        assert!(want.first <= want.last, "empty read: {want:?}");
         self.queue.borrow_mut().wants.push(want);
     }
 

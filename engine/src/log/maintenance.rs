@@ -183,7 +183,7 @@ impl LogMaintenance {
     /// `read` is `None`. Returns `false` if the queue is empty.
     pub(crate) fn rewrote(&mut self, shard: ShardId, read: Option<LogIndex>) -> bool {
         let Some((rewriting, next, last)) = self.rewriting.front_mut() else { return false };
-        assert_eq!(*rewriting, shard, "they are read one after the other");
+        assert_eq!(*rewriting, shard, "entries are read in order");
         *next = read.unwrap_or(*last).next();
         true
     }

@@ -153,8 +153,8 @@ pub(crate) fn base_record(shard: ShardId, head: &[u8]) -> Record<'_> {
 pub enum ReplayError {
     /// The record is too short or of an unknown kind.
     #[error(
-        "the log holds a record that this version does not know (shard {shard}, kind {kind}, \
-         {bytes} bytes): was the data written by a newer version?"
+        "the log contains an unknown record (shard {shard}, kind {kind}, {bytes} bytes): was the \
+         data written by a newer version?"
     )]
     Unknown {
         /// The record's shard.

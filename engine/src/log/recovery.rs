@@ -51,8 +51,8 @@ use crate::raft::{Base, Entry, EntryKind, HardState, VotingStatus};
 use crate::{LogIndex, ShardId, Term};
 
 /// Advice for the operator when a shard's log is damaged.
-const WAY_OUT: &str =
-    "restore this shard from its peers; without any, `coraclectl recover` keeps what is left of it";
+const WAY_OUT: &str = "restore this shard from its peers; if it has none, salvage its remaining \
+    data with `coraclectl recover`";
 
 /// The reason why one shard cannot be recovered from the log. Other shards are not affected.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub enum ShardError {
     /// Entries are missing, and no snapshot covers them.
     #[error(
         "the log of shard {shard} has a gap: entry {found} follows {after}, and no snapshot covers \
-         what is between; {WAY_OUT}"
+         the missing entries; {WAY_OUT}"
     )]
     Gap {
         /// The shard.
@@ -72,7 +72,7 @@ pub enum ShardError {
     },
     /// The log was compacted beyond the newest readable snapshot.
     #[error(
-        "the log of shard {shard} begins behind {base}, but its newest intact snapshot is {}; \
+        "the log of shard {shard} starts after entry {base}, but its newest intact snapshot is {}; \
          {WAY_OUT}", newest.map_or("none".to_owned(), |index| format!("at {index}"))
     )]
     SnapshotMissing {
@@ -85,8 +85,8 @@ pub enum ShardError {
     },
     /// An entry has a lower term than the one before it.
     #[error(
-        "the log of shard {shard} contradicts itself: entry {index} has term {term}, after {before}; \
-         {WAY_OUT}"
+        "the log of shard {shard} is inconsistent: entry {index} has term {term}, after term \
+         {before}; {WAY_OUT}"
     )]
     TermsDecrease {
         /// The shard.
@@ -100,8 +100,8 @@ pub enum ShardError {
     },
     /// Part of the core's log is damaged and may have held records of the shard.
     #[error(
-        "what shard {shard} had before position {behind} of its core's log may be incomplete: a part of the \
-         log is damaged; {WAY_OUT}"
+        "the records of shard {shard} before position {behind} of its core's log may be \
+         incomplete: a part of the log is damaged; {WAY_OUT}"
     )]
     LogDamaged {
         /// The shard.
@@ -117,8 +117,8 @@ pub enum ShardError {
     },
     /// A rewritten entry or a base has a different term than the existing entry at its index.
     #[error(
-        "the log of shard {shard} contradicts itself: entry {index} had term {own} and now has {found}; \
-         {WAY_OUT}"
+        "the log of shard {shard} is inconsistent: entry {index} had term {own} and now has \
+         {found}; {WAY_OUT}"
     )]
     Contradiction {
         /// The shard.
@@ -504,7 +504,7 @@ impl Recovery {
                     let entries: Vec<Entry> = pending.entries.into();
                     assert!(
                         entries.last().is_none_or(|entry| entry.index == last),
-                        "what is in memory ends with the log: {:?}, {last}",
+                        "the in-memory entries must end where the log ends: {:?}, {last}",
                         entries.last()
                     );
                     let recorded = hard_state;

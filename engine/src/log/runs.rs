@@ -67,7 +67,7 @@ impl Run {
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         let share = u128::from(self.bytes) * u128::from(self.entries()) / u128::from(self.written);
-        u64::try_from(share).expect("no more than its bytes")
+        u64::try_from(share).expect("bounded by the run's size in bytes")
     }
 
     /// Returns whether `next`, written after this run in the same stretch, can be merged into it.

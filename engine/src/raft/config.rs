@@ -118,20 +118,22 @@ impl Config {
         let fail = |what: String| Err(StartError::Config(what));
         if self.id.0 == 0 || self.voters.len() > VOTERS_MAX {
             return fail(format!(
-                "node {}, {} voters; a node is not 0, and at most {VOTERS_MAX} vote",
+                "node {}, {} voters; the node id must not be 0, and at most {VOTERS_MAX} voters \
+                 are allowed",
                 self.id,
                 self.voters.len()
             ));
         }
         for (place, voter) in self.voters.iter().enumerate() {
             if voter.0 == 0 || self.voters[..place].contains(voter) {
-                return fail(format!("voter {voter} is named twice, or is 0"));
+                return fail(format!("voter {voter} is listed twice, or is 0"));
             }
         }
         if self.heartbeat_interval.is_zero() || self.heartbeat_interval * 3 > self.election_timeout
         {
             return fail(format!(
-                "heartbeat interval {:?}: more than 0 and at most a third of the election timeout {:?}",
+                "heartbeat interval {:?}: must be more than 0 and at most a third of the election \
+                 timeout {:?}",
                 self.heartbeat_interval, self.election_timeout
             ));
         }
@@ -150,12 +152,14 @@ impl Config {
         }
         if self.uncommitted_bytes_max < self.payload_bytes_max {
             return fail(format!(
-                "uncommitted_bytes_max {}: at least one payload of {}",
+                "uncommitted_bytes_max {}: must fit at least one payload of {}",
                 self.uncommitted_bytes_max, self.payload_bytes_max
             ));
         }
         if self.fetch_bytes_max == 0 {
-            return fail("fetch_bytes_max is 0: nothing could be read for a follower".to_owned());
+            return fail(
+                "fetch_bytes_max is 0: no entries could be read for a follower".to_owned(),
+            );
         }
         if let Some(lease) = self.lease
             && lease.duration(self.election_timeout) <= self.heartbeat_interval
@@ -173,7 +177,7 @@ impl Config {
             ));
         }
         if self.read_batches_max == 0 {
-            return fail("no read may wait".to_owned());
+            return fail("read_batches_max is 0; it must be at least 1".to_owned());
         }
         Ok(())
     }
@@ -202,8 +206,8 @@ pub enum StartError {
     },
     /// The term boundaries of the stored log are inconsistent.
     #[error(
-        "the stored log is damaged: term {term} is said to begin at {index} in a log from {base} to \
-         {last}; restore this replica from a copy"
+        "the stored log is damaged: term {term} is recorded as starting at {index} in a log from \
+         {base} to {last}; restore this replica from a copy"
     )]
     TermsBroken {
         /// The index at which the term begins.
@@ -217,7 +221,7 @@ pub enum StartError {
     },
     /// The stored log has an entry of a later term than the stored hard state.
     #[error(
-        "the stored log ends in term {last}, but the stored hard state is of term {term}: the hard \
+        "the stored log ends in term {last}, but the stored hard state has term {term}: the hard \
          state is older than the log; restore this replica from a copy"
     )]
     TermBehindLog {

@@ -467,7 +467,7 @@ impl RaftLog {
 
     /// Evicts the entries up to `index`, which the owner can read from disk.
     pub(super) fn evict_to(&mut self, index: LogIndex) {
-        assert!(index <= self.durable, "evict {index}: only what is durable, {}", self.durable);
+        assert!(index <= self.durable, "evict {index}: durable only up to {}", self.durable);
         while self.first_in_memory <= index
             && let Some(run) = self.runs.pop_front()
         {

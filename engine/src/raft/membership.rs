@@ -197,7 +197,7 @@ pub enum ChangeError {
         learners: usize,
     },
     /// The parts of a stored or received configuration contradict each other.
-    #[error("the configuration contradicts itself: {0}")]
+    #[error("the configuration is inconsistent: {0}")]
     Contradiction(&'static str),
 }
 
@@ -480,16 +480,22 @@ impl Configuration {
     fn contradiction(&self) -> Option<&'static str> {
         let sets = [&self.incoming, &self.outgoing, &self.learners, &self.learners_next];
         let rules = [
-            (sets.iter().all(|set| !set.contains(NodeId(0))), "node 0 is nobody"),
-            (self.learners.is_disjoint(&self.incoming), "a learner votes"),
-            (self.learners.is_disjoint(&self.outgoing), "a learner still votes"),
+            (sets.iter().all(|set| !set.contains(NodeId(0))), "node id 0 is invalid"),
+            (self.learners.is_disjoint(&self.incoming), "a learner is also a voter"),
+            (self.learners.is_disjoint(&self.outgoing), "a learner is also an outgoing voter"),
             (
                 self.learners_next.iter().all(|node| self.outgoing.contains(node)),
-                "a learner waits for a vote to end that it does not have",
+                "a future learner is not an outgoing voter",
             ),
-            (self.learners_next.is_disjoint(&self.incoming), "a future learner is a new voter"),
-            (self.is_joint() || self.learners_next.is_empty(), "learners wait for nothing"),
-            (self.is_joint() || !self.auto_leave, "there is nothing to leave"),
+            (
+                self.learners_next.is_disjoint(&self.incoming),
+                "a future learner is also an incoming voter",
+            ),
+            (
+                self.is_joint() || self.learners_next.is_empty(),
+                "future learners require a joint configuration",
+            ),
+            (self.is_joint() || !self.auto_leave, "auto-leave requires a joint configuration"),
         ];
         rules.iter().find(|(holds, _)| !holds).map(|(_, what)| *what)
     }

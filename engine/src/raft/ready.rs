@@ -282,13 +282,15 @@ pub enum TransferOutcome {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TransferRefusal {
     /// This replica does not lead.
-    #[error("this replica does not lead; ask the one that does")]
+    #[error("this replica is not the leader; send the request to the leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// Another transfer is in progress. It ends within an election timeout.
-    #[error("leadership is already being handed over to node {to}; wait for that")]
+    #[error(
+        "leadership is already being transferred to node {to}; wait for the transfer to finish"
+    )]
     UnderWay {
         /// The target of that transfer.
         to: NodeId,
@@ -300,13 +302,16 @@ pub enum TransferRefusal {
         node: NodeId,
     },
     /// The node has lost its data and is not readmitted yet.
-    #[error("node {node} has lost its data and does not count yet; wait until it is readmitted")]
+    #[error(
+        "node {node} has lost its data and does not count yet toward a quorum; wait until it is \
+         readmitted"
+    )]
     Returning {
         /// The node.
         node: NodeId,
     },
     /// The node has been silent for an election timeout.
-    #[error("node {node} has not responded lately; check that it is up and connected")]
+    #[error("node {node} has not responded recently; check that it is up and connected")]
     Silent {
         /// The node.
         node: NodeId,
@@ -346,7 +351,7 @@ pub enum ReconfigureRefusal {
     #[error("the leader has not committed anything in its term yet; try again")]
     TermNotCommitted,
     /// A leadership transfer is in progress. Send the change to the next leader.
-    #[error("leadership is being handed over to node {to}; ask it, or try again")]
+    #[error("leadership is being transferred to node {to}; send the request there, or try again")]
     Transferring {
         /// The target of the transfer.
         to: NodeId,
@@ -363,8 +368,8 @@ pub enum ReconfigureRefusal {
     /// A node that would join the shard or become a voter is not in this node's member table, so
     /// the other replicas could not reach it.
     #[error(
-        "node {node} is not a member of the cluster, or this node has not heard of it yet; add it to the cluster first \
-         (coraclectl add, or NodeHandle::add_member), or try again"
+        "node {node} is not a member of the cluster, or this node has not learned of it yet; add \
+         it to the cluster first (coraclectl add, or NodeHandle::add_member), or try again"
     )]
     NotAMember {
         /// The node.
@@ -380,8 +385,8 @@ pub enum ReconfigureRefusal {
     },
     /// The currently responsive voters would not be a majority after the change.
     #[error(
-        "too few of the voters that would be left answer now: nothing could be committed; bring them \
-         back first, or change less"
+        "too few of the remaining voters are responding, so nothing could be committed; bring them \
+         back first, or make a smaller change"
     )]
     NoQuorum,
     /// See [`CONFIGURATIONS_MAX`](crate::limits::CONFIGURATIONS_MAX).
@@ -400,7 +405,8 @@ pub enum ReconfigureRefusal {
 pub enum Fault {
     /// A leader tried to overwrite a committed entry.
     #[error(
-        "node {from} wants committed entry {index} (term {own}) replaced by one of term {theirs}"
+        "node {from} tried to replace committed entry {index} (term {own}) with an entry of term \
+         {theirs}"
     )]
     ConflictBelowCommit {
         /// The leader.
@@ -413,7 +419,7 @@ pub enum Fault {
         theirs: Term,
     },
     /// Two nodes lead the same term.
-    #[error("node {from} leads term {term}, but this term has another leader")]
+    #[error("node {from} claims to lead term {term}, but that term has another leader")]
     TwoLeaders {
         /// The other leader.
         from: NodeId,
@@ -421,7 +427,10 @@ pub enum Fault {
         term: Term,
     },
     /// A leader claims that this replica acknowledged entries that it does not have.
-    #[error("node {from} takes entry {index} for acknowledged here, but the log ends at {last}")]
+    #[error(
+        "node {from} assumes that this replica acknowledged entry {index}, but the log ends at \
+         {last}"
+    )]
     AckedEntriesMissing {
         /// The leader.
         from: NodeId,

@@ -117,10 +117,14 @@ impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ready => write!(f, "it is ready"),
-            Self::Stranger => write!(f, "it is no member; make it a learner first"),
-            Self::Silent => write!(f, "it does not answer; is it running, and can it be reached?"),
-            Self::Returning => write!(f, "it has just joined and does not count yet; try again"),
-            Self::Catching => write!(f, "it still receives a snapshot or the log"),
+            Self::Stranger => write!(f, "it is not a member; add it as a learner first"),
+            Self::Silent => {
+                write!(f, "it is not responding; check that it is running and reachable")
+            }
+            Self::Returning => {
+                write!(f, "it has just joined and does not count yet toward a quorum; try again")
+            }
+            Self::Catching => write!(f, "it is still receiving a snapshot or the log"),
             Self::Behind { entries } => write!(
                 f,
                 "it lacks {entries} committed entries, at most {PROMOTION_ENTRIES_BEHIND_MAX} are \

@@ -179,11 +179,11 @@ impl Raft {
         config.validate()?;
         let HardState { term, vote, commit, standing } = hard_state;
         if config.blank.is_some() && (hard_state != HardState::default() || !log.is_empty()) {
-            let what = "said to be blank, but there is a hard state or a log".to_owned();
+            let what = "marked as blank, but has a hard state or a log".to_owned();
             return Err(StartError::Config(what));
         }
         if config.damaged.is_some() && log.last_index() > log.base_index() {
-            let what = "said to be damaged, but it has entries".to_owned();
+            let what = "marked as damaged, but has entries".to_owned();
             return Err(StartError::Config(what));
         }
         let initial = match config.voters.as_slice() {

@@ -180,9 +180,9 @@ impl Raft {
     /// Panics if this replica is the only voter, or if `index` is below the base.
     pub fn become_damaged(&mut self, index: LogIndex, incarnation: u64, ready: &mut Ready) {
         sometimes!(damaged_while_running);
-        assert!(!self.is_only_voter(), "nobody else has what the only voter lacks");
+        assert!(!self.is_only_voter(), "the only voter has no peer to recover from");
         let term = self.log.term_at(index);
-        let term = term.expect("what is applied is not below the base of the log");
+        let term = term.expect("the applied index is not below the base of the log");
         if self.role != Role::Follower {
             self.become_follower(self.term, None, ready);
         }

@@ -8,7 +8,7 @@ use crate::memory::{Budget, Verdict};
 use crate::raft::Role;
 
 /// Proposals and piggybacked reads that wait for a later turn, in order.
-#[must_use = "they go back to the replica with `Replica::resume`"]
+#[must_use = "pass the proposals back to the replica with `Replica::resume`"]
 pub(crate) struct Deferred(Vec<Incoming>);
 
 /// The result of [`Replica::admit`].
@@ -95,7 +95,7 @@ impl Replica {
         {
             bytes -= last.cost();
             counters.refused += 1;
-            last.refuse(ProposeError::Overloaded("too many proposals wait for memory"));
+            last.refuse(ProposeError::Overloaded("too many proposals are waiting for memory"));
         }
     }
 

@@ -144,7 +144,7 @@ impl<W> BoundedReads<W> {
         if self.waiting.is_empty() || !self.question.as_ref().is_none_or(lost) {
             return false;
         }
-        assert!(id > self.asked, "question {id} comes after {}", self.asked);
+        assert!(id > self.asked, "request {id} comes after {}", self.asked);
         sometimes!(question_asked_again, self.question.is_some());
         self.asked = id;
         self.question = Some(Question { id, at: now });
@@ -224,7 +224,7 @@ mod tests {
     fn a_read_is_served_by_the_question_that_is_asked_after_it_when_that_much_is_applied() {
         let mut freshness = BoundedReads::default();
         assert!(!freshness.is_fresh(ms(1000), ms(900)), "nothing is known");
-        assert!(!freshness.asks(1, ms(1000), PATIENCE), "nobody asks");
+        assert!(!freshness.asks(1, ms(1000), PATIENCE), "no read is waiting");
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
         assert!(freshness.asks(1, ms(1000), PATIENCE));
         assert!(!freshness.asks(2, ms(1001), PATIENCE), "one question at a time");
@@ -243,7 +243,10 @@ mod tests {
         freshness.answered(1, LogIndex(1)); // the arrival time, say 300 ms later, is irrelevant
         assert_eq!(hold(&mut freshness, 1), ["a"]);
         assert!(freshness.is_fresh(ms(1300), ms(301)));
-        assert!(!freshness.is_fresh(ms(1300), ms(300)), "at one time nobody knows what was first");
+        assert!(
+            !freshness.is_fresh(ms(1300), ms(300)),
+            "equal timestamps do not establish an order"
+        );
         assert!(!freshness.is_fresh(ms(1000), Duration::ZERO));
         assert!(
             freshness.is_fresh(ms(5000), Duration::MAX),

@@ -36,8 +36,8 @@ impl Replica {
     pub(crate) fn become_damaged(&mut self, incarnation: u64, reason: &str) {
         tracing::error!(
             shard = %self.id,
-            "this replica is damaged: {reason}; when it hears the leader of the shard, it gives up what is \
-             left of its log, and comes back as one that lost its data"
+            "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
+             discard the rest of its log and recover as a replica that lost its data"
         );
         self.fail(reason);
         self.discard_ready();

@@ -190,8 +190,9 @@ impl Replica {
             let left_out = count - fit.len();
             tracing::warn!(
                 shard = %self.id,
-                "the hook of the state machine returned {count} payloads, and {left_out} of them were left out: at \
-                 most {HOOK_PROPOSALS_MAX}, of at most {max} bytes, are proposed"
+                "the hook of the state machine returned {count} payloads, and {left_out} of them \
+                 were left out: the limit is {HOOK_PROPOSALS_MAX} payloads of at most {max} bytes \
+                 each"
             );
         }
         for payload in fit {

@@ -110,7 +110,7 @@ impl Replica {
         if self.raft.holds_clients() {
             if bytes > self.limits.uncommitted_bytes_max && self.incoming_bytes > 0 {
                 sometimes!(held_full);
-                let what = "too many proposals wait for a new leader of this shard";
+                let what = "too many proposals are waiting for a new leader of this shard";
                 return incoming.refuse(ProposeError::Overloaded(what));
             }
             sometimes!(proposal_held);
@@ -184,7 +184,7 @@ impl Replica {
                     ProposeError::Overloaded("too many uncommitted bytes in this shard")
                 }
                 Refusal::Transferring { .. } => {
-                    ProposeError::Overloaded("leadership of this shard is being handed over")
+                    ProposeError::Overloaded("leadership of this shard is being transferred")
                 }
                 Refusal::NotLeader { .. } => self.not_leader(),
             };

@@ -482,7 +482,7 @@ fn a_status_is_confirmed_by_a_round_that_begins_after_the_question() {
     shard.message(FRIEND, Message::AppendReply(reply));
     let mut pending = confirmed_status(&mut shard);
     turn(&mut shard, secs(2));
-    assert!((&mut pending).now_or_never().is_none(), "nobody has confirmed it");
+    assert!((&mut pending).now_or_never().is_none(), "the read is not confirmed yet");
     let reply =
         HeartbeatReply { term, round: 1, standing: VotingStatus::Member, quiet_ms: 0, priority: 0 };
     shard.message(FRIEND, Message::HeartbeatReply(reply));

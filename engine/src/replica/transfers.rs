@@ -44,7 +44,7 @@ impl Replica {
     /// Answers the callers whose transfers have ended.
     pub(crate) fn end_transfers(&mut self) {
         for (id, outcome) in std::mem::take(&mut self.ready.transfers) {
-            tracing::debug!(shard = %self.id, ?outcome, "a transfer of leadership has ended");
+            tracing::debug!(shard = %self.id, ?outcome, "leadership transfer ended");
             let waiting = &mut self.transfers.waiting;
             let Some(at) = waiting.iter().position(|(waits, _)| *waits == id) else { continue };
             let (_, answer) = waiting.swap_remove(at);

@@ -29,15 +29,15 @@ pub enum WriteError {
     /// The disk is full, the combined budget of the log and the snapshots is exhausted, or the
     /// process is out of file descriptors. The partial snapshot was removed. Retry later.
     #[error(
-        "no room for {file}: free some space on its disk, or raise the budget of the log's disk; what was written of \
-         it was removed"
+        "no room for {file}: free some space on its disk, or raise the log's disk budget; the \
+         partial file was removed"
     )]
     NoRoom {
         /// The file that could not grow.
         file: Arc<str>,
     },
     /// A disk operation failed. The file is abandoned and the operation is not retried.
-    #[error("{action} {file} failed: {message}; the snapshot is given up, check the disk")]
+    #[error("{action} {file} failed: {message}; the snapshot was abandoned, check the disk")]
     Io {
         /// The operation that failed.
         action: &'static str,
@@ -50,13 +50,13 @@ pub enum WriteError {
     },
     /// A directory change could not be made durable, so the directory's contents after a crash are
     /// unknown. The store is read-only until it is reopened.
-    #[error("the store of snapshots has failed: {message}; open it again after mending the disk")]
+    #[error("the snapshot store has failed: {message}; repair the disk, then reopen the store")]
     Latched {
         /// The original failure.
         message: Arc<str>,
     },
     /// The snapshot already exists.
-    #[error("{id} is there already")]
+    #[error("{id} already exists")]
     Exists {
         /// The snapshot.
         id: SnapshotId,
@@ -70,7 +70,7 @@ pub enum WriteError {
         newest: SnapshotId,
     },
     /// Another task is writing or receiving a snapshot of the same shard.
-    #[error("{id} must wait: {busy} is still under way")]
+    #[error("{id} must wait: {busy} is still in progress")]
     Busy {
         /// The requested snapshot.
         id: SnapshotId,
@@ -78,7 +78,7 @@ pub enum WriteError {
         busy: SnapshotId,
     },
     /// An id, voter or chunk is out of bounds.
-    #[error("{id} can't be: {flaw}")]
+    #[error("{id} is invalid: {flaw}")]
     Impossible {
         /// The requested snapshot.
         id: SnapshotId,
@@ -120,7 +120,7 @@ pub enum ChunkError {
         chunks: usize,
     },
     /// The chunk's length does not match the manifest. Request the chunk again.
-    #[error("chunk {number} of {id} has {found} bytes instead of {expected}; ask for it again")]
+    #[error("chunk {number} of {id} has {found} bytes instead of {expected}; request it again")]
     Length {
         /// The snapshot.
         id: SnapshotId,
@@ -133,7 +133,8 @@ pub enum ChunkError {
     },
     /// The chunk's checksum does not match the manifest. Request the chunk again.
     #[error(
-        "chunk {number} of {id} has checksum {found:#010x} instead of {expected:#010x}; ask for it again"
+        "chunk {number} of {id} has checksum {found:#010x} instead of {expected:#010x}; request it \
+         again"
     )]
     Checksum {
         /// The snapshot.
@@ -154,7 +155,7 @@ pub enum ChunkError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
     /// The snapshot does not exist, or no longer exists.
-    #[error("{id} is not there")]
+    #[error("{id} does not exist")]
     Missing {
         /// The requested snapshot.
         id: SnapshotId,
@@ -171,7 +172,8 @@ pub enum ReadError {
     },
     /// The chunk is corrupt.
     #[error(
-        "{file} is damaged: chunk {chunk} at offset {offset} {damage}; the snapshot must be taken or fetched anew"
+        "{file} is damaged: chunk {chunk} at offset {offset} {damage}; the snapshot must be taken \
+         or fetched again"
     )]
     Damaged {
         /// The file.
@@ -211,7 +213,7 @@ pub enum Damage {
         expected: usize,
     },
     /// The file is missing.
-    #[error("is gone with its file")]
+    #[error("is missing because its file no longer exists")]
     Gone,
     /// The device reported a read error, even after retries.
     #[error("can't be read: {}", io::Error::from_raw_os_error(*.code))]

@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn lets_one_in_at_a_time_in_order() {
         let gate = FifoLock::default();
-        let first = gate.enter().now_or_never().expect("nobody is there");
+        let first = gate.enter().now_or_never().expect("the lock is free");
         let mut second = gate.enter();
         let mut third = gate.enter();
         assert!((&mut second).now_or_never().is_none());
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn who_leaves_the_line_holds_up_nobody() {
         let gate = FifoLock::default();
-        let first = gate.enter().now_or_never().expect("nobody is there");
+        let first = gate.enter().now_or_never().expect("the lock is free");
         let mut second = gate.enter();
         let mut third = gate.enter();
         assert!((&mut second).now_or_never().is_none());

@@ -68,7 +68,7 @@ pub enum ManifestError {
         expected: u64,
     },
     /// The input does not start with the manifest's magic bytes.
-    #[error("it does not begin like a manifest")]
+    #[error("it does not start with a manifest header")]
     Magic,
     /// The checksum is wrong.
     #[error("its checksum is {found:#010x} instead of {expected:#010x}")]
@@ -80,7 +80,8 @@ pub enum ManifestError {
     },
     /// The manifest was written in a newer format version.
     #[error(
-        "it has format version {version}, this program knows version {VERSION}; use a newer program"
+        "it has format version {version}, but this program supports version {VERSION}; use a newer \
+         program"
     )]
     Newer {
         /// The manifest's format version.
@@ -111,11 +112,11 @@ impl Manifest {
             return field(flaw);
         }
         if configuration.incoming().is_empty() {
-            return field("it names no voters".to_owned());
+            return field("it lists no voters".to_owned());
         }
         if chunks.len() > SNAPSHOT_CHUNKS_MAX {
             return field(format!(
-                "it names {} chunks; at most {SNAPSHOT_CHUNKS_MAX}",
+                "it lists {} chunks; at most {SNAPSHOT_CHUNKS_MAX} are allowed",
                 chunks.len()
             ));
         }
@@ -123,7 +124,10 @@ impl Manifest {
         let wrong = chunks.iter().position(|chunk| !range.contains(&(chunk.bytes as usize)));
         if let Some(number) = wrong {
             let bytes = chunks[number].bytes;
-            return field(format!("chunk {number} has {bytes} bytes; 1 to {}", range.end()));
+            return field(format!(
+                "chunk {number} has {bytes} bytes; it must have 1 to {}",
+                range.end()
+            ));
         }
         let bytes = chunks.iter().map(|chunk| u64::from(chunk.bytes)).sum();
         let checksum = whole_checksum(&id, &chunks);
@@ -135,7 +139,8 @@ impl Manifest {
     pub(super) fn foreign(&self, own: Option<ClusterUuid>) -> Option<String> {
         let (own, found) = own.zip(self.cluster).filter(|(own, found)| own != found)?;
         Some(format!(
-            "it belongs to cluster {found}, and this node to cluster {own}; their data never mix"
+            "it belongs to cluster {found}, but this node belongs to cluster {own}; their data \
+             cannot be mixed"
         ))
     }
 
@@ -207,7 +212,8 @@ impl Manifest {
         let len = u32_at(head, 16) as usize;
         if !(HEADER_BYTES..=SNAPSHOT_MANIFEST_BYTES_MAX).contains(&len) {
             return field(format!(
-                "it claims to have {len} bytes; {HEADER_BYTES} to {SNAPSHOT_MANIFEST_BYTES_MAX}"
+                "it claims to have {len} bytes; it must have {HEADER_BYTES} to \
+                 {SNAPSHOT_MANIFEST_BYTES_MAX}"
             ));
         }
         Ok(len)
@@ -243,12 +249,12 @@ impl Manifest {
         let needed = head as u64 + 8 * (chunk_count as u64 + nodes);
         if needed != len as u64 {
             return field(format!(
-                "{chunk_count} chunks and {nodes} nodes take {needed} bytes, it has {len}"
+                "{chunk_count} chunks and {nodes} nodes need {needed} bytes, but it has {len}"
             ));
         }
         let fits = version == VERSION || (version == VERSION_PLAIN) == (others == [0; 3]);
         if !fits || bytes[79] > 1 {
-            return field("its configuration is not one of its version".to_owned());
+            return field("its configuration is not valid for its format version".to_owned());
         }
         let id = SnapshotId {
             shard: ShardId(u32_at(bytes, 20)),
@@ -269,7 +275,10 @@ impl Manifest {
         let manifest = Self { cluster, ..Self::new(id, configuration, chunks)? };
         if manifest.bytes != u64_at(bytes, 56) {
             let claimed = u64_at(bytes, 56);
-            return field(format!("its chunks have {} bytes, it says {claimed}", manifest.bytes));
+            return field(format!(
+                "its chunks total {} bytes, but it claims {claimed}",
+                manifest.bytes
+            ));
         }
         if manifest.checksum != u32_at(bytes, 64) {
             return field("the checksum over its chunks is wrong".to_owned());
@@ -333,7 +342,7 @@ fn configuration(
         nodes = rest;
         *set = own.chunks_exact(8).map(|node| NodeId(u64_at(node, 0))).collect();
         if set.len() != count {
-            return field(format!("a node is named twice in {set}"));
+            return field(format!("a node is listed twice in {set}"));
         }
     }
     let [incoming, outgoing, learners, learners_next] = sets;

@@ -37,9 +37,13 @@ impl SnapshotId {
     /// Returns a description of the first invalid field.
     pub(super) fn flaw(&self) -> Option<String> {
         if !(1..=SNAPSHOT_INDEX_MAX).contains(&self.index.0) {
-            return Some(format!("its index is {}; 1 to {SNAPSHOT_INDEX_MAX}", self.index));
+            return Some(format!(
+                "its index is {}; it must be 1 to {SNAPSHOT_INDEX_MAX}",
+                self.index
+            ));
         }
-        (self.term.0 > TERM_MAX).then(|| format!("its term is {}; at most {TERM_MAX}", self.term))
+        (self.term.0 > TERM_MAX)
+            .then(|| format!("its term is {}; it must be at most {TERM_MAX}", self.term))
     }
 }
 

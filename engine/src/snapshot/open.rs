@@ -92,8 +92,8 @@ pub enum ProblemKind {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, file, kind } = self;
-        let instead = "the shard goes on with an older snapshot, its log, or a snapshot from its \
-                       leader; the file is kept until a newer one is stored";
+        let instead = "the shard falls back to an older snapshot, its log, or a snapshot from its \
+            leader; the file is kept until a newer one is stored";
         match kind {
             ProblemKind::Manifest(error @ ManifestError::Newer { .. }) => {
                 write!(f, "{file}, the manifest of {id}, can't be read: {error}; {instead}")
@@ -103,8 +103,8 @@ impl fmt::Display for Problem {
             }
             ProblemKind::OtherSnapshot(other) => write!(
                 f,
-                "{file} should be the manifest of {id} and is that of {other}; check who copied files \
-                 into the data directory; {instead}"
+                "{file} should be the manifest of {id}, but describes {other}; check who copied \
+                 files into the data directory; {instead}"
             ),
             ProblemKind::ForeignLog(found) => {
                 write!(f, "{file}, the manifest of {id}, belongs to another log (")?;
@@ -131,7 +131,8 @@ impl fmt::Display for Problem {
             }
             ProblemKind::NotRemoved(error) => write!(
                 f,
-                "{file}, a leftover of {id}, can't be removed: {error}; it takes space until it is"
+                "{file}, a leftover of {id}, can't be removed: {error}; it uses disk space until \
+                 it is removed"
             ),
         }
     }

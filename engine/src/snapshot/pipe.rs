@@ -77,7 +77,10 @@ impl<F: DiskFile> Pipe<F> {
 
     /// Submits a write of the first `len` bytes of `buf`. Call [`Pipe::room`] first.
     pub(super) async fn submit(&mut self, position: u64, buf: AlignedBuf, len: usize) {
-        assert!(self.in_flight.len() < SNAPSHOT_WRITES_IN_FLIGHT_MAX, "room was waited for");
+        assert!(
+            self.in_flight.len() < SNAPSHOT_WRITES_IN_FLIGHT_MAX,
+            "the caller waited for capacity"
+        );
         let file = self.file.clone();
         let write = async move { transfer::write_all(&file, position, buf, len).await };
         self.in_flight.push(write.boxed_local());

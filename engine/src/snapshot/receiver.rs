@@ -168,7 +168,7 @@ fn checked(manifest: Manifest, own: Option<ClusterUuid>) -> Result<Manifest, Man
     let (bytes, checksum, cluster) = (manifest.bytes, manifest.checksum, manifest.cluster);
     let made = Manifest::new(manifest.id, manifest.configuration, manifest.chunks)?;
     if (made.bytes, made.checksum) != (bytes, checksum) {
-        let flaw = "its sizes or its whole checksum are not those of its chunks".to_owned();
+        let flaw = "its total size or checksum does not match its chunks".to_owned();
         return Err(ManifestError::Field(flaw));
     }
     Ok(Manifest { cluster, ..made })
@@ -277,7 +277,7 @@ impl<D: Disk> Receiver<D> {
                 }
                 Ok(_) => self.present.insert(number),
                 Err(ReadError::Damaged { .. }) => {}
-                Err(error) => tracing::warn!("{error}; the chunk is fetched again"),
+                Err(error) => tracing::warn!("{error}; fetching the chunk again"),
             }
         }
         sometimes!(snapshot_chunks_found, self.present.missing < self.manifest.chunks.len());

@@ -380,7 +380,8 @@ struct Unsettled<'a, D: Disk> {
 impl<D: Disk> Drop for Unsettled<'_, D> {
     fn drop(&mut self) {
         if !self.settled {
-            self.shared.latch(format!("nobody waited for the renaming of {}", self.file));
+            self.shared
+                .latch(format!("the rename of {} was dropped before it completed", self.file));
         }
     }
 }
@@ -433,7 +434,7 @@ impl<D: Disk> Shared<D> {
 
     fn latch(&self, message: String) -> WriteError {
         sometimes!(snapshot_store_latched);
-        tracing::error!("the store of snapshots has failed: {message}");
+        tracing::error!("the snapshot store has failed: {message}");
         let error = WriteError::Latched { message: message.into() };
         self.state.borrow_mut().latched.get_or_insert(error).clone()
     }

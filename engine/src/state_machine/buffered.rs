@@ -80,8 +80,8 @@ impl SnapshotBuffer {
         let (bytes, max) = (image.len(), self.bytes_max);
         if bytes > max {
             return Err(SnapshotError::Abandoned(format!(
-                "the state has {bytes} bytes, and its SnapshotBuffer is for at most {max}: give SnapshotBuffer::new a larger \
-                 bound, or keep the state smaller"
+                "the state has {bytes} bytes, but its SnapshotBuffer holds at most {max}: pass a \
+                 larger bound to SnapshotBuffer::new, or keep the state smaller"
             )));
         }
         Ok(Box::new(BufferedSnapshot::new(image)))
@@ -93,7 +93,8 @@ impl SnapshotBuffer {
     /// Returns [`SnapshotError::Damaged`] if the snapshot exceeds the limit or the steps are out of
     /// order.
     pub fn take(&mut self, part: Restore<'_>) -> Result<Option<Vec<u8>>, SnapshotError> {
-        let out_of_order = || SnapshotError::Damaged("its chunks come without a beginning".into());
+        let out_of_order =
+            || SnapshotError::Damaged("received snapshot chunks before the restore began".into());
         match part {
             Restore::Begin => self.image = Some(Vec::new()),
             Restore::Chunk(chunk) => {
@@ -102,8 +103,8 @@ impl SnapshotBuffer {
                 if bytes > max {
                     self.image = None;
                     return Err(SnapshotError::Damaged(format!(
-                        "it has more than {max} bytes, and the SnapshotBuffer of this state machine is for no more: give \
-                         SnapshotBuffer::new a larger bound"
+                        "it has more than {max} bytes, the limit of this state machine's \
+                         SnapshotBuffer: pass a larger bound to SnapshotBuffer::new"
                     )));
                 }
                 image.extend_from_slice(chunk);

@@ -86,7 +86,7 @@ fn contain_request<T>(method: &'static str, code: impl FnOnce() -> T) -> Result<
 fn text_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without a text".to_owned())
+        .unwrap_or_else(|| "a panic without a message".to_owned())
 }
 
 /// The error from a state machine that has panicked, in this call or earlier.
@@ -167,8 +167,8 @@ impl Machine {
     #[cold]
     fn stop(&self, doing: &str, text: &str) -> Stopped {
         let reason = format!(
-            "its state machine panicked while it {doing}: {text}; its log and its snapshots are as they were: start \
-             this node with a program whose state machine does not"
+            "its state machine panicked while it {doing}: {text}; its log and snapshots are \
+             unchanged: start this node with a program that fixes the panic"
         );
         self.0.stopped.get_or_init(|| Stopped(reason.into())).clone()
     }
@@ -283,7 +283,7 @@ impl Machine {
     }
 
     fn hook<T>(&self, ask: impl FnOnce(&dyn LeaderHook) -> T) -> Option<T> {
-        let doing = || "was asked for what its hook wants".to_owned();
+        let doing = || "ran its leader hook".to_owned();
         self.call(doing, || self.0.code.borrow().hook().map(ask)).ok().flatten()
     }
 }

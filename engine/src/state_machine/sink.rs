@@ -9,7 +9,8 @@ use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_CHUNK_TARGET_BYTES};
 /// next chunk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
-    "{bytes} bytes do not fit this chunk of a snapshot, which has room for {remaining}; put them into the next one"
+    "{bytes} bytes do not fit in this snapshot chunk, which has room for {remaining}; write them \
+     to the next chunk"
 )]
 pub struct ChunkFull {
     /// The number of bytes that were offered.

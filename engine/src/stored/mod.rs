@@ -44,8 +44,8 @@ pub enum StoredError {
     Replay(#[from] ReplayError),
     /// The log has records of a shard that the cluster does not have.
     #[error(
-        "the log has records of shard {shard}, but the cluster has {shards} shards: it belongs to another node, or \
-         coracle.toml does"
+        "the log has records of shard {shard}, but the cluster has {shards} shards: either the log \
+         or coracle.toml belongs to another node"
     )]
     UnknownShard {
         /// The shard.
@@ -55,7 +55,8 @@ pub enum StoredError {
     },
     /// The log has more discontinuities than any node would write.
     #[error(
-        "the log's entries are out of order in more than {STORED_IRREGULAR_MAX} places: no node has written it so"
+        "the log's entries are out of order in more than {STORED_IRREGULAR_MAX} places: a node \
+         cannot have written this log"
     )]
     Irregular,
 }

@@ -47,7 +47,7 @@ pub struct Start {
 #[derive(Debug, Error)]
 pub enum RebuildError {
     /// The new log could not be created.
-    #[error("the new log can't be begun: {0}")]
+    #[error("creating the new log failed: {0}")]
     Open(coracle_wal::OpenError),
     /// The directory for the new snapshots is not usable.
     #[error("{} {} failed: {}", .0.action, .0.what, .0.source)]
@@ -69,8 +69,8 @@ pub enum RebuildError {
     WriteSnapshot(#[from] WriteError),
     /// The old log's contents differed between two reads.
     #[error(
-        "of shard {shard}, {found} entries were read instead of {expected}: the old data have changed meanwhile, or the \
-         disk reads differently each time"
+        "read {found} entries of shard {shard} instead of {expected}: the old data changed during \
+         the rebuild, or the disk returns inconsistent data"
     )]
     Missing {
         /// The shard.

@@ -186,7 +186,7 @@ impl PeerConnection {
             return self.closed.get();
         }
         if let Err(error) = self.out.borrow_mut().push_members(identity, book.records()) {
-            tracing::error!(peer = %self.peer, "the address book was not sent: {error}");
+            tracing::error!(peer = %self.peer, "member table not sent: {error}");
         }
         true
     }
@@ -396,7 +396,7 @@ async fn accept(
         Frame::Raft { shard, message } => queue(own, connection, shard, message.into()).await,
         Frame::Members(list) => {
             if !own.cluster.hear_members(connection.peer.node, connection.protocol, list) {
-                return Some("more news of members than can be stored".to_owned());
+                return Some("too many membership events are queued".to_owned());
             }
         }
         Frame::Pulse(heartbeat) => {
@@ -408,7 +408,7 @@ async fn accept(
         | Frame::Introduction(_)
         | Frame::SnapshotHello(_)
         | Frame::SnapshotHelloReply(_) => {
-            return Some("a greeting on an open connection".to_owned());
+            return Some("unexpected HELLO on an established connection".to_owned());
         }
     }
     None
@@ -434,7 +434,9 @@ fn note_space(connection: &PeerConnection, lacks_space: bool) {
         (false, true) if !connection.told_of_space.replace(true) => {
             tracing::warn!(%peer, "the log of the peer runs out of space");
         }
-        (before, now) if before != now => tracing::debug!(%peer, lacks_space, "space of the peer"),
+        (before, now) if before != now => {
+            tracing::debug!(%peer, lacks_space, "the peer's disk space status changed")
+        }
         _ => {}
     }
 }
@@ -461,7 +463,7 @@ async fn send<W: StreamWriter>(connection: &PeerConnection, mut writer: W) -> St
         bufs.clear();
     }
     writer.shutdown();
-    "closed here".to_owned()
+    "closed locally".to_owned()
 }
 
 #[cfg(test)]
@@ -508,7 +510,7 @@ mod tests {
         let mut sending = std::pin::pin!(send(&connection, Deaf));
         assert_eq!(sending.as_mut().now_or_never(), None);
         connection.watch(Duration::from_secs(10), Duration::from_secs(1));
-        assert_eq!(sending.now_or_never().as_deref(), Some("closed here"));
+        assert_eq!(sending.now_or_never().as_deref(), Some("closed locally"));
     }
 
     /// A buffer full of entries must not drop every heartbeat of the shards that are processed

@@ -251,7 +251,7 @@ mod tests {
         let last = replay(&mut phi, &[100; 50]);
         let before = patience(&phi, last);
         (1..1000).for_each(|at| phi.heard(last + ms(at)));
-        assert_eq!(patience(&phi, last + ms(999)), before, "a burst makes nobody impatient");
+        assert_eq!(patience(&phi, last + ms(999)), before, "a burst does not shorten the timeout");
     }
 
     #[test]

@@ -30,9 +30,9 @@ pub(crate) enum DialError {
     Wire(#[from] WireError),
     #[error("refused by {peer}: {text}")]
     Refused { peer: String, reason: RefuseReason, text: String },
-    #[error("not welcome now: {0}")]
+    #[error("temporarily refused: {0}")]
     Busy(String),
-    #[error("the other side uses TLS, and this node does not here; check --tls-peers on both")]
+    #[error("the other side uses TLS, but this node does not; check --tls-peers on both")]
     Tls,
     /// The other side is a client. Contains the bytes received so far.
     #[error("the other side is a client, not a node")]

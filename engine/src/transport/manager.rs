@@ -263,7 +263,7 @@ impl ConnectionManager {
         let ours = &self.own;
         if self.closing.is_cancelled() {
             sometimes!(peer_refused_stopping);
-            let text = "this core takes no part any more: it is stopping, or its log has failed";
+            let text = "this core is no longer serving: it is stopping, or its log has failed";
             return Some((RefuseReason::Busy, text.to_owned()));
         }
         if hello.cluster_id != ours.cluster_id {
@@ -282,7 +282,7 @@ impl ConnectionManager {
         }
         if hello.node == ours.node {
             let text =
-                format!("node id {} is this node; every node needs an id of its own", ours.node);
+                format!("node id {} is this node's id; every node needs a unique id", ours.node);
             return Some((RefuseReason::UnknownNode, text));
         }
         let refused = self.outdated(hello).or_else(|| self.other_cluster(hello, purpose));
@@ -305,8 +305,8 @@ impl ConnectionManager {
         if hello.protocol < IDENTITY_SINCE {
             let uuid = ours.filter(|ours| ours.settled)?.uuid;
             let text = format!(
-                "node {} can't tell whether it belongs to this cluster ({uuid}): it runs an older version of Coracle \
-                 than all members; update it",
+                "node {} can't tell whether it belongs to this cluster ({uuid}): it runs an older \
+                 version of Coracle than all members; upgrade it",
                 hello.node
             );
             return Some((RefuseReason::Version, text));
@@ -335,7 +335,8 @@ impl ConnectionManager {
             return (RefuseReason::Removed, text);
         }
         let text = format!(
-            "node {node} is not a member of the cluster; it has to be added, or --id and --member checked on both nodes"
+            "node {node} is not a member of the cluster; add it, or check --id and --member on \
+             both nodes"
         );
         (RefuseReason::UnknownNode, text)
     }
@@ -362,7 +363,7 @@ impl ConnectionManager {
         sometimes!(duplicate_node_refused);
         let text = format!(
             "node id {} is in use by another running process (connected as {}); every process \
-             needs an id of its own",
+             needs a unique id",
             hello.node, live.peer
         );
         Some((RefuseReason::DuplicateNode, text))
@@ -419,7 +420,7 @@ impl ConnectionManager {
         let core = self.endpoint.cluster.view.borrow().core_of(node, shard);
         let known = core.and_then(|core| Some((core, self.address(node, core)?)));
         let Some((core, address)) = known else {
-            let reason = format!("node {node} has not been heard of yet");
+            let reason = format!("node {node} is not known yet");
             return Err(ConnectError::Refused(reason));
         };
         // The offer came from a connected leader, so reuse that connection's protocol version.
@@ -616,7 +617,7 @@ async fn accept_all<E: Env>(
             }
             Ok((_, _, from)) => {
                 sometimes!(handshakes_full);
-                tracing::warn!(from, "too many handshakes under way, closed");
+                tracing::warn!(from, "too many handshakes in progress, closing the connection");
             }
             Err(error) => {
                 tracing::warn!("cannot accept peer connections: {error}");
@@ -800,9 +801,9 @@ fn foreign_text(own: &Hello, ours: Option<ClusterIdentity>, theirs: &Hello) -> S
         identity.map_or_else(|| "none".to_owned(), |known| known.uuid.to_string())
     };
     format!(
-        "node {} belongs to cluster {}, node {} to cluster {}: both are called '{}', but they were founded apart, and \
-         their data never mix. Check the addresses (--member, --join); a node that is to change its cluster starts with \
-         an empty data directory",
+        "node {} belongs to cluster {}, node {} to cluster {}: both are called '{}', but they were \
+         founded apart, and their data never mix. Check the addresses (--member, --join); to move \
+         a node to another cluster, start it with an empty data directory",
         own.node,
         text(ours),
         theirs.node,

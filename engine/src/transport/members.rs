@@ -84,9 +84,11 @@ impl MemberRecord {
         if self.id.0 == 0 {
             Some("node ids start at 1")
         } else if self.version > MEMBER_VERSION_MAX {
-            Some("its version is beyond all that can be")
+            Some("its version is out of range")
         } else if hosts.into_iter().chain(&self.admin).any(|host| !is_host(host)) {
-            Some("a host is empty, too long, or has other characters than a host name")
+            Some(
+                "a host is empty, too long, or contains characters that are invalid in a host name",
+            )
         } else if self.client_port == 0 || self.peer_port == 0 {
             Some("a port is 0")
         } else {

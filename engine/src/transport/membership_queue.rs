@@ -56,7 +56,7 @@ pub enum MembershipEvent {
     Stop,
 }
 
-const FULL: &str = "too many changes of members are waiting";
+const FULL: &str = "too many membership changes are waiting";
 
 /// The sending side of the membership queue. It is `Send`, `Sync` and cheap to clone.
 #[derive(Clone, Debug)]

@@ -59,6 +59,6 @@ pub async fn connect<E: Env>(
         | Frame::HelloReply(HelloReply::Refused { text, .. }) => {
             Err(ConnectError::Refused(format!("by node {node} ({address}): {text}")))
         }
-        other => Err(ConnectError::Refused(format!("bad answer to the greeting: {other:?}"))),
+        other => Err(ConnectError::Refused(format!("bad answer to HELLO: {other:?}"))),
     }
 }

@@ -125,7 +125,7 @@ fn bad_settings_are_refused() {
     let good = Config::new(NodeId(1), vec![NodeId(1), NodeId(2)], 0);
     assert_eq!(good.validate(), Ok(()));
     let joins = Config { voters: vec![], ..good.clone() };
-    assert_eq!(joins.validate(), Ok(()), "it is told by a leader");
+    assert_eq!(joins.validate(), Ok(()), "the configuration comes from a leader");
     let bad = [
         Config { id: NodeId(0), ..good.clone() },
         Config { voters: vec![NodeId(1), NodeId(2), NodeId(2)], ..good.clone() },
@@ -519,7 +519,11 @@ fn a_leader_tells_what_each_voter_has_acknowledged() {
     assert_eq!(matched(&raft, NodeId(3)), Some(LogIndex(0)));
     assert_eq!(matched(&raft, NodeId(1)), None, "not another voter");
     tell(&mut raft, 2, vote(term + 9, (term, 9)));
-    assert_eq!(matched(&raft, NodeId(2)), Some(LogIndex(3)), "nobody is helped against a leader");
+    assert_eq!(
+        matched(&raft, NodeId(2)),
+        Some(LogIndex(3)),
+        "a vote request does not depose the leader"
+    );
     let newer = HeartbeatReply {
         term: Term(term + 1),
         round: 0,

@@ -164,7 +164,7 @@ fn grants(raft: &mut Raft, message: Message) -> bool {
 #[test]
 fn a_lease_lasts_from_the_sending_of_the_heartbeats_less_the_drift() {
     let mut raft = leader(config());
-    assert!(!reads(&mut raft, ms(10_000)), "nobody has answered a heartbeat");
+    assert!(!reads(&mut raft, ms(10_000)), "no follower has answered a heartbeat");
     let round = beat(&mut raft, ms(10_200));
     assert!(!reads(&mut raft, ms(10_200)), "nor this one");
     // Ticks pass while the reply is in flight.
@@ -239,7 +239,7 @@ fn who_was_told_to_campaign_ends_the_lease_for_the_rest_of_the_term() {
     answer(&mut raft, FRIEND, round, 1000);
     step(&mut raft, Event::Propose { payloads: vec![Bytes::from_static(b"x")] });
     step(&mut raft, Event::TransferLeadership { id: 1, to: Some(FRIEND) });
-    assert!(reads(&mut raft, ms(10_201)), "nobody was told anything yet");
+    assert!(reads(&mut raft, ms(10_201)), "no message has been sent yet");
     acknowledge(&mut raft, FRIEND);
     assert!(!reads(&mut raft, ms(10_202)));
     let round = beat(&mut raft, ms(11_000));

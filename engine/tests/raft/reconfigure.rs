@@ -141,7 +141,7 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
     let mut world = World::new(4, 3);
     world.propose(1);
     world.settle();
-    assert_eq!(world.raft(4).standing(), None, "it has not heard of anybody");
+    assert_eq!(world.raft(4).standing(), None, "it has not received any message");
     assert!(!world.cluster.node(NodeId(4)).disk.written);
     let promote = auto(&[voter(4)]);
     let refusal = |readiness| ReconfigureRefusal::NotReady { node: NodeId(4), readiness };

@@ -204,7 +204,7 @@ fn a_candidate_whose_log_is_replaced_is_none_any_more() {
     assert_eq!(raft.role(), Role::PreCandidate);
     let ready = step(&mut raft, installed(2, 5));
     assert_eq!((raft.role(), raft.leader()), (Role::Follower, None));
-    assert!(ready.after_durable.is_empty(), "there is nobody to tell");
+    assert!(ready.after_durable.is_empty(), "there is no peer to notify");
 }
 
 /// The snapshot became durable before the entries that it covers.
@@ -296,7 +296,7 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     tell(&mut raft, 3, Message::AppendReply(reply));
     let ready = tell(&mut raft, 3, accepted(3, 0));
     assert_eq!((ready.fetches.len(), ready.fetches[0].first), (1, LogIndex(1)));
-    assert!(step(&mut raft, fetched(&[(1, 2)])).is_empty(), "nobody has asked for 2");
+    assert!(step(&mut raft, fetched(&[(1, 2)])).is_empty(), "entry 2 was not requested");
     let ready = step(&mut raft, fetched(&[(1, 1), (2, 2), (2, 3)]));
     let [(NodeId(3), Message::Append(append))] = ready.messages.as_slice() else {
         panic!("one append, to node 3: {ready:?}");
@@ -305,7 +305,7 @@ fn fetched_entries_are_sent_only_if_they_are_the_log_s() {
     assert_eq!(ready.fetches[0].first, LogIndex(2));
     let ready = step(&mut raft, fetched(&[(1, 2), (2, 4)]));
     assert_eq!(ready.fetches[0].first, LogIndex(3), "3 is missing");
-    assert!(step(&mut raft, fetched(&[])).is_empty(), "nobody has asked for 1");
+    assert!(step(&mut raft, fetched(&[])).is_empty(), "entry 1 was not requested");
     // The entries are compacted before the read completes.
     step(
         &mut raft,
@@ -337,7 +337,7 @@ fn offers_that_are_held_back_are_of_the_next_snapshot() {
     step(&mut raft, taken(4, 2));
     raft.compact_to(LogIndex(4)).unwrap();
     raft.hold_offers(true);
-    assert!(!raft.is_offer_awaited(), "nobody needs one");
+    assert!(!raft.is_offer_awaited(), "no follower needs a snapshot");
     let outcome = AppendOutcome::Rejected {
         prev_index: LogIndex(4),
         hint_index: LogIndex(0),

@@ -40,7 +40,7 @@ fn only_problem(disk: &MemDisk) -> ProblemKind {
     assert_eq!(*found, new);
     let text = inventory.problems[0].to_string();
     assert!(text.contains(file.as_str()) && text.contains("shard 1 at index 20"), "{text}");
-    assert!(text.contains("goes on with"), "it says what happens: {text}");
+    assert!(text.contains("falls back to"), "it says what happens: {text}");
     assert_eq!(names(disk), files, "nothing of it is removed");
     assert_eq!(store.disk_bytes(), disk.used());
     assert_eq!(store.newest(old.shard).unwrap().id, old);

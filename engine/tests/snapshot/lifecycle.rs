@@ -231,7 +231,7 @@ fn a_discarded_snapshot_goes_when_nobody_reads_it() {
         let pin = store.pin(new).unwrap();
         store.discard(new).await.unwrap();
         assert_eq!(store.newest(new.shard).unwrap().id, old);
-        assert!(store.pin(new).is_none(), "nobody begins to read it");
+        assert!(store.pin(new).is_none(), "no new reader can start");
         let busy = store.create(new).await.unwrap_err();
         assert_eq!(busy, WriteError::Busy { id: new, busy: new });
         assert!(names(&disk).contains(&name(new, "chunks")));

@@ -61,7 +61,7 @@ impl SessionLimits {
         }
         (self.sessions * self.window > SESSION_SLOTS_MAX).then(|| {
             format!(
-                "{} sessions with {} requests each are more than {SESSION_SLOTS_MAX} replies",
+                "{} sessions with {} requests each exceed the limit of {SESSION_SLOTS_MAX} replies",
                 self.sessions, self.window
             )
         })

@@ -12,10 +12,10 @@ use crate::layers::session::{RequestId, SessionId};
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum OpenError {
     /// The shard's state machine does not support sessions.
-    #[error("this is no reply of sessions ({0}); is the state machine of the shard in `Sessions`?")]
+    #[error("not a session reply ({0}); is the shard's state machine wrapped in `Sessions`?")]
     Malformed(#[from] Malformed),
     /// The reply belongs to a different kind of entry.
-    #[error("this is not the reply to the opening of a session: {0:?}")]
+    #[error("unexpected reply to opening a session: {0:?}")]
     Unexpected(SessionReply),
 }
 
@@ -23,7 +23,7 @@ pub enum OpenError {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum BeginError {
     /// The window of outstanding requests is full. Wait for the oldest request or abandon it.
-    #[error("the session has requests up to {window} ids apart unanswered; wait for the oldest")]
+    #[error("the session's window of {window} request ids is full; wait for the oldest request")]
     WindowFull {
         /// The window size, in request ids.
         window: u64,
@@ -46,14 +46,14 @@ pub enum RequestError {
     /// The session has reached its limit of requests or cached reply bytes on the shard. The
     /// request was not applied. Resend it once older requests have completed.
     #[error(
-        "the session has too many unanswered requests; send it again when older ones are answered"
+        "the session has too many unanswered requests; retry when older ones have been answered"
     )]
     Full,
     /// The request has already completed or been abandoned.
-    #[error("request {0} was answered or given up before")]
+    #[error("request {0} was already answered or abandoned")]
     NotWaiting(RequestId),
     /// The reply is not a valid session reply to a request.
-    #[error("this is no answer to a request: {0}")]
+    #[error("invalid reply to a request: {0}")]
     Malformed(#[from] Malformed),
 }
 
@@ -227,9 +227,10 @@ impl ClientSession {
                 return Err(RequestError::NotWaiting(request));
             }
             SessionReply::Opened { .. } | SessionReply::Done | SessionReply::Malformed => {
-                return Err(
-                    Malformed("the reply is to something else, or refuses the bytes").into()
-                );
+                return Err(Malformed(
+                    "the reply is for another operation, or rejects the entry as malformed",
+                )
+                .into());
             }
         };
         self.waiting.remove(&request);

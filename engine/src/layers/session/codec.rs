@@ -187,7 +187,7 @@ impl Entry {
     /// Returns [`Malformed`] for any input that [`Entry::encode`] cannot produce.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
-        let kind = head(VERSION, &mut rest, "no entry of sessions")?;
+        let kind = head(VERSION, &mut rest, "not a session entry")?;
         let entry = match kind {
             kind::PLAIN => return Ok(Self::Plain(bytes.slice(1..))),
             kind::OPEN => Self::Open,
@@ -208,11 +208,11 @@ impl Entry {
             kind::CONFIGURE => {
                 let limits = SessionLimits::take(&mut rest)?;
                 if limits.flaw().is_some() {
-                    return Err(Malformed("these limits make no sense"));
+                    return Err(Malformed("invalid session limits"));
                 }
                 Self::Configure(limits)
             }
-            _ => return Err(Malformed("a kind of entry that is not known")),
+            _ => return Err(Malformed("unknown entry kind")),
         };
         ended(rest)?;
         Ok(entry)
@@ -323,7 +323,7 @@ impl SessionReply {
     /// Returns [`Malformed`] if `bytes` is not a valid reply.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
-        let reply = match head(VERSION, &mut rest, "no reply of sessions")? {
+        let reply = match head(VERSION, &mut rest, "not a session reply")? {
             status::APPLIED => return Ok(Self::Applied(bytes.slice(1..))),
             status::DUPLICATE => return Ok(Self::Duplicate(bytes.slice(1..))),
             status::REPLY_GONE => Self::ReplyGone,
@@ -337,7 +337,7 @@ impl SessionReply {
             status::WINDOW_FULL => Self::WindowFull,
             status::REPLIES_FULL => Self::RepliesFull,
             status::MALFORMED => Self::Malformed,
-            _ => return Err(Malformed("a status that is not known")),
+            _ => return Err(Malformed("unknown status")),
         };
         ended(rest)?;
         Ok(reply)

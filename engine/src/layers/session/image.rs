@@ -122,25 +122,25 @@ pub(crate) struct SessionParse {
 
 impl Parse for SessionParse {
     const MAGIC: &'static [u8; 4] = b"CSE1";
-    const NAME: &'static str = "its sessions";
+    const NAME: &'static str = "sessions section";
     type State = Table;
 
     fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
         match &mut self.expect {
             Expect::Head => {
                 if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
-                    return Err(Self::damaged("they do not start with CSE1"));
+                    return Err(Self::damaged("it does not start with CSE1"));
                 }
                 let limits = match SessionLimits::take(rest) {
                     Ok(limits) => limits,
-                    Err(_) => return Err(Self::damaged("their limits are cut off")),
+                    Err(_) => return Err(Self::damaged("the limits are truncated")),
                 };
                 if let Some(flaw) = limits.flaw() {
                     return Err(Self::damaged(&flaw));
                 }
                 let (wall_ms, clock_ms, sessions) = (take!(rest), take!(rest), take!(rest));
                 if sessions > limits.sessions.min(SESSIONS_MAX) {
-                    return Err(Self::damaged("there are too many"));
+                    return Err(Self::damaged("too many sessions"));
                 }
                 self.table = Table::restored(limits, wall_ms, clock_ms);
                 self.expect = Expect::Sessions(sessions);
@@ -151,13 +151,14 @@ impl Parse for SessionParse {
                 let (first, replies) = (take!(rest), take!(rest));
                 let owner = if SessionId(id).is_owned() { Some(Owner(take!(rest))) } else { None };
                 let used = opened_at(SessionId(id)).checked_add(unused_since);
-                let used = used.ok_or_else(|| Self::damaged("a last use"))?;
+                let used =
+                    used.ok_or_else(|| Self::damaged("a session's last-use index overflows"))?;
                 let used_ms = self.table.clocks().1.checked_sub(idle_ms);
-                let used_ms =
-                    used_ms.ok_or_else(|| Self::damaged("one is older than the clock"))?;
+                let used_ms = used_ms
+                    .ok_or_else(|| Self::damaged("a session's idle time exceeds the clock"))?;
                 if id <= self.last || first == 0 || replies > SESSION_WINDOW_MAX {
                     return Err(Self::damaged(
-                        "one is not where it belongs, or has too many replies",
+                        "a session is out of order, starts at request 0, or has too many replies",
                     ));
                 }
                 self.last = id;
@@ -178,15 +179,16 @@ impl Parse for SessionParse {
                 if let Expect::Replies { id, session, .. } = done
                     && !self.table.insert(id, session)
                 {
-                    return Err(Self::damaged("two were used by the same entry"));
+                    return Err(Self::damaged("two sessions were last used by the same entry"));
                 }
             }
             Expect::Replies { session, replies, .. } => {
                 let (behind, length) = (take!(rest), take!(rest));
                 let request = session.first.0.checked_add(behind);
-                let request = RequestId(request.ok_or_else(|| Self::damaged("a request"))?);
+                let request =
+                    RequestId(request.ok_or_else(|| Self::damaged("a request id overflows"))?);
                 if session.replies.last_key_value().is_some_and(|(last, _)| *last >= request) {
-                    return Err(Self::damaged("replies are in no order"));
+                    return Err(Self::damaged("replies are out of order"));
                 }
                 let reply = match length {
                     0 => None,

@@ -70,7 +70,7 @@ impl Entry {
         let Some(mut rest) = bytes.strip_prefix(&[OWNED_BYTE]) else {
             return Ok((Self::decode(bytes)?, None));
         };
-        let owner = Owner(rest.try_get_u64_le().map_err(|_| Malformed("the owner is cut off"))?);
+        let owner = Owner(rest.try_get_u64_le().map_err(|_| Malformed("the owner is truncated"))?);
         let (entry, session) = match rest.strip_prefix(&[OPEN_BYTE]) {
             Some(mut rest) => {
                 let session = SessionId(positive(&mut rest)?);

@@ -162,7 +162,7 @@ impl Table {
             kept_bytes: 0,
         };
         let is_new = self.insert(id, session);
-        assert!(is_new, "the entry at {index} was applied before");
+        assert!(is_new, "the entry at {index} was already applied");
     }
 
     /// Decides whether to apply the request in the entry at `index`. A request that is `in_turn`

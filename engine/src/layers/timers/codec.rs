@@ -140,7 +140,7 @@ impl Entry {
     /// Returns [`Malformed`] for any input that [`Entry::encode`] cannot produce.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
-        let kind = head(VERSION, &mut rest, "no entry of timers")?;
+        let kind = head(VERSION, &mut rest, "not a timer entry")?;
         let entry = match kind {
             kind::PLAIN => return Ok(Self::Plain(bytes.slice(1..))),
             kind::SET => {
@@ -155,11 +155,11 @@ impl Entry {
             kind::CONFIGURE => {
                 let limits = TimerLimits::take(&mut rest)?;
                 if limits.flaw().is_some() {
-                    return Err(Malformed("these limits make no sense"));
+                    return Err(Malformed("invalid timer limits"));
                 }
                 Self::Configure(limits)
             }
-            _ => return Err(Malformed("a kind of entry that is not known")),
+            _ => return Err(Malformed("unknown entry kind")),
         };
         ended(rest)?;
         Ok(entry)
@@ -219,7 +219,7 @@ impl TimerReply {
     /// Returns [`Malformed`] if `bytes` is not a valid reply.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
-        let reply = match head(VERSION, &mut rest, "no reply of timers")? {
+        let reply = match head(VERSION, &mut rest, "not a timer reply")? {
             status::APPLIED => return Ok(Self::Applied(bytes.slice(1..))),
             status::FIRED => return Ok(Self::Fired(bytes.slice(1..))),
             status::SET => Self::Set(TimerId(positive(&mut rest)?)),
@@ -229,7 +229,7 @@ impl TimerReply {
             status::FULL => Self::Full,
             status::TOO_LARGE => Self::TooLarge,
             status::MALFORMED => Self::Malformed,
-            _ => return Err(Malformed("a status that is not known")),
+            _ => return Err(Malformed("unknown status")),
         };
         ended(rest)?;
         Ok(reply)

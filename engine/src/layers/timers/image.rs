@@ -66,17 +66,17 @@ pub(crate) struct TimerParse {
 
 impl Parse for TimerParse {
     const MAGIC: &'static [u8; 4] = b"CTI1";
-    const NAME: &'static str = "its timers";
+    const NAME: &'static str = "timers section";
     type State = Table;
 
     fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
         let Some(lacks) = &mut self.lacks else {
             if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
-                return Err(Self::damaged("they do not start with CTI1"));
+                return Err(Self::damaged("it does not start with CTI1"));
             }
             let limits = match TimerLimits::take(rest) {
                 Ok(limits) => limits,
-                Err(_) => return Err(Self::damaged("their limits are cut off")),
+                Err(_) => return Err(Self::damaged("the limits are truncated")),
             };
             if let Some(flaw) = limits.flaw() {
                 return Err(Self::damaged(&flaw));
@@ -84,7 +84,7 @@ impl Parse for TimerParse {
             let timers = take!(rest);
             // The count may exceed the currently configured limit.
             if timers > TIMERS_MAX {
-                return Err(Self::damaged("there are too many"));
+                return Err(Self::damaged("too many timers"));
             }
             self.table = Table::restored(limits);
             self.lacks = Some(timers);
@@ -92,7 +92,7 @@ impl Parse for TimerParse {
         };
         let (behind, at_ms, length) = (take!(rest), take!(rest), take!(rest));
         let id = self.last.checked_add(behind).filter(|id| *id > self.last);
-        let id = id.ok_or_else(|| Self::damaged("one is not where it belongs"))?;
+        let id = id.ok_or_else(|| Self::damaged("a timer id is out of order"))?;
         if length > TIMER_PAYLOAD_BYTES_MAX {
             return Err(Self::damaged("a payload is too large"));
         }

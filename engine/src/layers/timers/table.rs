@@ -80,7 +80,7 @@ impl Table {
         self.bytes += timer.cost();
         self.by_time.insert((timer.at_ms, id));
         let before = self.timers.insert(id, timer);
-        assert!(before.is_none(), "timer {id} is there already");
+        assert!(before.is_none(), "timer {id} already exists");
     }
 
     /// Sets a timer, unless it would exceed the limits.

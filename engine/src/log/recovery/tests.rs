@@ -71,7 +71,7 @@ fn a_trimmed_log_begins_anywhere_and_kept_entries_fill_the_hole() {
     let groups = [entries(9, 10, 2), base(5, 1, false), kept(6, 7, 1), kept(8, 8, 2)];
     let shard = found(&groups, Some((5, 1))).unwrap();
     assert_eq!(shape(&shard), ((5, 1), 10, vec![(6, 1), (8, 2)]));
-    assert_eq!(shard.entries, [entry(9, 2, 8), entry(10, 2, 8)], "what is written again is cold");
+    assert_eq!(shard.entries, [entry(9, 2, 8), entry(10, 2, 8)], "rewritten entries are evicted");
     let shard = found(&[base(5, 1, false), kept(6, 7, 1)], Some((5, 1))).unwrap();
     assert_eq!((shape(&shard), shard.entries), (((5, 1), 7, vec![(6, 1)]), vec![]));
 }
@@ -208,7 +208,7 @@ fn a_log_without_its_snapshot_is_unusable() {
     }
     let text = found(&groups, None).unwrap_err().to_string();
     assert!(
-        text.contains("shard 7 begins behind 5, but its newest intact snapshot is none"),
+        text.contains("shard 7 starts after entry 5, but its newest intact snapshot is none"),
         "{text}"
     );
 }

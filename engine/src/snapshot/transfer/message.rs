@@ -112,7 +112,7 @@ pub struct Answer {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum MessageError {
     /// The header starts with the wrong magic bytes.
-    #[error("a header of a transfer begins with {found:02x?}, not with {expected:02x?}")]
+    #[error("transfer header starts with {found:02x?} instead of {expected:02x?}")]
     Magic {
         /// The received bytes.
         found: [u8; 2],
@@ -121,11 +121,12 @@ pub enum MessageError {
     },
     /// The peer uses a different protocol version.
     #[error(
-        "the peer speaks version {0} of the transfer of snapshots, this node speaks {TRANSFER_VERSION}"
+        "the peer uses version {0} of the snapshot transfer protocol, but this node uses \
+         {TRANSFER_VERSION}"
     )]
     Version(u8),
     /// The header was corrupted in transit.
-    #[error("damaged header of a transfer: checksum {found:08x}, computed {computed:08x}")]
+    #[error("damaged transfer header: checksum {found:08x}, computed {computed:08x}")]
     Checksum {
         /// The checksum in the header.
         found: u32,
@@ -133,7 +134,7 @@ pub enum MessageError {
         computed: u32,
     },
     /// A field has an invalid value.
-    #[error("malformed header of a transfer: {0}")]
+    #[error("malformed transfer header: {0}")]
     Malformed(&'static str),
     /// The body length exceeds the limit for its kind.
     #[error("a body of {bytes} bytes for {part:?}, at most {max} are allowed")]
@@ -177,7 +178,7 @@ impl Request {
             term: Term(u64_at(bytes, 16)),
         };
         if snapshot.term.0 > TERM_MAX {
-            return Err(MessageError::Malformed("a term above all that can be"));
+            return Err(MessageError::Malformed("the term is out of range"));
         }
         let part = Part::from_numbers(bytes[3], u32_at(bytes, 24))?;
         Ok(Self { snapshot, part })
@@ -195,7 +196,7 @@ impl Answer {
     /// Creates a response header without a body.
     #[must_use]
     pub fn without(part: Part, status: Status) -> Self {
-        assert!(status != Status::Ok, "an answer that is right has a body");
+        assert!(status != Status::Ok, "a successful response must have a body");
         Self { part, status, bytes: 0, checksum: 0 }
     }
 
@@ -242,7 +243,7 @@ impl Answer {
             }
             Status::Ok => Ok(answer),
             _ if (answer.bytes, answer.checksum) != (0, 0) => {
-                Err(MessageError::Malformed("a body where there is none"))
+                Err(MessageError::Malformed("unexpected body"))
             }
             _ => Ok(answer),
         }
@@ -329,7 +330,7 @@ mod tests {
         assert_eq!(change(chunk, 5, 1), MessageError::Malformed("reserved bytes are set"));
         assert_eq!(change(chunk, 12, 0), MessageError::Malformed("an empty body"));
         assert!(matches!(change(chunk, 15, 1), MessageError::TooLong { .. }));
-        let body = MessageError::Malformed("a body where there is none");
+        let body = MessageError::Malformed("unexpected body");
         assert_eq!(change(unknown, 12, 1), body);
         assert_eq!(change(unknown, 16, 1), body);
     }

@@ -132,7 +132,7 @@ pub enum PullError {
         id: SnapshotId,
     },
     /// The sender is unreachable or delivers no data.
-    #[error("{id} is given up: {connections} connections in a row brought nothing: {cause}")]
+    #[error("{id} was abandoned: {connections} consecutive connections made no progress: {cause}")]
     Unreachable {
         /// The snapshot.
         id: SnapshotId,
@@ -142,7 +142,7 @@ pub enum PullError {
         cause: String,
     },
     /// A chunk repeatedly failed to match the manifest or could not be read.
-    #[error("{id} is given up: {tries} times, chunk {number} was no good: {cause}")]
+    #[error("{id} was abandoned after {tries} failed attempts to fetch chunk {number}: {cause}")]
     Chunk {
         /// The snapshot.
         id: SnapshotId,
@@ -154,7 +154,7 @@ pub enum PullError {
         cause: String,
     },
     /// No valid manifest was received.
-    #[error("{id} is given up: {tries} times, its manifest was no good: {cause}")]
+    #[error("{id} was abandoned after {tries} failed attempts to fetch its manifest: {cause}")]
     Manifest {
         /// The snapshot.
         id: SnapshotId,
@@ -183,7 +183,7 @@ pub enum ManifestFlaw {
     #[error("{0}")]
     Format(#[from] ManifestError),
     /// The manifest describes a different snapshot.
-    #[error("it is that of {found}")]
+    #[error("it describes {found}")]
     Other {
         /// The snapshot that the manifest describes.
         found: SnapshotId,
@@ -203,7 +203,7 @@ enum Broken {
     Message(#[from] MessageError),
     #[error("unexpected reply: {0:?}")]
     OutOfOrder(Answer),
-    #[error("chunk {0} is another one than the manifest says")]
+    #[error("chunk {0} does not match the manifest")]
     OtherManifest(u32),
     #[error("the sender is busy")]
     Busy,
@@ -336,7 +336,7 @@ impl<E: Env> Pull<'_, E> {
                 return Err(PullError::Unreachable { id, connections, cause: text });
             }
             if text != reported {
-                tracing::info!("pulling {}: {text}; connecting again", self.id);
+                tracing::info!("pulling {}: {text}; reconnecting", self.id);
                 reported = text;
             }
             self.env.sleep(self.pause(attempts)).await;
@@ -435,7 +435,7 @@ impl<E: Env> Pull<'_, E> {
         }
         if let Some(old) = reception.take() {
             sometimes!(transfer_manifest_changed);
-            tracing::warn!("the sender has another {} by now; beginning anew", self.id);
+            tracing::warn!("the sender's copy of {} has changed; restarting the transfer", self.id);
             drop(old);
         }
         let receiver = match self.store.receive(manifest).await {
@@ -453,7 +453,7 @@ impl<E: Env> Pull<'_, E> {
         if there > 0 {
             sometimes!(transfer_resumed_from_disk);
             add(&self.progress.resumes, 1);
-            tracing::info!("going on with {}: {there} of its chunks are there", self.id);
+            tracing::info!("resuming {}: {there} of its chunks are already stored", self.id);
         }
         self.progress.chunks.set(there as u64);
         self.progress.chunks_total.set(manifest.chunks.len() as u64);
@@ -595,7 +595,7 @@ impl<E: Env> Pull<'_, E> {
         match window.failed(number) {
             Verdict::AskAgain => {
                 sometimes!(transfer_chunk_asked_again);
-                tracing::warn!("chunk {number} of {} is asked for again: {cause}", self.id);
+                tracing::warn!("requesting chunk {number} of {} again: {cause}", self.id);
                 add(&self.progress.retries, 1);
                 Ok(())
             }

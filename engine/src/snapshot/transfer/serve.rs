@@ -190,7 +190,10 @@ impl<D: Disk> SnapshotService<D> {
         let Some(_seat) = Seat::take(&self) else {
             sometimes!(transfer_served_too_many);
             self.count(|counters| counters.refused += 1);
-            tracing::info!(from, "too many pull snapshots here, told to come again later");
+            tracing::info!(
+                from,
+                "too many snapshot transfers in progress, asked the peer to retry later"
+            );
             let busy = Answer::without(Part::Manifest, Status::Busy).encode();
             let mut bufs = vec![Bytes::copy_from_slice(&busy)];
             // A peer that misses this response retries anyway.
@@ -210,7 +213,7 @@ impl<D: Disk> SnapshotService<D> {
                 Either::Right((reason, _)) => reason,
             }
         };
-        tracing::debug!(from, reason, "end of a connection that pulled snapshots");
+        tracing::debug!(from, reason, "snapshot transfer connection closed");
         writer.shutdown();
         if let Some(held) = held.take() {
             self.linger(&env, held.id);
@@ -249,7 +252,7 @@ impl<D: Disk> SnapshotService<D> {
                 let asked = poll_fn(|cx| requests.poll_any(cx));
                 if within(env, self.limits.idle_max, asked).await.is_none() {
                     sometimes!(transfer_connection_idle);
-                    return "nothing asked for a long time".to_owned();
+                    return "timed out waiting for a request".to_owned();
                 }
                 continue;
             }
@@ -368,7 +371,7 @@ impl<D: Disk> SnapshotService<D> {
                 Some(written) => written?,
                 None => {
                     sometimes!(transfer_puller_takes_nothing);
-                    let text = "the peer took nothing for a long time";
+                    let text = "timed out sending to the peer";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
             }

@@ -90,14 +90,14 @@ impl Window {
 
     /// Records that a received chunk was stored.
     pub fn stored(&mut self, number: u32) {
-        assert!(self.in_hand > 0, "chunk {number} was not in hand");
+        assert!(self.in_hand > 0, "chunk {number} was not being processed");
         self.in_hand -= 1;
         self.tries.remove(&number);
     }
 
     /// Records that a received chunk is invalid.
     pub fn failed(&mut self, number: u32) -> Verdict {
-        assert!(self.in_hand > 0, "chunk {number} was not in hand");
+        assert!(self.in_hand > 0, "chunk {number} was not being processed");
         self.in_hand -= 1;
         let tries = self.tries.entry(number).or_default();
         *tries += 1;
@@ -108,7 +108,7 @@ impl Window {
 
     /// Requeues a chunk whose transfer was interrupted, without counting a failure.
     pub fn returned(&mut self, number: u32) {
-        assert!(self.in_hand > 0, "chunk {number} was not in hand");
+        assert!(self.in_hand > 0, "chunk {number} was not being processed");
         self.in_hand -= 1;
         self.wanted.push_front(number);
     }

@@ -45,7 +45,7 @@ async fn ask<E: Env>(
     let list = read_book(env, &mut reader, received).await?;
     let members = list.records.iter().filter(|record| !record.removed).count();
     if !manager.endpoint.cluster.hear_members(theirs.node, theirs.protocol, list) {
-        tracing::debug!("no room for what node {} says of its members", theirs.node);
+        tracing::debug!("cannot queue the member list from node {}", theirs.node);
     }
     Ok(members)
 }

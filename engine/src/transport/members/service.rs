@@ -149,27 +149,34 @@ impl fmt::Display for Waiting {
         match self {
             Self::ForJoin => write!(
                 f,
-                "it joins one, and has to be added on a member of that: coraclectl add ID=CLIENT_HOST:PORT,PEER_HOST:PORT"
+                "it is joining one, and must be added on a member of that cluster: coraclectl add \
+                 ID=CLIENT_HOST:PORT,PEER_HOST:PORT"
             ),
             Self::ForFounder(node) => write!(
                 f,
-                "it waits for node {node}, which founds a new one, or for a node of an existing one"
+                "it is waiting for node {node} to create a new one, or for a node of an existing \
+                 cluster"
             ),
             Self::ForOthers(nodes) => {
                 let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
                 write!(
                     f,
-                    "it founds a new one when all nodes that it knows have said that they have no data; still missing: {}",
+                    "it will create a new one once all known nodes have reported that they have no \
+                     data; still missing: {}",
                     nodes.join(", ")
                 )
             }
             Self::ForOrder => write!(
                 f,
-                "it has no data and knows no other node; start it once with --new-cluster to found one, or with --join \
-                 HOST:PORT to join one"
+                "it has no data and knows no other node; start it once with --new-cluster to \
+                 create a cluster, or with --join HOST:PORT to join one"
             ),
             Self::ForCallers => {
-                write!(f, "it founds a new one shortly, unless a node of an existing one calls")
+                write!(
+                    f,
+                    "it will create a new one shortly, unless a node of an existing cluster \
+                     connects"
+                )
             }
         }
     }

@@ -50,7 +50,7 @@ proptest! {
         prop_assert_eq!(&one, &expected);
         prop_assert_eq!(&other, &expected);
         prop_assert!(other.covers(NodeId(99), &told));
-        prop_assert!(other.merge(told).is_empty(), "nothing is news twice");
+        prop_assert!(other.merge(told).is_empty(), "merging twice changes nothing");
     }
 
     #[test]
@@ -101,7 +101,11 @@ fn one_member_too_many_is_refused_until_one_is_removed() {
     all.put(record(7)).unwrap();
     all.put(MemberRecord { removed: true, ..record(7) }).unwrap();
     assert_eq!(all.put(record(99)).unwrap().version, 1);
-    assert_eq!(all.put(record(7)), Err(BookError::Full), "back again is one more, too");
+    assert_eq!(
+        all.put(record(7)),
+        Err(BookError::Full),
+        "re-adding a member also counts toward the limit"
+    );
     assert_eq!(all.members().count(), MEMBERS_MAX);
 }
 

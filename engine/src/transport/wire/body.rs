@@ -38,7 +38,7 @@ pub(crate) struct Problem(pub(crate) &'static str);
 
 impl Problem {
     pub(crate) const SHORT: Self = Self("the body ends too early");
-    pub(crate) const TERM: Self = Self("a term beyond all that can be");
+    pub(crate) const TERM: Self = Self("the term is out of range");
 }
 
 pub(crate) fn kind_of(message: &Message) -> Kind {
@@ -328,7 +328,7 @@ pub(crate) fn decode_bool(body: &mut Bytes) -> Result<bool, Problem> {
     match body.try_get_u8() {
         Ok(0) => Ok(false),
         Ok(1) => Ok(true),
-        Ok(_) => Err(Problem("an answer is neither yes nor no")),
+        Ok(_) => Err(Problem("a boolean is neither 0 nor 1")),
         Err(_) => Err(Problem::SHORT),
     }
 }
@@ -392,11 +392,11 @@ pub(super) fn checked_entry(
         return Err(Problem("a no-op with a payload"));
     }
     if kind == EntryKind::Readmission && length != Readmission::BYTES {
-        return Err(Problem("a readmission is of another length"));
+        return Err(Problem("a readmission has the wrong length"));
     }
     let entry = Entry { term, index, kind, payload };
     if kind == EntryKind::Reconfiguration && entry.configuration().is_none() {
-        return Err(Problem("a configuration that is none"));
+        return Err(Problem("invalid configuration"));
     }
     Ok(entry)
 }
@@ -420,7 +420,7 @@ fn decode_standing(body: &mut impl Buf) -> Result<VotingStatus, Problem> {
     match (get_u8(body)?, get_u64(body)?) {
         (MEMBER, 0) => Ok(VotingStatus::Member),
         (RETURNING, incarnation) => Ok(VotingStatus::Returning(incarnation)),
-        _ => Err(Problem("neither a member nor returning")),
+        _ => Err(Problem("invalid voting status")),
     }
 }
 
@@ -449,5 +449,5 @@ pub(crate) fn get_u16(body: &mut Bytes) -> Result<u16, Problem> {
 }
 
 pub(crate) fn finish(body: &Bytes) -> Result<(), Problem> {
-    if body.is_empty() { Ok(()) } else { Err(Problem("bytes are left over")) }
+    if body.is_empty() { Ok(()) } else { Err(Problem("unexpected trailing bytes")) }
 }

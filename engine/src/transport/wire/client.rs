@@ -135,7 +135,7 @@ impl Cause {
     fn take(body: &mut Bytes) -> Result<Self, InvalidMessage> {
         let number = get_u16(body)?;
         let cause = Self::ALL.into_iter().find(|cause| *cause as u16 == number);
-        cause.ok_or(InvalidMessage("unknown cause of a failure"))
+        cause.ok_or(InvalidMessage("unknown failure cause"))
     }
 }
 
@@ -346,17 +346,17 @@ fn take_message(
     content_bytes_max: impl FnOnce(u8) -> usize,
 ) -> Result<Option<(u64, u8, Bytes)>, InvalidMessage> {
     if received.first_chunk().is_some_and(|magic| *magic != MAGIC) {
-        return Err(InvalidMessage("this is not the client protocol of Coracle"));
+        return Err(InvalidMessage("not the Coracle client protocol"));
     }
     let Some((head, rest)) = received.split_at_checked(HEADER_BYTES) else { return Ok(None) };
     let mut fields = &head[MAGIC.len()..];
     let (version, kind, length) = (fields.get_u8(), fields.get_u8(), fields.get_u32_le() as usize);
     let (id, body_checksum) = (fields.get_u64_le(), fields.get_u32_le());
     if fields.get_u32_le() != crc32fast::hash(&head[..HEADER_BYTES - 4]) {
-        return Err(InvalidMessage("wrong checksum of the header"));
+        return Err(InvalidMessage("header checksum mismatch"));
     }
     if version != VERSION {
-        return Err(InvalidMessage("another version of the client protocol"));
+        return Err(InvalidMessage("unsupported client protocol version"));
     }
     if length > content_bytes_max(kind) + FIELDS_BYTES_MAX {
         return Err(InvalidMessage("the body is longer than allowed"));
@@ -370,7 +370,7 @@ fn take_message(
         return Ok(None);
     };
     if crc32fast::hash(body) != body_checksum {
-        return Err(InvalidMessage("wrong checksum of the body"));
+        return Err(InvalidMessage("body checksum mismatch"));
     }
     if has_own_buffer && is_large(received) {
         return Ok(Some((id, kind, std::mem::take(received).freeze().slice(HEADER_BYTES..))));

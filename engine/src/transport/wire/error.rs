@@ -8,9 +8,7 @@ use crate::ShardId;
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WireError {
     /// The magic bytes are wrong, which means that the other side uses a different protocol.
-    #[error(
-        "not a peer of this kind: the frame begins with {found:02x?}, not with {expected:02x?}"
-    )]
+    #[error("not a Coracle peer: the frame begins with {found:02x?} instead of {expected:02x?}")]
     Magic {
         /// The received bytes.
         found: [u8; 2],

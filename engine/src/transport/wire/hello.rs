@@ -138,7 +138,7 @@ pub(crate) fn decode_reply(version: u8, mut body: Bytes) -> Result<HelloReply, P
             let text = decode_text(&mut body, REFUSAL_TEXT_BYTES_MAX)?;
             finish(&body)?;
             let reason =
-                RefuseReason::from_number(number).ok_or(Problem("unknown reason of refusal"))?;
+                RefuseReason::from_number(number).ok_or(Problem("unknown refusal reason"))?;
             Ok(HelloReply::Refused { reason, text })
         }
         _ => Err(Problem("neither accepted nor refused")),
@@ -190,7 +190,7 @@ pub(crate) fn decode_identity(body: &mut Bytes) -> Result<Option<ClusterIdentity
         return Ok(None);
     }
     if flags & KNOWN == 0 || flags & !(KNOWN | FOUNDING | SETTLED) != 0 {
-        return Err(Problem("unknown flags of a cluster"));
+        return Err(Problem("unknown cluster flags"));
     }
     let phase = if flags & FOUNDING == 0 { Phase::Formed } else { Phase::Founding };
     let uuid = ClusterUuid::from_bits(bits);

@@ -56,13 +56,13 @@ pub(crate) fn decode(version: u8, mut body: Bytes) -> Result<MemberList, Problem
     let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
     let count = usize::from(get_u16(&mut body)?);
     if count > BOOK_RECORDS_MAX {
-        return Err(Problem("more members than a book has"));
+        return Err(Problem("more members than a member table holds"));
     }
     let mut records: Vec<MemberRecord> = Vec::with_capacity(count);
     for _ in 0..count {
         let record = decode_record(&mut body)?;
         if records.last().is_some_and(|before| before.id >= record.id) {
-            return Err(Problem("members are not in the order of their ids"));
+            return Err(Problem("members are not sorted by id"));
         }
         if let Some(flaw) = record.flaw() {
             return Err(Problem(flaw));
@@ -83,10 +83,10 @@ fn decode_record(body: &mut Bytes) -> Result<MemberRecord, Problem> {
     let peer_host = decode_text(body, HOST_BYTES_MAX)?;
     let admin = decode_text(body, HOST_BYTES_MAX)?;
     if flags & !(REMOVED | INCARNATION | ADMIN) != 0 {
-        return Err(Problem("unknown flags of a member"));
+        return Err(Problem("unknown member flags"));
     }
     if flags & INCARNATION == 0 && incarnation != 0 || flags & ADMIN == 0 && !admin.is_empty() {
-        return Err(Problem("a member has what its flags say is not there"));
+        return Err(Problem("a member has a field that its flags mark as absent"));
     }
     Ok(MemberRecord {
         id,

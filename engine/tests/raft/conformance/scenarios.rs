@@ -211,7 +211,7 @@ fn every_wrong_fact_of_a_story_is_noticed() {
     for (truth, lie) in lies {
         assert!(STORY.contains(truth), "{truth:?}");
         let tally = differences(&STORY.replacen(truth, lie, 1), &[]);
-        assert!(!tally.open.is_empty(), "nobody noticed {lie:?}");
+        assert!(!tally.open.is_empty(), "{lie:?} was not detected");
     }
 }
 

@@ -143,8 +143,12 @@ pub fn letter_text(letter: &Letter, words: &Words) -> String {
         Message::HeartbeatReply(_) => ("MsgHeartbeatResp", "0/0".to_owned(), String::new()),
         Message::TimeoutNow(_) => ("MsgTimeoutNow", "0/0".to_owned(), String::new()),
         Message::SnapshotOffer(_) => ("MsgSnap", "0/0".to_owned(), String::new()),
-        Message::Census(_) | Message::CensusReply(_) => unreachable!("nobody is blank here"),
-        Message::Quiesce(_) | Message::Quiesced(_) => unreachable!("nobody sleeps here"),
+        Message::Census(_) | Message::CensusReply(_) => {
+            unreachable!("these scenarios have no blank replicas")
+        }
+        Message::Quiesce(_) | Message::Quiesced(_) => {
+            unreachable!("these scenarios have no quiescent replicas")
+        }
         Message::ReadIndex(_) | Message::ReadIndexReply(_) => {
             unreachable!("only leaders read here")
         }

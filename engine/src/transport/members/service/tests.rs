@@ -179,7 +179,7 @@ fn a_cluster_that_is_upgraded_takes_on_one_identity() {
     }
     let settled = [&one, &two, &three].map(|node| (identity(node).uuid, identity(node).settled));
     assert_eq!(settled, [(ClusterUuid::from_bits(3), true); 3]);
-    assert!(identity(&upgraded(1, &[1], 5)).settled, "nobody else can have another one");
+    assert!(identity(&upgraded(1, &[1], 5)).settled, "no other node can have a different identity");
 }
 
 #[test]

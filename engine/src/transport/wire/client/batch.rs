@@ -87,7 +87,7 @@ impl AnyRequest {
         let request = if kind == kind::BATCH {
             let shard = ShardId(get_u32(&mut body)?);
             let replies = REPLIES.get(usize::from(get_u16(&mut body)?));
-            let replies = *replies.ok_or(InvalidMessage("unknown choice of replies"))?;
+            let replies = *replies.ok_or(InvalidMessage("unknown reply mode"))?;
             let batch = SealedBatch::from_packed(get_u32(&mut body)?, body, replies);
             Self::Batch(shard, batch.ok_or(InvalidMessage("a malformed or oversized batch"))?)
         } else {
