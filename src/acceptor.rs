@@ -92,7 +92,7 @@ impl Shared {
                 return;
             }
             if let Err(error) = accepted.and_then(|stream| self.begin(id, stream)) {
-                tracing::warn!("{}: cannot accept a connection, trying again: {error}", self.name);
+                tracing::warn!("{}: cannot accept a connection, retrying: {error}", self.name);
                 self.connections().remove(&id);
                 thread::sleep(ACCEPT_RETRY);
             }
@@ -110,7 +110,7 @@ impl Shared {
         thread::Builder::new().name(self.name.clone()).spawn(move || {
             let from = stream.peer_addr().ok();
             if let Err(error) = (shared.serve)(stream) {
-                tracing::debug!(?from, "{}: a connection has ended: {error}", shared.name);
+                tracing::debug!(?from, "{}: connection closed: {error}", shared.name);
             }
             shared.connections().remove(&id);
         })?;

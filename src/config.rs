@@ -375,15 +375,16 @@ pub enum ConfigError {
     #[error("member '{0}' is not of the form ID=CLIENT_HOST:PORT,PEER_HOST:PORT")]
     Member(String),
     /// Neither the file nor a flag sets the node ID.
-    #[error("no node id: give --id, or 'id' in the file; ids start at 1")]
+    #[error("no node id: set --id, or 'id' in the file; ids start at 1")]
     NoId,
     /// Neither the file nor a flag sets the data directory.
-    #[error("no data directory: give --data-dir, or 'data_dir' in the file")]
+    #[error("no data directory: set --data-dir, or 'data_dir' in the file")]
     NoDataDir,
     /// A member's host is a wildcard address such as `0.0.0.0`.
     #[error(
-        "member {id}: nobody can reach a node at {host}. Name the host that clients and other nodes use, and let the \
-         node listen with --listen {host}, or with --client, --peer and --announce"
+        "member {id}: {host} is not a reachable address. Specify the host that clients and other \
+         nodes use, and set the listen address with --listen {host}, or with --client, --peer and \
+         --announce"
     )]
     Unreachable {
         /// The member.
@@ -392,7 +393,7 @@ pub enum ConfigError {
         host: String,
     },
     /// The member list is empty.
-    #[error("no members: name every node of the cluster, this one included, with --member")]
+    #[error("no members: list every node of the cluster, including this one, with --member")]
     NoMembers,
     /// A member has the node ID 0.
     #[error("node ids start at 1")]
@@ -402,7 +403,7 @@ pub enum ConfigError {
     NotAMember(NodeId),
     /// An initial voter is not a member, or is listed twice.
     #[error(
-        "node {0} is to vote, but is not among the members, or is named twice: list ids of members, each once"
+        "voter {0} is not among the members, or is listed twice: list only member ids, each once"
     )]
     Voter(u64),
     /// A member has an invalid address.
@@ -415,24 +416,24 @@ pub enum ConfigError {
     },
     /// The `join` address is malformed.
     #[error(
-        "'{0}' is not an address to join at: give HOST:PORT, the peer address of any member of the cluster"
+        "'{0}' is not a valid join address: specify the peer address of any cluster member, as \
+         HOST:PORT"
     )]
     Join(String),
     /// `join` and `voters` cannot be combined.
-    #[error(
-        "a node that joins a cluster is no voter of a new one: leave --join away, or --voter (or 'voters')"
-    )]
+    #[error("--join and --voter (or 'voters') cannot be combined: remove one of them")]
     JoiningVoters,
     /// Two members have the same ID.
-    #[error("member {0} is named twice: every node needs an id of its own")]
+    #[error("member {0} is listed twice: every node needs a unique id")]
     DuplicateMember(NodeId),
     /// Two cores would listen on the same address.
     #[error(
-        "{0} is used twice: with {1} cores, each node takes {1} client and {1} peer ports in a row"
+        "{0} is used twice: with {1} cores, each node uses {1} consecutive client ports and {1} \
+         consecutive peer ports"
     )]
     DuplicateAddress(String, u16),
     /// A number is out of range.
-    #[error("{what} is {value}, it must be between {min} and {max}")]
+    #[error("{what} is {value}, but must be between {min} and {max}")]
     Range {
         /// The name of the setting.
         what: &'static str,
@@ -444,7 +445,7 @@ pub enum ConfigError {
         max: u64,
     },
     /// There are fewer shards than cores.
-    #[error("{shards} shards cannot occupy {cores} cores: give at least one shard to each core")]
+    #[error("{shards} shards are too few for {cores} cores: each core needs at least one shard")]
     FewShards {
         /// Number of shards.
         shards: u32,
@@ -453,8 +454,8 @@ pub enum ConfigError {
     },
     /// The disk budget is too small for the log.
     #[error(
-        "log_disk_mib is {value}: with {cores} cores and segments of {segment_mib} MiB it must be 0 (no \
-         limit) or at least {min}; allow more, or make segment_mib smaller"
+        "log_disk_mib is {value}: with {cores} cores and segments of {segment_mib} MiB it must be \
+         0 (no limit) or at least {min}; raise it, or lower segment_mib"
     )]
     LogDisk {
         /// The configured value in MiB.
@@ -467,7 +468,7 @@ pub enum ConfigError {
         segment_mib: u32,
     },
     /// The cluster ID is invalid.
-    #[error("the cluster id must have 1 to 64 characters out of a-z A-Z 0-9 - _ .")]
+    #[error("the cluster id must have 1 to 64 characters from a-z A-Z 0-9 - _ .")]
     ClusterId,
     /// The TLS or password settings are inconsistent.
     #[error("{0}")]
@@ -574,7 +575,7 @@ impl Config {
         // Even at the maximum drift, a lease is longer than two heartbeat intervals.
         range("lease_drift_ppm", self.lease_drift_ppm.unwrap_or(0).into(), 0, 1_000_000)?;
         let priority_max = u64::from(PRIORITY_MAX.unsigned_abs());
-        range("priority (without its sign)", self.priority.unsigned_abs().into(), 0, priority_max)?;
+        range("priority (absolute value)", self.priority.unsigned_abs().into(), 0, priority_max)?;
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
         range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
@@ -597,7 +598,7 @@ impl Config {
     fn validate_security(&self) -> Result<(), ConfigError> {
         let flaw = match &self.requirepass {
             Some(_) if self.requirepass_file.is_some() => {
-                Some("give requirepass or requirepass_file, not both")
+                Some("set requirepass or requirepass_file, not both")
             }
             Some(password) if !password.is_valid() => {
                 Some("requirepass must be one line of 1 to 1024 bytes of UTF-8")
@@ -664,7 +665,7 @@ impl Config {
             return Err(ConfigError::JoiningVoters);
         }
         let voters = self.initial_voters().len() as u64;
-        range("voters (all members, if there is no list of them)", voters, 0, VOTERS_MAX as u64)?;
+        range("voters (all members by default)", voters, 0, VOTERS_MAX as u64)?;
         for (place, voter) in self.voters.iter().flatten().enumerate() {
             let twice = self.voters.iter().flatten().take(place).any(|other| other == voter);
             if twice || !ids.contains(&NodeId(*voter)) {

@@ -101,7 +101,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CredentialsError> {
         Ok(text) if !text.contains('\0') => Ok(text.trim_start_matches('\u{feff}').to_owned()),
         _ => Err(CredentialsError::new(
             path,
-            "not UTF-8 text; save it as such, and certificates and keys as PEM",
+            "not UTF-8 text; save the file as UTF-8, and certificates and keys as PEM",
         )),
     }
 }
@@ -144,7 +144,9 @@ pub(crate) fn watch<T: Send + Sync + 'static>(
         }
     };
     let started = thread::Builder::new().name("credentials".to_owned()).spawn(follow);
-    started.map_err(|error| CredentialsError::new(&first, format!("cannot watch it: {error}")))?;
+    started.map_err(|error| {
+        CredentialsError::new(&first, format!("cannot watch the file: {error}"))
+    })?;
     Ok(value)
 }
 

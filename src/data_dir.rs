@@ -68,12 +68,13 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// Another process holds the directory's lock.
-    #[error("data directory {} is in use by another process: stop that one first", .0.display())]
+    #[error("data directory {} is in use by another process: stop that process \
+        first", .0.display())]
     InUse(PathBuf),
     /// The directory's identity does not match the configuration.
     #[error(
         "data directory {} belongs to {what} {theirs}, not {ours}: use another directory, or start \
-         with the settings it was made with", path.display()
+         with the settings it was created with", path.display()
     )]
     Foreign {
         /// The directory.
@@ -87,8 +88,8 @@ pub enum DataDirError {
     },
     /// The directory was written by a newer version.
     #[error(
-        "data directory {} has format {found}, this version knows up to {FORMAT}: use the newer \
-         version of Coracle that wrote it", path.display()
+        "data directory {} has format {found}, but this version supports up to {FORMAT}: use the \
+         newer version of Coracle that wrote it", path.display()
     )]
     Newer {
         /// The directory.
@@ -98,8 +99,9 @@ pub enum DataDirError {
     },
     /// The identity file is damaged.
     #[error(
-        "{} is damaged ({reason}), and so is all else that says whose data this is: restore it from a backup of this \
-         node. Without one, if other nodes have its shards, start it with an empty directory", path.display()
+        "{} is damaged ({reason}), and no other file identifies the owner of the data: restore it \
+         from a backup of this node. If there is no backup and other nodes have the shards, start \
+         this node with an empty directory", path.display()
     )]
     Damaged {
         /// The identity file.
@@ -109,9 +111,9 @@ pub enum DataDirError {
     },
     /// The file that lists the cluster's members is unusable.
     #[error(
-        "{} is damaged ({reason}): restore it from a backup of this node; without one, remove it and start the node \
-         with all present members in --member, and in --voter those who voted when the cluster was new (--join, if \
-         this node joined it)", path.display()
+        "{} is damaged ({reason}): restore it from a backup of this node. If there is no backup, \
+         remove the file and start the node with all current members in --member and the initial \
+         voters in --voter (or with --join, if this node joined the cluster)", path.display()
     )]
     Members {
         /// The file.
@@ -122,13 +124,13 @@ pub enum DataDirError {
     /// The log of a core is missing. Starting without it would lose acknowledged entries and
     /// granted votes.
     #[error(
-        "{} is missing, although this node has run before: mount or restore it; without it, the node \
-         would forget what it has promised", .0.display()
+        "{} is missing, although this node has run before: mount or restore it; without it, the \
+         node would lose its votes and acknowledged writes", .0.display()
     )]
     CoreMissing(PathBuf),
     /// The directory is not empty but has no identity file.
     #[error(
-        "data directory {} is not empty and has no {IDENTITY_FILE}: name an empty directory, or \
+        "data directory {} is not empty and has no {IDENTITY_FILE}: specify an empty directory, or \
          restore the file", .0.display()
     )]
     NotOurs(PathBuf),
@@ -168,12 +170,12 @@ impl DataDir {
                     && check(&path, &identity, config).is_ok()
                     && let Err(error) = write_identity(&path, &identity)
                 {
-                    tracing::warn!("{IDENTITY_FILE} and its copy are not both whole yet: {error}");
+                    tracing::warn!("cannot repair {IDENTITY_FILE} or its copy yet: {error}");
                 }
                 identity
             }
             None => {
-                let identity = new_identity(config).map_err(fail("draw random numbers"))?;
+                let identity = new_identity(config).map_err(fail("generate random numbers"))?;
                 for dir in cores.clone() {
                     fs::create_dir_all(&dir).map_err(fail("create the directory of a core"))?;
                 }
@@ -255,7 +257,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
         let identity = parse_identity(&text.body)?;
         match identity {
             Ok(ref ours) if !agrees(ours) => {
-                Err(format!("it is that of {}, which the log is not", ours.name()))
+                Err(format!("it belongs to {}, but the log does not", ours.name()))
             }
             identity => Ok(identity),
         }
@@ -273,7 +275,8 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
     let others = sealed::seals(path, &[CLUSTER_FILE, MEMBERS_FILE], u64::MAX - 1);
     if let Some(seal) = others.into_iter().find(|seal| agrees(&seal.owner)) {
         tracing::warn!(
-            "{} and its copy are missing, damaged or not of this node, and are written anew: this is the data of {}",
+            "{} and its copy are missing, damaged or from another node, and will be rewritten: the \
+             data belongs to {}",
             path.join(IDENTITY_FILE).display(),
             seal.owner.name()
         );

@@ -54,7 +54,7 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
             Err(DataDirError::Io { path, what: "read it", source })
         }
         Err(Unusable::Damaged { path, reason }) => {
-            tracing::warn!("{} is damaged ({reason}) and will be written again", path.display());
+            tracing::warn!("{} is damaged ({reason}) and will be rewritten", path.display());
             Ok((LayerMap::default(), false))
         }
     }
@@ -104,7 +104,7 @@ fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
         Ok((run.first..=run.last, layers.collect::<Result<_, _>>()?))
     });
     let map = LayerMap::new(runs.collect::<Result<Vec<_>, &str>>()?);
-    Ok(Ok(map.ok_or("its ranges of shards overlap or are empty")?))
+    Ok(Ok(map.ok_or("its shard ranges overlap or are empty")?))
 }
 
 fn render(map: &LayerMap) -> io::Result<String> {

@@ -136,7 +136,7 @@ fn free_port_range() -> io::Result<u16> {
             return Ok(first);
         }
     }
-    Err(io::Error::new(io::ErrorKind::AddrInUse, "found no range of free ports"))
+    Err(io::Error::new(io::ErrorKind::AddrInUse, "no free port range found"))
 }
 
 #[cfg(test)]

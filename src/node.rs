@@ -94,8 +94,8 @@ pub enum StartError {
     DataDir(#[from] DataDirError),
     /// The configured initial voters differ from those of the node's first start.
     #[error(
-        "this node first started with the voters {first}, not {now}: the initial voters cannot be changed; \
-         leave --voter (or 'voters') away, or name the first ones"
+        "this node first started with the voters {first}, not {now}: the initial voters cannot be \
+         changed; omit --voter (or 'voters'), or list the initial voters"
     )]
     Voters {
         /// The voters of the first start.
@@ -104,7 +104,7 @@ pub enum StartError {
         now: String,
     },
     /// The membership thread could not be started.
-    #[error("cannot start the thread that keeps the members: {0}")]
+    #[error("cannot start the membership thread: {0}")]
     Keeper(std::io::Error),
     /// The host does not meet the requirements for running a core.
     #[error(transparent)]
@@ -146,8 +146,8 @@ pub enum StartError {
     },
     /// The admin port could not be opened.
     #[error(
-        "cannot listen for administration on {address}: {source}; choose another address with --admin \
-         HOST:PORT (`admin` in the file), or do without with --no-admin"
+        "cannot listen for administration on {address}: {source}; choose another address with \
+         --admin HOST:PORT (`admin` in the file), or disable the admin port with --no-admin"
     )]
     Admin {
         /// The address.
@@ -161,7 +161,8 @@ pub enum StartError {
 fn way_out(error: &OpenError) -> &'static str {
     match error {
         OpenError::Wal { source: coracle_wal::OpenError::Damaged(_), .. } => {
-            "; `coraclectl recover DATA_DIR` says what is left, and has the node go on with that"
+            "; `coraclectl recover DATA_DIR` reports which data is intact and lets the node \
+             continue with that data"
         }
         _ => "",
     }
@@ -182,7 +183,7 @@ fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListen
     let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
     let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));
     match own {
-        true => Err(std::io::Error::other("this node has it for its clients or its peers")),
+        true => Err(std::io::Error::other("this node uses the port for its clients or its peers")),
         false => AdminListener::bind(address),
     }
 }
@@ -895,7 +896,7 @@ fn core_config(
         voters: keeper.voters(),
         instance: random_u128().map_err(|source| StartError::Core {
             core: CoreId(0),
-            reason: format!("no random numbers: {source}"),
+            reason: format!("cannot generate random numbers: {source}"),
         })?,
         election_timeout: config.election_timeout(),
         lease: config.lease_drift_ppm.map(|drift_ppm| LeaseConfig { drift_ppm }),
@@ -989,7 +990,7 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
             Ok(Ok(core)) => opened.push(core),
             Ok(Err(error)) => drop(failure.get_or_insert(error)),
             Err(mpsc::RecvError) => {
-                let reason = "its thread ended before it was ready".to_owned();
+                let reason = "its thread exited before it was ready".to_owned();
                 failure.get_or_insert(StartError::Core { core: CoreId(0), reason });
             }
         }

@@ -128,7 +128,8 @@ pub(crate) fn read<T>(
             Ok((Some((value, body)), seal, _)) => {
                 if generation > 0 {
                     tracing::warn!(
-                        "{} is missing, damaged or not of this node: its second copy is used and takes its place",
+                        "{} is missing, damaged or from another node: restoring it from its second \
+                         copy",
                         dir.join(name.replace(".copy", ".toml")).display()
                     );
                 }

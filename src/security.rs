@@ -29,7 +29,8 @@ impl Security {
         }
         if files.client_ca.is_some() && files.client_ca == files.ca {
             tracing::warn!(
-                "clients and nodes share an authority, so any client has full access: give clients one of their own"
+                "clients and nodes share a certificate authority, so any client has full access: \
+                 use a separate authority for clients"
             );
         }
         Ok(Self { tls, admin_token })
@@ -50,10 +51,11 @@ impl Security {
         }
         match self.admin_token {
             None => tracing::warn!(
-                "the admin port {address} has no authentication: give --admin-token-file, or require TLS"
+                "the admin port {address} has no authentication: set --admin-token-file, or \
+                 require TLS"
             ),
             Some(_) => tracing::warn!(
-                "the admin port {address} takes its token in plain text: require TLS"
+                "the admin port {address} receives its token in plain text: require TLS"
             ),
         }
     }

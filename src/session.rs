@@ -17,7 +17,7 @@ use crate::{Layer, NodeHandle, ProposeError, ShardId};
 pub enum SessionError {
     /// All attempts failed. A request stays pending: retry it with [`SessionClient::resume`], or
     /// abandon it with [`SessionClient::give_up`].
-    #[error("no answer after {attempts} attempts, the last one: {last}")]
+    #[error("no response after {attempts} attempts; last error: {last}")]
     Unanswered {
         /// The request, or `None` if another session operation failed.
         request: Option<RequestId>,
@@ -42,7 +42,7 @@ pub enum SessionError {
     #[error("the session has expired; open another one")]
     Expired,
     /// The shard's response is not a valid session reply.
-    #[error("this is no answer of sessions: {0}")]
+    #[error("not a valid session reply: {0}")]
     Malformed(#[from] Malformed),
 }
 
@@ -124,7 +124,7 @@ where
         attempts_max: u32,
         pause: P,
     ) -> Result<Self, SessionError> {
-        assert!(!nodes.is_empty(), "a session client needs a node to talk to");
+        assert!(!nodes.is_empty(), "a session client needs at least one node");
         let lacks_sessions = |layers: &[Layer]| !layers.iter().any(|layer| layer.is_sessions());
         if nodes.iter().filter_map(|node| node.layers(shard)).any(lacks_sessions) {
             let why = Malformed("the shard has no sessions: wrap its state machine in `Sessions`");
@@ -190,7 +190,7 @@ where
         match SessionReply::decode(&reply)? {
             SessionReply::Done => Ok(()),
             SessionReply::UnknownSession => Err(SessionError::Expired),
-            _ => Err(Malformed("the reply is to something else").into()),
+            _ => Err(Malformed("the reply does not match the request").into()),
         }
     }
 

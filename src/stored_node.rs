@@ -33,19 +33,19 @@ pub enum StoredNodeError {
     #[error("{} does not exist", .0.display())]
     NotThere(PathBuf),
     /// The path is a file.
-    #[error("{} is a file: name the data directory of a node (serve --data-dir)", .0.display())]
+    #[error("{} is a file: specify the data directory of a node (serve --data-dir)", .0.display())]
     File(PathBuf),
     /// The directory is empty.
     #[error("{} is empty: no node has stored anything there yet", .0.display())]
     Empty(PathBuf),
     /// The path is the directory of a single core.
     #[error(
-        "{} is the directory of one core: name the data directory that it is in", .0.display()
+        "{} is the directory of one core: specify the data directory that contains it", .0.display()
     )]
     Core(PathBuf),
     /// The path is the parent of one or more data directories.
     #[error(
-        "{} is no data directory of a node, but has some in it: {}", path.display(), found.join(", ")
+        "{} is not a data directory, but has some in it: {}", path.display(), found.join(", ")
     )]
     Above {
         /// The path.
@@ -54,7 +54,7 @@ pub enum StoredNodeError {
         found: Vec<String>,
     },
     /// The path is an unrelated directory.
-    #[error("{} is no data directory of a node: it has no {IDENTITY_FILE}", .0.display())]
+    #[error("{} is not a data directory: it has no {IDENTITY_FILE}", .0.display())]
     NotOurs(PathBuf),
     /// The directory's files are unusable.
     #[error(transparent)]
@@ -98,7 +98,7 @@ impl StoredNode {
         if !in_range(identity.cores.into(), crate::limits::CORES_MAX.into())
             || !in_range(identity.shards.into(), crate::limits::SHARDS_MAX.into())
         {
-            return Err(damaged("its numbers of cores and shards can't be".to_owned()).into());
+            return Err(damaged("its core or shard count is out of range".to_owned()).into());
         }
         let knowledge = members::read(path, &identity)?.unwrap_or_default();
         Ok(Self { path: path.to_owned(), identity, incarnation, knowledge })
@@ -222,7 +222,7 @@ impl StoredNode {
         cluster: ClusterUuid,
     ) -> Result<Successor, DataDirError> {
         let fail = |what| move |source| DataDirError::Io { path: path.to_owned(), what, source };
-        let incarnation = random_u128().map_err(fail("draw random numbers"))?;
+        let incarnation = random_u128().map_err(fail("generate random numbers"))?;
         // Use the newest format, because the directory may receive entries from nodes with a newer
         // format than this one.
         let identity = Identity {
@@ -319,7 +319,8 @@ impl Successor {
         members::write(path, &self.node.identity, &self.node.knowledge)?;
         crate::layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
-        like(path, &self.model).map_err(fail("give its files to the owner of the old ones"))?;
+        like(path, &self.model)
+            .map_err(fail("change the owner of its files to match the old directory"))?;
         Ok(self.node)
     }
 }

@@ -178,7 +178,8 @@ fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
     let recovery_max =
         Duration::from_millis(wait::from_env("CORACLE_FAULT_RECOVERY_MS_MAX", 30_000));
     let slow = nemesis.recoveries().iter().filter(|recovery| **recovery > recovery_max);
-    let slow = slow.map(|time| format!("it took {time:?} until all was served again").into());
+    let slow =
+        slow.map(|time| format!("it took {time:?} until all shards were served again").into());
     wrong.extend(slow.collect::<Vec<_>>());
     summary(&mut cluster, &nemesis, &traffic, wrong.len());
     if !wrong.is_empty() {
@@ -209,10 +210,10 @@ fn clients_notice_no_lost_packets() {
     let _alone = wait::alone();
     let test = "clients_notice_no_lost_packets";
     if !namespace::is_possible() {
-        return wait::skip(test, "network namespaces take root; the proxy has to do");
+        return wait::skip(test, "network namespaces require root; using the proxy");
     }
     match Cluster::prepare_in_namespaces() {
-        Err(reason) => wait::skip(test, &format!("{reason}; the proxy has to do")),
+        Err(reason) => wait::skip(test, &format!("{reason}; using the proxy")),
         Ok(cluster) => run_as_asked(cluster, 1),
     }
 }

@@ -48,7 +48,7 @@ fn bytes_asleep(shards: u32) -> usize {
     let before = MEMORY.current_usage();
     let cluster = LocalCluster::start(&config, |_| Box::<KvSessions>::default()).unwrap();
     let nodes = cluster.handles();
-    wait::until("all shards asleep", Duration::from_secs(120), || awake(&nodes));
+    wait::until("all shards to quiesce", Duration::from_secs(120), || awake(&nodes));
     let bytes = MEMORY.current_usage().saturating_sub(before);
     cluster.stop();
     bytes
@@ -62,6 +62,6 @@ fn awake(nodes: &[NodeHandle]) -> Result<(), String> {
     let leaderless = replicas.filter(|replica| replica.leader.is_none()).count();
     match (cores.len(), awake, leaderless) {
         (NODES, 0, 0) => Ok(()),
-        _ => Err(format!("{awake} replicas awake, {leaderless} without a leader")),
+        _ => Err(format!("{awake} replicas active, {leaderless} without a leader")),
     }
 }

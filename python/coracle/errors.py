@@ -21,4 +21,4 @@ class OutcomeUnknown(CoracleError):
 
 
 class Rejected(CoracleError):
-    """`query` raised an exception, or `sessions` is not as on the nodes. Repeating the call does not help."""
+    """`query` raised an exception, or `sessions` does not match the nodes. Repeating the call does not help."""

@@ -109,7 +109,7 @@ impl Wake for Notify {
     fn wake(self: Arc<Self>) {
         let mut tokens = lock(&self.0.tokens);
         if tokens.is_empty() {
-            (&self.0.writer).write_all(&[0]).expect("the socket is empty, and we hold both ends");
+            (&self.0.writer).write_all(&[0]).expect("the socket is empty and both ends are open");
         }
         tokens.push(self.1);
     }

@@ -120,7 +120,8 @@ impl Client {
             let reply = pending.await.map_err(raise)?.reply;
             let lost = || {
                 CoracleError::new_err(
-                    "the proposal was applied, but its session had no room to keep the reply",
+                    "the proposal was applied, but its reply did not fit in the session's reply \
+                     cache",
                 )
             };
             Ok(Value::Bytes(reply.ok_or_else(lost)?.into()))
@@ -135,7 +136,9 @@ impl Client {
                 && let Some(layers) = client.layers(shard).await.map_err(raise)?
                 && layers.iter().any(|layer| layer.is_sessions()) != sessions
             {
-                return Err(Rejected::new_err(format!("`sessions` is not as on shard {shard}")));
+                return Err(Rejected::new_err(format!(
+                    "the `sessions` option does not match shard {shard}"
+                )));
             }
             Ok(client.propose_batch(shard, batch).await)
         })

@@ -54,14 +54,14 @@ impl Administered {
             ));
         }
         if let Some(meant) = envelope.cluster.as_deref().filter(|meant| *meant != cluster) {
-            return refused(format!("this is a node of cluster {cluster}, not of {meant}"));
+            return refused(format!("this node belongs to cluster {cluster}, not {meant}"));
         }
         if let Some(meant) = &envelope.cluster_uuid {
             let uuid = within(deadline, self.handle.cluster_uuid())?.map(|uuid| uuid.to_string());
             if uuid.as_ref() != Some(meant) {
                 let uuid = uuid.unwrap_or_else(|| "none yet".to_owned());
                 return refused(format!(
-                    "node {own} belongs to another cluster than was meant, though both are called {cluster}: its number \
+                    "node {own} belongs to another cluster that is also named {cluster}: its UUID \
                      is {uuid}, not {meant}; nothing was done"
                 ));
             }
@@ -162,10 +162,12 @@ impl Administered {
     fn set(&self, name: &str, value: &str, deadline: Instant) -> Result<Answer, Failure> {
         if name == LOG {
             let Some(log) = &self.options.log else {
-                return Err(refused("the log of this process is not ours to filter"));
+                return Err(refused(
+                    "the admin port does not control the log filter of this process",
+                ));
             };
             log.set(value).map_err(refused)?;
-            tracing::info!("the log filter is '{value}' now");
+            tracing::info!("the log filter is now '{value}'");
             return Ok(Answer::Done);
         }
         let setting = settings::parse(name, value).map_err(refused)?;
@@ -265,7 +267,7 @@ pub(super) fn refused(message: impl ToString) -> Failure {
 }
 
 pub(super) fn within<F: Future>(deadline: Instant, future: F) -> Result<F::Output, Failure> {
-    let late = "it takes longer than was to be waited; it may still happen, look again";
+    let late = "the request timed out but may still complete; check the status again";
     wait_until(deadline, future).ok_or_else(|| Failure::new(FailureKind::Unknown, late))
 }
 

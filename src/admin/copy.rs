@@ -37,7 +37,7 @@ impl Administered {
             Failure::new(FailureKind::NotYet, format!("the snapshot of shard {shard}: {reason}"))
         };
         if index < confirmed.applied {
-            return Err(again("an older one was under way".to_owned()));
+            return Err(again("an older snapshot was in progress".to_owned()));
         }
         // A confirmed leader has applied an entry of its own term. If the leader has changed since,
         // these files do not exist.
@@ -92,7 +92,7 @@ impl SnapshotCopy {
             let report = |error: &io::Error| report_if_damaged(&self.core, self.manifest.id, error);
             self.chunks.read_exact(&mut bytes).inspect_err(report)?;
             if crc32fast::hash(&bytes) != chunk.checksum {
-                let text = format!("the chunk at byte {offset} has a wrong checksum");
+                let text = format!("checksum mismatch in the chunk at byte {offset}");
                 let error = io::Error::new(ErrorKind::InvalidData, text);
                 report(&error);
                 return Err(error);

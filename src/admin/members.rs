@@ -34,7 +34,7 @@ impl Administered {
                 Ok(Answer::Done)
             }
             Err(RemoveMemberError::Unknown(_)) => Err(refused(format!(
-                "there is no node {id} to remove: this node knows of none with that id, neither now nor before"
+                "there is no node {id} to remove: no current or former member has that id"
             ))),
             Err(error) => Err(remove_failure(&error)),
         }

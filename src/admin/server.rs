@@ -31,9 +31,9 @@ pub(crate) fn start(
     security: Security,
 ) -> io::Result<Acceptor> {
     let (id, address) = (handle.id(), listener.local_addr()?);
-    tracing::info!("node {id}: administered at {address}");
+    tracing::info!("node {id}: admin port at {address}");
     security.warn_of_admin_port(address);
-    let full = format!("{CONNECTIONS_MAX} admin connections are open already; close one");
+    let full = format!("{CONNECTIONS_MAX} admin connections are already open; close one");
     let busy = encode(&Reply::Error(Failure::new(FailureKind::NotYet, full)))?;
     let node = Administered { handle, options, tracing: Mutex::default() };
     Acceptor::start(format!("admin-{id}"), listener, busy, move |socket| {
@@ -76,8 +76,9 @@ fn serve(
             Line::Whole(line) => line,
             Line::End => return Ok(()),
             Line::TooLong => {
-                return connection
-                    .reply(&invalid(format!("a request has at most {REQUEST_BYTES_MAX} bytes")));
+                return connection.reply(&invalid(format!(
+                    "the request exceeds the limit of {REQUEST_BYTES_MAX} bytes"
+                )));
             }
         };
         let envelope: Envelope = match serde_json::from_slice(&line) {
@@ -89,7 +90,7 @@ fn serve(
         };
         match (token, &envelope.token) {
             (Some(_), None) => {
-                return connection.refuse("this port needs the admin token: give --token-file");
+                return connection.refuse("this port needs the admin token: pass --token-file");
             }
             (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
                 return connection.refuse("the admin token is wrong");
@@ -133,7 +134,7 @@ impl<'a> Connection<'a> {
         let over = |stream| Self { stream, buffer: Vec::new() };
         match (port, first) {
             (Some(port), [HANDSHAKE]) => Stream::accept(timed, port).map(over),
-            (None, [HANDSHAKE]) => over(Stream::plain(timed)).refuse("this port has no TLS"),
+            (None, [HANDSHAKE]) => over(Stream::plain(timed)).refuse("this port does not use TLS"),
             (Some(port), _) if !port.takes_plain_text => over(Stream::plain(timed))
                 .refuse("this port requires TLS: give --tls-ca, and a certificate or the token"),
             _ => Ok(over(Stream::plain(timed))),

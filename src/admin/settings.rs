@@ -12,13 +12,13 @@ pub const LOG: &str = "log";
 
 /// The name of each setting and a description of its values.
 pub const SETTINGS: &[(&str, &str)] = &[
-    (LOG, "what to log, such as info or coracle_engine=debug"),
+    (LOG, "log filter, such as info or coracle_engine=debug"),
     ("priority", "leader priority, -8 to 8"),
     ("spread_leaders", "on or off: balance the number of leaders per node"),
     ("snapshot_interval_s", "seconds between snapshots of a changed shard; 0: only by size"),
     ("keep_log_s", "seconds to keep log for a follower that is down"),
     ("transfer_mib_per_s", "limit for sending snapshots, in MiB per core and second; 0: none"),
-    ("replica_read_staleness_ms", "largest staleness of reads after READONLY, in ms; 0: no limit"),
+    ("replica_read_staleness_ms", "maximum staleness of reads after READONLY, in ms; 0: no limit"),
 ];
 
 /// Returns the current values by name, excluding the log filter.
@@ -43,17 +43,17 @@ pub fn by_name(settings: &Settings) -> BTreeMap<String, String> {
 pub fn parse(name: &str, value: &str) -> Result<Setting, String> {
     let number = |max: u64| match value.parse::<u64>() {
         Ok(number) if number <= max => Ok(number),
-        _ => Err(format!("{name} is a number from 0 to {max}, not '{value}'")),
+        _ => Err(format!("{name} must be a number from 0 to {max}, not '{value}'")),
     };
     match name {
         "priority" => match value.parse::<i8>() {
             Ok(priority) => Ok(Setting::Priority(priority)), // the core checks the range
-            Err(_) => Err(format!("priority is a number from -8 to 8, not '{value}'")),
+            Err(_) => Err(format!("priority must be a number from -8 to 8, not '{value}'")),
         },
         "spread_leaders" => match value {
             "on" => Ok(Setting::SpreadLeaders(true)),
             "off" => Ok(Setting::SpreadLeaders(false)),
-            _ => Err(format!("spread_leaders is on or off, not '{value}'")),
+            _ => Err(format!("spread_leaders must be on or off, not '{value}'")),
         },
         "snapshot_interval_s" => {
             let seconds = number(SECONDS_MAX)?;
@@ -75,8 +75,8 @@ fn unknown(name: &str) -> String {
     }
     let names: Vec<&str> = SETTINGS.iter().map(|(name, _)| *name).collect();
     format!(
-        "'{name}' cannot be changed while the node runs; these can: {}. For others, change its \
-         configuration and start it again",
+        "'{name}' cannot be changed while the node runs; these can: {}. For other settings, edit \
+         the configuration and restart the node",
         names.join(", ")
     )
 }

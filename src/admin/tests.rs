@@ -137,7 +137,7 @@ fn members_come_and_go() {
     assert_eq!(fixture.ask(Request::RemoveMember { id: 2 }), Reply::Ok(Answer::Done));
     assert_eq!(fixture.ask(Request::RemoveMember { id: 2 }), Reply::Ok(Answer::Done), "once more");
     let (kind, why) = fixture.refusal(Request::RemoveMember { id: 9 });
-    assert_eq!(kind, FailureKind::Refused, "it never was there: {why}");
+    assert_eq!(kind, FailureKind::Refused, "the node was never a member: {why}");
     assert!(why.contains("no node 9"), "{why}");
     let Reply::Ok(Answer::Members(members)) = fixture.ask(Request::Members) else { panic!() };
     assert_eq!(
@@ -231,7 +231,7 @@ fn settings_change_while_the_node_runs() {
         assert!(says, "{name} {value}: {why}");
     }
     let Reply::Ok(Answer::Settings(now)) = fixture.ask(Request::Settings) else { panic!() };
-    assert_eq!(now["priority"], "-3", "what was refused has changed nothing");
+    assert_eq!(now["priority"], "-3", "refused requests change nothing");
 }
 
 #[test]
@@ -272,10 +272,10 @@ fn nonsense_is_answered_and_ends_the_connection() {
                 |r: &Reply| matches!(r, Reply::Error(f) if f.kind == FailureKind::Invalid);
             assert!(invalid(reply), "{shown:?}: {reply:?}");
         }
-        assert!(replies.len() <= 1, "{shown:?}: what follows nonsense is not looked at");
+        assert!(replies.len() <= 1, "{shown:?}: input after an invalid request is ignored");
     }
     let Reply::Ok(Answer::Status(status)) = fixture.ask(Request::Status) else { panic!() };
-    assert!(!status.drained, "no request among the nonsense was carried out");
+    assert!(!status.drained, "no request in the invalid input was executed");
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn a_request_may_come_in_pieces_and_several_at_once() {
     stream.get_mut().shutdown(Shutdown::Write).unwrap();
     let mut rest = Vec::new();
     stream.read_to_end(&mut rest).unwrap();
-    assert_eq!(rest, b"", "half a request is none");
+    assert_eq!(rest, b"", "a partial request is ignored");
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn connections_are_bounded_and_room_comes_back() {
         if asked.is_ok() && stream.read_line(&mut answer).is_ok() && answer.contains("ok") {
             break;
         }
-        assert!(Instant::now() < deadline, "no room came back");
+        assert!(Instant::now() < deadline, "no connection slot was freed");
         std::thread::yield_now();
     }
 }

@@ -14,7 +14,7 @@ impl Administered {
         let cores = self.handle.cores();
         let restart = |core: usize, shortest| {
             within(Instant::now() + WAIT_DEFAULT, cores[core].trace(shortest))?
-                .ok_or_else(|| not_yet("a core is overloaded or has ended"))
+                .ok_or_else(|| not_yet("a core is overloaded or has stopped"))
         };
         let begun = (0..cores.len()).try_for_each(|core| restart(core, Some(shortest)).map(drop));
         if begun.is_ok() {

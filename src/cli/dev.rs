@@ -99,7 +99,7 @@ fn write_welcome(
             member.id, member.client_host, member.client_port
         )?;
     }
-    let goes = if temporary { " (goes at exit; keep it with --data-dir)" } else { "" };
+    let goes = if temporary { " (deleted on exit; keep it with --data-dir)" } else { "" };
     writeln!(out, "data: {}{goes}", data_dir.display())?;
     writeln!(out)?;
     writeln!(out, "Try, in another terminal:")?;

@@ -42,8 +42,7 @@ impl Lines {
         let dropped = lines.dropped.clone();
         // Report through the queue, which is empty by then, so that the line is formatted like all
         // others.
-        let report =
-            |lost| tracing::error!("{lost} lines of the log were dropped: stderr took nothing");
+        let report = |lost| tracing::error!("{lost} log lines were dropped: stderr was blocked");
         let write = move || write_out(&items, &dropped, &mut io::stderr(), report);
         thread::Builder::new().name("log".to_owned()).spawn(write)?;
         Ok(lines)
@@ -144,7 +143,7 @@ mod tests {
         drop(lines);
         write_out(&items, &dropped, &mut out, drop);
         assert_eq!(String::from_utf8(out).unwrap(), "a\nb\n");
-        assert_eq!(dropped.load(Ordering::Relaxed), 2, "nobody is left to be told");
+        assert_eq!(dropped.load(Ordering::Relaxed), 2, "no later line reports the loss");
     }
 
     #[test]

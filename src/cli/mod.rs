@@ -65,7 +65,7 @@ pub fn run() -> ExitCode {
     }
     let log = match log::start(filter, cli.log_format) {
         Ok(log) => log,
-        Err(error) => return fail(&format!("the thread for the log can't be started: {error}")),
+        Err(error) => return fail(&format!("cannot start the logging thread: {error}")),
     };
     coracle::abort_on_panic();
     flush_on_panic();

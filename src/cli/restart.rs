@@ -33,7 +33,7 @@ pub fn pause_after(ran: Duration) -> Duration {
 
 /// Sends a restart request when the log of any core fails.
 pub fn watch(node: NodeHandle, requests: Sender<Request>) -> Result<(), Box<dyn Error>> {
-    let mut events = node.subscribe().ok_or("the node's events can't be followed")?;
+    let mut events = node.subscribe().ok_or("cannot subscribe to the node's events")?;
     let watch = async move {
         loop {
             // Check the status before the first event too, and after missed events.
@@ -62,5 +62,5 @@ pub fn begin_anew() -> Box<dyn Error> {
     log::flush();
     // This path refers to the running binary, even if an upgrade has replaced its file.
     let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
-    format!("the log failed, and the program can't be started again: {error}").into()
+    format!("the log failed, and the process cannot restart: {error}").into()
 }

@@ -230,7 +230,7 @@ impl Args {
             let ((mut client_host, client_port), (mut peer_host, peer_port)) = (client, peer);
             if let Some(host) = self.announce.map(bracketed) {
                 if client_host != peer_host {
-                    return Err("--announce needs --client and --peer at the same host".into());
+                    return Err("--announce requires the same host in --client and --peer".into());
                 }
                 config.listen = Some(client_host);
                 (client_host, peer_host) = (host.clone(), host);
@@ -297,7 +297,7 @@ pub fn run(args: Args, admin: AdminOptions) -> Result<(), Box<dyn Error>> {
         notify("STOPPING=1");
         tracing::info!("{signal}: draining and stopping");
     } else {
-        tracing::warn!("a log failed: the node stops and starts again");
+        tracing::warn!("a log failed: restarting the node");
     }
     node.stop();
     tracing::info!("stopped");

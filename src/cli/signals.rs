@@ -53,7 +53,7 @@ impl StopSignals {
             let mut asked = false;
             while let Ok(signal) = wait_for(&set) {
                 if asked || !is_awaited.load(Ordering::SeqCst) {
-                    tracing::warn!("{}: ending at once", name_of(signal));
+                    tracing::warn!("{}: exiting immediately", name_of(signal));
                     log::flush();
                     process::exit(128 + signal); // as a shell reports it
                 }

@@ -68,11 +68,12 @@ impl<E: ClientEnv> Connection<E> {
             Ok(AnyResponse::Basic(Response::Failed { text, .. })) => {
                 return Err(io::Error::other(text));
             }
-            Ok(_) => return Err(io::Error::other("unexpected response to the greeting")),
+            Ok(_) => return Err(io::Error::other("unexpected handshake response")),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => {
-                let text =
-                    format!("no greeting ({error}); is this the peer port of an up-to-date node?");
+                let text = format!(
+                    "handshake failed ({error}); is this the peer port of an up-to-date node?"
+                );
                 return Err(io::Error::other(text));
             }
         };
@@ -98,7 +99,7 @@ impl<E: ClientEnv> Connection<E> {
     pub(super) async fn call(&self, request: &AnyRequest, deadline: Instant) -> AnyResponse {
         let mut call = self.start(request);
         if let Call::Refused(response) = call {
-            return response.expect("it was not polled");
+            return response.expect("the call has not been polled yet");
         }
         let response = before(&self.env, deadline, &mut call).await;
         response.flatten().unwrap_or_else(|| self.abandon(&call))
@@ -110,7 +111,7 @@ impl<E: ClientEnv> Connection<E> {
             return Call::Refused(Some(failed(Cause::Elsewhere, reason)));
         }
         if self.unsent.borrow().len() > CLIENT_UNSENT_BYTES_MAX {
-            let text = "it does not keep up with the requests";
+            let text = "the node cannot keep up with the requests";
             return Call::Refused(Some(failed(Cause::Overloaded, text)));
         }
         self.last_id.set(self.last_id.get() + 1);
@@ -140,7 +141,7 @@ impl<E: ClientEnv> Connection<E> {
     /// Sends and receives until the connection fails. Passes each new description to `learn`, which
     /// may reject it.
     pub(super) async fn run(&self, learn: impl Fn(&Description) -> Result<(), String>) {
-        let (reader, writer) = self.stream.take().expect("a connection runs once");
+        let (reader, writer) = self.stream.take().expect("a connection is run only once");
         let Err(error) =
             try_join3(self.receive(reader, learn), self.send(writer), self.watch()).await;
         self.ended.replace(Some(format!("connection lost: {error}")));
@@ -184,7 +185,7 @@ impl<E: ClientEnv> Connection<E> {
         loop {
             self.env.sleep(self.peer.election_timeout).await;
             if self.unanswered.replace(self.unanswered.get() + 1) >= SILENCE_TIMEOUTS {
-                return Err(io::Error::other("the node is silent"));
+                return Err(io::Error::other("the node is not responding"));
             }
             self.push(DESCRIBE, &AnyRequest::Basic(Request::Describe));
         }
@@ -239,7 +240,7 @@ async fn next_response(
         if is_tls(received) {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                "this port requires TLS: give the client a certificate",
+                "this port requires TLS: configure a client certificate",
             ));
         }
         if let Some(response) = AnyResponse::decode(received).map_err(io::Error::other)? {

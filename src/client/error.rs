@@ -12,7 +12,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum ClientError {
     /// An address is malformed, or no address was given.
-    #[error("{0:?} is not an address: give the peer address of at least one node, as HOST:PORT")]
+    #[error("{0:?} is not an address: specify the peer address of at least one node, as HOST:PORT")]
     Address(String),
     /// The client could not obtain a thread or file descriptor.
     #[error("cannot start the client: {0}")]
@@ -24,10 +24,12 @@ pub enum ClientError {
     #[error("the cluster was unavailable until the timeout: {0}")]
     Unavailable(String),
     /// The proposal **may or may not** be applied.
-    #[error("outcome unknown, read before you repeat the proposal: {0}")]
+    #[error("outcome unknown, read the state before you retry the proposal: {0}")]
     OutcomeUnknown(Cow<'static, str>),
     /// The client's request queue is full.
-    #[error("too many requests of this client are in flight: wait for some, then try again")]
+    #[error(
+        "this client has too many requests in flight: wait for some to complete, then try again"
+    )]
     Overloaded,
     /// The disk is full on the leader or on a majority of the replicas.
     #[error("no space: the shard refuses writes until its disks have room again")]
@@ -47,7 +49,7 @@ pub enum ClientError {
         max: usize,
     },
     /// The request **was** executed, but its reply is too large to send.
-    #[error("the request was carried out, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
+    #[error("the request was executed, but its reply exceeds {REMOTE_REPLY_BYTES_MAX} bytes")]
     ReplyTooLarge,
     /// There is no such shard.
     #[error("there is no shard {shard}: the cluster has {shards}, numbered from 0")]

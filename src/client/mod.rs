@@ -141,7 +141,7 @@ async fn run(
     dispatch::run(router, queue).await;
 }
 
-const THREAD_ENDED: &str = "the thread of the client has ended, or belongs to the parent process";
+const THREAD_ENDED: &str = "the client thread has exited, or belongs to the parent process";
 
 impl Client {
     /// Connects with the default settings; see [`Client::builder`].

@@ -67,7 +67,7 @@ impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
 
     /// Sends a proposal. The pipeline must not be halted.
     pub(super) fn send(&mut self, tag: T, request: &AnyRequest) {
-        let call = self.connection.as_ref().expect("it has resumed").start(request);
+        let call = self.connection.as_ref().expect("the request has resumed").start(request);
         self.is_halted |= call.is_refused();
         self.in_flight.push_back((tag, call));
     }
@@ -94,7 +94,7 @@ impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
         let response = response.unwrap_or_else(|| connection.abandon(call));
         let outcome = self.route.review_proposal(connection.peer.node, response);
         self.is_halted |= matches!(outcome, Ok(None) | Err(ClientError::OutcomeUnknown(_)));
-        let (tag, _) = self.in_flight.pop_front().expect("it was polled");
+        let (tag, _) = self.in_flight.pop_front().expect("the request was polled");
         Poll::Ready((tag, outcome))
     }
 }

@@ -106,7 +106,7 @@ impl<E: ClientEnv> Router<E> {
             let connection = opened.map_err(|error| failed(error.to_string()))?;
             router
                 .upgrade()
-                .ok_or("the client has ended")?
+                .ok_or("the client has stopped")?
                 .learn(&connection.peer)
                 .map_err(failed)?;
             Ok(Rc::new(connection))
@@ -125,7 +125,7 @@ impl<E: ClientEnv> Router<E> {
     }
 
     fn learn(&self, peer: &Description) -> Result<(), String> {
-        let theirs = peer.members.identity.ok_or("this node has found no cluster yet")?;
+        let theirs = peer.members.identity.ok_or("this node has not discovered a cluster yet")?;
         if identity::compare(self.identity.get(), Some(theirs)) == Comparison::Foreign {
             return Err(format!("this node belongs to another cluster, {}", theirs.uuid));
         }
@@ -433,7 +433,7 @@ impl<E: ClientEnv> Route<E> {
     }
 }
 
-pub(super) const MISMATCH: &str = "the response of the node does not fit the request";
+pub(super) const MISMATCH: &str = "the node's response does not match the request";
 
 /// Exponential backoff between attempts of one request. The first retry, usually a redirect, is
 /// immediate.

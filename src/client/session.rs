@@ -34,7 +34,7 @@ pub(super) fn in_doubt(error: ClientError) -> ClientError {
 /// The error for an in-doubt proposal whose session is gone. Only the original session can detect a
 /// duplicate.
 pub(super) const EXPIRED: ClientError = ClientError::OutcomeUnknown(std::borrow::Cow::Borrowed(
-    "the session has expired between two attempts, or the cluster has a new identity",
+    "the session expired between two attempts, or the cluster has a new identity",
 ));
 
 #[derive(Clone, Copy)]

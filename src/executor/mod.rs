@@ -163,14 +163,14 @@ pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
         lull_wanted: Cell::new(None),
         is_over: Cell::new(false),
     };
-    CORE.with(|place| assert!(place.set(Rc::new(core)).is_ok(), "a thread is one core only"));
+    CORE.with(|place| assert!(place.set(Rc::new(core)).is_ok(), "a thread runs only one core"));
     Ok(())
 }
 
 /// Runs this core until `main` completes, then cancels all remaining tasks.
 pub(crate) fn run<T: 'static>(main: impl Future<Output = T> + 'static) -> T {
     let run = drive(main, async |_: &Core, _, sleep_max| sleep_max);
-    run.now_or_never().expect("the loop waits within its turns")
+    run.now_or_never().expect("the event loop blocks instead of yielding")
 }
 
 /// Like [`run`], but calls `host` in each turn with the current time and the maximum sleep

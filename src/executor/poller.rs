@@ -152,7 +152,7 @@ impl Poller {
         let mut events = inner.events.borrow_mut();
         match inner.poll.borrow_mut().poll(&mut events, Some(sleep_max)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
-            result => result.expect("an epoll of our own can be asked"),
+            result => result.expect("polling the core's epoll instance succeeds"),
         }
         let sockets = inner.sockets.borrow();
         for event in &*events {

@@ -222,7 +222,7 @@ impl Ring {
         if let Err(error) = inner.enter(sleep_max) {
             let passes = [libc::ETIME, libc::EINTR, libc::EBUSY, libc::EAGAIN];
             let passes = error.raw_os_error().is_some_and(|code| passes.contains(&code));
-            assert!(passes, "a ring of our own can be asked: {error}");
+            assert!(passes, "cannot enter the core's io_uring: {error}");
         }
         inner.take_completed()
     }
@@ -484,7 +484,7 @@ impl Drop for Inner {
         if let Err(error) = &cancelled
             && error.raw_os_error() != Some(libc::ENOENT)
         {
-            tracing::warn!(%error, "the requests of sockets can't be cancelled");
+            tracing::warn!(%error, "cannot cancel socket requests");
         }
         while self.in_flight.get() > 0 {
             let uring = self.uring.get_mut();
@@ -494,7 +494,7 @@ impl Drop for Inner {
                 && let Err(error) = uring.submit_and_wait(1)
                 && error.kind() != io::ErrorKind::Interrupted
             {
-                tracing::error!(%error, "requests in flight are lost, their memory is leaked");
+                tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
                 std::mem::forget(self.streams.take());
                 return;
             }

@@ -1,7 +1,7 @@
 //! [`Waiter`] provides one descriptor that becomes readable when a core should wake up, for another
 //! reactor to watch.
 
-#![allow(unsafe_code, reason = "the poller keeps its descriptors as numbers")]
+#![allow(unsafe_code, reason = "the poller stores raw file descriptors")]
 
 use std::cell::Cell;
 use std::io;

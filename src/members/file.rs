@@ -191,7 +191,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         let found = parse(text)?;
         match found.book.get(NodeId(owner.node)).and_then(|own| own.incarnation) {
             Some(other) if format!("{other:032x}") != owner.incarnation => {
-                Err("it is that of another data directory".to_owned())
+                Err("it belongs to another data directory".to_owned())
             }
             _ => Ok(found),
         }
@@ -210,7 +210,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                     cluster?;
                     let path = dir.join(CLUSTER_FILE);
                     let fail =
-                        |source| DataDirError::Io { path, what: "draw its identity", source };
+                        |source| DataDirError::Io { path, what: "generate its identity", source };
                     Some(ClusterUuid::from_random(random_u128().map_err(fail)?))
                 }
             };
@@ -223,12 +223,12 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
         }
         (found, Ok(Some(cluster))) => {
             let Some(voters) = seals.find_map(|seal| seal.voters) else {
-                let missing = "it is missing, and its copy, too".to_owned();
+                let missing = "the file and its copy are missing".to_owned();
                 let missing = DataDirError::Members { path: dir.join(FILE), reason: missing };
                 return Err(found.err().unwrap_or(missing));
             };
             tracing::warn!(
-                "{} and its copy are lost: the other nodes are to say who belongs to the cluster",
+                "{} and its copy are lost: the member table will be fetched from the other nodes",
                 dir.join(FILE).display()
             );
             let voters = voters.into_iter().map(NodeId).collect();
@@ -270,7 +270,7 @@ fn read_as<T>(
 ) -> Result<Option<Found<T>>, DataDirError> {
     let parse = |text: &Text| match &text.seal {
         Some(seal) if !is_same_directory(&seal.owner, owner) => {
-            Err(format!("it is that of {}", seal.owner.name()))
+            Err(format!("it belongs to {}", seal.owner.name()))
         }
         _ => parse(&text.body),
     };
@@ -288,7 +288,7 @@ fn check_format(text: &str) -> Result<(), String> {
     }
     let Format { format } = toml::from_str(text).map_err(describe)?;
     if format > FORMAT {
-        return Err(format!("it has format {format}, this version knows up to {FORMAT}"));
+        return Err(format!("it has format {format}, but this version supports up to {FORMAT}"));
     }
     Ok(())
 }
@@ -314,7 +314,7 @@ fn parse(text: &str) -> Result<Knowledge, String> {
     for line in &content.member {
         let record = line.record()?;
         if book.get(record.id).is_some() {
-            return Err(format!("member {} is there twice", record.id));
+            return Err(format!("member {} is listed twice", record.id));
         }
         book.merge([record]);
     }

@@ -110,7 +110,8 @@ pub(super) fn members_to_obey(
             tracing::warn!("--member {flag} replaces the stored addresses {known}");
         } else {
             tracing::warn!(
-                "--member {flag} is out of date: that node has moved to {known} since. Update the configuration"
+                "--member {flag} is out of date: that node has since moved to {known}. Update the \
+                 configuration"
             );
         }
         is_changed

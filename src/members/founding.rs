@@ -72,7 +72,8 @@ fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberReco
         let named = config.members.iter().any(|member| member.id == node);
         if let Some(record) = book.get(node).filter(|_| knows_us && !named) {
             tracing::info!(
-                "{} has the data of node {node}, which counts this node, {}, among the members of its cluster",
+                "{} has the data of node {node}, which lists this node, {}, as a member of its \
+                 cluster",
                 path.display(),
                 own.id
             );

@@ -154,7 +154,8 @@ impl MembershipHandle {
         }
         if is_removed(service.knowledge(), config.id) {
             tracing::error!(
-                "this node, {}, was removed from the cluster; it takes no part until it is added again",
+                "this node, {}, was removed from the cluster; it is inactive until it is added \
+                 again",
                 config.id
             );
         }
@@ -211,7 +212,7 @@ impl MembershipHandle {
             Ok(address) if address == host => Some(format!("{address}:{port}")),
             Ok(address) => Some(format!("{host}/{address}:{port}")),
             Err(error) => {
-                tracing::warn!("--join: {error}; the members that are known are asked");
+                tracing::warn!("--join: {error}; contacting the known members instead");
                 None
             }
         }
@@ -363,7 +364,7 @@ impl MembershipHandle {
     fn decide(&mut self, decide: impl FnOnce(&mut MembershipService, u128)) {
         let random = match random_u128() {
             Ok(random) => random,
-            Err(error) => return tracing::warn!("no random numbers for an identity: {error}"),
+            Err(error) => return tracing::warn!("cannot generate a random identity: {error}"),
         };
         let before = self.service.knowledge().clone();
         decide(&mut self.service, random);
@@ -395,22 +396,24 @@ impl MembershipHandle {
         let id = self.service.own().id;
         match &waiting {
             Some(Waiting::ForOrder) => tracing::error!(
-                "node {id} has no data and knows no other node, so it can't tell whether there is a cluster already. It \
-                 serves nothing until another node reaches it. To found a new cluster, start it once with --new-cluster \
-                 (`new_cluster`); to join one, with --join HOST:PORT"
+                "node {id} has no data and knows no other node, so it cannot determine whether a \
+                 cluster already exists. It serves no requests until another node contacts it. To \
+                 create a new cluster, start it once with --new-cluster (`new_cluster`); to join \
+                 one, use --join HOST:PORT"
             ),
             Some(Waiting::ForOthers(missing)) => {
                 let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
                 tracing::warn!(
-                    "node {id} has no data. It founds a new cluster when all nodes that it knows are there and have none \
-                     either, and is still missing: {}. If there is no cluster and they have no vote at first, start it once \
-                     with --new-cluster",
+                    "node {id} has no data. It founds a new cluster when all nodes that it knows \
+                     are there and have no data either, and is still missing: {}. If there is no \
+                     cluster and those nodes are not initial voters, start it once with \
+                     --new-cluster",
                     missing.join(", ")
                 );
             }
             Some(Waiting::ForFounder(founder)) => tracing::warn!(
-                "node {id} has no data, and waits for node {founder}, which founds a new cluster, or for any node of an \
-                 existing one"
+                "node {id} has no data, and waits for node {founder} to create a new cluster, or \
+                 for any node of an existing one"
             ),
             // The core that contacts the join address logs the problem.
             Some(Waiting::ForJoin | Waiting::ForCallers) | None => {}
@@ -427,10 +430,9 @@ impl MembershipHandle {
             let id = self.service.own().id;
             match before.identity {
                 None => tracing::info!("node {id} belongs to cluster {}", identity.uuid),
-                Some(_) => tracing::info!(
-                    "the cluster of node {id} is called {} from now on",
-                    identity.uuid
-                ),
+                Some(_) => {
+                    tracing::info!("the cluster identity of node {id} is now {}", identity.uuid)
+                }
             }
         }
         if let (None, Some(fence)) = (before.book.fence(), now.book.fence()) {
@@ -458,8 +460,8 @@ impl MembershipHandle {
         if id == self.service.own().id {
             if now.removed && was_member {
                 tracing::error!(
-                    "this node, {id}, was removed from the cluster: the others do not talk to it any more; stop it, or \
-                     add it again"
+                    "this node, {id}, was removed from the cluster: the other nodes no longer \
+                     communicate with it; stop it, or add it again"
                 );
             } else if !now.removed && before.is_some() && !was_member {
                 tracing::info!("this node, {id}, was added to the cluster again");
@@ -470,8 +472,8 @@ impl MembershipHandle {
             tracing::info!("node {id} is a member of the cluster: {now}");
         } else if before.is_some_and(lost) {
             tracing::warn!(
-                "node {id} has another data directory than before: its data was lost or replaced; it votes again when \
-                 the others have brought it up to date"
+                "node {id} has another data directory than before: its data was lost or replaced; \
+                 it will vote again once it has caught up"
             );
         } else if before.is_some_and(|before| before.to_string() != now.to_string()) {
             tracing::info!("a member is reached at other addresses: {now}");

@@ -82,7 +82,7 @@ mod tests {
         let mut names = Names::default();
         assert_eq!(names.resolve("10.0.0.1"), "10.0.0.1");
         assert_eq!(names.resolve("[::1]"), "[::1]");
-        assert!(!names.any(), "what is an address is not looked up again");
+        assert!(!names.any(), "an IP address is not resolved again");
         let local = names.resolve("localhost");
         assert!(local.starts_with("127.") || local.starts_with("[::"), "{local}");
         let gone = Name { address: Some("10.0.0.9".to_owned()), failing: false };

@@ -60,7 +60,8 @@ impl Participation {
             (
                 self.leaderless,
                 "Shards without a leader",
-                "An election takes about a second. If this stays, start the nodes that are down and check the network.",
+                "An election takes about a second. If this persists, start the nodes that are down \
+                 and check the network.",
             ),
             (
                 self.recovering,

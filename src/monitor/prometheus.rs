@@ -24,20 +24,21 @@ const BY_CORE: &[Reading<u64>] = &[
     ("snapshots_taken_total", "Snapshots taken.", |core| core.counters.snapshots),
     ("snapshots_failed_total", "Snapshots given up.", |core| core.counters.snapshots_failed),
     ("snapshots_received_total", "Snapshots installed.", |core| core.counters.snapshots_received),
-    ("proposals_in_flight", "Proposals that wait for their commit.", |core| core.proposals_in_flight),
-    ("requests_queued", "Requests that the core has not taken yet.", |core| core.requests_queued),
+    ("proposals_in_flight", "Proposals waiting to be committed.", |core| core.proposals_in_flight),
+    ("requests_queued", "Requests queued for the core.", |core| core.requests_queued),
     ("log_backlog_bytes", "Bytes appended and not durable yet.", |core| core.log_backlog_bytes),
-    ("peer_backlog_bytes", "Bytes that wait to be sent to peers.", |core| core.peer_backlog_bytes),
+    ("peer_backlog_bytes", "Bytes waiting to be sent to peers.", |core| core.peer_backlog_bytes),
     ("peer_links_failed", "Nodes that only other nodes can reach.", |core| core.failed_links.len() as u64),
     ("log_memory_bytes", "Bytes of log entries in memory.", |core| core.counters.log_memory_bytes),
     ("disk_used_bytes", "Bytes of log and snapshots.", |core| core.counters.disk_bytes),
-    ("disk_limit_bytes", "Bytes that they may take; 0 if unknown.", |core| core.disk_limit_bytes),
+    ("disk_limit_bytes", "Disk budget for log and snapshots, in bytes; 0 if \
+        unknown.", |core| core.disk_limit_bytes),
     ("disk_full", "1 while writes are refused for lack of space.", |core| core.disk_is_full.into()),
     ("disk_stalled", "1 while the disk does not respond.", |core| core.disk_is_stalled.into()),
     ("log_failed", "1 after a write of the log has failed.", |core| core.log_has_failed.into()),
     ("replicas", "Running replicas.", |core| core.shards.len() as u64),
     ("replicas_active", "Replicas that are not quiescent.", |core| core.counters.shards_awake),
-    ("replicas_leaderless", "Replicas that know no leader.", |core| led_by(core, None)),
+    ("replicas_leaderless", "Replicas with no known leader.", |core| led_by(core, None)),
     ("replicas_behind", "Replicas that have not caught up with their leader.", behind),
     ("replicas_recovering", "Replicas that do not vote yet.", |core| core.counters.shards_returning),
     ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
@@ -114,7 +115,7 @@ struct Exposition(String);
 
 impl Exposition {
     fn line(&mut self, line: Arguments<'_>) {
-        writeln!(self.0, "{line}").expect("a string takes everything");
+        writeln!(self.0, "{line}").expect("writing to a String cannot fail");
     }
 
     fn head(&mut self, name: &str, help: &str) {

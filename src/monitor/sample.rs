@@ -76,6 +76,8 @@ pub(super) const LATENCIES: [Reading<Histogram>; 4] = [
     ("commit", "Time from appending a proposal until the leader has applied it.", |core| {
         core.commit
     }),
-    ("flush", "Time from appending to the log until that is durable.", |core| core.flush),
-    ("apply", "Time for applying the committed entries of one turn.", |core| core.apply),
+    ("flush", "Time from appending to the log until the write is durable.", |core| core.flush),
+    ("apply", "Time to apply the committed entries of one event loop iteration.", |core| {
+        core.apply
+    }),
 ];

@@ -152,7 +152,7 @@ where
     match outcome.recv() {
         Ok(Ok(())) => Ok(CoreHandle { name, thread: ProcessLocal::new(thread) }),
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(RuntimeError::Start { name, reason: "its thread ended at once".into() }),
+        Err(_) => Err(RuntimeError::Start { name, reason: "its thread exited immediately".into() }),
     }
 }
 

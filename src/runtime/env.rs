@@ -156,7 +156,7 @@ impl Env for GlommioEnv {
                 Either::Right(_) => {
                     return Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "TLS: no answer to the handshake",
+                        "TLS: no response to the handshake",
                     ));
                 }
             }

@@ -126,13 +126,13 @@ impl Handshakes {
                 };
                 self.in_time(began, handshake)
                     .await
-                    .unwrap_or_else(|| Err(io::Error::other("TLS: the handshake took too long")))
+                    .unwrap_or_else(|| Err(io::Error::other("TLS: the handshake timed out")))
             }
             _ if self.port.takes_plain_text => Ok(None),
             _ => {
                 writer.try_send(Bytes::from_static(self.refusal));
                 Err(io::Error::other(
-                    "this port requires TLS, and the other side has not begun with it",
+                    "this port requires TLS, but the other side did not start a TLS handshake",
                 ))
             }
         };

@@ -6,7 +6,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "gather writes and receives that the standard library does not offer"
+    reason = "vectored writes and receives that the standard library does not offer"
 )]
 
 use std::future::poll_fn;
@@ -256,9 +256,9 @@ impl SocketListener {
         let explain = |error: io::Error| {
             let hint = match error.kind() {
                 io::ErrorKind::AddrInUse => {
-                    "; another process has the port: stop it or take another"
+                    "; another process is using the port: stop it or choose another port"
                 }
-                io::ErrorKind::AddrNotAvailable => "; the address is not one of this machine",
+                io::ErrorKind::AddrNotAvailable => "; the address does not belong to this machine",
                 io::ErrorKind::PermissionDenied => "; ports below 1024 need privileges",
                 _ => "",
             };

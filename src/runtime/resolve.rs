@@ -45,7 +45,7 @@ pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
 pub(super) fn parse(address: &str) -> io::Result<SocketAddr> {
     let local = address.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
     local.as_deref().unwrap_or(address).parse().map_err(|_| {
-        let message = format!("{address:?} is not IP:PORT; resolve host names before");
+        let message = format!("{address:?} is not IP:PORT; resolve host names first");
         io::Error::new(io::ErrorKind::InvalidInput, message)
     })
 }

@@ -48,11 +48,11 @@ struct Keys(RefCell<Loading>);
 
 impl StateMachine for Keys {
     fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {
-        unreachable!("a dump is only restored");
+        unreachable!("a dump only supports restore");
     }
 
     fn query(&self, _: &Bytes, _: &mut BytesMut) {
-        unreachable!("a dump is only restored");
+        unreachable!("a dump only supports restore");
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {

@@ -133,7 +133,7 @@ impl<E: Env> Server<E> {
                 Err(error) => {
                     // For example, no file descriptors are left. A disconnecting client will free
                     // one.
-                    warn!(%error, "cannot accept a client, trying again");
+                    warn!(%error, "cannot accept a client, retrying");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -193,7 +193,7 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
     let deadline = shared.env.sleep(DRAIN_MAX);
     if let Either::Right(_) = select(pin!(all_left), pin!(deadline)).await {
         let left = shared.clients.borrow().len();
-        warn!(left, "clients did not take their last replies in time, closing them");
+        warn!(left, "closing clients that did not read their last replies in time");
     }
     // This also ends tasks that are waiting for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();
@@ -249,7 +249,8 @@ fn check_clients<E: Env>(shared: &Shared<E>) {
         .cloned()
         .collect();
     for client in overdue {
-        debug!(id = client.id, address = %client.address, "closing a client that takes nothing, or was idle");
+        debug!(id = client.id, address = %client.address, "closing a client that is idle or does \
+            not read its replies");
         client.kill();
     }
 }

@@ -51,7 +51,8 @@ async fn serve_core(context: ServiceContext, config: Config, directory: Director
     let most = clients_of_files(files, cores);
     if most < clients_max {
         tracing::warn!(
-            "{most} clients per core instead of {clients_max}: the process may have {files} files open (ulimit -Hn)"
+            "{most} clients per core instead of {clients_max}: the open file limit is {files} \
+             (ulimit -Hn)"
         );
     }
     let clients_max = clients_max.min(most);
@@ -67,11 +68,11 @@ fn warn_if_exposed(address: SocketAddr, config: &Config, needs_login: bool) {
     }
     if !needs_login && tls.is_none_or(|tls| tls.client_ca.is_none()) {
         tracing::warn!(
-            "the client port {address} has no authentication: give --requirepass-file or --acl-file"
+            "the client port {address} has no authentication: set --requirepass-file or --acl-file"
         );
     } else if tls.is_none() {
         tracing::warn!(
-            "the client port {address} takes passwords and data in plain text: require TLS"
+            "the client port {address} receives passwords and data in plain text: require TLS"
         );
     }
 }

@@ -276,7 +276,8 @@ impl<E: Env> Session<E> {
         if !is_http {
             return Err(refused);
         }
-        warn!(client = %self.client.address, "closing a connection that speaks HTTP to the port for Redis clients");
+        warn!(client = %self.client.address, "closing a connection that sent HTTP to the Redis \
+            client port");
         Ok(Step::Close)
     }
 

@@ -12,7 +12,7 @@ pub(crate) fn explain(error: &Error) -> io::Error {
             format!("the certificate of the other side {}", flaw_of(flaw))
         }
         Error::AlertReceived(Alert::CertificateRequired) => {
-            "the other side demands a certificate, and we have none".to_owned()
+            "the other side demands a certificate, but none is configured".to_owned()
         }
         Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
             refused("it is from an authority that is not trusted there")
@@ -42,17 +42,17 @@ pub(super) fn flaw_of(flaw: &Certificate) -> String {
         }
         Certificate::NotValidForNameContext { expected, .. } => {
             format!(
-                "is not valid for the host {}, which has to be among its subject alternative names",
+                "is not valid for the host {}, which must be among its subject alternative names",
                 expected.to_str()
             )
         }
         // rustls has no dedicated variants for these two errors, and `openssl` produces both by
         // default.
         other if other.to_string().contains("CaUsedAsEndEntity") => {
-            "is that of an authority; use one that the authority has issued".to_owned()
+            "is a CA certificate; use a certificate issued by the CA".to_owned()
         }
         other if other.to_string().contains("UnsupportedCertVersion") => {
-            "is of X.509 version 1; issue it with a subject alternative name".to_owned()
+            "uses X.509 version 1; issue it with a subject alternative name".to_owned()
         }
         other => format!("is not valid: {other}"),
     }
@@ -61,6 +61,6 @@ pub(super) fn flaw_of(flaw: &Certificate) -> String {
 pub(crate) fn closed_in_handshake() -> io::Error {
     io::Error::new(
         io::ErrorKind::UnexpectedEof,
-        "TLS: the other side has closed the connection in the handshake; does it use TLS?",
+        "TLS: the other side closed the connection during the handshake; does it use TLS?",
     )
 }

@@ -59,7 +59,7 @@ impl<S: Read + Write> Stream<S> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "TLS: no answer to the handshake; does the other side use TLS?",
+                        "TLS: no response to the handshake; does the other side use TLS?",
                     ));
                 }
                 Err(error) => return Err(error),

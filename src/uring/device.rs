@@ -181,9 +181,9 @@ pub fn choose_sync_method(asked: SyncMethod, facts: &DeviceFacts) -> SyncChoice 
         (SyncMethod::Auto, Some(WriteCache::WriteBack), _) => {
             (SyncMethod::Linked, "each write needs a flush after it")
         }
-        (SyncMethod::Auto, None, _) => (SyncMethod::Linked, "right on every device"),
+        (SyncMethod::Auto, None, _) => (SyncMethod::Linked, "safe on every device"),
         (SyncMethod::BufferedNone, ..) => {
-            (SyncMethod::BufferedNone, "asked for; NOT durable, for tests only")
+            (SyncMethod::BufferedNone, "requested; NOT durable, for tests only")
         }
         (method, ..) => (method, "asked for"),
     };

@@ -27,8 +27,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(2);
 const LOCK_FILE: &str = "LOCK";
 
 /// Advice for a file system that does not support locks.
-pub(crate) const LOCKS_NEEDED: &str = "the file system must have locks, which keep two processes apart; on NFS, start its lock service or mount with \
-     local_lock=all";
+pub(crate) const LOCKS_NEEDED: &str = "the file system must support locks, which prevent \
+    concurrent use by two processes; on NFS, start the lock service or mount with local_lock=all";
 
 /// Delay before an open is retried after a transient error, such as a lack of descriptors or memory
 /// or a brief disk fault.
@@ -233,7 +233,7 @@ async fn wait_for_lock(file: &fs::File) -> io::Result<()> {
                 executor::sleep(LOCK_PAUSE).await;
             }
             Err(fs::TryLockError::WouldBlock) => {
-                let message = "another process uses it, or its writes are still under way";
+                let message = "another process is using it, or still has writes in flight";
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
             }
             Err(fs::TryLockError::Error(error)) => return Err(error),
@@ -358,7 +358,7 @@ impl Disk for UringDisk {
         let dir = CloseOnFork::new(fs::File::from(self.0.fd.try_clone()?));
         let ask = move || files::free_bytes(&dir);
         let answer = executor::unblock(ask).await;
-        let answer = answer.map_err(|e| on(e, "ask for the free space of", self.0.path.display()));
+        let answer = answer.map_err(|e| on(e, "query the free space of", self.0.path.display()));
         answer.map(Some)
     }
 }
@@ -410,7 +410,7 @@ impl UringFile {
     /// pages are kept.
     async fn forget_clean_pages(&self) -> io::Result<()> {
         let (outcome, _) = self.0.op(Payload::None, Request::ForgetPages).await;
-        check(outcome.result).map_err(|e| self.0.named(e, "forget cached pages of"))?;
+        check(outcome.result).map_err(|e| self.0.named(e, "drop cached pages of"))?;
         Ok(())
     }
 }
@@ -525,7 +525,7 @@ impl DiskFile for UringFile {
                 if self.0.directory.direct { write.await } else { self.0.syncs.sync(write).await };
             done.flatten()
         };
-        let buf = buf.expect("a transfer gives its buffer back");
+        let buf = buf.expect("a transfer returns its buffer");
         (result.map_err(|e| self.0.named(e, "write durably to")), buf)
     }
 
@@ -563,7 +563,7 @@ fn check_sync(result: i32) -> io::Result<()> {
     match check(result) {
         Ok(_) => Ok(()),
         Err(error) if is_retried(&error) || is_refused(&error) => {
-            Err(io::Error::other(format!("the flush was not carried out: {error}")))
+            Err(io::Error::other(format!("the flush was not executed: {error}")))
         }
         Err(error) => Err(error),
     }
@@ -574,7 +574,7 @@ fn check_sync(result: i32) -> io::Result<()> {
 fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
     match check_write(outcome.result, len) {
         Err(error) if is_refused(&error) => {
-            Err(io::Error::other(format!("the write or its flush was not carried out: {error}")))
+            Err(io::Error::other(format!("the write or its flush was not executed: {error}")))
         }
         result => result,
     }

@@ -22,7 +22,7 @@ const PROBE: &str = ".coracle-probe";
 /// Tests whether files in `dir` support direct writes of the log's block size. The inner error
 /// explains why they do not.
 pub(super) fn direct_writes(dir: &Path) -> io::Result<Result<(), String>> {
-    let refused = || Ok(Err("the file system has no O_DIRECT".to_owned()));
+    let refused = || Ok(Err("the file system does not support O_DIRECT".to_owned()));
     let file = match unnamed(dir, libc::O_DIRECT) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             unnamed(dir, 0)?; // check that files can be created at all

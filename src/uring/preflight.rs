@@ -84,9 +84,10 @@ pub struct HostFacts {
 pub enum PreflightError {
     /// io_uring is disabled by a sysctl.
     #[error(
-        "io_uring is denied by the sysctl kernel.io_uring_disabled = {value}{}. \
-         Way out: `sysctl -w kernel.io_uring_disabled=0` as root (lasting: a file in /etc/sysctl.d)",
-        if *.value == 1 { " (1 leaves it to privileged processes and one group)" } else { "" }
+        "io_uring is denied by the sysctl kernel.io_uring_disabled = {value}{}. To fix: run \
+         `sysctl -w kernel.io_uring_disabled=0` as root (to persist it, add a file in \
+         /etc/sysctl.d)",
+        if *.value == 1 { " (1 restricts it to privileged processes and one group)" } else { "" }
     )]
     Sysctl {
         /// The sysctl's value.
@@ -95,10 +96,10 @@ pub enum PreflightError {
     /// io_uring is blocked by a system call filter, as container runtimes do by default.
     #[error(
         "io_uring is denied by a seccomp filter or security module (error {errno}; the sysctl \
-         kernel.io_uring_disabled allows it). Container runtimes filter it by default. Way out: run \
+         kernel.io_uring_disabled allows it). Container runtimes filter it by default. To fix: run \
          the container with a seccomp profile that allows io_uring_setup, io_uring_enter and \
          io_uring_register, for example `docker run --security-opt seccomp=PROFILE.json`; under \
-         systemd look at SystemCallFilter="
+         systemd, check SystemCallFilter="
     )]
     Seccomp {
         /// The error number from the kernel.
@@ -106,8 +107,8 @@ pub enum PreflightError {
     },
     /// The kernel has no io_uring at all.
     #[error(
-        "this kernel{} has no io_uring (too old, or built without CONFIG_IO_URING). Way out: Linux \
-         {KERNEL_MIN} or newer",
+        "this kernel{} has no io_uring (too old, or built without CONFIG_IO_URING). To fix: use \
+         Linux {KERNEL_MIN} or newer",
         version(.found)
     )]
     NoUring {
@@ -116,7 +117,7 @@ pub enum PreflightError {
     },
     /// The kernel's io_uring lacks operations.
     #[error(
-        "this kernel{} is too old: its io_uring lacks {}. Way out: Linux {KERNEL_MIN} or newer",
+        "this kernel{} is too old: its io_uring lacks {}. To fix: use Linux {KERNEL_MIN} or newer",
         version(.found), .missing.join(", ")
     )]
     KernelTooOld {
@@ -128,8 +129,8 @@ pub enum PreflightError {
     /// The limit on locked memory is too low for the runtime, or is exhausted.
     #[error(
         "locked memory is limited to {} KiB, for all processes of this user together, and {} KiB \
-         are needed for {cores} core(s). Way out: `ulimit -l {}` before the start; lasting: \
-         `LimitMEMLOCK=` in a systemd unit, `--ulimit memlock=` of docker, or \
+         are needed for {cores} core(s). To fix: run `ulimit -l {}` before starting; to persist \
+         it, use `LimitMEMLOCK=` in a systemd unit, `--ulimit memlock=` with docker, or \
          /etc/security/limits.conf",
         .limit / 1024, .wanted / 1024, .wanted / 1024
     )]
@@ -271,7 +272,7 @@ pub(crate) fn sockets() -> Sockets {
         ("" | "uring", Io::Rings) => Sockets::Uring,
         ("" | "epoll", _) => Sockets::Epoll,
         _ => {
-            let why = "it is neither \"uring\" nor \"epoll\", or io_uring is not to be had";
+            let why = "it is neither \"uring\" nor \"epoll\", or io_uring is unavailable";
             tracing::warn!("{SOCKETS_VARIABLE} is {wanted:?} and ignored: {why}");
             Sockets::Epoll
         }
@@ -299,7 +300,9 @@ fn choose_io(
         Ok(()) => Ok(Io::Rings),
         Err(error) if wanted == "uring" => Err(error),
         Err(error) => {
-            tracing::warn!("{error}. Until then threads do the disk's I/O: as safe, and slower");
+            tracing::warn!(
+                "{error}. Until then threads do the disk's I/O, which is equally safe but slower"
+            );
             Ok(Io::Threads)
         }
     }
@@ -353,7 +356,7 @@ fn probe_ring() -> (Option<i32>, Vec<&'static str>) {
     let mut probe = Probe::new();
     if let Err(error) = ring.submitter().register_probe(&mut probe) {
         return match errno(error) {
-            libc::EINVAL => (None, vec!["the list of its operations (5.6)"]),
+            libc::EINVAL => (None, vec!["operation probing (5.6)"]),
             errno => (Some(errno), Vec::new()),
         };
     }

@@ -293,7 +293,9 @@ impl Inner {
             split: false,
         });
         let begins = self.pace.begin(index, kind, Instant::now());
-        let Slot::Busy(busy) = &mut self.slots[at] else { unreachable!("filled just now") };
+        let Slot::Busy(busy) = &mut self.slots[at] else {
+            unreachable!("the slot was just filled")
+        };
         let user_data = u64::from(self.generations[at]) << 32 | u64::from(index) << 1;
         let requests = match build(&mut busy.payload) {
             Entries::One(request) if !begins => {
@@ -343,7 +345,7 @@ impl Inner {
             let Slot::Busy(busy) = &mut self.slots[index as usize] else {
                 unreachable!("an operation that waits keeps its slot")
             };
-            let request = busy.held.take().expect("it waits with its request");
+            let request = busy.held.take().expect("a waiting operation keeps its request");
             // SAFETY: as in `start`, the slot has owned all memory that the request points to since
             // it was built.
             let pushed = unsafe { self.uring.submission().push(&request) };
@@ -372,7 +374,7 @@ impl Inner {
                 Ok(_) => break self.note_submitted(),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    tracing::debug!(%error, "the kernel took no requests for now");
+                    tracing::debug!(%error, "the kernel is temporarily not accepting requests");
                     break true;
                 }
             }
@@ -388,7 +390,7 @@ impl Inner {
             && let Slot::Busy(busy) = &mut self.slots[*index as usize]
         {
             tracing::warn!(
-                "the kernel has no memory for a flush behind its write: the write is repeated"
+                "the kernel has no memory for the flush after a write: retrying the write"
             );
             (busy.split, self.has_split) = (true, true);
         }
@@ -418,7 +420,7 @@ impl Inner {
                 let known = self.generations.get(index).is_some_and(|at| *at == generation);
                 let Some(Slot::Busy(busy)) = self.slots.get_mut(index).filter(|_| known) else {
                     // The write of a split pair may fail after its sync has completed.
-                    debug_assert!(self.has_split, "a completion for no operation");
+                    debug_assert!(self.has_split, "a completion matches no operation");
                     continue;
                 };
                 if !busy.accept(user_data & LINKED_SYNC != 0, completion.result()) {
@@ -524,7 +526,7 @@ impl Drop for Inner {
                 && error.raw_os_error() != Some(libc::EBUSY)
                 && error.raw_os_error() != Some(libc::EAGAIN)
             {
-                tracing::error!(%error, "requests in flight are lost, their memory is leaked");
+                tracing::error!(%error, "abandoning in-flight requests and leaking their memory");
                 std::mem::forget(std::mem::take(&mut self.slots));
                 return;
             }

@@ -68,7 +68,7 @@ impl Threads {
             }
         };
         crate::executor::spawn_blocking(carry_out);
-        receiver.await.expect("a thread answers before it ends")
+        receiver.await.expect("a thread replies before it exits")
     }
 
     /// Returns true if no operation is in flight.

@@ -169,7 +169,7 @@ fn a_refused_snapshot_stops_its_shard_until_the_program_is_mended() {
         propose(&running, OTHER, "short");
         for node in &running {
             let taken = || block_on(node.handle().snapshot(SHARD)).ok().filter(|at| at.0 >= 2);
-            until("a snapshot of what is too long", taken);
+            until("a snapshot of the oversized state", taken);
         }
         propose(&running, SHARD, "behind the snapshot");
         stop_all(running);

@@ -111,7 +111,7 @@ fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), 
 fn configurations(handles: &[NodeHandle]) -> Result<Vec<Configuration>, String> {
     let of = |shard| {
         let mut all = handles.iter().map(|handle| block_on(handle.shard_status(shard)));
-        let found = all.find_map(Result::ok).ok_or(format!("nobody leads shard {shard}"))?;
+        let found = all.find_map(Result::ok).ok_or(format!("shard {shard} has no leader"))?;
         match found.configuration_committed && !found.configuration.is_joint() {
             true => Ok(found.configuration),
             false => Err(format!("shard {shard} is being changed")),
@@ -158,7 +158,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     block_on(second.remove_member(THIRD, true)).unwrap();
     no_shard_has_the_third(&others);
     world.set("key", "without");
-    let moved = wait::until("node 3 to send its readers away", SOON, || {
+    let moved = wait::until("node 3 to redirect its readers", SOON, || {
         match world.old_value(3, "key")? {
             Reply::Error(text) if text.starts_with("MOVED ") => Ok(text),
             other => Err(other.to_string()),
@@ -179,7 +179,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
 
     block_on(second.add_member(world.members[2].record())).unwrap();
     for shard in (0..SHARDS).map(ShardId) {
-        wait::until(&format!("shard {shard} to take node 3 in"), SOON, || {
+        wait::until(&format!("shard {shard} to add node 3"), SOON, || {
             change(&others, shard, Change::AddLearner(THIRD)).map_err(|error| error.to_string())
         });
     }
@@ -213,7 +213,7 @@ fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
                 }
             });
         });
-        let is_member = wait::until("all nodes to say the same of node 3", SOON, || {
+        let is_member = wait::until("all nodes to agree on node 3", SOON, || {
             let said = |handle: &NodeHandle| {
                 let all = block_on(handle.members());
                 let third = all.into_iter().find(|member| member.record.id == THIRD);

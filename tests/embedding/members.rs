@@ -215,7 +215,7 @@ fn nodes_join_by_one_address_move_leave_and_come_back() {
     });
     sees(&first, &[1, 2]);
     sees(&second, &[1, 2]);
-    wait::until("node 3 to be told", SOON, || {
+    wait::until("node 3 to learn of its removal", SOON, || {
         let found = members(&third);
         let own = found.iter().find(|member| member.record.id == NodeId(3)).unwrap();
         let alone = found.iter().all(|member| member.record.id == NodeId(3) || !member.up);

@@ -152,7 +152,7 @@ fn a_shard_sleeps_until_its_next_timer_is_due() {
     // The delay lets all replicas quiesce before the timer is due. On a slow machine they may not,
     // which is not a failure.
     set(&nodes, 3_000, "soon".to_owned());
-    until("a timer of a shard that sleeps", || (count(&nodes, "soon") > 0).then_some(()));
+    until("a timer of a quiescent shard", || (count(&nodes, "soon") > 0).then_some(()));
     until("sleep", || (awake(&nodes) == 0).then_some(()));
     assert_eq!((count(&nodes, "soon"), count(&nodes, "in an hour")), (1, 0));
     cluster.stop();

@@ -153,12 +153,12 @@ fn fills_up_after(test: &str, kind: FileSystem, settings: &str, prepare: impl Fn
         assert_eq!(reply, Reply::Integer(1), "{command}\n{}", node.output());
         keys.remove(number);
     }
-    wait::until("writes to go on", SOON, || {
+    wait::until("writes to resume", SOON, || {
         if set(&mut connection, &mut keys, &mut next) { Ok(()) } else { Err("refused".to_owned()) }
     });
     // The file system may take a while to free the space of deleted files.
     let before = keys.len();
-    wait::until("at least half of the room to come back", SOON, || {
+    wait::until("at least half of the space to be freed", SOON, || {
         set(&mut connection, &mut keys, &mut next);
         let written = keys.len() - before;
         let text = || format!("{written} of {} keys\n{}", gone.len(), node.output());

@@ -47,7 +47,7 @@ fn a_full_disk_refuses_writes_until_space_returns() {
     }
 
     fs::remove_file(filler).unwrap();
-    wait::until("writes to go on", SOON, || {
+    wait::until("writes to resume", SOON, || {
         match client.set("after", "yes", Duration::from_millis(500)) {
             Outcome::Done(_) => Ok(()),
             other => Err(format!("{other:?}")),

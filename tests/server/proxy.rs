@@ -250,7 +250,7 @@ fn a_node_that_sends_no_frame_is_told_on() {
     pair.first.write_all(&[0; 28]).unwrap();
     pair.second.set_read_timeout(Some(SOON)).unwrap();
     assert_eq!(pair.second.read(&mut [0]).unwrap(), 0);
-    assert!(pair.proxy.defects()[0].starts_with("node 1 sent node 2 what is no frame"));
+    assert!(pair.proxy.defects()[0].starts_with("node 1 sent node 2 an invalid frame"));
 }
 
 #[test]

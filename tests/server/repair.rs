@@ -65,7 +65,9 @@ fn gets_whole(cluster: &mut Cluster, ledger: &Ledger, id: u64, mark: &str) {
         let of = |name| info_number(cluster, id, name);
         match (of("shards_returning")?, of("shards_halted")?) {
             (0, 0) => Ok(()),
-            (returning, halted) => Err(format!("{returning} replicas return, {halted} are halted")),
+            (returning, halted) => {
+                Err(format!("{returning} replicas are recovering, {halted} are halted"))
+            }
         }
     });
     let differences = replicas::compare(cluster);

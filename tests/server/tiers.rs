@@ -44,7 +44,7 @@ fn counts_again(cluster: &Cluster, id: u64) {
     wait::until(&format!("node {id} to count again"), SOON, || {
         match info_number(cluster, id, "shards_returning")? {
             0 => Ok(()),
-            returning => Err(format!("{returning} of its replicas are returning")),
+            returning => Err(format!("{returning} of its replicas are recovering")),
         }
     });
 }
@@ -313,7 +313,7 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
     replicas_become_equal(&cluster);
     // The leaders had to read the damaged segment. Usually both nodes do, each for its own shards.
     let names = |(id, name): &(u64, String)| cluster.node(*id).output().contains(name);
-    assert!(harmed.iter().any(names), "nobody named the file");
+    assert!(harmed.iter().any(names), "no node reported the file");
 }
 
 /// A whole segment is unreadable, including its summary. The node starts anyway, and its shards
@@ -362,7 +362,7 @@ fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
     catches_up(&cluster, 3, "with-3");
     counts_again(&cluster, 3);
     let said: Vec<String> = [1, 2].map(|id| cluster.node(id).output()).into();
-    assert!(said.iter().any(|output| output.contains(".chunks")), "nobody named the file");
+    assert!(said.iter().any(|output| output.contains(".chunks")), "no node reported the file");
     ledger.verify(&cluster);
     replicas_become_equal(&cluster);
 }

@@ -355,7 +355,7 @@ impl Nemesis {
             Duplicate => rule.duplicated = share,
             Replay => rule.replayed = share,
             Corrupt => rule.corrupted = share / 2,
-            _ => unreachable!("{kind:?} is no rule"),
+            _ => unreachable!("{kind:?} is not a network rule"),
         }
         rule
     }
@@ -418,7 +418,10 @@ impl Nemesis {
         self.after(growing, Step::Mute(id));
         self.after(growing + CUT_OFF, Step::Heal(fault));
         let (two, all) = (NODES - 1, LATE_STEP * steps);
-        format!("node {id} hears the other {two} later and later, {all:?} in the end; then is mute")
+        format!(
+            "node {id} receives from the other {two} with a growing delay, up to {all:?}; then is \
+             muted"
+        )
     }
 
     /// Runs the steps that are due, and checks the processes.

@@ -114,7 +114,7 @@ pub fn check_sequence(
         if let (Some(before), End::Replied(end, _)) = (before, &write.end)
             && *end < before.start
         {
-            return Err(format!("{value:?} was seen after what had replaced it"));
+            return Err(format!("{value:?} was seen after the value that replaced it"));
         }
         before = Some(write);
     }

@@ -72,7 +72,7 @@ impl Operation {
 
     /// Returns the operation's word index and bit mask in [`Commands::allowed`].
     fn place(self) -> (usize, u32) {
-        let word = commands::place_of(self.spec).expect("a command of the table");
+        let word = commands::place_of(self.spec).expect("the command is in the command table");
         (word.into(), 1 << self.sub.map_or(0, |at| at + 1))
     }
 }

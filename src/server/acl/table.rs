@@ -27,7 +27,7 @@ impl Table {
         let rules: &[&str] = match (table.get(DEFAULT.as_bytes()), &rule) {
             (Some(_), Some(_)) => {
                 return Err(
-                    "it has the default user, and requirepass is set, too; keep one".to_owned()
+                    "it defines the default user, but requirepass is also set; keep one".to_owned()
                 );
             }
             (Some(_), None) => return Ok(table),

@@ -304,7 +304,7 @@ static INDEX: LazyLock<[u8; INDEX_SIZE]> = LazyLock::new(|| {
         while index[at] != 0 {
             at = (at + 1) % INDEX_SIZE;
         }
-        index[at] = u8::try_from(place + 1).expect("fewer commands than 255");
+        index[at] = u8::try_from(place + 1).expect("there are fewer than 255 commands");
     }
     index
 });

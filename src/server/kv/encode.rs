@@ -149,7 +149,7 @@ impl Encoder {
                 self.begin(FLUSH, 0);
             }
             Write::MSet { .. } | Write::Del { .. } | Write::Exec { .. } => {
-                panic!("lists have functions of their own")
+                panic!("list operations are encoded by separate functions")
             }
         }
         self.end()
@@ -211,7 +211,9 @@ impl Encoder {
             Read::MGet { .. }
             | Read::Exists { .. }
             | Read::Each { .. }
-            | Read::FirstDeadline { .. } => panic!("lists have functions of their own"),
+            | Read::FirstDeadline { .. } => {
+                panic!("list operations are encoded by separate functions")
+            }
         }
         self.end()
     }

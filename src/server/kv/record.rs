@@ -47,7 +47,7 @@ impl Record {
         if value.len() > SHORT_BYTES_MAX {
             return Self::sharing(hash, key, Arc::new(value.to_vec()), deadline_ms);
         }
-        let head = u32::try_from(key.len()).expect("keys come out of payloads");
+        let head = u32::try_from(key.len()).expect("key length is bounded by the payload size");
         let (deadline, flag) = match deadline_ms {
             None => (&[][..], 0),
             Some(deadline) => (&deadline.to_le_bytes()[..], EXPIRES),
@@ -63,7 +63,7 @@ impl Record {
         value: Arc<Vec<u8>>,
         deadline_ms: Option<u64>,
     ) -> Self {
-        let head = u32::try_from(key.len()).expect("keys come out of payloads");
+        let head = u32::try_from(key.len()).expect("key length is bounded by the payload size");
         note_value(value.len());
         Self {
             body: Body::Long(Box::new(Long { key: key.into(), value, deadline_ms })),

@@ -254,7 +254,9 @@ impl Shadow {
         }
         Next::InPlace(records.get(at).unwrap_or_else(|| {
             let (end, count) = (self.end, records.len());
-            panic!("position {at} of {end} is neither aside nor among {count} keys")
+            panic!(
+                "position {at} of {end} is neither in the saved records nor among the {count} keys"
+            )
         }))
     }
 

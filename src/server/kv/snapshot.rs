@@ -118,7 +118,7 @@ impl Stream {
         let shadow = state.keys.shadow().filter(|(shadow, _)| shadow.serial() == self.serial);
         let Some((shadow, records)) = shadow else {
             return Err(SnapshotError::Abandoned(
-                "another snapshot was begun, or the state was replaced".to_owned(),
+                "another snapshot was started, or the state was replaced".to_owned(),
             ));
         };
         for _ in 0..self.items_per_chunk_max {
@@ -320,7 +320,7 @@ impl Loading {
 
     /// Processes the next chunk.
     pub(in crate::server) fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        let cut = |_| damaged("a record is cut off");
+        let cut = |_| damaged("a record is truncated");
         let mut rest = chunk;
         if self.begun.is_none() {
             let magic = rest.split_off(..4).unwrap_or_default();
@@ -332,12 +332,15 @@ impl Loading {
         }
         while let Ok(kind) = rest.try_get_u8() {
             if self.ended {
-                return Err(damaged("something follows its end"));
+                return Err(damaged("data follows the end record"));
             }
             match kind {
                 TAIL => {
                     let length = rest.try_get_u32_le().map_err(cut)?;
-                    let open = self.open.as_mut().ok_or_else(|| damaged("a tail of nothing"))?;
+                    let open = self
+                        .open
+                        .as_mut()
+                        .ok_or_else(|| damaged("a tail record continues no value"))?;
                     let bytes = take(&mut rest, length)?;
                     if open.value.len() + bytes.len() > LONG_VALUE_BYTES_MAX {
                         return Err(damaged("a value is too large"));
@@ -364,7 +367,7 @@ impl Loading {
                     let value = take(&mut rest, value_bytes)?.to_vec();
                     self.open = Some(Item { position, key, value, deadline_ms });
                 }
-                _ => return Err(damaged(format_args!("a record of kind {kind}"))),
+                _ => return Err(damaged(format_args!("unknown record kind {kind}"))),
             }
         }
         if !self.ended {
@@ -386,11 +389,13 @@ impl Loading {
         match position {
             None => self.insert(record)?,
             Some(position) if position < self.keys.len() as u64 || position >= keys => {
-                return Err(damaged(format_args!("an item is ahead of its turn at {position}")));
+                return Err(damaged(format_args!(
+                    "an out-of-order item has the invalid position {position}"
+                )));
             }
             Some(position) => {
                 if self.ahead.insert(position, record).is_some() {
-                    return Err(damaged(format_args!("two items are at {position}")));
+                    return Err(damaged(format_args!("two items have position {position}")));
                 }
             }
         }
@@ -423,7 +428,7 @@ impl Loading {
         let before = self.keys.len();
         self.keys.put_record(record);
         if self.keys.len() == before {
-            return Err(damaged("a key is there twice"));
+            return Err(damaged("duplicate key"));
         }
         Ok(())
     }
@@ -439,11 +444,11 @@ impl Loading {
         match self.begun {
             Some((log_time_ms, keys)) if self.ended => {
                 if found as u64 != keys || !self.ahead.is_empty() {
-                    return Err(damaged(format_args!("{found} of its {keys} keys are there")));
+                    return Err(damaged(format_args!("found {found} of its {keys} keys")));
                 }
                 Ok(log_time_ms)
             }
-            _ => Err(damaged("it has no end")),
+            _ => Err(damaged("the end record is missing")),
         }
     }
 }
@@ -453,7 +458,7 @@ fn take<'a>(rest: &mut &'a [u8], length: u32) -> Result<&'a [u8], SnapshotError>
     if length > LONG_VALUE_BYTES_MAX {
         return Err(damaged(format_args!("a key or value of {length} bytes")));
     }
-    rest.split_off(..length).ok_or_else(|| damaged("a record is cut off"))
+    rest.split_off(..length).ok_or_else(|| damaged("a record is truncated"))
 }
 
 /// Performs one restore step. The last step returns the keys and the log time.
@@ -461,7 +466,7 @@ pub(super) fn restore(
     loading: &mut Option<Box<Loading>>,
     part: Restore<'_>,
 ) -> Result<Option<(Keyspace, u64)>, SnapshotError> {
-    let out_of_order = || damaged("its chunks come without a beginning");
+    let out_of_order = || damaged("the restore was not started before its chunks arrived");
     match part {
         Restore::Begin => *loading = Some(Box::default()),
         Restore::Chunk(chunk) => {

@@ -333,7 +333,7 @@ fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
         }
     }
     let chunks = slow.finish().unwrap();
-    assert_ne!(chunks.concat(), image, "some were ahead of their turn");
+    assert_ne!(chunks.concat(), image, "some items were written out of order");
     assert_eq!(Shard::restored(chunks).image(), image);
 
     let dropped = Slow::begin(&shard.kv, manner, 4096);

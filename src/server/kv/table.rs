@@ -89,7 +89,7 @@ impl Table {
 
     /// Appends a record. Its key must not be in the table yet.
     pub(super) fn push(&mut self, record: Record) {
-        let position = u32::try_from(self.length).expect("no memory has room for 2^32 records");
+        let position = u32::try_from(self.length).expect("2^32 records do not fit in memory");
         let hash = record.hash;
         self.pages.push(record);
         self.length += 1;
@@ -112,7 +112,7 @@ impl Table {
             let parts = self.index.len();
             let found = self.index[part_of(removed.hash, parts)]
                 .find_mut(spread(removed.hash), |at| *at as usize == last);
-            *found.expect("the index has each record") = position as u32;
+            *found.expect("every record is indexed") = position as u32;
             std::mem::swap(self.get_mut(position)?, &mut removed);
         }
         if last == 0 {
@@ -140,7 +140,7 @@ impl Table {
         let parts = self.index.len();
         let found = self.index[part_of(hash, parts)]
             .find_entry(spread(hash), |at| *at as usize == position);
-        found.expect("the index has each record").remove();
+        found.expect("every record is indexed").remove();
     }
 
     /// Adds a hash table to the index and moves its share of the entries into it.

@@ -181,7 +181,7 @@ fn followers_do_not_build_long_replies() {
         assert!(scratch.capacity() < 1000);
         assert!(image(&mut leader) == image(&mut follower));
     }
-    assert_eq!(run(&mut follower, "GET long"), "$1\r\nv\r\n", "it answers when it leads");
+    assert_eq!(run(&mut follower, "GET long"), "$1\r\nv\r\n", "the follower replies once it leads");
 }
 
 #[test]

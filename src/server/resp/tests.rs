@@ -51,7 +51,8 @@ proptest! {
         let mut decoder = Decoder::new();
         for length in lengths {
             prop_assert_eq!(decoder.decode(&stream[..length]).unwrap(), None);
-            prop_assert!(decoder.needed() <= stream.len(), "never asks for more than there is");
+            prop_assert!(decoder.needed() <= stream.len(), "never requests more bytes than the \
+                input has");
         }
         prop_assert_eq!(decoder.decode(&stream).unwrap(), Some(stream.len()));
         let got: Vec<_> = decoder.args(&stream).iter().map(<[u8]>::to_vec).collect();

@@ -161,7 +161,7 @@ fn a_client_that_takes_no_replies_is_held_back_and_then_disconnected() {
     client.send(&command("GET k").repeat(asked));
     world.run();
     let most = REPLIES_WAITING_BYTES_MAX;
-    assert!(world.reply_bytes < most, "{} bytes made for nobody", world.reply_bytes);
+    assert!(world.reply_bytes < most, "{} bytes of unread replies", world.reply_bytes);
     let other = world.connect();
     assert_eq!(world.ask(&other, &command("PING")), "+PONG\r\n");
     world.advance(SLOW_READER_MAX);
@@ -182,7 +182,11 @@ fn a_client_that_leaves_frees_what_it_held() {
     world.holds = false;
     world.run();
     let other = world.connect();
-    assert_eq!(world.ask(&other, &command("GET k")), "$1\r\nv\r\n", "what was proposed is done");
+    assert_eq!(
+        world.ask(&other, &command("GET k")),
+        "$1\r\nv\r\n",
+        "proposed commands are applied"
+    );
     let info = world.ask(&other, &command("INFO clients memory"));
     assert!(info.contains("connected_clients:1\r\n"), "{info}");
     assert!(info.contains("requests_under_way_bytes:0\r\n"), "{info}");
@@ -283,7 +287,7 @@ fn a_client_that_sends_a_large_pipeline_before_it_reads_gets_all_replies() {
     for _ in 0..3 {
         world.advance(STALL_MIN);
     }
-    assert_eq!(client.unread(), 0, "the server reads on");
+    assert_eq!(client.unread(), 0, "the server keeps reading");
     assert!(world.queries < asked);
     let one = "$10000\r\n\r\n".len() + 10_000;
     assert_eq!(world.received_by(&client).len(), asked * one);

@@ -28,7 +28,7 @@ fn a_read_sees_the_write_that_was_sent_before_it() {
     let client = world.connect();
     let sent = pipeline(&["SET k a", "GET k", "SET k b", "GET k", "INCR n", "GET n"]);
     assert_eq!(world.ask(&client, &sent), "+OK\r\n$1\r\na\r\n+OK\r\n$1\r\nb\r\n:1\r\n$1\r\n1\r\n");
-    assert_eq!(reads_in_log(&world.log), 3, "reads behind unfinished writes go through the log");
+    assert_eq!(reads_in_log(&world.log), 3, "reads after unfinished writes go through the log");
     assert_eq!(world.queries, 0);
 }
 

@@ -135,7 +135,7 @@ fn a_watched_key_that_was_written_to_has_nothing_done() {
             assert_eq!(
                 ask(&mut world, &client, &transaction),
                 done,
-                "only the next one is concerned"
+                "only the next transaction is affected"
             );
         }
     }
@@ -308,7 +308,7 @@ fn no_transaction_is_written_while_a_member_could_not_apply_it() {
         let (begin, end) = ("+OK\r\n+QUEUED\r\n-UPGRADE nothing was done: node 3 ", "\r\n$-1\r\n");
         assert!(reply.starts_with(begin) && reply.contains(why) && reply.ends_with(end), "{reply}");
         let reply = ask(&mut world, &client, &["MULTI", "GET k", "EXEC"]);
-        assert!(reply.ends_with("*1\r\n$-1\r\n"), "one that only reads is none of its business");
+        assert!(reply.ends_with("*1\r\n$-1\r\n"), "a read-only transaction is not affected");
     }
     assert!(world.log.is_empty());
 }

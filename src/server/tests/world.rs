@@ -413,7 +413,7 @@ impl World {
             TestRequest::Reconfigure { shard, answer, .. } => {
                 answer.send(Err(ReconfigureError::NotLeader { shard, leader: None }));
             }
-            TestRequest::Status { .. } => panic!("no command asks how a shard is"),
+            TestRequest::Status { .. } => panic!("no command queries shard status"),
             TestRequest::Transfer { .. } => panic!("no command hands over leadership"),
             TestRequest::Snapshot { shard, answer } => {
                 self.snapshots.push(shard);

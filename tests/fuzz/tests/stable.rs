@@ -122,7 +122,7 @@ fn every_target_has_a_test_an_entry_and_seeds() {
     for target in TARGETS {
         let name = target.name;
         assert!(TESTED.contains(&name), "{name} has no test in this file");
-        assert!(bins.contains(&name), "{name} is no [[bin]] of tests/fuzz/fuzz/Cargo.toml");
+        assert!(bins.contains(&name), "{name} is not a [[bin]] of tests/fuzz/fuzz/Cargo.toml");
         let entry = dir.join("fuzz_targets").join(name).with_extension("rs");
         assert!(entry.is_file(), "{} is missing", entry.display());
     }

@@ -371,7 +371,7 @@ impl<'a> Pump<'a> {
             let rule = self.direction.rule();
             if let Err(reason) = self.take_frames(&rule) {
                 let (from, to) = self.pair;
-                let defect = format!("node {from} sent node {to} what is no frame: {reason}");
+                let defect = format!("node {from} sent node {to} an invalid frame: {reason}");
                 self.shared.defects.lock().unwrap().push(defect);
                 return;
             }

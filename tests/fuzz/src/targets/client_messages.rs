@@ -51,7 +51,11 @@ fn decode_all<T>(
 
 fn check<T: Debug + PartialEq>(data: &[u8], decode: Decode<T>, encode: fn(&T, u64, &mut BytesMut)) {
     let whole = decode_all(decode, data, std::iter::repeat(data.len()));
-    assert_eq!(decode_all(decode, data, steps(data)), whole, "pieces change nothing");
+    assert_eq!(
+        decode_all(decode, data, steps(data)),
+        whole,
+        "splitting the input does not change the result"
+    );
     let mut encoded = BytesMut::new();
     whole.0.iter().for_each(|(id, message)| encode(message, *id, &mut encoded));
     assert!(data.starts_with(&encoded), "every message can be written in one way only");

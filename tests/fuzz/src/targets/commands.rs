@@ -94,7 +94,7 @@ impl Shard {
     /// Restores a shard from a snapshot.
     pub(super) fn restored(image: &[Vec<u8>]) -> Self {
         let mut shard = Self::new();
-        restore_chunks(&mut shard.kv, image).expect("an image that was written can be read");
+        restore_chunks(&mut shard.kv, image).expect("a written snapshot can be restored");
         shard
     }
 
@@ -102,10 +102,10 @@ impl Shard {
     pub(super) fn survives_a_snapshot(&mut self) {
         let image = self.image();
         let mut copy = Self::restored(&image);
-        assert!(copy.image() == image, "equal states have equal images");
+        assert!(copy.image() == image, "equal states have equal snapshots");
         let (before, after) = (self.report(), copy.report());
         let expired = before.expired;
-        assert_eq!(before, ExpiryReport { expired, ..after }, "an image holds the whole state");
+        assert_eq!(before, ExpiryReport { expired, ..after }, "a snapshot holds the whole state");
     }
 
     fn payload(
@@ -130,7 +130,7 @@ impl Shard {
                 let reply = self.query(&payload);
                 assert_ne!(reply, TIME_MUST_ADVANCE, "the time has just been advanced");
                 reply::check(&reply);
-                assert_eq!(self.apply(&payload), reply, "through the log it is the same");
+                assert_eq!(self.apply(&payload), reply, "the result is the same through the log");
                 assert!(self.image() == before, "a read changes nothing");
             }
             Handler::Write(parse) => {

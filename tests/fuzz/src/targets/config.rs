@@ -28,8 +28,8 @@ fn run(data: &[u8]) {
     };
     let verdict = config.validate();
     let written = write(&config);
-    let again = Config::from_toml(&written).expect("what was read can be written and read");
-    assert_eq!(format!("{again:?}"), format!("{config:?}"), "and is the same");
+    let again = Config::from_toml(&written).expect("the decoded value round-trips");
+    assert_eq!(format!("{again:?}"), format!("{config:?}"), "the round trip preserves the value");
     assert_eq!(again.validate(), verdict);
     if verdict.is_ok() {
         let own = config.own_member().expect("a valid configuration names this node");

@@ -63,7 +63,7 @@ pub(super) fn run<M: StateMachine>(
         entry(&mut machine, Bytes::copy_from_slice(payload));
     }
     let before = image(&mut machine);
-    restore_chunks(&mut machine, [&before]).expect("its own image");
+    restore_chunks(&mut machine, [&before]).expect("the machine restores its own snapshot");
     assert_eq!(image(&mut machine), before);
 }
 

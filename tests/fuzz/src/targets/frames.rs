@@ -85,7 +85,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()),
             Frame::Pulse(pulse) => out.push_heartbeat(pulse, decoder.memory_room()),
         };
-        pushed.expect("what was decoded fits a frame");
+        pushed.expect("a decoded frame can be encoded");
     }
     let mut pieces = Vec::new();
     out.take(&mut pieces);
@@ -94,7 +94,11 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
 
 fn run(data: &[u8]) {
     let (frames, error) = decode(data, std::iter::repeat(data.len().max(1)));
-    assert_eq!(decode(data, steps(data)), (frames.clone(), error), "pieces change nothing");
+    assert_eq!(
+        decode(data, steps(data)),
+        (frames.clone(), error),
+        "splitting the input does not change the result"
+    );
     let encoded = encode_like(data, &frames);
     assert!(data.starts_with(&encoded), "every frame can be written in one way only");
 }

@@ -59,7 +59,7 @@ fn run(data: &[u8]) {
         match decoded.map(|decoded| decoded.op) {
             None => {
                 assert!(reply::check(&reply) && reply::check(&answer), "it is refused");
-                assert!(shard.image() == before, "what is not valid changes nothing");
+                assert!(shard.image() == before, "an invalid payload changes nothing");
             }
             Some(Op::Read(Read::Scan { .. } | Read::Expiring | Read::FirstDeadline { .. })) => {}
             // Precomputed replies can be arbitrary bytes here. In the server, they are always its
@@ -88,8 +88,8 @@ fn run(data: &[u8]) {
 /// the bytes, but the second must not.
 fn round_trip(decoded: &Payload<'_>, is_atomic: bool) {
     let once = encode(decoded, is_atomic);
-    let again = Payload::decode(&once).expect("what was encoded can be decoded");
-    assert_eq!(encode(&again, is_atomic), once, "and is the same");
+    let again = Payload::decode(&once).expect("an encoded payload can be decoded");
+    assert_eq!(encode(&again, is_atomic), once, "the round trip preserves the value");
     assert_eq!(again.head, decoded.head);
 }
 

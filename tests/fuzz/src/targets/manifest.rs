@@ -24,7 +24,7 @@ fn run(data: &[u8]) {
     assert_eq!(Manifest::encoded_bytes(data), Ok(data.len()));
     // Compare decoded values, because encoding may reorder the voters.
     let again = Manifest::decode(&manifest.encode(&log_id));
-    assert_eq!(again, Ok((manifest.clone(), log_id)), "it can be written and read");
+    assert_eq!(again, Ok((manifest.clone(), log_id)), "the manifest round-trips");
     assert!(manifest.chunks.len() <= SNAPSHOT_CHUNKS_MAX);
     assert!(!manifest.configuration.incoming().is_empty());
     let lengths = || manifest.chunks.iter().map(|chunk| chunk.bytes as usize);

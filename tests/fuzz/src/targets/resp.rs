@@ -31,7 +31,7 @@ fn whole(stream: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
             Ok(None) => return (requests, None),
             Err(error) => return (requests, Some(error)),
             Ok(Some(bytes)) => {
-                assert!((1..=rest.len()).contains(&bytes), "a request is some of what is there");
+                assert!((1..=rest.len()).contains(&bytes), "a request consumes part of the input");
                 let args = decoder.args(rest);
                 requests.push(args.iter().map(<[u8]>::to_vec).collect());
                 rest = &rest[bytes..];
@@ -53,7 +53,7 @@ fn in_pieces(stream: &[u8]) -> (Vec<Request>, Option<ProtocolError>) {
                 start += bytes;
             }
             Ok(None) => {
-                assert!(decoder.needed() <= REQUEST_BYTES_MAX, "what it asks for is bounded");
+                assert!(decoder.needed() <= REQUEST_BYTES_MAX, "the requested size is bounded");
                 if end == stream.len() {
                     return (requests, None);
                 }
@@ -72,7 +72,7 @@ fn run(data: &[u8]) {
         writer.array(request.len());
         request.iter().for_each(|arg| writer.bulk(arg));
     }
-    assert_eq!(whole(&encoded), (requests, None), "what was read can be written and read");
+    assert_eq!(whole(&encoded), (requests, None), "the decoded value round-trips");
 }
 
 fn seeds() -> Vec<Seed> {

@@ -47,7 +47,7 @@ fn read(bytes: &[u8]) -> Option<(Claims, Vec<Found>)> {
         });
     };
     let claims = decode_batch(bytes, &segment(), OFFSET, &mut visit);
-    assert!(claims.is_some() || found.is_empty(), "nothing is given of what is not valid");
+    assert!(claims.is_some() || found.is_empty(), "an invalid batch yields no records");
     claims.map(|claims| (claims, found))
 }
 
@@ -68,7 +68,7 @@ fn run(data: &[u8]) {
         })
         .collect();
     let encoded = encode_batch(&segment(), OFFSET, &claims, &records);
-    assert_eq!(read(&encoded), Some((claims, found)), "what was read can be written and read");
+    assert_eq!(read(&encoded), Some((claims, found)), "the decoded value round-trips");
 }
 
 /// Parses an arbitrary block as a segment header.

@@ -71,7 +71,7 @@ fn run(data: &[u8]) {
         encoded.push((shard.0 as u8, kind, payload));
     }
     let again = replay(views(&encoded));
-    assert_eq!(again.as_ref(), Ok(&whole), "what was read can be written and read");
+    assert_eq!(again.as_ref(), Ok(&whole), "the decoded value round-trips");
     drop((again, whole));
     for (shard, found) in shards {
         start(shard, found);

@@ -121,7 +121,10 @@ fn run(data: &[u8]) {
         let before = disk(&files);
         let (opened, found) = open(&before, start_on_damage);
         let story = format!("{:?}", opened.as_ref().map(|(_, _, recovery)| recovery));
-        assert!(found.iter().all(|record| valid.contains(record)), "only what is there: {story}");
+        assert!(
+            found.iter().all(|record| valid.contains(record)),
+            "only stored records are recovered: {story}"
+        );
         assert!(found.is_sorted_by(|a, b| a.lsn < b.lsn), "in order: {story}");
         let same_disk = disk(&files);
         let (again, found_again) = open(&same_disk, start_on_damage);
@@ -160,7 +163,7 @@ fn go_on(disk: &MemDisk, start_on_damage: bool, mut found: Vec<Found>, trimmed: 
         ended.expect("a disk without faults");
         lsn
     });
-    assert!(lsn > recovery.end, "new records come behind: {story}");
+    assert!(lsn > recovery.end, "new records follow the old ones: {story}");
     let (opened, mut again) = open(disk, start_on_damage);
     let last = again.pop().map(|record| (record.lsn, record.payload));
     assert!(opened.is_ok(), "{:?}; then {story}", opened.err());

@@ -380,7 +380,7 @@ fn count_decision(message: &Message) {
         | Message::Quiesced(_)
         | Message::ReadIndex(_)
         | Message::ReadIndexReply(_) => {
-            unreachable!("no log is compacted here, nobody loses data, and nobody reads")
+            unreachable!("this test has no compaction, data loss or reads")
         }
     });
 }

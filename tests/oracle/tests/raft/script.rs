@@ -260,7 +260,7 @@ impl World {
         story.state(NodeId(1), &view);
         let commit = view.commit.0 as usize;
         if commit > self.committed.len() {
-            assert_eq!(view.role, Role::Leader, "followers know no more than the world");
+            assert_eq!(view.role, Role::Leader, "only a leader advances the global commit index");
             self.committed = terms(&view.log)[..commit].to_vec();
         }
         Ok(())
@@ -286,7 +286,7 @@ impl World {
             Op::Propose { proposals } => vec![Input::Propose(usize::from(proposals))],
             Op::ReportLate { back } => vec![Input::ReportLate(usize::from(back))],
             Op::Restart => vec![Input::Restart],
-            Op::Campaign => unreachable!("made of other things"),
+            Op::Campaign => unreachable!("expanded into other operations"),
             Op::NewLeader { peer, skip, base, keep, entries } => {
                 self.elect(self.peer(peer), skip, base, keep, view);
                 self.grow(self.leaders.len() - 1, entries, None);

@@ -86,7 +86,7 @@ pub fn message_to_theirs(from: NodeId, to: NodeId, message: &Message) -> eraftpb
         | Message::Quiesced(_)
         | Message::ReadIndex(_)
         | Message::ReadIndexReply(_) => {
-            unreachable!("no log is compacted here, nobody loses data, and nobody reads")
+            unreachable!("this test has no compaction, data loss or reads")
         }
     }
     m
