@@ -71,7 +71,7 @@ pub enum HandoverError {
     #[error(transparent)]
     Baseline(#[from] BaselineError),
     /// The cluster does not start.
-    #[error("the cluster does not start: {0}")]
+    #[error("cannot start the cluster: {0}")]
     Start(Box<dyn std::error::Error + Send + Sync>),
     /// The load ended early.
     #[error(transparent)]

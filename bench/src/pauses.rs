@@ -59,7 +59,7 @@ pub enum PausesError {
         source: io::Error,
     },
     /// The server has keys, which the benchmark would delete.
-    #[error("{address} has {keys} keys, and all would be removed: take a server without any")]
+    #[error("{address} has {keys} keys, which would all be deleted; use an empty server")]
     NotEmpty {
         /// The server's address.
         address: String,

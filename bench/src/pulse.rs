@@ -68,7 +68,7 @@ pub fn run(args: &PulseArgs) -> io::Result<()> {
 fn pulse(number: u32) -> Bytes {
     let mut out = OutBuf::new();
     out.push_pulse(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
-        .expect("pulses are short");
+        .expect("node heartbeats are short");
     joined(&mut out)
 }
 
@@ -125,7 +125,7 @@ fn send_along(args: &PulseArgs) -> f64 {
     let mut out = OutBuf::new();
     let cost = each(args.count, |number| {
         out.push_pulse(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
-            .expect("pulses are short");
+            .expect("node heartbeats are short");
         Ok(())
     });
     assert!(!out.is_empty());

@@ -62,7 +62,7 @@ pub enum ReadsError {
     #[error(transparent)]
     Dir(#[from] ScratchError),
     /// A cluster does not start.
-    #[error("a cluster does not start: {0}")]
+    #[error("cannot start a cluster: {0}")]
     Start(Box<dyn std::error::Error + Send + Sync>),
     /// A measurement ended early.
     #[error(transparent)]

@@ -112,7 +112,7 @@ fn parse_node(node: &[Reply<'_>]) -> Result<(String, u16), SlotsError> {
         _ => return Err(SlotsError::Malformed("an owner does not start with host and port")),
     };
     let port =
-        u16::try_from(port).map_err(|_| SlotsError::Malformed("an owner's port is no port"))?;
+        u16::try_from(port).map_err(|_| SlotsError::Malformed("an owner's port is invalid"))?;
     Ok((String::from_utf8_lossy(host).into_owned(), port))
 }
 

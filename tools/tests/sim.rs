@@ -33,7 +33,7 @@ fn kept_plans() -> Vec<(PathBuf, Plan)> {
     let read = |path: PathBuf| {
         let text = fs::read_to_string(&path).unwrap();
         let plan = toml::from_str(&text)
-            .unwrap_or_else(|error| panic!("{} is no plan: {error}", path.display()));
+            .unwrap_or_else(|error| panic!("{} is not a valid plan: {error}", path.display()));
         (path, plan)
     };
     paths.into_iter().map(read).collect()

@@ -87,7 +87,7 @@ pub struct Demand {
 #[derive(Debug, Error)]
 pub enum DriveError {
     /// A shard did not elect a leader in time.
-    #[error("shard {shard} took no proposal within {LEADERS_WITHIN:?}: {last}")]
+    #[error("shard {shard} accepted no proposal within {LEADERS_WITHIN:?}: {last}")]
     NoLeader {
         /// The shard.
         shard: ShardId,

@@ -132,7 +132,7 @@ fn serve(mut stream: TcpStream, state: &State) {
         let mut out = Vec::new();
         let mut used = 0;
         while let Some((command, len)) = parse(&received[used..]).unwrap() {
-            let Reply::Array(parts) = command else { panic!("{command:?} is no command") };
+            let Reply::Array(parts) = command else { panic!("{command:?} is not a command") };
             let words: Vec<Vec<u8>> = parts
                 .iter()
                 .map(|part| match part {

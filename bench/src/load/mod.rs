@@ -178,11 +178,12 @@ pub enum LoadError {
     Unreachable(Vec<ReachError>),
     /// The values are too small to hold the stamp that `--check` needs.
     #[error(
-        "--check needs --value-bytes {STAMP_BYTES} or more: values then name their key and write"
+        "--check needs --value-bytes {STAMP_BYTES} or more, because each value identifies its \
+         key and write"
     )]
     ValueTooSmall,
     /// A load thread cannot get a resource from the operating system.
-    #[error("cannot start a thread of load: {0}")]
+    #[error("cannot start a load thread: {0}")]
     Worker(io::Error),
     /// The connections would exceed the open file limit.
     #[error(
@@ -198,19 +199,19 @@ pub enum LoadError {
         limit: u64,
     },
     /// A load thread panicked.
-    #[error("a thread of load failed; this is a bug of coracle-bench")]
+    #[error("a load thread failed; this is a bug in coracle-bench")]
     WorkerPanicked,
     /// The run completed, but no request succeeded.
-    #[error("not one request succeeded: {0}")]
+    #[error("no request succeeded: {0}")]
     NothingSucceeded(String),
     /// Reads returned incorrect values.
-    #[error("{0} values read cannot be right; see the table")]
+    #[error("{0} reads returned incorrect values; see the table")]
     Violations(u64),
     /// The results cannot be written.
     #[error(transparent)]
     Json(#[from] JsonError),
     /// The in-process server for `--flamegraph` does not start.
-    #[error("the server in this process does not start: {0}")]
+    #[error("cannot start the in-process server: {0}")]
     OwnServer(Box<dyn std::error::Error + Send + Sync>),
     /// The flame graph cannot be produced.
     #[error(transparent)]

@@ -72,10 +72,10 @@ fn ask(address: SocketAddr, access: &Access, command: &str) -> Result<Reply<'sta
         .and_then(|mut connection| connection.command(command))
         .and_then(|reply| match reply.error() {
             Some(text) if text.starts_with("NOAUTH") => {
-                Err(io::Error::other("it needs a login: give --password-file"))
+                Err(io::Error::other("the server requires a login; use --password-file"))
             }
             Some(text) if text.contains("requires TLS") => {
-                Err(io::Error::other("it requires TLS: give --tls-ca"))
+                Err(io::Error::other("the server requires TLS; use --tls-ca"))
             }
             Some(text) if text.starts_with("NOPERM") => Err(io::Error::other(text)),
             _ => Ok(reply),

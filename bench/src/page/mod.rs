@@ -97,8 +97,8 @@ impl Page {
     pub fn begin(path: &Path, beside: Option<&Path>) -> io::Result<Self> {
         let read = |path: &Path| {
             let html = std::fs::read_to_string(path).map_err(|error| about(path, error))?;
-            let run = Run::of_page(&html)
-                .ok_or_else(|| about(path, "not a page that --html has written"))?;
+            let run =
+                Run::of_page(&html).ok_or_else(|| about(path, "not a page written by --html"))?;
             io::Result::Ok(Run { name: name_of(path), ..run })
         };
         let earlier = beside.map(read).transpose()?;

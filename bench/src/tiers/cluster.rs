@@ -98,7 +98,7 @@ impl Cluster {
         })?;
         self.monitor.watch(id, process.id());
         let before = self.nodes.insert(id, (process, started));
-        assert!(before.is_none(), "node {id} runs already");
+        assert!(before.is_none(), "node {id} is already running");
         Ok(started)
     }
 
@@ -220,10 +220,10 @@ impl Cluster {
         text: &str,
         bound: Duration,
     ) -> Result<Duration, TiersError> {
-        let what = format!("node {id} to say {text:?}");
+        let what = format!("node {id} to log {text:?}");
         self.until(&what, bound, |cluster| {
             let said = cluster.log(id).contains(text);
-            if said { Ok(()) } else { Err("it has not".to_owned()) }
+            if said { Ok(()) } else { Err("not logged yet".to_owned()) }
         })?;
         Ok(self.nodes.get(&id).map_or(Duration::ZERO, |(_, started)| started.elapsed()))
     }

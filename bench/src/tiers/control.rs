@@ -97,7 +97,7 @@ impl Control {
             }
         }
         self.slots.clear();
-        Err("nobody is known to lead it".to_owned())
+        Err("no known leader".to_owned())
     }
 
     /// Writes `value` to the probes of all shards.

@@ -39,11 +39,13 @@ impl StopSignal {
             while wait_for(&signals).is_ok() {
                 // Some senders signal both the process and its group. Count that as one request.
                 if first.get_or_insert_with(Instant::now).elapsed() > SAME_WISH {
-                    eprintln!("coracle-bench: ending at once; its directory is left behind");
+                    eprintln!(
+                        "coracle-bench: exiting immediately; the scratch directory is not removed"
+                    );
                     std::process::exit(130);
                 }
                 if !flag.0.swap(true, Ordering::SeqCst) {
-                    eprintln!("coracle-bench: stopping; once more to end at once");
+                    eprintln!("coracle-bench: stopping; interrupt again to exit immediately");
                 }
             }
         })?;

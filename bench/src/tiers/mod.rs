@@ -73,7 +73,7 @@ pub enum TiersError {
     #[error("cannot watch for signals: {0}")]
     Signals(io::Error),
     /// The `coracle` executable was not found.
-    #[error("there is no {0}: build it (cargo build --release), or name it with --server")]
+    #[error("{0} not found; build it (cargo build --release), or specify it with --server")]
     NoServer(String),
     /// The directory cannot be used.
     #[error("directory {dir}: {source}; choose another place with --dir")]
@@ -97,7 +97,7 @@ pub enum TiersError {
         needed_mib: u64,
     },
     /// There are not enough consecutive free ports.
-    #[error("not enough free ports in a row on 127.0.0.1 between 20000 and 32000")]
+    #[error("not enough consecutive free ports on 127.0.0.1 between 20000 and 32000")]
     Ports,
     /// A node does not start.
     #[error("cannot start node {id} with {server}: {source}")]
@@ -110,7 +110,7 @@ pub enum TiersError {
         source: io::Error,
     },
     /// A node exited unexpectedly.
-    #[error("node {id} has ended, {status}; its last lines:\n  {lines}")]
+    #[error("node {id} exited, {status}; last output:\n  {lines}")]
     NodeEnded {
         /// The node's id.
         id: u64,
@@ -130,7 +130,7 @@ pub enum TiersError {
         last: String,
     },
     /// A required field is missing from the nodes' `INFO`.
-    #[error("the nodes' INFO has no {0}: this server cannot be measured so")]
+    #[error("cannot measure this server: INFO has no field {0}")]
     NoField(&'static str),
     /// A node refuses a command.
     #[error("node {id} refuses {command}: {reason}")]
@@ -155,7 +155,7 @@ pub enum TiersError {
         errors: String,
     },
     /// The baseline cannot be measured.
-    #[error("cannot take the raw figures: {0}")]
+    #[error("cannot measure the raw baseline: {0}")]
     Raw(io::Error),
     /// The load failed.
     #[error(transparent)]

@@ -145,7 +145,7 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
     stage.pass(SETTLE)?;
     let (from, to) = stage.pass(Duration::from_secs(args.seconds))?;
     let before = load.between(from, to);
-    stage.say("reading, sending and writing as quickly as it goes beside the load");
+    stage.say("reading, sending and writing at full speed under load");
     let beside_load = files.run().map_err(TiersError::Raw)?;
     stage.pass(SETTLE)?;
     stage.say(&format!("node {VICTIM} is killed and wiped"));
@@ -163,7 +163,7 @@ pub fn run(args: &RejoinArgs, stage: &mut Stage, report: &mut Report) -> Result<
     drop(load);
 
     let same = stage.replicas_agree(keys.min(COMPARED_MAX))?;
-    stage.say(&format!("node {OTHER} is killed: node {VICTIM} has to count"));
+    stage.say(&format!("killing node {OTHER}: the quorum now depends on node {VICTIM}"));
     stage.cluster.kill(OTHER);
     let failover = Instant::now();
     let mut control = stage.cluster.control();
@@ -227,12 +227,12 @@ fn come_back(args: &RejoinArgs, stage: &mut Stage) -> Result<Comeback, TiersErro
         control.has_probes(address, "back")
     })?;
     let applied = Instant::now();
-    stage.say(&format!("it has applied all after {}", duration(applied - started)));
-    stage.cluster.until("the node to count again", REJOIN_BOUND, |_| {
+    stage.say(&format!("it has applied all entries after {}", duration(applied - started)));
+    stage.cluster.until("the node to be readmitted", REJOIN_BOUND, |_| {
         look_at_received(&mut control, address, &mut received);
         match number(&control.info(address)?, RETURNING) {
             None | Some(0) => Ok(()),
-            Some(count) => Err(format!("{count} of its replicas are returning")),
+            Some(count) => Err(format!("{count} of its replicas are recovering")),
         }
     })?;
     let counts = Instant::now();

@@ -136,7 +136,7 @@ fn steady_rate(
     stage: &mut Stage,
     settings: &Settings,
 ) -> Result<f64, TiersError> {
-    stage.say("looking for the most the cluster takes");
+    stage.say("measuring the maximum throughput");
     let load = Background::start(settings)?;
     let (from, to) = stage.pass(PROBE_FOR)?;
     let most = load.between(from, to).per_second();

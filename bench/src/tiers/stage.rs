@@ -96,7 +96,7 @@ impl Stage {
     /// # Errors
     /// [`TiersError::Raw`].
     pub fn raw_rates(&self, mib: u64) -> Result<(RawRates, Relay), TiersError> {
-        self.say(&format!("raw figures, with files of {mib} MiB"));
+        self.say(&format!("measuring the raw baseline with files of {mib} MiB"));
         let files = Relay::prepare(self.directory.path(), mib << 20).map_err(TiersError::Raw)?;
         Ok((RawRates::with(&files).map_err(TiersError::Raw)?, files))
     }

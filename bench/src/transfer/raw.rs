@@ -1,6 +1,6 @@
 //! Measures the raw rates of the device and the loopback interface, which bound a transfer.
 
-#![allow(unsafe_code, reason = "the raw device: a bare ring, to compare ours with")]
+#![allow(unsafe_code, reason = "the baseline uses io_uring directly")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

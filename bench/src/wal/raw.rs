@@ -4,7 +4,7 @@
 //! periodically polls the completion queue ("core busy"). The file is prefilled with zeros, like
 //! the log's segments.
 
-#![allow(unsafe_code, reason = "the raw device: a bare ring, to compare ours with")]
+#![allow(unsafe_code, reason = "the baseline uses io_uring directly")]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};

@@ -27,13 +27,13 @@ pub(super) fn verdict(facts: &DeviceFacts, figures: &[MethodFigures]) -> Vec<Str
     let (durable, plain) = (of(auto), of(SyncMethod::BufferedNone));
     lines.push(match (facts.write_cache, durable) {
         (Some(WriteCache::WriteThrough), _) => {
-            "flush: none needed, the device reports no volatile cache; if it has one after all \
-             (some disks and hypervisors say so wrongly), nothing here is safe"
+            "flush: none needed, the device reports no volatile cache; if that report is wrong, \
+             as it is for some disks and hypervisors, no sync method is safe"
                 .to_owned()
         }
         (_, Some(durable)) if plain.is_some_and(|p| durable.idle_p50_us < 2.0 * p.idle_p50_us) => {
-            "flush: hardly dearer than an unsynced write: a protected cache, or a disk that ignores \
-             flushes; make sure which"
+            "flush: barely slower than an unsynced write; check whether the cache is protected \
+             or the disk ignores flushes"
                 .to_owned()
         }
         (_, Some(durable)) => {

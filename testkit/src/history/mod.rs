@@ -154,7 +154,7 @@ impl fmt::Display for Operation {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum HistoryError {
     /// A read returned a value that was never written.
-    #[error("{read}\nread a value that nobody wrote")]
+    #[error("{read}\nread a value that was never written")]
     Phantom {
         /// The read.
         read: Box<Operation>,

@@ -4,7 +4,7 @@ use std::env;
 use std::process::{Command, ExitCode};
 
 fn main() -> ExitCode {
-    eprintln!("this is `cargo run -p coracle-check` now, which needs no build of the engine");
+    eprintln!("use `cargo run -p coracle-check` instead; it does not need to build the engine");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let arguments = ["run", "--quiet", "--package", "coracle-check", "--"];
     match Command::new(cargo).args(arguments).args(env::args_os().skip(1)).status() {

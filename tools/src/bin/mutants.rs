@@ -171,7 +171,7 @@ impl Trials<'_> {
                 println!("without any mutant: {seeds} seeds pass ({took:.1} s)");
                 Ok(())
             }
-            other => Err(format!("the product itself fails, so no mutant is tried: {other:?}")),
+            other => Err(format!("the unmodified code fails, so no mutants are run: {other:?}")),
         }
     }
 

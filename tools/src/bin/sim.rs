@@ -95,7 +95,8 @@ fn main() -> ExitCode {
 fn read_plan(path: &Path) -> Result<Plan, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    toml::from_str(&text).map_err(|error| format!("{} is no plan: {error}", path.display()))
+    toml::from_str(&text)
+        .map_err(|error| format!("{} is not a valid plan: {error}", path.display()))
 }
 
 fn tell(args: &Args, plan: &Plan) -> ExitCode {

@@ -225,7 +225,7 @@ impl FromStr for Shards {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("'{text}' is no list of shards such as 0-3,7");
+        let malformed = || format!("invalid shard list '{text}'; expected a list such as 0-3,7");
         let mut shards = BTreeSet::new();
         for part in text.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));

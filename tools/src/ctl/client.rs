@@ -136,7 +136,7 @@ impl AdminClient {
                 if failure.message.starts_with("this is no request of the admin protocol: unknown")
                 {
                     failure.message = format!(
-                        "the node at {} is too old for this: upgrade it first",
+                        "the node at {} is too old for this command; upgrade it first",
                         self.address
                     );
                 }
@@ -160,7 +160,7 @@ impl AdminClient {
 
     fn broken(&self, error: &io::Error) -> CallError {
         let reason = match error.kind() {
-            io::ErrorKind::WouldBlock => "there is no answer".to_owned(),
+            io::ErrorKind::WouldBlock => "no response".to_owned(),
             _ => error.to_string(),
         };
         CallError::Broken { address: self.address.clone(), reason }
@@ -181,7 +181,7 @@ impl AdminClient {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
         }
         serde_json::from_slice(&line).map_err(|error| {
-            let what = format!("this is no answer of an admin port: {error}");
+            let what = format!("invalid response from the admin port: {error}");
             io::Error::new(io::ErrorKind::InvalidData, what)
         })
     }
@@ -190,6 +190,6 @@ impl AdminClient {
 /// Returns the error for a reply that does not match the request.
 #[must_use]
 pub fn unexpected(address: &str) -> CallError {
-    let reason = "the answer is to another question".to_owned();
+    let reason = "the response does not match the request".to_owned();
     CallError::Broken { address: address.to_owned(), reason }
 }

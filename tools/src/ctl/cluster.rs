@@ -188,8 +188,8 @@ impl Cluster {
     pub fn unwillingness(&self, node: NodeId) -> Option<&'static str> {
         let status = &self.nodes.get(&node)?.heard.as_ref().ok()?.status;
         match (status.drained, status.stalled) {
-            (true, _) => Some("it was drained, and leads nothing until it is started again"),
-            (_, true) => Some("its disk does not answer"),
+            (true, _) => Some("it was drained and cannot lead until it restarts"),
+            (_, true) => Some("its disk is not responding"),
             _ => None,
         }
     }

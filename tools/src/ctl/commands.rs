@@ -124,7 +124,7 @@ fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, Ct
         Command::Import(what) => backup::import(session, &what),
         Command::Trace(what) => trace::run(session, &what),
         Command::Inspect(_) | Command::Recover(_) | Command::Generate(_) | Command::Top(_) => {
-            unreachable!("they print by themselves")
+            unreachable!("these commands print their own output")
         }
     }
 }
@@ -140,7 +140,7 @@ fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
 fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
     match shards.and_then(|shards| shards.0.iter().find(|shard| shard.0 >= cluster.shard_count)) {
         Some(shard) => Err(CtlError::Unfit(format!(
-            "there is no shard {shard}: the cluster has {}, from 0",
+            "there is no shard {shard}: the cluster has {}, numbered from 0",
             count_of(cluster.shard_count as usize, "shard")
         ))),
         None => Ok(()),
@@ -152,7 +152,7 @@ fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
         return Ok(());
     }
     Err(CtlError::Unfit(format!(
-        "node {node} is no member of the cluster; add it with its addresses: coraclectl add \
+        "node {node} is not a member of the cluster; add it with its addresses: coraclectl add \
          {node}=CLIENT_HOST:PORT,PEER_HOST:PORT"
     )))
 }
@@ -195,7 +195,7 @@ fn introduce(
         if known.is_some_and(|known| known.client == client && known.peer == peer) {
             continue;
         }
-        progress.say(format!("node {} becomes a member", member.id));
+        progress.say(format!("adding node {} as a member", member.id));
         while let Some(error) =
             change_book(session, &[], &Request::AddMember { member: member.to_string() })?
         {
@@ -208,7 +208,7 @@ fn introduce(
         // A leader whose member table lacks the new node would reject it or remove it again.
         let unaware = |id: &NodeId| Some((*id, cluster.unaware_leader(*id)?));
         let Some((id, leader)) = ids.iter().find_map(unaware) else { return Ok(cluster) };
-        let missing = format!("node {leader} has not heard yet that node {id} is a member");
+        let missing = format!("node {leader} does not know yet that node {id} is a member");
         if session.left().is_zero() {
             return Err(session.timed_out(missing));
         }
@@ -230,7 +230,7 @@ fn change_book(
         let contact = Some(&cluster.contact).filter(answers);
         let Some(node) = contact.or_else(|| cluster.nodes.keys().find(answers)) else {
             if session.left().is_zero() {
-                return Err(CtlError::NoContact("all others are silent".to_owned()));
+                return Err(CtlError::NoContact("all other nodes are unreachable".to_owned()));
             }
             session.pause(RETRY_PAUSE);
             continue;
@@ -252,7 +252,8 @@ fn while_members(
 ) -> impl Fn(&Cluster) -> Result<BTreeMap<ShardId, Goal>, CtlError> {
     move |cluster| match nodes.iter().find(|node| !cluster.nodes.contains_key(node)) {
         Some(node) => Err(CtlError::Unfit(format!(
-            "node {node} was removed from the cluster meanwhile, by another command; to have it back, add it again"
+            "node {node} was removed from the cluster by a concurrent command; add it again if \
+             you still need it"
         ))),
         None => Ok(goals.clone()),
     }
@@ -290,8 +291,8 @@ fn add(
         true => format!("{}: voting in {of}", nodes_text(&nodes)),
         false => {
             let ids: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-            let next = format!("let it vote with: coraclectl promote {}", ids.join(" "));
-            format!("{}: receiving {of}; {next}", nodes_text(&nodes))
+            let next = format!("to make it a voter, run: coraclectl promote {}", ids.join(" "));
+            format!("{}: replicating {of}; {next}", nodes_text(&nodes))
         }
     };
     Ok(Done::new(text, facts(&nodes, &shards)))
@@ -349,7 +350,7 @@ fn check_known(session: &Session, cluster: &Cluster, nodes: &[NodeId]) -> Result
     let Some(node) = nodes.iter().find(is_unknown) else { return Ok(()) };
     let members: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     Err(CtlError::Unfit(format!(
-        "there is no node {node} to remove: it is no member of the cluster and was none; members: {}",
+        "there is no node {node} to remove: it has never been a member of the cluster; members: {}",
         nodes_text(&members)
     )))
 }
@@ -364,7 +365,7 @@ fn take_out(
     goals: &Goals<'_>,
 ) -> Result<(), CtlError> {
     for node in nodes {
-        progress.say(format!("node {node} is no member any more"));
+        progress.say(format!("node {node} is no longer a member"));
         while let Some(error) = change_book(session, nodes, &Request::RemoveMember { id: node.0 })?
         {
             progress.say(error.to_string());
@@ -393,7 +394,7 @@ fn replace(
     let cluster = reach(session, progress, &goals)?;
     take_out(session, progress, &[old], &goals)?;
     let shards: Vec<ShardId> = cluster.shard_ids().collect();
-    let text = format!("node {new} is in the place of node {old}, whose process can be stopped");
+    let text = format!("node {new} has replaced node {old}, whose process can be stopped");
     Ok(Done::new(text, facts(&[old, new], &shards)))
 }
 
@@ -408,8 +409,8 @@ fn check_places<'a>(
     let both = |shard: &&Shard| shard.voters.contains(&old) && shard.voters.contains(&new);
     match shards.filter_map(|id| cluster.shards.get(id)).find(both) {
         Some(shard) => Err(CtlError::Unfit(format!(
-            "node {new} votes in shard {0} already, beside node {old}; to have one voter less there: \
-             coraclectl remove {old} --shards {0}",
+            "node {new} votes in shard {0} already, as does node {old}; to reduce the number of \
+             voters, run: coraclectl remove {old} --shards {0}",
             shard.id
         ))),
         None => Ok(()),
@@ -438,7 +439,7 @@ fn relocate(
     check_shards(&cluster, Some(shards))?;
     check_member(&cluster, to)?;
     if from == to {
-        return Err(CtlError::Unfit(format!("node {from} has it already")));
+        return Err(CtlError::Unfit(format!("--from and --to are both node {from}")));
     }
     check_places(&cluster, shards.0.iter(), from, to)?;
     for id in &shards.0 {
@@ -472,15 +473,15 @@ fn transfer(
             return Ok(led_by(shard, to));
         }
         let Some(leader) = leader else {
-            progress.say(format!("shard {shard} has no leader that answers"));
+            progress.say(format!("shard {shard} has no leader that responds"));
             if session.left().is_zero() {
-                return Err(session.timed_out(format!("shard {shard} has no leader that answers")));
+                return Err(session.timed_out(format!("shard {shard} has no leader that responds")));
             }
             session.pause(RETRY_PAUSE);
             continue;
         };
         if let Some((to, why)) = to.and_then(|to| Some((to, cluster.unwillingness(to)?))) {
-            return Err(CtlError::Unfit(format!("node {to} would not lead shard {shard}: {why}")));
+            return Err(CtlError::Unfit(format!("node {to} cannot lead shard {shard}: {why}")));
         }
         let request = Request::Transfer { shard: shard.0, to: to.map(|to| to.0) };
         let error = match session.call(leader, request, session.left()) {
@@ -508,7 +509,7 @@ fn spread(session: &mut Session, progress: &mut Progress) -> Result<Done, CtlErr
                 *led.entry(leader.to_string()).or_default() += 1;
             }
             let each = led.iter().map(|(node, count)| format!("node {node} leads {count}"));
-            let text = format!("leaders are spread: {}", each.collect::<Vec<_>>().join(", "));
+            let text = format!("leaders are balanced: {}", each.collect::<Vec<_>>().join(", "));
             return Ok(Done::new(text, json!({"led": led})));
         }
         let count = transfers.len();
@@ -539,14 +540,14 @@ fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
         Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
             let count = usize::try_from(handed_over).unwrap_or(usize::MAX);
             let text = format!(
-                "node {node} has handed over {} and leads nothing more until it is started again",
+                "node {node} has handed over {} and will not lead again until it restarts",
                 count_of(count, "shard")
             );
             Ok(Done::new(text, json!({"node": node.0, "handed_over": handed_over})))
         }
         Ok(Answer::Drained { kept, .. }) => {
             let kept = shard_list(kept.into_iter().map(ShardId));
-            Err(session.timed_out(format!("nobody else could take over shards {kept} yet")))
+            Err(session.timed_out(format!("no other node could take over shards {kept} yet")))
         }
         Ok(_) => Err(CtlError::Refused(unexpected("the node").to_string())),
         Err(error) => Err(CtlError::Refused(error.to_string())),
@@ -702,6 +703,9 @@ mod tests {
         let goals_of = while_members(&nodes, &goals);
         assert_eq!(goals_of(&cluster(&[1, 2])), Ok(goals.clone()));
         let ended = goals_of(&cluster(&[1])).unwrap_err().to_string();
-        assert!(ended.contains("node 2 was removed from the cluster meanwhile"), "{ended}");
+        assert!(
+            ended.contains("node 2 was removed from the cluster by a concurrent command"),
+            "{ended}"
+        );
     }
 }

@@ -77,13 +77,15 @@ impl Round {
 fn told(step: &Step) -> String {
     use coracle::admin::protocol::MemberChange::{AddLearner, AddVoter, Remove};
     match step {
-        Step::Transfer(to) => format!("node {to} is to lead"),
-        Step::Reconfigure(changes) if changes.is_empty() => "leaving a joint change".to_owned(),
+        Step::Transfer(to) => format!("transferring leadership to node {to}"),
+        Step::Reconfigure(changes) if changes.is_empty() => {
+            "leaving the joint configuration".to_owned()
+        }
         Step::Reconfigure(changes) => {
             let each = changes.iter().map(|change| match change {
-                AddVoter(node) => format!("node {node} votes"),
-                AddLearner(node) => format!("node {node} learns"),
-                Remove(node) => format!("node {node} goes"),
+                AddVoter(node) => format!("making node {node} a voter"),
+                AddLearner(node) => format!("making node {node} a learner"),
+                Remove(node) => format!("removing node {node}"),
             });
             each.collect::<Vec<_>>().join(", ")
         }
@@ -117,7 +119,7 @@ pub(super) fn reach(
         let hindered = round.waiting.len() > before;
         if session.left().is_zero() {
             let missing = match round.waiting.is_empty() {
-                true => "changes are under way".to_owned(),
+                true => "changes are in progress".to_owned(),
                 false => missing(&round.waiting),
             };
             return Err(session.timed_out(missing));
@@ -143,7 +145,7 @@ fn compare(cluster: &Cluster, goals: &BTreeMap<ShardId, Goal>) -> Result<Round, 
     let mut round = Round { wanted: goals.len(), ..Round::default() };
     for (id, goal) in goals {
         let Some(shard) = cluster.shards.get(id) else {
-            round.waiting.push((*id, "no node that has it answers".to_owned()));
+            round.waiting.push((*id, "none of its replicas is reachable".to_owned()));
             continue;
         };
         match plan::next(shard, goal) {

@@ -67,7 +67,10 @@ impl Done {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CtlError {
     /// No node responds.
-    #[error("no member answers: {0}; name the admin port of one that runs with --admin HOST:PORT")]
+    #[error(
+        "no member is reachable: {0}; specify the admin port of a running node with --admin \
+         HOST:PORT"
+    )]
     NoContact(String),
     /// A required node does not respond.
     #[error("node {node} does not answer: {reason}")]

@@ -18,7 +18,7 @@ impl NewFile {
         if path.symlink_metadata().is_ok() {
             return Err(CtlError::file(
                 path,
-                "it exists already; remove it or choose another name",
+                "it already exists; remove it or choose another name",
             ));
         }
         if !parent(path).is_dir() {

@@ -85,7 +85,7 @@ pub fn next(shard: &Shard, goal: &Goal) -> Next {
         return Next::Do(leader, Step::Reconfigure(Vec::new()));
     }
     if shard.is_joint() || !shard.settled {
-        return Next::Wait("a change of members is not committed yet".to_owned());
+        return Next::Wait("a membership change is not committed yet".to_owned());
     }
     if goal.iter().all(is_met) {
         return Next::Done;
@@ -127,7 +127,7 @@ fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
         }
     }
     if after.is_empty() {
-        return Next::Never("nobody would vote any more; let another node vote first".to_owned());
+        return Next::Never("no voter would be left; promote another node first".to_owned());
     }
     if !after.contains(&leader) {
         let stays = shard.voters.intersection(&after);
@@ -146,7 +146,7 @@ fn change_voters(shard: &Shard, goal: &Goal, leader: NodeId) -> Next {
 /// Describes why a shard has no leader to send changes to.
 fn leaderless(shard: &Shard) -> String {
     match shard.hearsay {
-        Some(node) => format!("node {node} is said to lead it, and does not answer"),
+        Some(node) => format!("node {node} is reported as its leader, but does not respond"),
         None => "it has no leader".to_owned(),
     }
 }
@@ -159,11 +159,13 @@ fn lack(shard: &Shard, node: NodeId) -> Option<String> {
     let behind = shard.lag(node).unwrap_or(0);
     match follower.state {
         FollowerState::Returning => Some(format!(
-            "node {node} does not count yet; does it run, and can the others reach it?"
+            "node {node} is still recovering; check that it is running and that the other nodes \
+             can reach it"
         )),
         FollowerState::Snapshot => Some(format!("node {node} is receiving a snapshot")),
         FollowerState::Probing => Some(format!(
-            "it is not known what node {node} has; does it run, and can the others reach it?"
+            "the progress of node {node} is unknown; check that it is running and that the other \
+             nodes can reach it"
         )),
         FollowerState::Replicating if behind > BEHIND_MAX => {
             Some(format!("node {node} lacks {} entries", thousands(behind)))

@@ -148,7 +148,7 @@ impl Session {
                     (member, scope.spawn(ask))
                 })
                 .collect();
-            let panicked = |_| Err("asking it failed".to_owned());
+            let panicked = |_| Err("the status request failed".to_owned());
             threads
                 .into_iter()
                 .map(|(m, asked)| (m, asked.join().unwrap_or_else(panicked)))
@@ -273,7 +273,7 @@ impl Session {
                     let what = match &status.waits_for {
                         Some(waits) => format!("has found no cluster yet: {waits}"),
                         None => {
-                            "was removed from the cluster, or is not added to it yet".to_owned()
+                            "was removed from the cluster, or has not been added yet".to_owned()
                         }
                     };
                     reasons.insert(format!("{address}: node {node} {what}"));
@@ -305,9 +305,9 @@ impl Session {
         let (host, theirs) = (host_of(&member.peer), host_of(&contact.peer));
         if is_loopback(host_of(&address)) && host != theirs && !is_loopback(host) {
             return Err(format!(
-                "its admin port {address} is on the loopback interface of {host}, out of reach from \
-                 {theirs}: start it with --admin {host}:PORT and TLS or a token, or run \
-                 coraclectl there"
+                "its admin port {address} is on the loopback interface of {host} and is \
+                 unreachable from {theirs}; start it with --admin {host}:PORT and TLS or a \
+                 token, or run coraclectl on that host"
             ));
         }
         Ok(address)
@@ -319,8 +319,9 @@ fn foreign(contact: &NodeStatus, other: &NodeStatus) -> Option<String> {
     let both = contact.cluster_uuid.as_ref().zip(other.cluster_uuid.as_ref());
     let (ours, theirs) = both.filter(|(ours, theirs)| ours != theirs)?;
     Some(format!(
-        "IT BELONGS TO ANOTHER CLUSTER: its cluster is {theirs}, that of node {} is {ours}, though both are called {}. \
-         They exchange nothing, and it is not changed from here; check the addresses of both",
+        "IT BELONGS TO ANOTHER CLUSTER: its cluster is {theirs}, but the cluster of node {} is \
+         {ours}, although both are named {}. The two nodes exchange no data, and coraclectl will \
+         not change this one; check the addresses of both",
         contact.node, contact.cluster
     ))
 }

@@ -181,7 +181,8 @@ fn failed_links(cluster: &Cluster) -> Vec<String> {
     }
     let line = |(a, b)| {
         format!(
-            "nodes {a} and {b} are up, but not connected to each other: if this stays, check the network between them"
+            "nodes {a} and {b} are up, but not connected to each other; if this persists, check \
+             the network between them"
         )
     };
     pairs.into_iter().map(line).collect()
@@ -207,7 +208,7 @@ pub fn problems(cluster: &Cluster) -> Vec<String> {
             }
             if core.halted > 0 {
                 let replicas = count_of(core.halted as usize, "replica");
-                lines.push(format!("{at}: {replicas} taking no part any more"));
+                lines.push(format!("{at}: {replicas} halted"));
             }
         }
     }
@@ -225,8 +226,8 @@ pub fn problems(cluster: &Cluster) -> Vec<String> {
     }
     for (node, shards) in leaving {
         lines.push(format!(
-            "node {node} is no member of the cluster and still belongs to shards {}: their leaders take it out as soon as \
-             others can vote there",
+            "node {node} is not a member of the cluster but still belongs to shards {}; their \
+             leaders will remove it as soon as other nodes can vote in them",
             shard_list(shards)
         ));
     }

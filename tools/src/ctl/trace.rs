@@ -39,7 +39,8 @@ pub(super) fn run(session: &mut Session, args: &TraceArgs) -> Result<Done, CtlEr
         };
         if dropped > 0 {
             notes += &format!(
-                "\nnode {id} had no room for its last {dropped} spans; keep only slow ones with --min-us"
+                "\nnode {id} dropped its last {dropped} spans because its buffer was full; use \
+                 --min-us to record only slow spans"
             );
         }
         nodes.insert(id, spans);

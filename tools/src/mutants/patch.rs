@@ -140,7 +140,9 @@ impl Mutant {
         let field = |title: &str| {
             let found = head.lines().find_map(|line| line.strip_prefix(title));
             let found = found.map(str::trim).filter(|value| !value.is_empty());
-            found.map(str::to_owned).ok_or_else(|| malformed(format!("no line says `{title} ...`")))
+            found
+                .map(str::to_owned)
+                .ok_or_else(|| malformed(format!("the `{title} ...` line is missing or empty")))
         };
         let mut changes = Vec::new();
         for diff in diffs.split("\ndiff --git ") {

@@ -257,7 +257,7 @@ fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
             report.failure = Some(Failure {
                 invariant: "determinism".to_owned(),
                 message: format!(
-                    "the same seed went another way: trace {:016x}, then {:016x}",
+                    "the same seed produced different traces: {:016x}, then {:016x}",
                     report.trace_hash, again.trace_hash
                 ),
                 at: report.simulated,
@@ -323,6 +323,6 @@ fn text_of(payload: &(dyn Any + Send)) -> String {
     } else if let Some(text) = payload.downcast_ref::<String>() {
         text.clone()
     } else {
-        "a panic without words".to_owned()
+        "a panic without a message".to_owned()
     }
 }

@@ -447,7 +447,7 @@ impl<W: Workload> Clients<W> {
         self.met_full_disk.set(true);
         let machine = self.workload.borrow().machine(request.shard);
         if machine.frees_space(&request.payload) {
-            let wrong = "what gives space back was refused because the disk is full";
+            let wrong = "a space-freeing command was refused because the disk is full";
             self.wrong.borrow_mut().get_or_insert(wrong.to_owned());
         }
     }

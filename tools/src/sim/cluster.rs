@@ -469,7 +469,7 @@ impl Cluster {
         node.report = Rc::default();
         node.health = if hidden {
             self.world.story(|| format!("node {} may not know what it has lost", node.id));
-            Health::Lost("it went down before its log had moved on from the damage".to_owned())
+            Health::Lost("it went down before its log had advanced past the damage".to_owned())
         } else {
             Health::Down
         };
@@ -499,7 +499,7 @@ impl Cluster {
     /// Resumes the process of a node.
     pub fn resume(&mut self, at: usize) {
         let node = &self.nodes[at];
-        self.world.story(|| format!("node {} goes on", node.id));
+        self.world.story(|| format!("node {} resumes", node.id));
         self.checks.resumed(node.id);
         self.world.resume(node.process);
     }

@@ -429,7 +429,9 @@ impl<'w> Scenario<'w> {
             self.run_until(self.world.now() + span, |_| false)?;
             if self.rng.bool() {
                 self.model.borrow_mut().quiet = true;
-                self.wait_for("relief", "the log has not taken what waits", |model| model.rests)?;
+                self.wait_for("relief", "the log has not accepted the pending records", |model| {
+                    model.rests
+                })?;
             }
             self.world.kill(PROCESS);
             if self.rng.bool() {

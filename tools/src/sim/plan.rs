@@ -204,7 +204,7 @@ impl fmt::Display for Who {
         match self {
             Self::Node(node) => write!(f, "node {}", node + 1),
             Self::LeaderOf(shard) => write!(f, "the leader of shard {shard}"),
-            Self::BehindIn(shard) => write!(f, "who is behind in shard {shard}"),
+            Self::BehindIn(shard) => write!(f, "the lagging node of shard {shard}"),
         }
     }
 }

@@ -430,7 +430,7 @@ impl<W: Workload> Driver<W> {
 
     /// Brings back all nodes that are not lost or damaged, and checks that their replicas converge.
     fn bring_all_back(&mut self) -> Result<(), Failure> {
-        self.world.story(|| "everybody comes back".to_owned());
+        self.world.story(|| "all nodes come back".to_owned());
         self.net.heal();
         let renew = self.rng.bool();
         for at in 0..self.nodes() {
@@ -454,7 +454,7 @@ impl<W: Workload> Driver<W> {
         let commits = self.checks.commits();
         if !self.advance(deadline, |driver| driver.checks.have_converged(&ids, &commits))? {
             let message = format!(
-                "replicas of nodes {} did not become alike within {:?}: {}",
+                "replicas of nodes {} did not converge within {:?}: {}",
                 list(&sound),
                 self.patience(),
                 self.checks.describe()
@@ -466,7 +466,7 @@ impl<W: Workload> Driver<W> {
 
     /// Checks that acknowledged writes survive a power cut on all nodes.
     fn scan(&mut self) -> Result<(), Failure> {
-        self.world.story(|| "final scan: everybody loses power".to_owned());
+        self.world.story(|| "final scan: all nodes lose power".to_owned());
         let sound = self.sound();
         for at in &sound {
             self.cluster.borrow_mut().crash(*at, true);
@@ -480,7 +480,7 @@ impl<W: Workload> Driver<W> {
             return Ok(());
         }
         let message =
-            format!("what has to happen by itself did not happen within {:?}", self.patience());
+            format!("the workload did not finish on its own within {:?}", self.patience());
         Err(self.failure("progress", message))
     }
 
@@ -548,7 +548,7 @@ impl<W: Workload> Driver<W> {
                 return Err(self.failure(invariant, message));
             }
             if step == Step::Stuck {
-                let message = "tasks wake each other without end".to_owned();
+                let message = "tasks wake each other in an endless loop".to_owned();
                 return Err(self.failure("livelock", message));
             }
             self.look()?;

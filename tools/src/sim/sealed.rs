@@ -81,7 +81,7 @@ impl SnapshotStream for Sealing {
 }
 
 fn unseal(chunk: &[u8]) -> Result<&[u8], SnapshotError> {
-    let damaged = || SnapshotError::Damaged("a chunk is not as it was sealed".to_owned());
+    let damaged = || SnapshotError::Damaged("a chunk changed after it was sealed".to_owned());
     let (rest, checksum) = chunk.split_last_chunk().ok_or_else(damaged)?;
     if crc32fast::hash(rest) != u32::from_le_bytes(*checksum) {
         return Err(damaged());

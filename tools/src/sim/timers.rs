@@ -128,7 +128,7 @@ impl Audit {
         let first = *self.fired.entry(token).or_insert((shard, index));
         let clock = self.clock_ms;
         let wrong = match self.due_ms.get(&token) {
-            None => format!("a timer fires with {token}, which nobody has set"),
+            None => format!("a timer fired with {token}, which was never set"),
             Some(due) if *due > clock => {
                 format!(
                     "timer {token} is due at {due}, and fires when no leader saw more than {clock}"

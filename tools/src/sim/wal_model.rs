@@ -74,7 +74,7 @@ impl Model {
     pub fn acknowledge(&mut self, durable: Lsn) {
         let acknowledged = self.lsns.partition_point(|lsn| *lsn <= durable);
         if acknowledged < self.acknowledged {
-            self.report("durability", format!("{durable} takes back an acknowledgement"));
+            self.report("durability", format!("{durable} revokes an acknowledgement"));
         }
         self.acknowledged = acknowledged;
     }
@@ -97,10 +97,13 @@ impl Model {
         let end = start + found.len();
         let same = |(found, model): (&(Vec<u8>, Lsn), &Vec<u8>)| found.0 == *model;
         if end > self.records.len() || !found.iter().zip(&self.records[start..]).all(same) {
-            return self.report("prefix", "what was found is not what was appended".to_owned());
+            return self.report(
+                "prefix",
+                "the recovered records differ from the appended records".to_owned(),
+            );
         }
         if start > given_up {
-            let message = format!("begins with record {start}, only {given_up} were given up");
+            let message = format!("begins with record {start}, but only {given_up} were freed");
             return self.report("prefix", message);
         }
         if end != 0 && !self.group_ends.contains(&end) {
@@ -131,7 +134,8 @@ impl Model {
             in_order && self.ever.get(number) == Some(&digest(payload))
         });
         if !appended {
-            let message = "a damaged log gives records that were not appended so".to_owned();
+            let message =
+                "a damaged log returned records that differ from those appended".to_owned();
             self.report("damage", message);
         }
     }

@@ -318,7 +318,7 @@ impl<'w> Scenario<'w> {
         self.check_failure();
         let finding = self.model.borrow().finding.clone();
         if self.world.now() < until {
-            let message = "the log is busy without end".to_owned();
+            let message = "the log never becomes idle".to_owned();
             return Err(finding.unwrap_or(Finding { invariant: "progress", message }));
         }
         finding.map_or(Ok(()), Err)
@@ -352,7 +352,7 @@ impl<'w> Scenario<'w> {
             None => Ok(()),
             Some(error) => Err(Finding {
                 invariant: "opens",
-                message: format!("a crash is no damage: {error}"),
+                message: format!("a crash must not be reported as damage: {error}"),
             }),
         }
     }

@@ -77,7 +77,7 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     nodes.terminate(2);
     nodes.fails("replace 3 4", "votes in shard 0 already");
     nodes.fails("move 2 --from 5 --to 4", "remove 5 --shards 2");
-    nodes.fails("remove 3 4 5", "nobody would vote");
+    nodes.fails("remove 3 4 5", "no voter would be left");
     nodes.start(6, 3);
     nodes.ctl(&format!("replace 3 {}", nodes.member(6)));
     nodes.kill(3);

@@ -87,7 +87,7 @@ fn a_restore_that_cannot_be_right_writes_nothing() {
     ask(&mut site.client(), "SET b small");
     ask(&mut site.client(), "SETRANGE a 1500000 x");
     site.ctl("backup copy").unwrap();
-    assert_has(site.ctl("backup copy").unwrap_err(), "exists already");
+    assert_has(site.ctl("backup copy").unwrap_err(), "already exists");
     assert_has(site.ctl("restore copy").unwrap_err(), "--merge");
     assert_has(site.ctl("restore copy --merge").unwrap(), "restored 2 keys");
     assert_eq!(say(&mut site.connect(1), "FLUSHALL"), "OK");
@@ -98,12 +98,12 @@ fn a_restore_that_cannot_be_right_writes_nothing() {
     let refused =
         |cause| assert_has(site.ctl("restore copy --password-file password").unwrap_err(), cause);
     refused("--value-mib 2");
-    assert_has(site.ctl("restore copy --check").unwrap(), "whole");
+    assert_has(site.ctl("restore copy --check").unwrap(), "intact");
     let mut keys = site.read("copy/keys.rdb");
     keys[1000] ^= 1;
     for (bytes, cause) in [
         (&keys[..], "checksum"),
-        (&keys[..999], "cut off"),
+        (&keys[..999], "truncated"),
         (&site.read("empty/keys.rdb"), "not the file"),
     ] {
         site.write("copy/keys.rdb", bytes);
@@ -127,7 +127,7 @@ fn a_backup_replaces_a_damaged_snapshot() {
             position,
         );
         assert_has(site.ctl(&format!("backup {kind}")).unwrap(), "1 key");
-        assert_has(site.ctl(&format!("restore {kind} --check")).unwrap(), "whole");
+        assert_has(site.ctl(&format!("restore {kind} --check")).unwrap(), "intact");
     }
     site.wait_for_log(1, "is damaged and will be replaced");
 }

@@ -54,7 +54,7 @@ fn nodes_that_run_or_need_no_help_are_left_alone() {
     (1..=3).for_each(|id| nodes.terminate(id));
     let (before, names) = ((digest(&one), digest(&two)), beside(&one));
     fails(&["recover", "--yes", text(&one), text(&two)], "are a majority");
-    fails(&["recover", "--yes", text(&one), text(&one)], "are both of node 1");
+    fails(&["recover", "--yes", text(&one), text(&one)], "both belong to node 1");
     let other = Nodes::with_first(2);
     fails(&["recover", "--yes", text(&one), text(&other.data_dir(1))], "different clusters");
     fails(&["recover", "--yes", text(&one), "--to", text(&two)], "exists");

@@ -48,7 +48,7 @@ impl Modules {
             let Some(circle) = self.circle(module) else { continue };
             let (path, line) = self.0[module][circle[1]].clone();
             let message = format!(
-                "import circle {}: move what two of them share into a module of its own",
+                "import circle {}: move the shared code into a separate module",
                 circle.join(" -> ")
             );
             findings.push(Finding { path, line, rule: Rule::ImportCircle, message });

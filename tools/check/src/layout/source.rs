@@ -12,7 +12,7 @@ pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     };
     let first = text.lines().next();
     if !first.is_some_and(|line| line.starts_with("//!") && line.len() > "//! ".len()) {
-        let message = "start the file with `//!` and a sentence that says what lives here";
+        let message = "start the file with `//!` and a sentence that describes its contents";
         report(1, Rule::FileHead, message.to_owned());
     }
     for (at, line) in text.lines().enumerate() {

@@ -94,7 +94,7 @@ fn leader_of(cluster: &Cluster, shard: ShardId) -> Result<NodeId, Setback> {
         let silence =
             shard.and_then(|shard| cluster.nodes.get(&shard.hearsay?)?.heard.as_ref().err());
         Setback::Passing(silence.map_or("it has no leader".to_owned(), |reason| {
-            format!("its leader does not answer: {reason}")
+            format!("its leader does not respond: {reason}")
         }))
     })
 }

@@ -57,13 +57,14 @@ pub(in crate::ctl) fn import(session: &mut Session, args: &ImportArgs) -> Result
         .join(", ");
     if !listed.is_empty() && !args.skip_unsupported {
         return Err(CtlError::Unfit(format!(
-            "nothing was imported: Coracle cannot store some keys ({listed}); --skip-unsupported leaves them out"
+            "nothing was imported: Coracle cannot store some keys ({listed}); use \
+             --skip-unsupported to skip them"
         )));
     }
     let expired =
         sources.iter().map(|source| source.write_to(&mut target)).sum::<Result<usize, _>>()?;
     let keys = sources.iter().map(|source| source.keys).sum::<usize>().saturating_sub(expired);
-    let skipped = if listed.is_empty() { listed } else { format!("; left out {listed}") };
+    let skipped = if listed.is_empty() { listed } else { format!("; skipped {listed}") };
     let text = format!("imported {}{}{skipped}", count_of(keys, "key"), note_on(expired));
     Ok(Done::new(text, json!({"keys": keys, "expired": expired, "skipped": unsupported})))
 }
@@ -128,7 +129,7 @@ impl Source {
         match written.and_then(|_| target.flush()) {
             Ok(()) => Ok(expired),
             Err(error) => Err(CtlError::Refused(format!(
-                "{error}; the cluster may have a part of the keys: repeat the command with --merge"
+                "{error}; some keys may already have been written: repeat the command with --merge"
             ))),
         }
     }

@@ -77,7 +77,7 @@ impl Manifest {
             ));
         }
         if manifest.users_checksum != checksum_of(&manifest.users) {
-            return Err(CtlError::file(&path, "the users in it are damaged"));
+            return Err(CtlError::file(&path, "the user definitions are damaged"));
         }
         Ok(manifest)
     }
@@ -132,7 +132,7 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
         ));
     }
     if args.check {
-        return Ok(summary("the backup is whole:", &manifest, 0));
+        return Ok(summary("the backup is intact:", &manifest, 0));
     }
     let mut target = Target::open(session, &args.target)?;
     let expired = source.write_to(&mut target)?;
@@ -141,7 +141,7 @@ pub(super) fn restore(session: &mut Session, args: &RestoreArgs) -> Result<Done,
     }
     manifest.users.iter().try_for_each(|line| target.set_user(line)).map_err(|error| {
         CtlError::Refused(format!(
-            "all keys are restored, but not all users, whom {MANIFEST} lists: {error}"
+            "all keys were restored, but some of the users listed in {MANIFEST} were not: {error}"
         ))
     })?;
     Ok(summary("restored", &manifest, expired))

@@ -31,7 +31,8 @@ impl Url {
         let (user, address) =
             rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));
         if user.is_some_and(|user| user.contains(':')) {
-            let advice = "the process list shows a password in a URL: give it with --password-file or --source-password-file";
+            let advice = "a password in a URL is visible in the process list; use \
+                 --password-file or --source-password-file";
             return Err(CtlError::Unfit(advice.to_owned()));
         }
         let address = address.trim_end_matches("/0").trim_end_matches('/');
@@ -105,10 +106,10 @@ impl Server {
         match line.trim_end().strip_prefix('$').and_then(|bytes| bytes.parse().ok()) {
             Some(bytes) => Ok(stream.take(bytes)),
             None if line.starts_with("-NOAUTH") => {
-                Err(io::Error::other("it needs a password: give --source-password-file"))
+                Err(io::Error::other("the server requires a password; use --source-password-file"))
             }
             None => Err(io::Error::other(format!(
-                "it answers SYNC with {:?}; import its RDB file instead",
+                "the server replied to SYNC with {:?}; import its RDB file instead",
                 line.trim_end()
             ))),
         }

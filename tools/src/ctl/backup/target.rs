@@ -90,7 +90,7 @@ impl Target {
             && target.ask_leaders("DBSIZE")?.iter().any(|size| *size != Reply::Integer(0))
         {
             return Err(CtlError::Unfit(
-                "nothing was written: the cluster has keys already; --merge adds to them"
+                "nothing was written: the cluster already has keys; use --merge to add to them"
                     .to_owned(),
             ));
         }

@@ -24,7 +24,7 @@ pub(super) fn read(file: &File, position: u64, buf: &mut [u8]) -> io::Result<usi
         // Unsupported before Linux 5.14. There, an unreadable page kills this process.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
         // An unreadable page is reported here instead of raising a signal on access.
-        Err(_) => return Err(io::Error::other("the disk can't read it")),
+        Err(_) => return Err(io::Error::other("the disk cannot read the file")),
         Ok(()) => {}
     }
     buf[..len].copy_from_slice(&map);

@@ -58,7 +58,7 @@ impl Disk for FileDisk {
         options.create_new(mode == OpenMode::CreateNew);
         let file = options.open(self.dir.join(name))?;
         if !file.metadata()?.is_file() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no regular file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file"));
         }
         Ok(OpenFile { file: Rc::new(file), latch: SyncLatch::default() })
     }
@@ -159,7 +159,7 @@ mod tests {
             let (read, buf) = file.read_at(2 * BLOCK_BYTES as u64, buf, 2 * BLOCK_BYTES).await;
             assert_eq!((read.unwrap(), buf[0]), (BLOCK_BYTES, 7));
             let (read, _) = file.read_at(9 * BLOCK_BYTES as u64, buf, BLOCK_BYTES).await;
-            assert_eq!(read.unwrap(), 0, "behind the end");
+            assert_eq!(read.unwrap(), 0, "past the end");
         });
     }
 

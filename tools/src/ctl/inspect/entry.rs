@@ -84,10 +84,10 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
         None => opaque(payload),
     };
     if let Some(expected) = register::Content::of_entry(&bytes::Bytes::copy_from_slice(payload)) {
-        return format!("a change of the users, if they are at version {}", expected.version);
+        return format!("update of the users, if they are at version {}", expected.version);
     }
     if let Some((id, position, length)) = long::place_of(payload) {
-        return format!("a command of {length} bytes, number {id}: its part at {position}");
+        return format!("part of a command of {length} bytes, id {id}, position {position}");
     }
     match in_session(payload) {
         None => match in_order(payload) {
@@ -111,8 +111,8 @@ fn command(shard: ShardId, payload: &[u8]) -> String {
             format!("SESSION KEEPALIVE {shard}-{} {}", session.0, first.0)
         }
         Some(SessionEntry::Close { session }) => format!("SESSION CLOSE {shard}-{}", session.0),
-        Some(SessionEntry::Tick { .. }) => "the clock of sessions".to_owned(),
-        Some(SessionEntry::Configure(_)) => "limits of sessions".to_owned(),
+        Some(SessionEntry::Tick { .. }) => "session clock tick".to_owned(),
+        Some(SessionEntry::Configure(_)) => "session limits".to_owned(),
     }
 }
 
@@ -163,7 +163,7 @@ fn expiry(expiry: Expiry) -> String {
 
 fn op(op: &Op<'_>) -> String {
     match op {
-        Op::Tick => "the clock of keys that expire".to_owned(),
+        Op::Tick => "key expiry clock tick".to_owned(),
         Op::Write(write) => written(write),
         Op::Read(read) => self::read(read),
     }
@@ -226,7 +226,7 @@ fn written(write: &Write<'_>) -> String {
             let step = |step: &[u8]| match Step::decode(step) {
                 Some(Step::Write(write)) => written(&write),
                 Some(Step::Read(read)) => self::read(&read),
-                Some(Step::Reply(_)) | None => "(an answer that was known)".to_owned(),
+                Some(Step::Reply(_)) | None => "(precomputed reply)".to_owned(),
             };
             let mut all: Vec<String> = steps.iter().take(SHOWN_PARTS_MAX).map(step).collect();
             if steps.len() > SHOWN_PARTS_MAX {

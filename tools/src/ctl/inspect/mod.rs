@@ -83,7 +83,7 @@ fn list(
     let Some(logs) = stored.core_of(shard) else {
         let count = count_of(stored.node.shards() as usize, "shard");
         return Err(CtlError::Unfit(format!(
-            "there is no shard {shard}: the cluster has {count}, from 0"
+            "there is no shard {shard}: the cluster has {count}, numbered from 0"
         )));
     };
     let found = match &logs.found {
@@ -120,7 +120,7 @@ fn list(
     } else if count == 0 {
         say(writeln!(
             out,
-            "shard {shard} has no entries there; without --shard, its range is shown"
+            "shard {shard} has no entries in this range; omit --shard to see its range"
         ));
     }
     say(out.flush());

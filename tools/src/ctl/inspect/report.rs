@@ -148,16 +148,17 @@ pub fn problems(stored: &Stored) -> Vec<String> {
                 );
                 if let Some(cut) = &recovery.cut {
                     lines.push(format!(
-                        "core {core}: its last writes are unfinished, as a crash or a running node leaves them: {cut}; \
-                         nothing in it is known to have been durable"
+                        "core {core}: the last writes are incomplete, which is normal after a \
+                         crash or while the node runs: {cut}; none of this data is known to have \
+                         been durable"
                     ));
                 }
             }
         }
         if logs.unsteady {
             lines.push(format!(
-                "core {core}: a node runs here and took files away while they were read, so what is said to be damaged may be \
-                 whole; look again when it has less to do"
+                "core {core}: the running node deleted files while they were being read, so \
+                 reported damage may not be real; try again when the node is less busy"
             ));
         }
     }
@@ -170,21 +171,23 @@ pub fn problems(stored: &Stored) -> Vec<String> {
             && replica.last_term() > replica.recorded.term
         {
             lines.push(format!(
-                "shard {shard}: DAMAGED: its entries are of term {}, but its newest vote is of term {}",
+                "shard {shard}: DAMAGED: its entries have term {}, but its latest vote has term {}",
                 replica.last_term(),
                 replica.recorded.term
             ));
         }
         if matches!(found.hard_state().standing, VotingStatus::Returning(name) if name > 0) {
             lines.push(format!(
-                "shard {shard}: this replica had lost its data, and does not vote before the others have taken it back"
+                "shard {shard}: this replica lost its data and does not vote until the other \
+                 replicas readmit it"
             ));
         }
         let own = stored.node.cluster().filter(|own| own.settled).map(|own| own.uuid);
         let named = found.snapshot.as_ref().and_then(|snapshot| snapshot.cluster);
         if let Some((own, named)) = own.zip(named).filter(|(own, named)| own != named) {
             lines.push(format!(
-                "shard {shard}: its snapshot belongs to cluster {named}, and the node to cluster {own}"
+                "shard {shard}: its snapshot belongs to cluster {named}, but the node belongs to \
+                 cluster {own}"
             ));
         }
     }
@@ -193,7 +196,7 @@ pub fn problems(stored: &Stored) -> Vec<String> {
     let missing = (0..stored.node.shards()).map(ShardId);
     let missing: Vec<ShardId> = missing.filter(|id| !known.contains(id) && readable(id)).collect();
     if !missing.is_empty() {
-        lines.push(format!("there is nothing of shards {}", shard_list(missing)));
+        lines.push(format!("no data found for shards {}", shard_list(missing)));
     }
     lines
 }

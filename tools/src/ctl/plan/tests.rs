@@ -68,8 +68,8 @@ fn a_newcomer_learns_first_and_votes_when_it_has_caught_up() {
     assert_eq!(changes(&next(&before, &wants)), [AddLearner(4), AddLearner(5)]);
     let mut learning = shard(1, &[1, 2, 3], &[4, 5]);
     for (state, matched, what) in [
-        (FollowerState::Returning, 0, "does not count yet"),
-        (FollowerState::Probing, 0, "does it run"),
+        (FollowerState::Returning, 0, "is still recovering"),
+        (FollowerState::Probing, 0, "check that it is running"),
         (FollowerState::Snapshot, 0, "snapshot"),
         (FollowerState::Replicating, 100, "lacks 10,000 entries"),
     ] {
@@ -116,7 +116,7 @@ fn without_a_leader_that_answers_one_waits() {
     now.leader = None;
     waits_for(&next(&now, &goal(&[(4, Want::Member)])), "no leader");
     now.hearsay = Some(NodeId(2));
-    waits_for(&next(&now, &goal(&[(4, Want::Member)])), "node 2 is said to lead it");
+    waits_for(&next(&now, &goal(&[(4, Want::Member)])), "node 2 is reported as its leader");
 }
 
 #[test]

@@ -23,16 +23,17 @@ const EXPIRY_S: u8 = 0xfd;
 pub(in crate::ctl) enum RdbError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("not an RDB file; unpack it if it is compressed, or have Redis write one with SAVE")]
+    #[error("not an RDB file; decompress it if it is compressed, or create one in Redis with SAVE")]
     NotRdb,
     #[error("RDB version {0} is not supported, only 1 to {VERSION_MAX}")]
     Version(u32),
-    #[error("the file is cut off at byte {0}")]
+    #[error("the file is truncated at byte {0}")]
     CutOff(u64),
     #[error("the file is damaged before byte {0}: {1}")]
     Damaged(u64, &'static str),
     #[error(
-        "more follows the RDB data at byte {0}; if this is an append-only file, have Redis write an RDB file with SAVE"
+        "unexpected data after the end of the RDB data at byte {0}; if this is an append-only \
+         file, create an RDB file in Redis with SAVE"
     )]
     Trailing(u64),
 }
@@ -148,7 +149,7 @@ impl<R: BufRead> Reader<R> {
             4 | 9 | 13 | 16 | 24 | 25 => "hashes",
             15 | 19 | 21 => "streams",
             7 => "values of modules",
-            _ => return Err(self.damaged("unknown type of value")),
+            _ => return Err(self.damaged("unknown value type")),
         };
         self.skip_strings(1)?;
         if matches!(value_type, 24 | 25) {
@@ -201,7 +202,7 @@ impl<R: BufRead> Reader<R> {
                 3 => self.skip(4)?,
                 4 => self.skip(8)?,
                 5 => self.skip_strings(1)?,
-                _ => return Err(self.damaged("unknown field of a module")),
+                _ => return Err(self.damaged("unknown module field")),
             }
         }
     }
@@ -227,7 +228,7 @@ impl<R: BufRead> Reader<R> {
             Length::Encoding(1) => return text(i16::from_le_bytes(self.array()?).into()),
             Length::Encoding(2) => return text(i32::from_le_bytes(self.array()?)),
             Length::Encoding(3) => (self.number()?, Some(self.number()?)),
-            Length::Encoding(_) => return Err(self.damaged("unknown encoding of a string")),
+            Length::Encoding(_) => return Err(self.damaged("unknown string encoding")),
         };
         if stored.max(unpacked.unwrap_or(0)) > bytes_max as u64 {
             return self.skip(stored).map(|()| None);

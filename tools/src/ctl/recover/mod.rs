@@ -158,7 +158,7 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
             let (one, other) = (twice.stored.node.path().display(), dir.display());
             let id = node.node();
             return Err(unfit(format!(
-                "{one} and {other} are both of node {id}: name one of them"
+                "{one} and {other} both belong to node {id}; specify only one of them"
             )));
         }
         let lock = node.lock().map_err(unfit)?;
@@ -198,7 +198,7 @@ fn fits(first: &StoredNode, other: &StoredNode) -> Result<(), CtlError> {
     }
     let (one, other) = (first.path().display(), other.path().display());
     Err(unfit(format!(
-        "{one} and {other} belong to different clusters: coraclectl inspect shows them"
+        "{one} and {other} belong to different clusters; check them with coraclectl inspect"
     )))
 }
 
@@ -220,17 +220,17 @@ fn newest_ms(survivors: &[Survivor], plan: &ShardPlan) -> Option<u64> {
 fn check(recovery: &Recovery, args: &RecoverArgs) -> Result<(), CtlError> {
     if recovery.has_quorum() && args.to.is_none() {
         return Err(unfit(
-            "these nodes are a majority of the voters of every shard: start them instead, and nothing is lost. To \
-             make a separate cluster from their data, add --to NEW_DIR",
+            "these nodes are a majority of the voters of every shard; start them instead, and no \
+             data is lost. To create a separate cluster from their data, add --to NEW_DIR",
         ));
     }
     if recovery.shards.iter().all(|plan| plan.from.is_none()) {
-        return Err(unfit("nothing is left of any shard: there is nothing to bring back"));
+        return Err(unfit("nothing is left of any shard, so there is nothing to recover"));
     }
     if !args.empty_shards && recovery.shards.iter().any(|plan| plan.from.is_none()) {
         return Err(unfit(
-            "nothing is left of some shards: name copies of other nodes' data directories, or let these shards begin empty \
-             with --empty-shards",
+            "nothing is left of some shards; specify copies of other nodes' data directories, or \
+             use --empty-shards to start these shards empty",
         ));
     }
     Ok(())
@@ -243,9 +243,11 @@ fn confirm(args: &RecoverArgs, as_json: bool) -> Result<(), CtlError> {
     }
     let refused = "nothing was changed";
     if as_json || !io::stdin().is_terminal() {
-        return Err(unfit(format!("{refused}: say --yes to go on, as there is nobody to ask")));
+        return Err(unfit(format!(
+            "{refused}: cannot ask for confirmation; pass --yes to continue"
+        )));
     }
-    eprint!("Go on? Only 'yes' does it: ");
+    eprint!("Type 'yes' to continue: ");
     let mut answer = String::new();
     let read = io::stdin().lock().read_line(&mut answer);
     match read.is_ok() && answer.trim() == "yes" {

@@ -84,7 +84,7 @@ pub fn choose(
     let terms = found().map(|(_, stored)| stored.hard_state().term.max(stored.last().1));
     let term = terms.max().unwrap_or_default().0 + REBUILT_TERM_STEP;
     if term > TERM_MAX / 2 {
-        return Err(format!("shard {shard} has had terms up to {term}: no cluster comes to that"));
+        return Err(format!("shard {shard} has an implausibly high term: {term}"));
     }
     let configuration = newest.and_then(|(_, stored)| stored.configuration().cloned());
     let configuration = configuration

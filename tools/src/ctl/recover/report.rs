@@ -48,7 +48,8 @@ pub(super) fn text(recovery: &Recovery) -> String {
     let mut text = format!("cluster {}\n", first.cluster_id());
     for survivor in &recovery.survivors {
         let node = &survivor.stored.node;
-        let _ = writeln!(text, "node {} is left: {}", node.node(), node.path().display()); // writing to a `String` cannot fail
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "surviving node {}: {}", node.node(), node.path().display());
     }
     if !recovery.lost.is_empty() {
         let _ = writeln!(text, "given up: {}", nodes(recovery.lost.iter().copied()));
@@ -79,14 +80,17 @@ pub(super) fn text(recovery: &Recovery) -> String {
     text += &table(&heads, &[0, 2, 3], &rows);
     text += "\n";
     if recovery.shards.iter().any(|plan| plan.unconfirmed().is_some()) {
-        text += "Nodes write down only now and then what is committed: most of what is kept was probably acknowledged.\n";
+        text += "Nodes persist the commit index only periodically, so most of the kept entries \
+                 were probably acknowledged.\n";
     }
     if recovery.shards.iter().any(|plan| plan.may_lack) {
-        text += "The nodes that are given up may have acknowledged writes behind the entries that are left. How many, only their \
-                 disks\ncan tell. If one of these can be read, stop here and name a copy of its data directory, too.\n";
+        text += "The lost nodes may have acknowledged writes after the surviving entries. Only \
+                 their disks show how many.\nIf one of these disks is readable, stop here and \
+                 also specify a copy of its data directory.\n";
     }
     if recovery.shards.iter().any(|plan| !plan.may_lack) {
-        text += "Where nothing may be lost, this holds unless the shard's voters were changed after its last entry here.\n";
+        text += "Shards listed without possible loss are safe only if their voters did not change \
+                 after the last entry shown here.\n";
     }
     for plan in &recovery.shards {
         let Some(lost) = plan.surely_lost() else { continue };
@@ -98,7 +102,7 @@ pub(super) fn text(recovery: &Recovery) -> String {
     if !damaged.is_empty() {
         let _ = writeln!(
             text,
-            "shards {}: the newest log is damaged; they go on as their newest snapshot has them",
+            "shards {}: the newest log is damaged; they will continue from their newest snapshot",
             shard_list(damaged)
         );
     }
@@ -115,7 +119,8 @@ pub(super) fn text(recovery: &Recovery) -> String {
     let (node, target, aside) = (first.node(), recovery.target.display(), recovery.aside.display());
     let _ = writeln!(
         text,
-        "\nNode {node} goes on alone, as a new cluster, with a new data directory in {target}.\nThe old data stay in {aside}."
+        "\nNode {node} will continue alone as a new cluster, with a new data directory in \
+         {target}.\nThe old data will be kept in {aside}."
     );
     text
 }
@@ -124,8 +129,9 @@ pub(super) fn text(recovery: &Recovery) -> String {
 pub(super) fn done(recovery: &Recovery, cluster: ClusterUuid) -> String {
     let (node, target) = (recovery.first().node(), recovery.target.display());
     format!(
-        "done: node {node} is alone in cluster {cluster}; the old data are in {}\nStart it on {target} (a clone needs addresses of its own), and add new \
-         nodes with empty data directories: coraclectl add\n",
+        "done: node {node} is the only member of cluster {cluster}; the old data is in {}\nStart \
+         it on {target} (a clone needs its own addresses), and add new nodes with empty data \
+         directories: coraclectl add\n",
         recovery.aside.display()
     )
 }

@@ -31,21 +31,24 @@ pub(super) fn places(dir: &Path, to: Option<&Path>) -> Result<(PathBuf, PathBuf)
         let parent = parent.unwrap_or(Path::new(".")).canonicalize();
         let name = to.file_name();
         let Some((parent, name)) = parent.ok().zip(name) else {
-            return Err(unfit(format!("the directory above {} does not exist", to.display())));
+            return Err(unfit(format!("the parent directory of {} does not exist", to.display())));
         };
         let to = parent.join(name);
         return match to.symlink_metadata() {
-            Ok(_) => Err(unfit(format!("{} exists: name a new directory", to.display()))),
+            Ok(_) => {
+                Err(unfit(format!("{} already exists; specify a new directory", to.display())))
+            }
             Err(_) => Ok((to, dir.to_owned())),
         };
     }
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
-        return Err(unfit("the root of all files can't be exchanged: say --to NEW_DIR"));
+        return Err(unfit("cannot replace the root directory; use --to NEW_DIR"));
     };
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).map_err(unfit);
     if device(dir)? != device(parent)? {
         return Err(unfit(format!(
-            "{} is a mount point, which can't be renamed: say --to NEW_DIR, and start the node on that",
+            "{} is a mount point and cannot be renamed; use --to NEW_DIR and start the node on \
+             that directory",
             dir.display()
         )));
     }
@@ -54,7 +57,8 @@ pub(super) fn places(dir: &Path, to: Option<&Path>) -> Result<(PathBuf, PathBuf)
         parent.join(format!("{}.before-recovery{number}", name.to_string_lossy()))
     };
     let aside = (1..).map(named).find(|path| path.symlink_metadata().is_err());
-    let aside = aside.ok_or_else(|| unfit("no name is free for the old data"))?;
+    let aside =
+        aside.ok_or_else(|| unfit("cannot find an unused directory name for the old data"))?;
     Ok((dir.to_owned(), aside))
 }
 
@@ -63,12 +67,13 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     let (target, is_exchange) = (&recovery.target, recovery.target == recovery.first().path());
     let parent = target.parent().unwrap_or(Path::new("/"));
     let cannot = |what: &str, path: &Path, error: &dyn std::fmt::Display| {
-        unfit(format!("cannot {what} {}: {error}; the old data are as they were", path.display()))
+        unfit(format!("cannot {what} {}: {error}; the old data is unchanged", path.display()))
     };
     if is_exchange {
         try_exchange(parent).map_err(|error| {
             unfit(format!(
-                "the file system of {} can't exchange two directories ({error}): say --to NEW_DIR, and start the node on that",
+                "the file system of {} cannot exchange two directories ({error}); use --to \
+                 NEW_DIR and start the node on that directory",
                 target.display()
             ))
         })?;
@@ -76,9 +81,9 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     let name = target.file_name().unwrap_or_default().to_string_lossy();
     let begun = tempfile::Builder::new().prefix(&format!("{name}.recovering-")).tempdir_in(parent);
     // The directory is deleted on drop unless it is completed.
-    let begun = begun.map_err(|error| cannot("make a directory in", parent, &error))?;
-    let cluster =
-        random_cluster_uuid().map_err(|error| unfit(format!("no random numbers: {error}")))?;
+    let begun = begun.map_err(|error| cannot("create a directory in", parent, &error))?;
+    let cluster = random_cluster_uuid()
+        .map_err(|error| unfit(format!("cannot generate random numbers: {error}")))?;
     let successor = recovery.first().begin_successor(begun.path(), cluster).map_err(unfit)?;
     for core in (0..recovery.first().cores()).map(CoreId) {
         let shares = shares(recovery, core);
@@ -102,8 +107,9 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     };
     placed.map_err(|error| {
         unfit(format!(
-            "the new data directory is whole, but could not be put in its place, {}: {error}. Look for the cluster uuid \
-             {cluster} with coraclectl inspect in {} and {}, and rename the directories yourself",
+            "the new data directory is complete, but could not be moved to {}: {error}. Use \
+             coraclectl inspect to look for the cluster uuid {cluster} in {} and {}, and rename \
+             the directories manually",
             target.display(),
             begun.display(),
             recovery.aside.display()

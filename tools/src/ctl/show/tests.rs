@@ -137,13 +137,13 @@ fn what_belongs_together_and_does_not_is_said() {
         (lines.iter().any(|line| line.contains(what)), members.contains(what))
     };
     assert_eq!(said(&cluster, "NO CLUSTER"), (false, false));
-    assert_eq!(said(&cluster, "is no member"), (false, false));
+    assert_eq!(said(&cluster, "is not a member"), (false, false));
     let heard = cluster.nodes.get_mut(&NodeId(2)).unwrap().heard.as_mut().unwrap();
     (heard.status.cluster_uuid, heard.status.waits_for) = (None, Some("for node 1".to_owned()));
     assert_eq!(said(&cluster, "node 2 HAS FOUND NO CLUSTER YET: for node 1"), (true, true));
     cluster.nodes.remove(&NodeId(3));
     assert_eq!(
-        said(&cluster, "node 3 is no member of the cluster and still belongs"),
+        said(&cluster, "node 3 is not a member of the cluster but still belongs"),
         (true, false)
     );
 }

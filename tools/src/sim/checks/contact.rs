@@ -99,8 +99,9 @@ impl Contact {
         if now - since <= 2 * self.election_timeout {
             return Ok(());
         }
-        let expected = "a leader that hears no majority to step down";
-        let seen = format!("it leads {:?} later", now - since + self.election_timeout);
+        let expected = "a leader without contact to a majority to step down";
+        let seen =
+            format!("it is still the leader {:?} later", now - since + self.election_timeout);
         fail(Violation::new(Invariant::CheckQuorum, expected, seen).on(node, shard))
     }
 }
@@ -137,6 +138,9 @@ mod tests {
         assert!(!look(&mut contact, true, 321), "too late");
         contact.resumed(one);
         assert!(look(&mut contact, true, 400), "it has just woken up");
-        assert!(look(&mut contact, false, 900) && look(&mut contact, true, 1000), "a new reign");
+        assert!(
+            look(&mut contact, false, 900) && look(&mut contact, true, 1000),
+            "a new leadership term"
+        );
     }
 }

@@ -79,7 +79,7 @@ impl DurableShard {
         match record {
             LogRecord::Entry { term, index, kind, payload } => {
                 if *index > self.log.last().next() || index.0 == 0 {
-                    let expected = format!("an entry at most one behind {}", self.log.last());
+                    let expected = format!("an entry at most one index after {}", self.log.last());
                     let violation =
                         Violation::new(Invariant::DurableRecords, expected, "a gap on disk");
                     return fail(violation.term(*term).index(*index));
@@ -87,7 +87,7 @@ impl DurableShard {
                 self.log.cut_behind(index.prev());
                 if *term < self.log.end().term {
                     let expected = format!("a term of at least {}", self.log.end().term);
-                    let seen = "an entry of an earlier term behind it on disk";
+                    let seen = "an entry of an earlier term after it on disk";
                     let violation = Violation::new(Invariant::LogTerms, expected, seen);
                     return fail(violation.term(*term).index(*index));
                 }
@@ -162,7 +162,7 @@ impl DurableShard {
         }
         if state.commit > self.log.last() {
             let expected = format!("a commit index of at most {}", self.log.last());
-            let seen = format!("{} on disk, before the entries that it names", state.commit);
+            let seen = format!("{} on disk, before the entries that it refers to", state.commit);
             let violation = Violation::new(Invariant::DurableRecords, expected, seen);
             return fail(violation.term(state.term).index(state.commit));
         }
@@ -185,7 +185,7 @@ impl DurableShard {
         // A damaged replica may lack a snapshot of its applied state. It needs one before it
         // becomes a member.
         if self.base > newest && !self.is_returning() {
-            let expected = format!("a snapshot at {} or behind on disk", self.base);
+            let expected = format!("a snapshot at {} or later on disk", self.base);
             let seen = format!("a log that begins there, and one at {newest}");
             return fail(Violation::new(Invariant::LogNeeded, expected, seen).index(self.base));
         }
@@ -207,11 +207,7 @@ impl DurableShard {
         let above = usize::try_from(base.0).unwrap_or(usize::MAX).min(self.places.len());
         let entry = self.places[above..].iter().position(|place| *place < trimmed);
         let seen = if let Some(entry) = entry {
-            format!(
-                "entry {} was in it, and the log begins behind {}",
-                above + entry + 1,
-                self.base
-            )
+            format!("entry {} was in it, and the log begins after {}", above + entry + 1, self.base)
         } else if let Some(at) = self.hard_state_at.filter(|at| *at < trimmed) {
             format!("the newest hard state, at {at}, was in it")
         } else if self.base > LogIndex(0) && gone(self.base_at) && !damaged {
@@ -219,7 +215,7 @@ impl DurableShard {
         } else {
             return Ok(());
         };
-        let expected = format!("nothing that counts in what was given up, before {trimmed}");
+        let expected = format!("no live records in the freed part of the log, before {trimmed}");
         fail(Violation::new(Invariant::LogNeeded, expected, seen))
     }
 
@@ -442,7 +438,7 @@ fn whole_snapshot(
         bytes.resize(chunk.bytes as usize, 0);
         let got = view.read(chunks, position, &mut bytes);
         if got < bytes.len() || crc32fast::hash(&bytes) != chunk.checksum {
-            return Err(format!("chunk {number} of {} is not what it was", found.chunks.len()));
+            return Err(format!("chunk {number} of {} has changed", found.chunks.len()));
         }
         position += u64::from(chunk.bytes).next_multiple_of(BLOCK_BYTES as u64);
     }

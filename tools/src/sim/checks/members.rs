@@ -112,7 +112,8 @@ impl Members {
             [first, second, ..] => {
                 let expected = "one change of members at a time";
                 let seen = format!(
-                    "another one although that at {} is not committed; what is committed ends at {committed}",
+                    "a second change while the change at {} is not committed; the commit index \
+                     is {committed}",
                     first.0
                 );
                 let violation = Violation::new(Invariant::ConfigurationStep, expected, seen);

@@ -231,8 +231,8 @@ impl Checker {
         // Disk errors may have prevented the replica from reading its data.
         let explained = self.excused.contains(&node) || self.unsteady.contains(&node);
         if !explained && truth.is_newly_damaged(node, replica) {
-            let expected = "a replica whose disk was not damaged to find what it has stored";
-            let seen = "it takes itself for damaged";
+            let expected = "a replica whose disk was not damaged to find its stored data";
+            let seen = "it reports itself as damaged";
             return fail(Violation::new(Invariant::TakesPart, expected, seen));
         }
         let committed = truth.look(node, replica)?;

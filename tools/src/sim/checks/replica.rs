@@ -372,7 +372,7 @@ impl Mirror {
             return Ok(());
         }
         let expected = format!("an entry in the place of {}", self.log.describe(last.next()));
-        let seen = "none: the log was cut, and nothing has come instead";
+        let seen = "none: the log was truncated, and no entry replaced it";
         fail(Violation::new(Invariant::LogShrunk, expected, seen).term(term).index(last.next()))
     }
 
@@ -447,12 +447,12 @@ impl Mirror {
                 return fail(Violation::new(Invariant::CursorOrder, expected, seen).index(matched));
             }
             if inflight_messages > windows.inflight_messages_max {
-                let what = format!("{inflight_messages} messages are on their way to {id}");
+                let what = format!("{inflight_messages} messages are in flight to {id}");
                 return over(what, windows.inflight_messages_max);
             }
             // The last message may exceed the window by one entry.
             if inflight_bytes > windows.inflight_bytes_max + one {
-                let what = format!("{inflight_bytes} bytes are on their way to {id}");
+                let what = format!("{inflight_bytes} bytes are in flight to {id}");
                 return over(what, windows.inflight_bytes_max + one);
             }
         }
@@ -501,7 +501,7 @@ pub(super) fn history(committed: &Chain, base: LogIndex, term: Term) -> Checked<
         return Ok(chain);
     }
     let expected = format!("{}, as it is committed", committed.describe(base));
-    let seen = format!("a snapshot, or a log that begins behind it, with term {term} there");
+    let seen = format!("a snapshot, or a log that begins after it, with term {term} there");
     fail(Violation::new(Invariant::CommittedImmutable, expected, seen).term(term).index(base))
 }
 

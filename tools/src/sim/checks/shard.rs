@@ -151,7 +151,7 @@ impl ShardTruth {
             let expected = format!("round {round} of reads answered by a quorum");
             let own = replica.configuration();
             let stand: Vec<_> = own.voters().iter().filter(|v| has_answered(*v)).collect();
-            let seen = format!("it is confirmed; of {own}, {stand:?} stand for it");
+            let seen = format!("it is confirmed; of {own}, {stand:?} acknowledged it");
             return fail(Violation::new(Invariant::ReadRound, expected, seen).term(term));
         }
         Ok(())
@@ -250,8 +250,8 @@ impl ShardTruth {
         if founds || self.readmitted.get(&node).is_some_and(|at| at > lost_at) {
             return Ok(());
         }
-        let expected = format!("an entry that readmits it, committed behind {lost_at}");
-        let seen = "it takes itself for a member without";
+        let expected = format!("an entry that readmits it, committed after {lost_at}");
+        let seen = "it acts as a full member without one";
         fail(Violation::new(Invariant::Readmitted, expected, seen))
     }
 
@@ -307,7 +307,7 @@ impl ShardTruth {
     ) -> Checked {
         let mirror = self.mirrors.entry(node).or_insert_with(Mirror::new);
         if index <= mirror.applied_last {
-            let expected = format!("an entry behind {}", mirror.applied_last);
+            let expected = format!("an entry after {}", mirror.applied_last);
             let seen = format!("entry {index} applied");
             return fail(Violation::new(Invariant::ApplyOrder, expected, seen).index(index));
         }
@@ -362,7 +362,7 @@ impl ShardTruth {
         if self.digests.values().any(|(_, known)| *known == digest) {
             return Ok(());
         }
-        let seen = format!("a state that nobody had ({digest:016x})");
+        let seen = format!("a state that no replica had ({digest:016x})");
         fail(Violation::new(
             Invariant::Convergence,
             "the state that the snapshot was taken of",

@@ -178,7 +178,8 @@ impl History {
             Some(id) => self.apply_write(id, &before, &after),
             None if after == before || is_explained => {}
             None => {
-                let message = format!("shard {shard} went from {before} to {after} unasked");
+                let message =
+                    format!("shard {shard} went from {before} to {after} without a request");
                 self.fail("effect", message);
             }
         }
@@ -287,7 +288,7 @@ impl History {
         let Some(first) = window.clone().find(fits) else {
             let (invariant, found) = match (call.floor..states.len()).find(fits) {
                 Some(position) => ("order", format!("that is the state at {position}")),
-                None => ("reply", format!("no state since {} is like that", call.floor)),
+                None => ("reply", format!("no state since {} matches", call.floor)),
             };
             let (Call { shard, origin, .. }, replies) = (call, show(replies));
             let message = format!(

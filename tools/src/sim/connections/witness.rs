@@ -112,7 +112,8 @@ impl Witness {
             };
             Some(Value { bytes: bytes.into_owned().into(), deadline_ms })
         };
-        let report = ExpiryReport::decode(ask(&Read::Expiring)).expect("it tells its log time");
+        let report =
+            ExpiryReport::decode(ask(&Read::Expiring)).expect("the state reports its log time");
         State { time_ms: report.log_time_ms, values: Key::ALL.map(value) }
     }
 }

@@ -113,7 +113,7 @@ impl Rig<'_> {
                 Ok(opened) => opened,
                 Err(OpenError::Io { .. }) if excuse.get().io => return,
                 Err(OpenError::NoSpace { .. }) if excuse.get().room => return,
-                Err(error) => panic!("a crash is no damage: {error}"),
+                Err(error) => panic!("a crash must not be reported as damage: {error}"),
             };
             world.story(|| format!("{recovery:?}"));
             opened.borrow_mut().push(recovery.label);

@@ -280,7 +280,7 @@ impl KvWorkload {
             let Request { write, staleness, .. } = pending.request;
             if write || staleness.is_some() || pending.advance == Advance::Ticked {
                 return Err(format!(
-                    "{:?} of {} is told to let the time advance, but it has",
+                    "{:?} of {} was answered that time must advance, but it already has",
                     pending.action,
                     key_text(pending.key)
                 ));

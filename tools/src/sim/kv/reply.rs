@@ -16,7 +16,7 @@ pub fn decode(reply: &[u8]) -> Result<Reply, String> {
         Ok(Some((found, length))) if length == reply.len() => return Ok(Reply::from(&found)),
         _ => {}
     }
-    Err(format!("this is no reply: {}", excerpt(reply)))
+    Err(format!("not a valid reply: {}", excerpt(reply)))
 }
 
 #[cfg(test)]

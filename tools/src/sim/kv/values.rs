@@ -37,7 +37,7 @@ impl Values {
         match self.split(key, value)? {
             (name, []) => Ok(name),
             (name, rest) => Err(format!(
-                "{} is followed by {} bytes that nobody wrote",
+                "{} is followed by {} bytes that were never written",
                 name.escape_ascii(),
                 rest.len()
             )),
@@ -53,7 +53,7 @@ impl Values {
         while !value.is_empty() {
             let (name, rest) = self.split(key, value)?;
             if names.contains(&name) {
-                return Err(format!("{} is there twice", name.escape_ascii()));
+                return Err(format!("{} appears twice", name.escape_ascii()));
             }
             names.push(name);
             value = rest;
@@ -63,7 +63,7 @@ impl Values {
 
     /// Returns the name of the first value, and the remaining bytes.
     fn split<'v>(&self, key: u32, value: &'v [u8]) -> Result<(Bytes, &'v [u8]), String> {
-        let wrong = || format!("it holds {}, which nobody wrote there", excerpt(value));
+        let wrong = || format!("it holds {}, which was never written there", excerpt(value));
         let digits = value.strip_prefix(b"v").ok_or_else(wrong)?;
         let end = digits.iter().position(|byte| *byte == b';').ok_or_else(wrong)?;
         let number: usize = std::str::from_utf8(&digits[..end])

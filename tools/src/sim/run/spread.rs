@@ -26,7 +26,7 @@ impl<W: Workload> Driver<W> {
         let deadline = self.world.now() + self.patience();
         if !self.advance(deadline, |driver| driver.crowded_core().is_none())? {
             let message = format!(
-                "leaders did not spread within {:?}: {}; {}",
+                "leaders were not balanced within {:?}: {}; {}",
                 self.patience(),
                 self.crowded_core().unwrap_or_default(),
                 self.checks.describe()
@@ -40,7 +40,7 @@ impl<W: Workload> Driver<W> {
         let most = u64::from(self.settings.shards).max(4);
         if moved > most {
             let message = format!(
-                "leaders were spread, and {moved} more of {} were handed over within {:?}",
+                "leaders were balanced, but {moved} more of {} were transferred within {:?}",
                 self.settings.shards,
                 self.settings.election_timeout() * WATCHED_TIMEOUTS
             );
