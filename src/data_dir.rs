@@ -473,7 +473,7 @@ mod tests {
         let (identity, copy) = files(&dir);
         let whole = fs::read(&identity).unwrap();
         assert_eq!(fs::read(&copy).unwrap(), whole);
-        let mended = |what: &str| {
+        let assert_repaired = |what: &str| {
             let opened = DataDir::open(&ours).unwrap_or_else(|error| panic!("{what}: {error}"));
             assert_eq!(opened.log_id(CoreId(0)), log_id, "{what}");
         };
@@ -481,15 +481,15 @@ mod tests {
             let mut flipped = whole.clone();
             flipped[at] ^= 1 << (at % 8);
             fs::write(&identity, flipped).unwrap();
-            mended(&format!("a bit of byte {at}"));
+            assert_repaired(&format!("a bit of byte {at}"));
             fs::write(&identity, &whole[..at]).unwrap();
-            mended(&format!("cut at {at}"));
+            assert_repaired(&format!("cut at {at}"));
             // A missing final newline does not count as damage.
             assert!(at + 1 == whole.len() || fs::read(&identity).unwrap() == whole, "{at}");
         }
         fs::write(&identity, &whole).unwrap();
         fs::write(&copy, "").unwrap();
-        mended("an empty copy");
+        assert_repaired("an empty copy");
         assert_eq!(fs::read(&copy).unwrap(), whole);
 
         // The log determines the identity. A segment's header block is enough for that.
@@ -500,7 +500,7 @@ mod tests {
         block[..4].copy_from_slice(&checksum.to_le_bytes());
         fs::write(dir.join("core-000/seg-0000000000000001"), block).unwrap();
         fs::copy(files(&other).0, &identity).unwrap();
-        mended("the file of another directory");
+        assert_repaired("the file of another directory");
         assert_eq!(fs::read(&identity).unwrap(), whole);
     }
 

@@ -308,12 +308,12 @@ impl NodeBuilder {
         let monitor = config.metrics.as_ref().map(|address| listen_beside_cores(&config, address));
         let monitor = monitor.transpose().map_err(no_metrics)?;
         let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
-        let (mut keeper, news) =
+        let (mut membership, membership_queue) =
             MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
-        let (cpus, held_cpus) = choose_cpus(&config, &keeper);
+        let (cpus, held_cpus) = choose_cpus(&config, &membership);
         let shared = Arc::new(CoreStart {
             listen: listen_hosts(&config)?,
-            core_config: core_config(&config, &keeper, news.clone(), mailboxes)?,
+            core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
             recorded: layer_record::read(data_dir.path())?,
             cpus,
             memory_limit,
@@ -326,11 +326,11 @@ impl NodeBuilder {
             client,
         });
         shared.security.warn_of_peer_port(&shared.listen[1]);
-        let mut node = start_cores(&shared, news.clone())?;
+        let mut node = start_cores(&shared, membership_queue.clone())?;
         node._cpus = held_cpus;
-        let founding = keeper.founds_alone();
-        let started = keeper.start(news).map_err(StartError::Keeper)?;
-        node.keeper = Some(started);
+        let founding = membership.founds_alone();
+        let started = membership.start(membership_queue).map_err(StartError::Keeper)?;
+        node.membership = Some(started);
         if let Some(listener) = monitor {
             let log = admin_options.log.clone();
             let started = Monitor::start(listener, node.handle(), move || {
@@ -395,7 +395,7 @@ pub struct Node {
     mailboxes: Vec<Mailbox>,
     threads: Vec<CoreThread<()>>,
     /// Must stop before the directory lock is released, because it writes to the directory.
-    keeper: Option<MembershipThread>,
+    membership: Option<MembershipThread>,
     /// Dropped after the cores exit, so that their status can be queried until then.
     admin: Option<Acceptor>,
     monitor: Option<Monitor>,
@@ -456,10 +456,10 @@ impl Node {
     fn stop_cores(&mut self, stop: fn(&Mailbox) -> bool) {
         if self.threads.iter().any(CoreThread::is_inherited) {
             // Dropping these would wait for threads that exist only in the parent process.
-            std::mem::forget((self.keeper.take(), self.admin.take(), self.monitor.take()));
+            std::mem::forget((self.membership.take(), self.admin.take(), self.monitor.take()));
             return self.threads.clear();
         }
-        self.keeper = None;
+        self.membership = None;
         for (mailbox, thread) in self.mailboxes.iter().zip(&self.threads) {
             while !thread.is_finished() && !stop(mailbox) {
                 std::thread::yield_now(); // the mailbox is full and being drained
@@ -490,7 +490,7 @@ struct HandleInner {
     shards: u32,
     election_timeout: Duration,
     cores: Vec<RemoteCore>,
-    news: MembershipQueue,
+    membership_queue: MembershipQueue,
     client: ClientBuilder,
     core_dirs: Vec<PathBuf>,
     /// Set once the cores have created their state machines.
@@ -521,7 +521,7 @@ impl NodeHandle {
     /// If the node does not belong to a cluster yet, returns what it is waiting for and what an
     /// operator can do.
     pub async fn waits_for(&self) -> Option<Waiting> {
-        self.0.news.waits_for().await
+        self.0.membership_queue.waits_for().await
     }
 
     /// Returns the number of shards in the cluster.
@@ -738,7 +738,7 @@ impl NodeHandle {
     /// # Errors
     /// [`AddMemberError`]. On error, nothing has changed.
     pub fn add_member(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
-        self.0.news.add(record)
+        self.0.membership_queue.add(record)
     }
 
     /// Removes a member from the cluster. Nodes stop communicating with it, except to notify it of
@@ -764,7 +764,7 @@ impl NodeHandle {
                 return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
             }
         }
-        self.0.news.remove(id).await
+        self.0.membership_queue.remove(id).await
     }
 
     /// Changes a setting on all cores until the node stops.
@@ -799,7 +799,7 @@ impl NodeHandle {
     /// let Some(mut events) = node.subscribe() else { return };
     /// while let Some(event) = events.next().await {
     ///     if let ClusterEvent::Leader { shard, leader: None, .. } = event {
-    ///         println!("nobody leads shard {shard}");
+    ///         println!("shard {shard} has no leader");
     ///     }
     /// }
     /// # }
@@ -875,8 +875,8 @@ impl Stream for Subscription {
 /// Builds the engine configuration of core 0.
 fn core_config(
     config: &Config,
-    keeper: &MembershipHandle,
-    news: MembershipQueue,
+    membership: &MembershipHandle,
+    membership_queue: MembershipQueue,
     mailboxes: Vec<Mailbox>,
 ) -> Result<CoreConfig, StartError> {
     let mut wal = coracle_wal::Options::default();
@@ -884,16 +884,16 @@ fn core_config(
     wal.start_on_damage = config.start_on_damage;
     Ok(CoreConfig {
         cluster_id: config.cluster_id.clone(),
-        identity: keeper.update().identity,
+        identity: membership.update().identity,
         node: config.id,
         core: CoreId(0),
         cores: config.cores,
         shards: config.shards,
-        members: keeper.update().members.clone(),
-        book: keeper.update().book.clone(),
-        news: Some(news),
-        join: keeper.join(),
-        voters: keeper.voters(),
+        members: membership.update().members.clone(),
+        book: membership.update().book.clone(),
+        news: Some(membership_queue),
+        join: membership.join(),
+        voters: membership.voters(),
         instance: random_u128().map_err(|source| StartError::Core {
             core: CoreId(0),
             reason: format!("cannot generate random numbers: {source}"),
@@ -918,12 +918,12 @@ fn core_config(
 /// other nodes off those CPUs.
 fn choose_cpus(
     config: &Config,
-    keeper: &MembershipHandle,
+    membership: &MembershipHandle,
 ) -> (Option<Vec<usize>>, Vec<runtime::cpus::Reservation>) {
     let cpus = runtime::allowed_cpus();
     let cores = usize::from(config.cores);
     // Other members on this host need CPUs too, even if they are not running now.
-    let needed = keeper.members_here().len() * cores;
+    let needed = membership.members_here().len() * cores;
     match config.pin {
         PinMode::Never => (None, Vec::new()),
         PinMode::Always => {
@@ -943,7 +943,10 @@ fn choose_cpus(
     }
 }
 
-fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, StartError> {
+fn start_cores(
+    shared: &Arc<CoreStart>,
+    membership_queue: MembershipQueue,
+) -> Result<Node, StartError> {
     let mailboxes = shared.core_config.mailboxes.clone();
     let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
     let inner = HandleInner {
@@ -957,14 +960,14 @@ fn start_cores(shared: &Arc<CoreStart>, news: MembershipQueue) -> Result<Node, S
         shards: shared.config.shards,
         election_timeout: shared.config.election_timeout(),
         cores,
-        news,
+        membership_queue,
         subscribers: Arc::default(),
     };
     let mut node = Node {
         handle: NodeHandle(Arc::new(inner)),
         mailboxes,
         threads: Vec::new(),
-        keeper: None,
+        membership: None,
         monitor: None,
         admin: None,
         _data_dir: shared.data_dir.clone(),

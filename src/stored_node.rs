@@ -20,7 +20,7 @@ use crate::members::stored as members;
 use crate::sealed::Identity;
 
 /// Maximum time to wait for the last writes of a killed process.
-const WRITES_PATIENCE: Duration = Duration::from_secs(10);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITES_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum number of data directories to suggest when the user names their parent.
@@ -149,8 +149,16 @@ impl StoredNode {
 
     /// Returns the node's last known member table, including removed members.
     #[must_use]
-    pub fn book(&self) -> &MemberTable {
+    pub fn member_table(&self) -> &MemberTable {
         &self.knowledge.book
+    }
+
+    /// Former name of [`Self::member_table`].
+    #[deprecated = "renamed to member_table"]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn book(&self) -> &MemberTable {
+        self.member_table()
     }
 
     /// Returns the voters of every shard before its first entry.
@@ -198,7 +206,7 @@ impl StoredNode {
             loop {
                 match file.try_lock() {
                     Ok(()) => break,
-                    Err(TryLockError::WouldBlock) if began.elapsed() < WRITES_PATIENCE => {
+                    Err(TryLockError::WouldBlock) if began.elapsed() < WRITES_TIMEOUT => {
                         std::thread::sleep(WRITES_PAUSE);
                     }
                     Err(TryLockError::WouldBlock) => return Err(in_use()),
@@ -230,18 +238,18 @@ impl StoredNode {
             incarnation: format!("{incarnation:032x}"),
             ..self.identity.clone()
         };
-        let mut book = self.book().clone();
-        book.set_stage(UpgradeStage::Complete);
+        let mut table = self.member_table().clone();
+        table.set_stage(UpgradeStage::Complete);
         let others: Vec<MemberRecord> =
-            book.members().filter(|record| record.id != self.node()).cloned().collect();
+            table.members().filter(|record| record.id != self.node()).cloned().collect();
         for record in others {
             // Validation and capacity errors do not matter, since the record was already in the
             // table.
-            let _ = book.put(MemberRecord { removed: true, ..record });
+            let _ = table.put(MemberRecord { removed: true, ..record });
         }
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
         let voters = self.knowledge.voters.clone();
-        let knowledge = Knowledge { identity: Some(own), voters, join: None, book };
+        let knowledge = Knowledge { identity: Some(own), voters, join: None, book: table };
         let node = Self { path: path.to_owned(), identity, incarnation, knowledge };
         for core in (0..self.cores()).map(CoreId) {
             fs::create_dir(node.core_dir(core))

@@ -14,10 +14,13 @@ use std::path::{Path, PathBuf};
 
 pub use coracle_wal::recovery::{Extent, Label};
 pub use coracle_wal::{
-    AlignedBuf, AppendError, Appended, ColdBatch, ColdRecord, Disk, DiskFile, Driver,
-    DurableBeyond, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
+    AlignedBuf, AppendError, Appended, Disk, DiskFile, Driver, DurableBatch, DurableBeyond,
+    DurableRecord, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
     Recovery, Replay, SegmentInfo, Stats, Wal, WalFailure,
 };
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use coracle_wal::{ColdBatch, ColdRecord};
 use thiserror::Error;
 
 use crate::executor;

@@ -3,11 +3,11 @@
 mod embedded;
 mod flame;
 mod handover;
+mod heartbeat;
 mod idle;
 mod load;
 mod page;
 mod pauses;
-mod pulse;
 mod reads;
 mod recovery;
 mod report;
@@ -61,7 +61,7 @@ enum Command {
     Idle(idle::IdleArgs),
     /// Compare heartbeats between two cores over their existing connection and over datagrams
     #[command(alias = "pulse")]
-    Heartbeat(pulse::PulseArgs),
+    Heartbeat(heartbeat::HeartbeatArgs),
     /// Measure how long other clients wait while one command affects many keys
     Pauses(pauses::PausesArgs),
     /// Test the tiered log, snapshots and snapshot transfer on a cluster of real processes
@@ -83,7 +83,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Command::Transfer(args) => transfer::run(&args).map_err(Into::into),
         Command::Recovery(args) => recovery::run(&args).map_err(Into::into),
         Command::Idle(args) => idle::run(&args).map_err(Into::into),
-        Command::Heartbeat(args) => pulse::run(&args).map_err(Into::into),
+        Command::Heartbeat(args) => heartbeat::run(&args).map_err(Into::into),
         Command::Pauses(args) => pauses::run(&args).map_err(Into::into),
         Command::Tiers(args) => tiers::run(&args).map_err(Into::into),
         Command::Generate(what) => what.run::<Cli>().map_err(Into::into),

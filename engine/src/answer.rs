@@ -1,4 +1,4 @@
-//! Delivers the outcome of a request through a channel or through a [local reply pool](Desk).
+//! Delivers the outcome of a request through a channel or through a [local reply pool](ReplyPool).
 //!
 //! A channel costs an allocation and several atomic operations per request. Tasks on the core
 //! itself avoid both by using the core's pool, whose slots are reused.
@@ -17,7 +17,7 @@ pub(crate) enum Answer<T> {
     /// The receiver may be on another thread.
     Channel(oneshot::Sender<T>),
     /// The receiver is a task on this core.
-    Desk(Sender<T>),
+    Pooled(Sender<T>),
 }
 
 impl<T> Answer<T> {
@@ -25,7 +25,7 @@ impl<T> Answer<T> {
     pub(crate) fn send(self, outcome: T) -> Result<(), T> {
         match self {
             Self::Channel(channel) => channel.send(outcome),
-            Self::Desk(sender) => sender.send(outcome),
+            Self::Pooled(sender) => sender.send(outcome),
         }
     }
 }
@@ -38,7 +38,7 @@ impl<T> From<oneshot::Sender<T>> for Answer<T> {
 
 /// A core-local pool of reply slots for outcomes of one type. Clones share the pool.
 #[derive(Debug)]
-pub(crate) struct Desk<T>(Rc<RefCell<Places<T>>>);
+pub(crate) struct ReplyPool<T>(Rc<RefCell<Places<T>>>);
 
 #[derive(Debug)]
 struct Places<T> {
@@ -58,19 +58,19 @@ enum Place<T> {
     Unwanted,
 }
 
-impl<T> Default for Desk<T> {
+impl<T> Default for ReplyPool<T> {
     fn default() -> Self {
         Self(Rc::new(RefCell::new(Places { places: Vec::new(), vacant: Vec::new() })))
     }
 }
 
-impl<T> Clone for Desk<T> {
+impl<T> Clone for ReplyPool<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> Desk<T> {
+impl<T> ReplyPool<T> {
     /// Allocates a slot for one outcome.
     pub(crate) fn place(&self) -> (Sender<T>, Receiver<T>) {
         let mut places = self.0.borrow_mut();
@@ -85,8 +85,8 @@ impl<T> Desk<T> {
         drop(places);
         let (sender, receiver) = (self.clone(), self.clone());
         (
-            Sender { desk: sender, at, is_over: false },
-            Receiver { desk: receiver, at, is_over: false },
+            Sender { pool: sender, at, is_over: false },
+            Receiver { pool: receiver, at, is_over: false },
         )
     }
 
@@ -126,7 +126,7 @@ impl<T> Desk<T> {
 /// The sending half of a slot, held by the core.
 #[derive(Debug)]
 pub(crate) struct Sender<T> {
-    desk: Desk<T>,
+    pool: ReplyPool<T>,
     at: u32,
     is_over: bool,
 }
@@ -134,7 +134,7 @@ pub(crate) struct Sender<T> {
 impl<T> Sender<T> {
     fn send(mut self, outcome: T) -> Result<(), T> {
         self.is_over = true;
-        match self.desk.end(self.at, Place::There(outcome)) {
+        match self.pool.end(self.at, Place::There(outcome)) {
             Some(Place::There(unwanted)) => Err(unwanted),
             _ => Ok(()),
         }
@@ -144,7 +144,7 @@ impl<T> Sender<T> {
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if !self.is_over {
-            self.desk.end(self.at, Place::Never);
+            self.pool.end(self.at, Place::Never);
         }
     }
 }
@@ -152,7 +152,7 @@ impl<T> Drop for Sender<T> {
 /// The receiving half of a slot. Resolves to `None` if the sender is dropped without sending.
 #[derive(Debug)]
 pub(crate) struct Receiver<T> {
-    desk: Desk<T>,
+    pool: ReplyPool<T>,
     at: u32,
     is_over: bool,
 }
@@ -162,7 +162,7 @@ impl<T> Future for Receiver<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         {
-            let mut places = self.desk.0.borrow_mut();
+            let mut places = self.pool.0.borrow_mut();
             if let Place::Awaited(waker) = &mut places.places[self.at as usize] {
                 if !waker.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
                     *waker = Some(cx.waker().clone());
@@ -172,7 +172,7 @@ impl<T> Future for Receiver<T> {
         }
         assert!(!self.is_over, "a finished future is not polled again");
         self.is_over = true;
-        Poll::Ready(match self.desk.replace(self.at, Place::Vacant) {
+        Poll::Ready(match self.pool.replace(self.at, Place::Vacant) {
             Place::There(outcome) => Some(outcome),
             _ => None,
         })
@@ -184,7 +184,7 @@ impl<T> Drop for Receiver<T> {
         if self.is_over {
             return;
         }
-        let mut places = self.desk.0.borrow_mut();
+        let mut places = self.pool.0.borrow_mut();
         let place = &mut places.places[self.at as usize];
         let left = if matches!(place, Place::Awaited(_)) {
             std::mem::replace(place, Place::Unwanted)
@@ -206,31 +206,31 @@ mod tests {
 
     #[test]
     fn an_outcome_is_there_before_or_after_it_is_asked_for() {
-        let desk = Desk::default();
-        let (sender, receiver) = desk.place();
+        let pool = ReplyPool::default();
+        let (sender, receiver) = pool.place();
         assert_eq!(sender.send(1), Ok(()));
         assert_eq!(receiver.now_or_never(), Some(Some(1)));
-        let (sender, mut receiver) = desk.place();
+        let (sender, mut receiver) = pool.place();
         assert_eq!((&mut receiver).now_or_never(), None);
         assert_eq!(sender.send(2), Ok(()));
         assert_eq!(receiver.now_or_never(), Some(Some(2)));
-        assert_eq!(desk.0.borrow().places.len(), 1, "places are used again");
+        assert_eq!(pool.0.borrow().places.len(), 1, "places are used again");
     }
 
     #[test]
     fn either_side_may_go() {
-        let desk = Desk::default();
-        let (sender, receiver) = desk.place();
+        let pool = ReplyPool::default();
+        let (sender, receiver) = pool.place();
         drop(sender);
         assert_eq!(receiver.now_or_never(), Some(None));
-        let (sender, receiver) = desk.place();
+        let (sender, receiver) = pool.place();
         drop(receiver);
         assert_eq!(sender.send(3), Err(3));
-        drop(desk.place());
-        let (sender, receiver) = desk.place();
+        drop(pool.place());
+        let (sender, receiver) = pool.place();
         assert_eq!(sender.send(4), Ok(()));
         drop(receiver);
-        let places = desk.0.borrow();
+        let places = pool.0.borrow();
         assert_eq!(places.vacant.len(), places.places.len());
         assert!(places.places.iter().all(|place| matches!(place, Place::Vacant)));
     }

@@ -157,7 +157,7 @@ pub struct Core<E: Env> {
     pub(crate) missed_updates: MissedUpdates,
     /// Whether the member table must be resent at the next tick because a connection's queue was
     /// full.
-    pub(crate) book_missed: bool,
+    pub(crate) member_table_unsent: bool,
     /// Whether the membership thread has been notified that no replica of this core is blank.
     pub(crate) formed: bool,
     pub(crate) decommission: Decommission,
@@ -212,14 +212,14 @@ impl<E: Env> Core<E> {
             if self.commands.stop.is_cancelled() {
                 let deadline = self.env.now() + self.config.election_timeout;
                 let deadline = *stop_by.get_or_insert(deadline);
-                let idle = !self.has_news()
+                let idle = !self.has_pending_work()
                     && !self.storage.is_busy()
                     && !self.shards.iter().any(Replica::is_busy);
                 if idle || self.failed || self.env.now() >= deadline {
                     break;
                 }
             }
-            if self.has_news() {
+            if self.has_pending_work() {
                 // Yield for pending commands too, because other threads may send them continuously.
                 self.env.yield_now().await;
             }
@@ -232,14 +232,14 @@ impl<E: Env> Core<E> {
     }
 
     /// Returns true if commands, events or committed entries are pending.
-    fn has_news(&self) -> bool {
+    fn has_pending_work(&self) -> bool {
         let asked = !(self.commands.is_empty() && self.mailbox.0.is_empty());
         asked || !(self.events.is_empty() && self.touched.is_empty())
     }
 
     /// Returns `Ready` when there is work for a turn.
     fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut ready = self.has_news() || self.mailbox.0.poll_ready(cx);
+        let mut ready = self.has_pending_work() || self.mailbox.0.poll_ready(cx);
         // Register the waker even if other work is ready. This is cheap and avoids lost wakeups.
         ready |= self.events.arrived.poll_take(cx).is_ready();
         if !self.failed && self.storage.is_busy() {
@@ -303,7 +303,7 @@ impl<E: Env> Core<E> {
             let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else { continue };
             if let Some(mark) = promise.mark {
                 self.acknowledge(at, |shard| shard.step(raft::Event::Durable(mark)));
-            } else if self.shards[at].wants_cold().is_some() {
+            } else if self.shards[at].wants_log_read().is_some() {
                 self.touch(at); // the rewritten entries are now readable
             }
             for (to, message) in promise.messages.drain(..) {
@@ -323,13 +323,13 @@ impl<E: Env> Core<E> {
             match self.commands.pop() {
                 Some(Request::Command(command)) => self.on_command(command),
                 Some(Request::Propose { shard, payload, answer }) => {
-                    self.on_propose(shard, payload, None, Answer::Desk(answer));
+                    self.on_propose(shard, payload, None, Answer::Pooled(answer));
                 }
                 Some(Request::ReadInOrder { shard, payload, answer }) => {
-                    self.on_read_in_order(shard, payload, Answer::Desk(answer));
+                    self.on_read_in_order(shard, payload, Answer::Pooled(answer));
                 }
                 Some(Request::Query { shard, payload, consistency, answer }) => {
-                    self.on_query(shard, payload, consistency, Answer::Desk(answer));
+                    self.on_query(shard, payload, consistency, Answer::Pooled(answer));
                 }
                 None => break,
             }
@@ -359,7 +359,7 @@ impl<E: Env> Core<E> {
                     self.on_disconnected(&connection);
                 }
                 Some(Event::Tick) => self.on_tick(),
-                Some(Event::ColdRead(read)) => self.on_cold_read(*read),
+                Some(Event::LogRead(read)) => self.on_log_read(*read),
                 Some(Event::SnapshotProgress(shard)) => self.resume_applying(*shard),
                 Some(Event::SnapshotTaken(taken)) => self.on_snapshot_taken(&taken),
                 Some(Event::SnapshotPulled(pulled)) => self.on_snapshot_pulled(*pulled),
@@ -409,7 +409,8 @@ impl<E: Env> Core<E> {
     /// Performs the pending work of the shards touched in this turn.
     fn finish_turn(&mut self) {
         let refusal = self.write_refusal();
-        let takes_relief = refusal.as_ref().is_some_and(|error| self.takes_relief(error));
+        let accepts_space_freeing =
+            refusal.as_ref().is_some_and(|error| self.accepts_space_freeing(error));
         let any_peer_full = self.is_any_peer_full();
         // Read the clock after all of this turn's input, because lease reads are evaluated at this
         // time.
@@ -433,7 +434,7 @@ impl<E: Env> Core<E> {
             let at = self.touched[i];
             self.shards[at].touched = false;
             if let Some(error) = &refusal {
-                self.shards[at].refuse_incoming(error, takes_relief, &mut self.counters);
+                self.shards[at].refuse_incoming(error, accepts_space_freeing, &mut self.counters);
             } else if any_peer_full && self.shards[at].has_incoming() && self.is_majority_full(at) {
                 self.shards[at].refuse_incoming(&ProposeError::NoSpace, true, &mut self.counters);
             }

@@ -63,7 +63,7 @@
 //!
 //! impl LeaderHook for Fading {
 //!     fn times(&self) -> HookTimes {
-//!         // While there is nothing to forget, nobody has to wake up.
+//!         // No wake-up is needed while there is nothing to forget.
 //!         if self.0 == 0 { HookTimes::NEVER } else { HookTimes::every(Duration::from_secs(60)) }
 //!     }
 //!     fn call(&self, _: HookCall) -> Vec<Bytes> {

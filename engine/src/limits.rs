@@ -124,7 +124,7 @@ pub const APPLY_TURN_MAX: Duration = Duration::from_millis(5);
 /// Largest [in-order read](crate::core::CoreHandle::read_in_order_here) that is piggybacked on a
 /// proposal without being logged. It counts towards the shard's query limit. Larger reads become
 /// entries, and count as uncommitted bytes.
-pub(crate) const RIDER_BYTES_MAX: usize = 1 << 10;
+pub(crate) const PIGGYBACKED_READ_BYTES_MAX: usize = 1 << 10;
 
 /// Number of entries or queries passed to [`prefetch`](crate::StateMachine::prefetch) before they
 /// are processed.
@@ -318,15 +318,30 @@ pub const STALL_PARTS: (u32, u32) = (3, 4);
 
 /// Number of intervals between node heartbeats that a failure detector remembers: a few seconds'
 /// worth.
-pub const DETECTOR_PULSES_MAX: usize = 32;
+pub const DETECTOR_HEARTBEATS_MAX: usize = 32;
+
+/// Former name of [`DETECTOR_HEARTBEATS_MAX`].
+#[deprecated = "renamed to DETECTOR_HEARTBEATS_MAX"]
+#[doc(hidden)]
+pub const DETECTOR_PULSES_MAX: usize = DETECTOR_HEARTBEATS_MAX;
 
 /// Minimum heartbeat intervals of silence before a peer is suspected. One node heartbeat may be
 /// late.
-pub const DETECTOR_PULSES_MISSED_MIN: u32 = 2;
+pub const DETECTOR_HEARTBEATS_MISSED_MIN: u32 = 2;
+
+/// Former name of [`DETECTOR_HEARTBEATS_MISSED_MIN`].
+#[deprecated = "renamed to DETECTOR_HEARTBEATS_MISSED_MIN"]
+#[doc(hidden)]
+pub const DETECTOR_PULSES_MISSED_MIN: u32 = DETECTOR_HEARTBEATS_MISSED_MIN;
 
 /// Consecutive digest mismatches in node heartbeats after which a peer is doubted. Messages in
 /// flight cause mismatches for a shorter time.
-pub const PULSES_UNLIKE_MAX: u32 = 3;
+pub const DIGEST_MISMATCHES_MAX: u32 = 3;
+
+/// Former name of [`DIGEST_MISMATCHES_MAX`].
+#[deprecated = "renamed to DIGEST_MISMATCHES_MAX"]
+#[doc(hidden)]
+pub const PULSES_UNLIKE_MAX: u32 = DIGEST_MISMATCHES_MAX;
 
 /// Time without progress after which a follower that catches up from a snapshot no longer holds the
 /// log beyond its usual size. Restoring a large snapshot shows no progress to the leader.
@@ -409,14 +424,19 @@ pub const MEMBERS_MAX: usize = 32;
 
 /// Maximum records in the member table: all members, and as many removed ones. The table must be
 /// small, because it is sent in full on every change.
-pub const BOOK_RECORDS_MAX: usize = 2 * MEMBERS_MAX;
+pub const MEMBER_RECORDS_MAX: usize = 2 * MEMBERS_MAX;
+
+/// Former name of [`MEMBER_RECORDS_MAX`].
+#[deprecated = "renamed to MEMBER_RECORDS_MAX"]
+#[doc(hidden)]
+pub const BOOK_RECORDS_MAX: usize = MEMBER_RECORDS_MAX;
 
 /// Longest host of a member, including an optional port: the DNS limit plus a port.
 pub const HOST_BYTES_MAX: usize = 253 + 6;
 
 /// Largest body of a member table frame: the cluster identity, the count, and all records with
 /// hosts of maximum length.
-pub const MEMBERS_BYTES_MAX: usize = 17 + 2 + BOOK_RECORDS_MAX * (43 + 3 * HOST_BYTES_MAX);
+pub const MEMBERS_BYTES_MAX: usize = 17 + 2 + MEMBER_RECORDS_MAX * (43 + 3 * HOST_BYTES_MAX);
 
 /// Highest version of a member record. It bounds the number of changes so that versions cannot
 /// overflow.
@@ -432,7 +452,12 @@ pub const DECOMMISSION_TIMEOUTS: u32 = 2;
 pub const DECOMMISSIONS_MAX: usize = 16;
 
 /// Maximum events queued for the membership service. Each is a peer's member table or a command.
-pub const MEMBER_NEWS_MAX: usize = 64;
+pub const MEMBERSHIP_EVENTS_MAX: usize = 64;
+
+/// Former name of [`MEMBERSHIP_EVENTS_MAX`].
+#[deprecated = "renamed to MEMBERSHIP_EVENTS_MAX"]
+#[doc(hidden)]
+pub const MEMBER_NEWS_MAX: usize = MEMBERSHIP_EVENTS_MAX;
 
 /// Maximum configurations above the base of a leader's log before it refuses further changes. Each
 /// stays in memory until a snapshot covers it. This is far more than operators make.
@@ -819,32 +844,77 @@ impl Limits {
 }
 
 /// Maximum concurrent log reads per core. Enough to keep the disk busy without blocking log writes.
-pub const COLD_READS_MAX: usize = 4;
+pub const LOG_READS_MAX: usize = 4;
+
+/// Former name of [`LOG_READS_MAX`].
+#[deprecated = "renamed to LOG_READS_MAX"]
+#[doc(hidden)]
+pub const COLD_READS_MAX: usize = LOG_READS_MAX;
 
 /// Maximum bytes of batches cached after a log read, for other shards with entries in them. Larger
 /// than the span of one index run.
-pub const COLD_RECENT_BYTES: usize = 2 * RUN_SPAN_BYTES_MAX as usize;
+pub const LOG_READ_CACHE_BYTES: usize = 2 * RUN_SPAN_BYTES_MAX as usize;
+
+/// Former name of [`LOG_READ_CACHE_BYTES`].
+#[deprecated = "renamed to LOG_READ_CACHE_BYTES"]
+#[doc(hidden)]
+pub const COLD_RECENT_BYTES: usize = LOG_READ_CACHE_BYTES;
 
 /// Divisor of the log's memory budget that further limits the cache of recently read batches.
-pub const COLD_RECENT_PARTS: u64 = 6;
+pub const LOG_READ_CACHE_DIVISOR: u64 = 6;
+
+/// Former name of [`LOG_READ_CACHE_DIVISOR`].
+#[deprecated = "renamed to LOG_READ_CACHE_DIVISOR"]
+#[doc(hidden)]
+pub const COLD_RECENT_PARTS: u64 = LOG_READ_CACHE_DIVISOR;
 
 /// Delay before a failed log read is reported, which prevents a tight retry loop.
-pub const COLD_RETRY_PAUSE: Duration = Duration::from_secs(1);
+pub const LOG_READ_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Former name of [`LOG_READ_RETRY_PAUSE`].
+#[deprecated = "renamed to LOG_READ_RETRY_PAUSE"]
+#[doc(hidden)]
+pub const COLD_RETRY_PAUSE: Duration = LOG_READ_RETRY_PAUSE;
 
 /// Time for which a sweep over the log may be idle before readers ahead of it are served.
-pub const COLD_SWEEP_PATIENCE: Duration = Duration::from_millis(20);
+pub const LOG_SWEEP_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Former name of [`LOG_SWEEP_IDLE_TIMEOUT`].
+#[deprecated = "renamed to LOG_SWEEP_IDLE_TIMEOUT"]
+#[doc(hidden)]
+pub const COLD_SWEEP_PATIENCE: Duration = LOG_SWEEP_IDLE_TIMEOUT;
 
 /// Time for which recently read batches stay cached after the last read.
-pub const COLD_RECENT_KEPT: Duration = Duration::from_secs(1);
+pub const LOG_READ_CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// Former name of [`LOG_READ_CACHE_TTL`].
+#[deprecated = "renamed to LOG_READ_CACHE_TTL"]
+#[doc(hidden)]
+pub const COLD_RECENT_KEPT: Duration = LOG_READ_CACHE_TTL;
 
 /// Maximum log readers whose position within a run is remembered.
-pub const COLD_CURSORS_MAX: usize = 1024;
+pub const LOG_READ_CURSORS_MAX: usize = 1024;
+
+/// Former name of [`LOG_READ_CURSORS_MAX`].
+#[deprecated = "renamed to LOG_READ_CURSORS_MAX"]
+#[doc(hidden)]
+pub const COLD_CURSORS_MAX: usize = LOG_READ_CURSORS_MAX;
 
 /// Maximum distance that a log reader reads through instead of seeking.
-pub const COLD_SKIP_BYTES_MAX: u64 = RUN_SPAN_BYTES_MAX;
+pub const LOG_READ_SKIP_BYTES_MAX: u64 = RUN_SPAN_BYTES_MAX;
+
+/// Former name of [`LOG_READ_SKIP_BYTES_MAX`].
+#[deprecated = "renamed to LOG_READ_SKIP_BYTES_MAX"]
+#[doc(hidden)]
+pub const COLD_SKIP_BYTES_MAX: u64 = LOG_READ_SKIP_BYTES_MAX;
 
 /// Maximum cost of the entries that one log read delivers to a state machine.
-pub const COLD_APPLY_BYTES: usize = 1 << 20;
+pub const LOG_READ_APPLY_BYTES: usize = 1 << 20;
+
+/// Former name of [`LOG_READ_APPLY_BYTES`].
+#[deprecated = "renamed to LOG_READ_APPLY_BYTES"]
+#[doc(hidden)]
+pub const COLD_APPLY_BYTES: usize = LOG_READ_APPLY_BYTES;
 
 /// Maximum snapshots that one core pulls from leaders concurrently. Each pull holds a window of
 /// chunks.
@@ -894,7 +964,12 @@ pub const SPARE_REMOVAL_PAUSE: Duration = Duration::from_secs(3);
 
 /// Free space that a full log needs, besides its last reserve, to accept proposals that free space.
 /// Each takes a block or two. If one turn brings more than this, the rest waits for a segment.
-pub const RELIEF_BYTES: usize = 64 << 10;
+pub const SPACE_FREEING_BYTES: usize = 64 << 10;
+
+/// Former name of [`SPACE_FREEING_BYTES`].
+#[deprecated = "renamed to SPACE_FREEING_BYTES"]
+#[doc(hidden)]
+pub const RELIEF_BYTES: usize = SPACE_FREEING_BYTES;
 
 /// Divisor of the memory limit that gives the slack by which a node below the limit may overshoot
 /// it.
@@ -921,7 +996,12 @@ pub(crate) const MEMORY_WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// Minimum interval between snapshots of an active shard while the disk is full. Each snapshot
 /// writes the whole state, and other shards need their turn.
-pub const RELIEF_SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+pub const DISK_FULL_SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+
+/// Former name of [`DISK_FULL_SNAPSHOT_PAUSE`].
+#[deprecated = "renamed to DISK_FULL_SNAPSHOT_PAUSE"]
+#[doc(hidden)]
+pub const RELIEF_SNAPSHOT_PAUSE: Duration = DISK_FULL_SNAPSHOT_PAUSE;
 
 /// Interval between checks of the file system's free space. The core tracks its own usage, and the
 /// reserve segments absorb changes by other users in between.

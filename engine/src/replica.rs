@@ -120,9 +120,9 @@ pub(crate) struct Replica {
     applied: LogIndex,
     lag: Lag,
     /// Entries from `applied + 1` on that were read back from the log.
-    cold: OnDemand<VecDeque<EntryRun>>,
-    /// Whether a read for `cold` is in progress.
-    cold_reading: bool,
+    fetched: OnDemand<VecDeque<EntryRun>>,
+    /// Whether a read for `fetched` is in progress.
+    reading_log: bool,
     /// Whether the state is being restored from a snapshot.
     restoring: bool,
     /// Whether the state machine rejected that snapshot. The restore is retried later.
@@ -173,8 +173,8 @@ impl Replica {
             machine,
             applied,
             lag: Lag::default(),
-            cold: OnDemand::new(),
-            cold_reading: false,
+            fetched: OnDemand::new(),
+            reading_log: false,
             restoring: false,
             refuses: false,
             incoming_bytes: 0,
@@ -318,7 +318,7 @@ impl Replica {
         self.restoring = false;
         self.refuses = false;
         self.applied = index;
-        self.cold.free();
+        self.fetched.free();
         self.drop_restored(index);
     }
 

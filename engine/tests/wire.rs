@@ -12,7 +12,7 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{
-    BOOK_RECORDS_MAX, CLUSTER_ID_BYTES_MAX, FRAME_BYTES_MAX, GATHER_BYTES_MIN, HOST_BYTES_MAX,
+    CLUSTER_ID_BYTES_MAX, FRAME_BYTES_MAX, GATHER_BYTES_MIN, HOST_BYTES_MAX, MEMBER_RECORDS_MAX,
     MEMBER_VERSION_MAX, PAYLOAD_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TERM_MAX,
 };
 use coracle_engine::members::MemberRecord;
@@ -45,7 +45,7 @@ fn encode_in(version: u8, frames: &[Frame]) -> Vec<Bytes> {
             Frame::SnapshotHello(hello) => out.push_snapshot_hello(hello).unwrap(),
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply).unwrap(),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()).unwrap(),
-            Frame::Pulse(pulse) => out.push_pulse(pulse).unwrap(),
+            Frame::Pulse(heartbeat) => out.push_node_heartbeat(heartbeat).unwrap(),
             Frame::Raft { shard, message } => out.push_message(*shard, message).unwrap(),
         }
     }
@@ -121,7 +121,7 @@ fn message() -> impl Strategy<Value = Message> {
     let numbers = (1..=TERM_MAX, any::<u64>(), any::<u64>(), any::<u64>(), any::<bool>());
     let small = (0..16_usize, numbers).prop_map(|(kind, (t, a, b, c, yes))| {
         let term = Term(t);
-        let standing = if yes { VotingStatus::Returning(c) } else { VotingStatus::Member };
+        let status = if yes { VotingStatus::Returning(c) } else { VotingStatus::Member };
         let (last_index, last_term) = (LogIndex(a), Term(b));
         let committed = CommitMark { index: LogIndex(c), term: Term(a) };
         match kind {
@@ -146,7 +146,7 @@ fn message() -> impl Strategy<Value = Message> {
             5 => Message::HeartbeatReply(HeartbeatReply {
                 term,
                 round: b,
-                standing,
+                standing: status,
                 quiet_ms: a as u32,
                 priority: a as i8,
             }),
@@ -160,16 +160,16 @@ fn message() -> impl Strategy<Value = Message> {
             9 => Message::TimeoutNow(TimeoutNow { term }),
             10 => Message::Quiesce(Quiesce { term, last: last_index }),
             11 => Message::Quiesced(Quiesced { term, last: last_index, asleep: yes }),
-            12 => Message::ReadIndex(ReadIndex { term, id: b, standing }),
+            12 => Message::ReadIndex(ReadIndex { term, id: b, standing: status }),
             13 => Message::ReadIndexReply(ReadIndexReply { term, id: b, committed }),
             14 => {
                 let outcome = AppendOutcome::Accepted { matched: LogIndex(a) };
-                Message::AppendReply(AppendReply { term, outcome, standing })
+                Message::AppendReply(AppendReply { term, outcome, standing: status })
             }
             _ => {
                 let (prev_index, hint_index, hint_term) = (LogIndex(a), LogIndex(b), Term(c));
                 let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-                Message::AppendReply(AppendReply { term, outcome, standing })
+                Message::AppendReply(AppendReply { term, outcome, standing: status })
             }
         }
     });
@@ -502,11 +502,10 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
         quiet_ms: 500,
         priority: -3,
     };
-    let standing = VotingStatus::Returning(0x1112_1314_1516_1718);
-    let returning = HeartbeatReply { standing, ..heartbeat_reply };
+    let status = VotingStatus::Returning(0x1112_1314_1516_1718);
+    let returning = HeartbeatReply { standing: status, ..heartbeat_reply };
     let offer = SnapshotOffer { term, index: last_index, snapshot_term: last_term };
-    let census_reply =
-        BootstrapProbeReply { term, empty: true, incarnation: 0x1112_1314_1516_1718 };
+    let probe_reply = BootstrapProbeReply { term, empty: true, incarnation: 0x1112_1314_1516_1718 };
     let raft = |message| Frame::Raft { shard: ShardId(0x0A0B), message };
     let committed = CommitMark { index: LogIndex(0x1718), term: Term(0x191A) };
     let candidacy = NonZeroU64::new(0x1B1C_1D1E_1F20_2122);
@@ -576,10 +575,10 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
         ("TimeoutNow", raft(Message::TimeoutNow(TimeoutNow { term }))),
         ("SnapshotOffer", raft(Message::SnapshotOffer(offer))),
         ("Census", raft(Message::Census(BootstrapProbe { incarnation: 0x1112_1314_1516_1718 }))),
-        ("CensusReply", raft(Message::CensusReply(census_reply))),
+        ("CensusReply", raft(Message::CensusReply(probe_reply))),
         ("Quiesce", raft(Message::Quiesce(Quiesce { term, last: last_index }))),
         ("Quiesced", raft(Message::Quiesced(Quiesced { term, last: last_index, asleep: true }))),
-        ("ReadIndex", raft(Message::ReadIndex(ReadIndex { term, id: 21, standing }))),
+        ("ReadIndex", raft(Message::ReadIndex(ReadIndex { term, id: 21, standing: status }))),
         (
             "ReadIndexReply",
             raft(Message::ReadIndexReply(ReadIndexReply { term, id: 21, committed })),
@@ -592,13 +591,14 @@ fn golden_frames() -> Vec<(&'static str, Frame)> {
 /// Size of the cluster's flags and UUID, which precede the member table.
 const IDENTITY_BYTES: usize = 17;
 
-fn book(records: &[MemberRecord]) -> Frame {
+fn members_frame(records: &[MemberRecord]) -> Frame {
     Frame::Members(MemberList { identity: None, records: records.to_vec() })
 }
 
 #[test]
-fn an_address_book_that_is_none_is_refused() {
-    let body = |records: &[MemberRecord]| bytes_of(&[book(records)])[HEADER_BYTES..].to_vec();
+fn an_invalid_member_table_is_refused() {
+    let body =
+        |records: &[MemberRecord]| bytes_of(&[members_frame(records)])[HEADER_BYTES..].to_vec();
     let refused = |body: &[u8]| match decode(&sealed(6, 0, body), &[1000]) {
         Err(WireError::Malformed { kind: 6, problem, .. }) => problem,
         found => panic!("{found:?}"),
@@ -624,7 +624,7 @@ fn an_address_book_that_is_none_is_refused() {
     flags[place] = 0;
     assert_eq!(refused(&flags), "a member has a field that its flags mark as absent");
     let mut many = body(&[]);
-    many[IDENTITY_BYTES..][..2].copy_from_slice(&(BOOK_RECORDS_MAX as u16 + 1).to_le_bytes());
+    many[IDENTITY_BYTES..][..2].copy_from_slice(&(MEMBER_RECORDS_MAX as u16 + 1).to_le_bytes());
     assert_eq!(refused(&many), "more members than a member table holds");
     let on_a_shard = sealed(6, 1, &body(&good));
     assert!(matches!(decode(&on_a_shard, &[1000]), Err(WireError::Malformed { .. })));
@@ -632,7 +632,7 @@ fn an_address_book_that_is_none_is_refused() {
 
 /// The largest valid member table fits in a frame, and a larger one is rejected.
 #[test]
-fn the_largest_address_book_fits_a_frame() {
+fn the_largest_member_table_fits_a_frame() {
     let host = "h".repeat(HOST_BYTES_MAX);
     let record = |id| MemberRecord {
         admin: Some(host.clone()),
@@ -640,8 +640,8 @@ fn the_largest_address_book_fits_a_frame() {
         version: MEMBER_VERSION_MAX,
         ..MemberRecord::new(NodeId(id), (&host, u16::MAX), (&host, u16::MAX))
     };
-    let records: Vec<_> = (1..=BOOK_RECORDS_MAX as u64).map(record).collect();
-    let frames = [book(&records)];
+    let records: Vec<_> = (1..=MEMBER_RECORDS_MAX as u64).map(record).collect();
+    let frames = [members_frame(&records)];
     assert_eq!(decode(&bytes_of(&frames), &[1000]).unwrap(), frames);
     let more: Vec<_> = records.into_iter().chain([record(u64::MAX)]).collect();
     let refused = OutBuf::new().push_members(None, more.iter());

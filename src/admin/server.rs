@@ -122,11 +122,11 @@ struct Connection<'a> {
 impl<'a> Connection<'a> {
     fn open(socket: &'a TcpStream, security: &Security) -> io::Result<Self> {
         let port = security.tls.admin.as_ref();
-        let patience =
+        let timeout =
             if port.is_some() || security.admin_token.is_some() { LOGIN_MAX } else { IDLE_MAX };
-        let timed = Timed { stream: socket, deadline: Instant::now() + patience };
+        let timed = Timed { stream: socket, deadline: Instant::now() + timeout };
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(patience))?;
+        socket.set_read_timeout(Some(timeout))?;
         let mut first = [0];
         if socket.peek(&mut first)? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

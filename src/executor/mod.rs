@@ -58,7 +58,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(40);
 /// Maximum time that a task waits for an idle moment on a busy core. A durable write costs as much
 /// CPU time as several requests, so a saturated core serves more requests if it makes fewer writes.
 /// Longer waits gained nothing.
-const LULL_MAX: Duration = Duration::from_millis(1);
+const IDLE_WAIT_MAX: Duration = Duration::from_millis(1);
 /// Delay before resubmitting requests that the kernel has temporarily refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 
@@ -108,9 +108,10 @@ struct Core {
     spin: Duration,
     idle_since: Cell<Option<Instant>>,
     last_intake: Cell<Instant>,
-    /// Tasks waiting for an idle moment. `lull_wanted` is when the first of them started waiting.
-    waiting_for_lull: RefCell<Vec<Waker>>,
-    lull_wanted: Cell<Option<Instant>>,
+    /// Tasks waiting for an idle moment. `idle_wait_since` is when the first of them started
+    /// waiting.
+    idle_waiters: RefCell<Vec<Waker>>,
+    idle_wait_since: Cell<Option<Instant>>,
     /// Whether the main task has finished.
     is_over: Cell<bool>,
 }
@@ -159,8 +160,8 @@ pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
         spin,
         idle_since: Cell::new(None),
         last_intake: Cell::new(Instant::now()),
-        waiting_for_lull: RefCell::default(),
-        lull_wanted: Cell::new(None),
+        idle_waiters: RefCell::default(),
+        idle_wait_since: Cell::new(None),
         is_over: Cell::new(false),
     };
     CORE.with(|place| assert!(place.set(Rc::new(core)).is_ok(), "a thread runs only one core"));
@@ -210,7 +211,7 @@ impl Core {
             next.into_iter().for_each(Waker::wake);
         };
         for _ in 0..TASKS_PER_LOOK {
-            if self.runnable.borrow().is_empty() && !self.give_lull() && yielded > 0 {
+            if self.runnable.borrow().is_empty() && !self.notify_idle() && yielded > 0 {
                 yielded -= 1;
                 wake_yielded();
             }
@@ -245,9 +246,11 @@ impl Core {
             }
             true
         });
-        let lull_wanted = self.lull_wanted.get();
-        if lull_wanted.is_some_and(|since| now.saturating_duration_since(since) >= LULL_MAX) {
-            self.end_wait_for_lull();
+        let idle_wait_since = self.idle_wait_since.get();
+        if idle_wait_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= IDLE_WAIT_MAX)
+        {
+            self.wake_idle_waiters();
         }
         let is_idle = !self.has_work();
         let since = self.idle_since.get().filter(|_| is_idle).unwrap_or(now);
@@ -273,25 +276,25 @@ impl Core {
 
     /// Called when no task is runnable. Wakes the tasks waiting for an idle moment, unless new
     /// input has arrived. Returns true if a task is now runnable.
-    fn give_lull(&self) -> bool {
-        if self.lull_wanted.get().is_none() {
+    fn notify_idle(&self) -> bool {
+        if self.idle_wait_since.get().is_none() {
             return false;
         }
         self.poller.look(Duration::ZERO);
         if self.runnable.borrow().is_empty() {
-            self.end_wait_for_lull();
+            self.wake_idle_waiters();
         }
         true
     }
 
-    fn end_wait_for_lull(&self) {
-        self.lull_wanted.set(None);
-        self.waiting_for_lull.take().into_iter().for_each(Waker::wake);
+    fn wake_idle_waiters(&self) {
+        self.idle_wait_since.set(None);
+        self.idle_waiters.take().into_iter().for_each(Waker::wake);
     }
 
     fn has_work(&self) -> bool {
         let runs = !self.runnable.borrow().is_empty() || !self.yielded.borrow().is_empty();
-        runs || self.lull_wanted.get().is_some()
+        runs || self.idle_wait_since.get().is_some()
     }
 
     /// Cancels all tasks, newest first, and drops their resources.
@@ -378,19 +381,19 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
-/// Waits for at most [`LULL_MAX`] until this core is idle. Tasks that have yielded do not count as
-/// work.
-pub(crate) async fn lull() {
+/// Waits for at most [`IDLE_WAIT_MAX`] until this core is idle. Tasks that have yielded do not
+/// count as work.
+pub(crate) async fn until_idle() {
     let mut asked = false;
     poll_fn(|cx| {
         with_core(|core| {
-            if asked && core.lull_wanted.get().is_none() {
+            if asked && core.idle_wait_since.get().is_none() {
                 return Poll::Ready(());
             }
-            if !std::mem::replace(&mut asked, true) && core.lull_wanted.get().is_none() {
-                core.lull_wanted.set(Some(Instant::now()));
+            if !std::mem::replace(&mut asked, true) && core.idle_wait_since.get().is_none() {
+                core.idle_wait_since.set(Some(Instant::now()));
             }
-            let mut waiting = core.waiting_for_lull.borrow_mut();
+            let mut waiting = core.idle_waiters.borrow_mut();
             if !waiting.iter().any(|known| known.will_wake(cx.waker())) {
                 waiting.push(cx.waker().clone());
             }

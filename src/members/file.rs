@@ -46,7 +46,7 @@ use std::path::Path;
 
 use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
-use coracle_engine::limits::{BOOK_RECORDS_MAX, HOST_BYTES_MAX};
+use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +59,7 @@ use crate::sealed::Identity;
 use crate::sealed::{self, Found, Seal, Text, Unusable};
 
 /// Maximum file size, far more than a full member table needs.
-const BYTES_MAX: u64 = (BOOK_RECORDS_MAX * (256 + 3 * HOST_BYTES_MAX)) as u64;
+const BYTES_MAX: u64 = (MEMBER_RECORDS_MAX * (256 + 3 * HOST_BYTES_MAX)) as u64;
 
 const COMMENT: &str = "\
 # Where the members of the cluster are reached, as this node heard last. It is written by the node: change addresses
@@ -257,7 +257,7 @@ fn is_same_directory(one: &Identity, other: &Identity) -> bool {
 
 /// Reads the member table from another node's data directory. Returns `None` if it is missing or
 /// unreadable.
-pub(super) fn read_book(dir: &Path) -> Option<MemberTable> {
+pub(super) fn read_member_table(dir: &Path) -> Option<MemberTable> {
     let found = sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body));
     found.ok()?.map(|found| found.value.book)
 }
@@ -307,19 +307,19 @@ fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>,
 fn parse(text: &str) -> Result<Knowledge, String> {
     check_format(text)?;
     let content: Content = toml::from_str(text).map_err(describe)?;
-    if content.member.len() > BOOK_RECORDS_MAX {
-        return Err(format!("it has more than {BOOK_RECORDS_MAX} members"));
+    if content.member.len() > MEMBER_RECORDS_MAX {
+        return Err(format!("it has more than {MEMBER_RECORDS_MAX} members"));
     }
-    let mut book = MemberTable::default();
+    let mut table = MemberTable::default();
     for line in &content.member {
         let record = line.record()?;
-        if book.get(record.id).is_some() {
+        if table.get(record.id).is_some() {
             return Err(format!("member {} is listed twice", record.id));
         }
-        book.merge([record]);
+        table.merge([record]);
     }
     let voters = content.voters.into_iter().map(NodeId).collect();
-    Ok(Knowledge { voters, book, ..Knowledge::default() })
+    Ok(Knowledge { voters, book: table, ..Knowledge::default() })
 }
 
 /// Durably rewrites the files in which `now` differs from `before`, the state on disk. Blocking.
@@ -356,12 +356,12 @@ pub(super) fn write(
     };
     let Some(before) = before else {
         write_cluster(dir, &seal, now)?;
-        return write_book(dir, &seal, now);
+        return write_member_table(dir, &seal, now);
     };
     // The member table's seal also includes the cluster UUID.
     let uuid = |knowledge: &Knowledge| knowledge.identity.map(|own| own.uuid);
     if (&before.voters, &before.book, uuid(before)) != (&now.voters, &now.book, uuid(now)) {
-        write_book(dir, &seal, now)?;
+        write_member_table(dir, &seal, now)?;
     }
     if (before.identity, &before.join) != (now.identity, &now.join) || is_new_stage {
         write_cluster(dir, &seal, now)?;
@@ -380,7 +380,7 @@ fn write_cluster(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<(), D
     write_as(dir, CLUSTER_FILE, seal, CLUSTER_COMMENT, &Cluster::of(seal.owner.format, knowledge))
 }
 
-fn write_book(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<(), DataDirError> {
+fn write_member_table(dir: &Path, seal: &Seal, knowledge: &Knowledge) -> Result<(), DataDirError> {
     let content = Content {
         format: seal.owner.format,
         voters: knowledge.voters.iter().map(|id| id.0).collect(),
@@ -419,18 +419,18 @@ mod tests {
     }
 
     fn stored() -> Knowledge {
-        let mut book = MemberTable::default();
+        let mut table = MemberTable::default();
         let mut first = MemberRecord::new(NodeId(1), ("a.example", 7001), ("[::1]", 8001));
         first.admin = Some("127.0.0.1:9001".to_owned());
         first.incarnation = Some(OWN);
-        book.put(first).unwrap();
+        table.put(first).unwrap();
         let mut second = MemberRecord::new(NodeId(2), ("b", 1), ("b", 2));
         second.removed = true;
-        book.put(second).unwrap();
+        table.put(second).unwrap();
         let uuid = ClusterUuid::from_random(7);
         let identity = Some(ClusterIdentity { uuid, phase: Phase::Formed, settled: true });
         let join = Some("a.example:8001".to_owned());
-        Knowledge { identity, voters: vec![NodeId(1)], join, book }
+        Knowledge { identity, voters: vec![NodeId(1)], join, book: table }
     }
 
     fn put(dir: &Path, before: Option<&Knowledge>, now: &Knowledge) {
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_book_survives_the_way_to_the_disk_and_back() {
+    fn a_member_table_round_trips_through_the_disk() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(get(dir.path()).unwrap(), None);
         put(dir.path(), None, &stored());

@@ -64,13 +64,13 @@ fn neighbours(config: &Config, dir: &Path, own: &MemberRecord) -> Vec<MemberReco
         let Some((cluster, node)) = data_dir::owner(&path).filter(|_| path != dir) else {
             continue;
         };
-        let book =
-            file::read_book(&path).filter(|_| cluster == config.cluster_id && node != own.id);
-        let Some(book) = book else { continue };
+        let table = file::read_member_table(&path)
+            .filter(|_| cluster == config.cluster_id && node != own.id);
+        let Some(table) = table else { continue };
         let knows_us =
-            book.members().any(|known| known.id == own.id && known.has_peer_address_of(own));
+            table.members().any(|known| known.id == own.id && known.has_peer_address_of(own));
         let named = config.members.iter().any(|member| member.id == node);
-        if let Some(record) = book.get(node).filter(|_| knows_us && !named) {
+        if let Some(record) = table.get(node).filter(|_| knows_us && !named) {
             tracing::info!(
                 "{} has the data of node {node}, which lists this node, {}, as a member of its \
                  cluster",

@@ -34,8 +34,8 @@ use coracle_engine::core::{
     Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
 };
 use coracle_engine::members::{
-    Alone, BookError, Knowledge, MemberRecord, MemberTable, MembershipService, Start, UpgradeStage,
-    Waiting,
+    Alone, Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Start,
+    UpgradeStage, Waiting,
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
@@ -60,7 +60,7 @@ pub(crate) struct MembershipHandle {
     /// The state that is on disk.
     stored: Knowledge,
     names: Names,
-    news: MembershipEvents,
+    events: MembershipEvents,
     mailboxes: Vec<Mailbox>,
     /// The latest update for the cores.
     update: Arc<MemberUpdate>,
@@ -82,13 +82,13 @@ pub(crate) struct MembershipHandle {
 
 /// A running membership thread. Dropping it stops the thread.
 pub(crate) struct MembershipThread {
-    news: MembershipQueue,
+    queue: MembershipQueue,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for MembershipThread {
     fn drop(&mut self) {
-        while !self.news.post(MembershipEvent::Stop) {
+        while !self.queue.post(MembershipEvent::Stop) {
             thread::sleep(MEMBERS_TELL_INTERVAL); // the queue is full and being drained
         }
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -159,14 +159,14 @@ impl MembershipHandle {
                 config.id
             );
         }
-        let (queue, news) = MembershipQueue::new();
-        let mut keeper = Self {
+        let (queue, events) = MembershipQueue::new();
+        let mut handle = Self {
             dir,
             owner,
             stored: service.knowledge().clone(),
             service,
             names: Names::default(),
-            news,
+            events,
             mailboxes,
             update: Arc::default(),
             untold: Vec::new(),
@@ -177,22 +177,22 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        keeper.resolve_join()?;
+        handle.resolve_join()?;
         let before = found.as_ref().filter(|_| whole);
-        if let Err(error) = file::write((&keeper.dir, &keeper.owner), before, &keeper.stored) {
+        if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
             // The disk may be full. Continue with the stored state and write the changes later.
             let Some(found) = found.filter(|found| {
-                !is_drawn && found.identity.is_some() && found.identity == keeper.stored.identity
+                !is_drawn && found.identity.is_some() && found.identity == handle.stored.identity
             }) else {
                 return Err(error.into());
             };
             tracing::warn!("changes to the member table are not stored yet: {error}");
-            keeper.stored = found;
+            handle.stored = found;
         } else {
-            flags::remember(config, &keeper.dir, replaced);
+            flags::remember(config, &handle.dir, replaced);
         }
-        keeper.update = Arc::new(keeper.current());
-        Ok((keeper, queue))
+        handle.update = Arc::new(handle.current());
+        Ok((handle, queue))
     }
 
     /// Returns the voters of every shard before its first entry.
@@ -253,11 +253,11 @@ impl MembershipHandle {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn start(mut self, news: MembershipQueue) -> std::io::Result<MembershipThread> {
+    pub(crate) fn start(mut self, queue: MembershipQueue) -> std::io::Result<MembershipThread> {
         self.decide(|_, _| {});
         let name = format!("coracle-{}-book", self.service.own().id);
         let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
-        Ok(MembershipThread { news, thread: Some(thread) })
+        Ok(MembershipThread { queue, thread: Some(thread) })
     }
 
     fn run(mut self) {
@@ -265,8 +265,8 @@ impl MembershipHandle {
         let cx = Context::from_waker(&waker);
         self.began = Instant::now(); // others can reach this node from now on
         loop {
-            let event = self.news.poll_next(&cx);
-            while let Some(report) = self.news.next_report() {
+            let event = self.events.poll_next(&cx);
+            while let Some(report) = self.events.next_report() {
                 let was_unconfirmed = self.service.is_move_unconfirmed();
                 self.decide(|service, _| service.report(report));
                 if was_unconfirmed && !self.service.is_move_unconfirmed() {
@@ -483,8 +483,8 @@ impl MembershipHandle {
     fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, AddMemberError> {
         let (id, before) = (record.id, self.service.knowledge().clone());
         let added = self.service.add(record).map_err(|error| match error {
-            BookError::Full => AddMemberError::Full,
-            BookError::Flaw(flaw) => AddMemberError::Flaw { id, flaw },
+            MemberTableError::Full => AddMemberError::Full,
+            MemberTableError::Flaw(flaw) => AddMemberError::Flaw { id, flaw },
         })?;
         self.carry_out(before).map_err(|reason| AddMemberError::Storage { id, reason })?;
         Ok(added)
@@ -534,9 +534,13 @@ impl MembershipHandle {
 
     /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
     fn current(&mut self) -> MemberUpdate {
-        let mut book: MemberTable = self.service.knowledge().book.clone();
-        book.set_stage(self.stored.book.stage());
-        MemberUpdate { identity: self.stored.identity, book: Arc::new(book), members: self.views() }
+        let mut table: MemberTable = self.service.knowledge().book.clone();
+        table.set_stage(self.stored.book.stage());
+        MemberUpdate {
+            identity: self.stored.identity,
+            book: Arc::new(table),
+            members: self.views(),
+        }
     }
 
     /// Sends the cores an update if anything has changed.

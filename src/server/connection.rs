@@ -346,13 +346,13 @@ async fn take_requests<E: Env>(
         decoder.set_limits(arg_bytes_max, request_bytes_max);
         match decoder.decode(&buffer[taken..]) {
             Ok(None) => {
-                session.mixture.end();
+                session.mixed_pipeline.end();
                 break None;
             }
             Ok(Some(bytes)) => {
                 let request = &buffer[taken..taken + bytes];
                 taken += bytes;
-                session.mixture.more_follows = taken < buffer.len();
+                session.mixed_pipeline.more_follows = taken < buffer.len();
                 if !session.client.has_room() {
                     source.until(Client::has_room).await;
                     session.now_ms = session.server.env.unix_ms();

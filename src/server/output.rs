@@ -42,7 +42,7 @@ impl Output {
 
     /// Returns how long the buffered replies may wait for the next one. A pipelining client usually
     /// waits for all its replies, and an extra send costs more than several requests.
-    pub(super) fn patience(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
+    pub(super) fn delay_left(&self, now: impl FnOnce() -> Duration) -> Option<Duration> {
         let arrived = self.arrived.filter(|_| !self.is_empty())?;
         (arrived + REPLY_DELAY_MAX).checked_sub(now())
     }

@@ -79,8 +79,8 @@ pub(super) async fn write_replies<E: Env>(
     client.writer.until(|| client.is_killed() || client.lingering_since.get().is_none()).await;
 }
 
-/// Waits for the reply of a slot, delaying earlier replies by at most [`Output::patience`]. `None`
-/// ends the connection.
+/// Waits for the reply of a slot, delaying earlier replies by at most [`Output::delay_left`].
+/// `None` ends the connection.
 async fn resolve<E: Env>(
     server: &Shared<E>,
     client: &Client,
@@ -233,8 +233,8 @@ async fn outcome<E: Env, F: Future + Unpin>(
     if let Poll::Ready(result) = now {
         return Some(result);
     }
-    if let Some(patience) = output.patience(|| server.env.now()) {
-        let timeout = pin!(server.env.sleep(patience));
+    if let Some(delay_left) = output.delay_left(|| server.env.now()) {
+        let timeout = pin!(server.env.sleep(delay_left));
         if let Either::Left((result, _)) = select(&mut *pending, timeout).await {
             output.has_waited();
             return Some(result);

@@ -82,14 +82,14 @@ pub(super) struct Session<E: Env> {
     pub(super) transaction: Option<Box<Transaction>>,
     /// If set, replies are collected here instead of being sent to the client.
     captured: Option<BytesMut>,
-    pub(super) mixture: Mixture,
+    pub(super) mixed_pipeline: MixedPipeline,
     /// Whether the last request was a read that was answered without a turn of the core.
     has_answered: bool,
 }
 
 /// Heuristic that detects whether a client pipelines reads and writes together.
 #[derive(Debug, Default)]
-pub(super) struct Mixture {
+pub(super) struct MixedPipeline {
     /// Whether a write has followed an unanswered read. If so, the next pipelined read may go
     /// straight into the log, so that later requests need not wait.
     is_likely: bool,
@@ -99,7 +99,7 @@ pub(super) struct Mixture {
     has_write: bool,
 }
 
-impl Mixture {
+impl MixedPipeline {
     fn wants_order(&self) -> bool {
         self.is_likely && self.more_follows
     }
@@ -121,7 +121,7 @@ impl<E: Env> Session<E> {
             now_ms: 0,
             transaction: None,
             captured: None,
-            mixture: Mixture::default(),
+            mixed_pipeline: MixedPipeline::default(),
             has_answered: false,
         }
     }
@@ -295,7 +295,7 @@ impl<E: Env> Session<E> {
             Ok(place) => place,
             Err(step) => return Ok(step),
         };
-        self.mixture.has_write |= writes;
+        self.mixed_pipeline.has_write |= writes;
         let in_order = !writes && self.prefers_log(place);
         if !writes && !in_order && !self.admits_query(place) {
             return Ok(Step::AfterLane(place.shard));
@@ -319,7 +319,7 @@ impl<E: Env> Session<E> {
         {
             // The log would reject the read, or its reply is too large to buffer. Retry it as a
             // query.
-            self.mixture.is_likely = false;
+            self.mixed_pipeline.is_likely = false;
             return Ok(Step::AfterLane(place.shard));
         }
         if writes {
@@ -349,8 +349,8 @@ impl<E: Env> Session<E> {
         let expects_write = match lanes.get(place.shard) {
             _ if place.stale || !lanes.admits(place.shard, Path::Log) => return false,
             Some(lane) if lane.writes > 0 => return true,
-            Some(_) => self.mixture.is_likely,
-            None => self.mixture.wants_order() && !self.can_answer_now(place.shard),
+            Some(_) => self.mixed_pipeline.is_likely,
+            None => self.mixed_pipeline.wants_order() && !self.can_answer_now(place.shard),
         };
         expects_write && self.server.log_takes_reads()
     }
@@ -402,7 +402,7 @@ impl<E: Env> Session<E> {
         };
         match writes && !self.client.lanes.admits(place.shard, Path::Log) {
             true => {
-                self.mixture.is_likely = true;
+                self.mixed_pipeline.is_likely = true;
                 Err(Step::AfterLane(place.shard))
             }
             false => Ok(place),

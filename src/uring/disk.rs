@@ -20,7 +20,7 @@ use crate::executor;
 use crate::fork::CloseOnFork;
 
 /// Maximum time to wait for a directory's lock. Longer than a typical disk stall.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_PAUSE: Duration = Duration::from_millis(2);
 
 /// The file that is locked if the log's directory itself cannot be.
@@ -229,7 +229,7 @@ async fn wait_for_lock(file: &fs::File) -> io::Result<()> {
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(()),
-            Err(fs::TryLockError::WouldBlock) if start.elapsed() < LOCK_PATIENCE => {
+            Err(fs::TryLockError::WouldBlock) if start.elapsed() < LOCK_TIMEOUT => {
                 executor::sleep(LOCK_PAUSE).await;
             }
             Err(fs::TryLockError::WouldBlock) => {
@@ -341,7 +341,7 @@ impl Disk for UringDisk {
     }
 
     async fn lull(&self) {
-        executor::lull().await;
+        executor::until_idle().await;
     }
 
     async fn throttle(&self) {

@@ -212,8 +212,8 @@ mod tests {
                 let _ = stream.read(&mut [0]);
             }
         });
-        let patience = if closes { Duration::from_secs(30) } else { Duration::from_millis(50) };
-        Connection::open(address, patience).unwrap()
+        let timeout = if closes { Duration::from_secs(30) } else { Duration::from_millis(50) };
+        Connection::open(address, timeout).unwrap()
     }
 
     #[test]

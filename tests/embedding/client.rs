@@ -303,7 +303,7 @@ fn applied() -> Option<Response> {
     session_reply(SessionReply::Applied(Bytes::new()))
 }
 
-/// Makes three calls of `propose_once`, of which `script` refuses only the second for good. Returns
+/// Makes three calls of `propose_once`, of which `script` permanently refuses the second. Returns
 /// the number of each request that was sent, and the oldest unfinished number that it carried.
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();

@@ -266,8 +266,8 @@ fn what_a_node_remembers_of_its_members_survives_and_binds_it() {
     add(&first, &Member { id: NodeId(3), ..world.member(3) });
     let removed = block_on(first.remove_member(NodeId(3), true)).unwrap();
     assert_eq!((removed.version, removed.removed), (2, true));
-    let nobody = MemberRecord::new(NodeId(4), ("a b", 1), ("a", 1));
-    let refused = block_on(first.add_member(nobody));
+    let invalid = MemberRecord::new(NodeId(4), ("a b", 1), ("a", 1));
+    let refused = block_on(first.add_member(invalid));
     assert!(matches!(refused, Err(AddMemberError::Flaw { .. })), "{refused:?}");
     let before: Vec<MemberRecord> = members(&first).into_iter().map(|m| m.record).collect();
     world.stop(1);

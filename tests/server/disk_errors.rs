@@ -75,7 +75,7 @@ const CALLS: [(Call, &[i32]); 10] = [
 const SPAN: Duration = Duration::from_millis(1_500);
 
 /// How long a client waits for a reply while calls fail.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 const KEYS: usize = 32;
 
@@ -111,7 +111,8 @@ impl Numbers {
         let start = Instant::now();
         let mut connection = None;
         while start.elapsed() < span {
-            connection = connection.or_else(|| Connection::open(node.address(), PATIENCE).ok());
+            connection =
+                connection.or_else(|| Connection::open(node.address(), CONNECT_TIMEOUT).ok());
             if connection.as_mut().is_none_or(|connection| self.write(connection).is_err()) {
                 connection = None;
                 std::thread::sleep(Duration::from_millis(10));
@@ -159,7 +160,7 @@ fn a_disk_that_fails_for_a_while_costs_nothing() {
             let name = std::io::Error::from_raw_os_error(*error);
             disk.fail(call, *error);
             numbers.write_for(&node, SPAN);
-            let what = format!("{:?} failed {} times while it worked: {name}", call, disk.mend());
+            let what = format!("{:?} failed {} times while it worked: {name}", call, disk.repair());
             println!("{what}");
             numbers.check(&mut node, &what);
 
@@ -167,7 +168,8 @@ fn a_disk_that_fails_for_a_while_costs_nothing() {
             disk.fail(call, *error);
             node.launch();
             numbers.write_for(&node, SPAN);
-            let what = format!("{:?} failed {} times while it started: {name}", call, disk.mend());
+            let what =
+                format!("{:?} failed {} times while it started: {name}", call, disk.repair());
             println!("{what}");
             numbers.check(&mut node, &what);
         }

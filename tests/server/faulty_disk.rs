@@ -96,7 +96,7 @@ impl FaultyDisk {
     }
 
     /// Stops injecting faults and returns the number of calls that failed.
-    pub fn mend(&self) -> u64 {
+    pub fn repair(&self) -> u64 {
         *self.faults.failing.lock().unwrap() = None;
         self.faults.failed.load(Ordering::Relaxed)
     }

@@ -104,7 +104,7 @@ pub fn check_sequence(
             }
             continue;
         };
-        let write = *writes.get(&value[..]).ok_or(format!("nobody wrote {value:?}"))?;
+        let write = *writes.get(&value[..]).ok_or(format!("no client wrote {value:?}"))?;
         if write.start > *moment {
             return Err(format!("{value:?} was seen before it was written"));
         }

@@ -4,7 +4,8 @@ use crc32fast::Hasher;
 
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, SegmentId};
 use crate::limits::{
-    BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES, SMALL_PAGES_BYTES_MAX,
+    BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES,
+    SMALL_PAGES_BYTES_MAX,
 };
 use crate::{AlignedBuf, Lsn, Record};
 

@@ -12,7 +12,7 @@
 //! owner what survived: it reads the durable records, truncates the rest, and continues in a new
 //! generation.
 //!
-//! Errors that leave no doubt about the data do not stop the log; see the table in `patience.rs`.
+//! Errors that leave no doubt about the data do not stop the log; see the table in `retry.rs`.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -24,7 +24,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::error::{Fault, Trouble};
 use crate::format::SegmentId;
-use crate::patience::{is_refused, may_pass};
+use crate::retry::{is_refused, may_pass};
 use crate::segment::{self, FileName};
 use crate::state::{Refused, Task, Write};
 use crate::transfer::{self, Effort, Rest};
@@ -81,12 +81,12 @@ pub struct Driver<D: Disk> {
     writes: FuturesUnordered<Boxed<Written>>,
     task: Option<Boxed<Finished<D::File>>>,
     /// The wait for an idle moment, during which records accumulate.
-    lull: Option<Boxed<()>>,
+    idle_wait: Option<Boxed<()>>,
 }
 
 impl<D: Disk> Driver<D> {
     pub(crate) fn new(disk: D, wal: Wal<D>) -> Self {
-        Self { disk, wal, writes: FuturesUnordered::new(), task: None, lull: None }
+        Self { disk, wal, writes: FuturesUnordered::new(), task: None, idle_wait: None }
     }
 
     /// Runs until the log is closed.
@@ -138,13 +138,13 @@ impl<D: Disk> Driver<D> {
         if !self.wal.state.borrow().may_collect() {
             return true;
         }
-        let lull = self.lull.get_or_insert_with(|| {
+        let idle_wait = self.idle_wait.get_or_insert_with(|| {
             let disk = self.disk.clone();
             Box::pin(async move { disk.lull().await })
         });
-        let is_over = lull.as_mut().poll(cx).is_ready();
+        let is_over = idle_wait.as_mut().poll(cx).is_ready();
         if is_over {
-            self.lull = None;
+            self.idle_wait = None;
         }
         is_over
     }

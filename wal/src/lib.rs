@@ -57,7 +57,6 @@ mod probe;
 
 mod batch;
 mod buf;
-mod cold;
 mod commit;
 mod disk;
 mod driver;
@@ -67,11 +66,12 @@ mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod limits;
+mod log_reader;
 pub mod mem;
-mod patience;
 mod read_only;
 mod reader;
 pub mod recovery;
+mod retry;
 mod scan;
 mod segment;
 mod start;
@@ -84,17 +84,32 @@ mod waiters;
 mod writer;
 
 pub use buf::AlignedBuf;
-pub use cold::{ColdBatch, ColdRecord, LogReader, ReadError};
 #[allow(deprecated)]
 pub use disk::NamesLatch;
 pub use disk::{Disk, DiskFile, OpenMode, SyncLatch};
 pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};
 pub use format::log_id_of;
-pub use patience::{Patience, is_unreadable, patiently, system_code};
+pub use log_reader::{DurableBatch, DurableRecord, LogReader, ReadError};
 pub use probe::probes;
 pub use read_only::ReadOnly;
 pub use recovery::Recovery;
+pub use retry::{RetryState, is_unreadable, patiently, system_code};
 pub use stored::StoredLog;
 pub use types::{Appended, Lsn, Options, Record, RecordView, Replay, SegmentInfo, Stats};
 pub use writer::{DurableBeyond, Wal};
+
+/// Former name of [`DurableBatch`].
+#[deprecated = "renamed to DurableBatch"]
+#[doc(hidden)]
+pub type ColdBatch = DurableBatch;
+
+/// Former name of [`DurableRecord`].
+#[deprecated = "renamed to DurableRecord"]
+#[doc(hidden)]
+pub type ColdRecord = DurableRecord;
+
+/// Former name of [`RetryState`].
+#[deprecated = "renamed to RetryState"]
+#[doc(hidden)]
+pub type Patience = RetryState;

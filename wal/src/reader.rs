@@ -13,7 +13,7 @@ use futures_util::stream::FuturesOrdered;
 
 use crate::error::Fault;
 use crate::limits::{BLOCK_BYTES, READ_BYTES_MAX, READS_IN_FLIGHT_MAX};
-use crate::patience::{is_unreadable, while_opening};
+use crate::retry::{is_unreadable, while_opening};
 use crate::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 
 /// A part of a file to read.

@@ -21,9 +21,9 @@ use crate::format::{
     SegmentId,
 };
 use crate::limits::{BLOCK_BYTES, SURVEYED_AT_ONCE};
-use crate::patience::{is_unreadable, while_opening};
 use crate::reader::{Holes, Range, Reader};
 use crate::recovery::{Evidence, Extent, Files, Label, Later, Names, Stop, label};
+use crate::retry::{is_unreadable, while_opening};
 use crate::segment::{self, FileName, Tail};
 use crate::summary::Last;
 use crate::{AlignedBuf, Disk, DiskFile, Lsn, OpenMode, Replay, SegmentInfo, transfer};

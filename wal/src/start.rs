@@ -37,8 +37,8 @@ use crate::format::{self, Chain, FIRST_BATCH_OFFSET, FLAG_CLOSE, FLAG_START, Seg
 use crate::limits::{
     BLOCK_BYTES, FILL_BYTES, POSITION_MAX, REWRITTEN_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENT_SHRINK,
 };
-use crate::patience::{Patience, is_no_room, step};
 use crate::reader::Reader;
+use crate::retry::{RetryState, is_no_room, step};
 use crate::scan::{Live, Newest, Segment, Survey, next_batch};
 use crate::segment::{self, Tail};
 use crate::state::Start;
@@ -264,7 +264,7 @@ impl Found {
         options: &Options,
         first: &First,
     ) -> Result<D::File, Fault> {
-        let mut patience = Patience::default();
+        let mut retry = RetryState::default();
         loop {
             let spare = match first.id.bytes == options.segment_bytes {
                 true => self.survey.spares.pop(),
@@ -273,7 +273,7 @@ impl Found {
             match make_of(disk, options, first, spare).await {
                 Ok(file) => return Ok(file),
                 Err(Trouble::Passing(fault)) if is_no_room(&fault.source) => return Err(fault),
-                Err(Trouble::Passing(fault)) => patience.wait(disk, fault).await?,
+                Err(Trouble::Passing(fault)) => retry.wait(disk, fault).await?,
                 Err(Trouble::Final(fault)) => return Err(fault),
                 Err(Trouble::Stopped) => unreachable!("opening cannot be stopped"),
             }

@@ -4,7 +4,7 @@
 use std::io;
 
 use crate::limits::{BLOCK_BYTES, RESUBMITS_MAX};
-use crate::patience::is_refused;
+use crate::retry::is_refused;
 use crate::{AlignedBuf, DiskFile};
 
 /// Counts of the retries that a write needed.

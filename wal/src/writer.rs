@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use crate::cold::LogReader;
 use crate::driver::Driver;
+use crate::log_reader::LogReader;
 use crate::recovery::{Label, Recovery};
 use crate::scan::{Scan, survey};
 use crate::start::Found;
@@ -257,7 +257,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// `from` must be the start or the end of a batch, such as [`Appended::batch`],
     /// [`RecordView::batch`](crate::RecordView::batch) or
-    /// [`ColdBatch::next`](crate::ColdBatch::next).
+    /// [`DurableBatch::next`](crate::DurableBatch::next).
     pub fn reader(&self, from: Lsn) -> LogReader<D> {
         LogReader::new(self.clone(), from)
     }

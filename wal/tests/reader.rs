@@ -9,7 +9,7 @@ use std::rc::Rc;
 use common::{Rig, SEGMENT_BYTES, batches, options, segments};
 use coracle_wal::limits::OPENING_TRIES_MAX;
 use coracle_wal::mem::{Fate, MemDisk, MemFile, Operation, run_to_end};
-use coracle_wal::{Appended, ColdBatch, LogReader, Lsn, ReadError, Record};
+use coracle_wal::{Appended, DurableBatch, LogReader, Lsn, ReadError, Record};
 use proptest::prelude::*;
 
 fn payload(number: u64, len: usize) -> Vec<u8> {
@@ -32,7 +32,7 @@ fn append(rig: &Rig, payload: &[u8]) -> Appended {
 
 type Reader = LogReader<MemDisk>;
 
-fn next(reader: &mut Reader) -> Result<Option<ColdBatch>, ReadError> {
+fn next(reader: &mut Reader) -> Result<Option<DurableBatch>, ReadError> {
     run_to_end(reader.next())
 }
 
@@ -374,7 +374,7 @@ impl World {
         self.records.partition_point(|record| record.batch < batch)
     }
 
-    fn check(&self, batch: &ColdBatch, from: usize) -> usize {
+    fn check(&self, batch: &DurableBatch, from: usize) -> usize {
         let mut at = from;
         for record in batch.records() {
             let known = &self.records[at];

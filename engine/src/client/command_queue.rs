@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::answer::{Answer, Desk, Sender};
+use crate::answer::{Answer, ReplyPool, Sender};
 use crate::cancel::Cancel;
 use crate::client::command::{Command, Committed, Consistency};
 use crate::client::local_reads::LocalReads;
@@ -59,10 +59,10 @@ impl Request {
         match self {
             Self::Command(command) => command.refuse_stopping(),
             Self::Propose { answer, .. } | Self::ReadInOrder { answer, .. } => {
-                let _ = Answer::Desk(answer).send(Err(ProposeError::ShuttingDown));
+                let _ = Answer::Pooled(answer).send(Err(ProposeError::ShuttingDown));
             }
             Self::Query { answer, .. } => {
-                let _ = Answer::Desk(answer).send(Err(QueryError::ShuttingDown));
+                let _ = Answer::Pooled(answer).send(Err(QueryError::ShuttingDown));
             }
         }
     }
@@ -112,8 +112,8 @@ pub(crate) struct CommandQueue {
     limits: Limits,
     queue: RefCell<VecDeque<Request>>,
     bytes: Cell<usize>,
-    pub(crate) proposed: Desk<Result<Committed, ProposeError>>,
-    pub(crate) asked: Desk<Result<Bytes, QueryError>>,
+    pub(crate) proposed: ReplyPool<Result<Committed, ProposeError>>,
+    pub(crate) asked: ReplyPool<Result<Bytes, QueryError>>,
     pub(crate) local_reads: LocalReads,
     /// Set when a request is queued.
     arrived: Rc<Signal>,
@@ -137,8 +137,8 @@ impl CommandQueue {
             limits,
             queue: RefCell::default(),
             bytes: Cell::new(0),
-            proposed: Desk::default(),
-            asked: Desk::default(),
+            proposed: ReplyPool::default(),
+            asked: ReplyPool::default(),
             local_reads: LocalReads::default(),
             arrived,
             cluster,

@@ -323,10 +323,10 @@ mod tests {
     #[test]
     fn each_change_of_a_member_is_one_event() {
         let record = |id| MemberRecord::new(NodeId(id), ("client", 1), ("peer", 2));
-        let book = |records: &[MemberRecord]| {
-            let mut book = MemberTable::default();
-            book.merge(records.iter().cloned());
-            book
+        let table_of = |records: &[MemberRecord]| {
+            let mut table = MemberTable::default();
+            table.merge(records.iter().cloned());
+            table
         };
         let known = |incarnation| MemberRecord { incarnation: Some(incarnation), ..record(1) };
         let removed = MemberRecord { removed: true, ..record(1) };
@@ -349,7 +349,7 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(changes_of_members(&book(&before), &book(&after)), expected);
+            assert_eq!(changes_of_members(&table_of(&before), &table_of(&after)), expected);
         }
     }
 

@@ -1,5 +1,5 @@
-//! Requests to a core. Tasks on the core, other threads and embedding programs share one [command]
-//! type.
+//! Requests to a core. Other threads send a [`Command`](command::Command). Tasks on the core send a
+//! [`Request`](command_queue::Request), which can wrap a `Command`.
 
 pub(crate) mod command;
 pub(crate) mod command_queue;

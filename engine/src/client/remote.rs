@@ -152,7 +152,7 @@ impl ClientService {
 
     fn describe(&self) -> Description {
         let (view, cluster) = (self.core.view(), &self.core.commands().cluster);
-        let records = cluster.book.borrow().records().cloned().collect();
+        let records = cluster.member_table.borrow().records().cloned().collect();
         Description {
             node: view.node,
             core: view.core,

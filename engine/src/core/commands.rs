@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::client::command::{Command, Consistency};
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::{PAYLOAD_BYTES_MAX, RELIEF_BYTES};
+use crate::limits::{PAYLOAD_BYTES_MAX, SPACE_FREEING_BYTES};
 use crate::replica::waiting::BatchAnswer;
 use crate::replica::{AcceptedAnswer, ProposeAnswer, QueryAnswer};
 use crate::{BatchError, NodeId, ProposeError, QueryError, SealedBatch, ShardId, TransferError};
@@ -226,8 +226,8 @@ impl<E: Env> Core<E> {
     }
 
     /// Returns true if space-freeing proposals are accepted while others are refused with `error`.
-    pub(crate) fn takes_relief(&self, error: &ProposeError) -> bool {
-        let can = self.has_reserve(RELIEF_BYTES)
+    pub(crate) fn accepts_space_freeing(&self, error: &ProposeError) -> bool {
+        let can = self.has_reserve(SPACE_FREEING_BYTES)
             && !self.storage.is_overdue()
             && !self.commands.stop.is_cancelled();
         *error == ProposeError::NoSpace && can

@@ -62,9 +62,9 @@ pub(crate) struct Decommission {
 
 impl Decommission {
     /// Creates the state from the member table of a core that starts at `now`.
-    pub(crate) fn new(book: &MemberTable, now: Duration) -> Self {
+    pub(crate) fn new(table: &MemberTable, now: Duration) -> Self {
         let mut new = Self::default();
-        new.learn(book, now);
+        new.learn(table, now);
         new
     }
 
@@ -74,9 +74,9 @@ impl Decommission {
     }
 
     /// Updates the removed nodes from the member table. Unchanged records keep their timestamps.
-    fn learn(&mut self, book: &MemberTable, now: Duration) {
+    fn learn(&mut self, table: &MemberTable, now: Duration) {
         let before = std::mem::take(&mut self.removed);
-        let removed = book.records().filter(|record| record.removed);
+        let removed = table.records().filter(|record| record.removed);
         self.removed = removed
             .map(|record| {
                 let known = before.get(&record.id).filter(|known| known.0 == record.version);
@@ -138,10 +138,10 @@ impl<E: Env> Core<E> {
     /// connected to: `members` and the removed nodes that a shard still includes.
     pub(crate) fn keep_counted(
         &mut self,
-        book: &MemberTable,
+        table: &MemberTable,
         mut members: Vec<MemberView>,
     ) -> Vec<MemberView> {
-        self.decommission.learn(book, self.env.now());
+        self.decommission.learn(table, self.env.now());
         self.decommission.due = Duration::ZERO;
         let view = self.cluster.view.borrow();
         let is_leaving = |known: &&MemberView| {
@@ -224,10 +224,10 @@ impl<E: Env> Core<E> {
     /// cluster member, because it would be unreachable.
     pub(crate) fn reconfigure(&mut self, at: usize, change: Reconfiguration, answer: ChangeAnswer) {
         let shard = &self.shards[at];
-        let book = self.cluster.book.borrow().clone();
-        let is_member = |node| book.get(node).is_some_and(|record| !record.removed);
+        let table = self.cluster.member_table.borrow().clone();
+        let is_member = |node| table.get(node).is_some_and(|record| !record.removed);
         // Membership cannot be checked without a member table.
-        let known = shard.raft.role() == Role::Leader && !book.is_empty();
+        let known = shard.raft.role() == Role::Leader && !table.is_empty();
         let stranger =
             known.then(|| stranger(shard.raft.configuration(), &change, is_member)).flatten();
         if let Some(node) = stranger {
@@ -301,11 +301,11 @@ mod tests {
 
     #[test]
     fn a_record_has_to_stand_for_a_while_and_a_newer_one_begins_anew() {
-        let mut book = MemberTable::default();
+        let mut table = MemberTable::default();
         let mut put = |removed| {
             let record = MemberRecord::new(NodeId(2), ("a", 1), ("a", 2));
-            book.put(MemberRecord { removed, ..record }).unwrap();
-            book.clone()
+            table.put(MemberRecord { removed, ..record }).unwrap();
+            table.clone()
         };
         let s = Duration::from_secs;
         let mut known = Decommission::default();

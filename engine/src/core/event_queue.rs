@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use crate::ShardId;
 use crate::limits::Limits;
-use crate::log::fetcher::ColdRead;
+use crate::log::fetcher::LogRead;
 use crate::on_demand::give_back;
 use crate::raft::cost_of;
 use crate::report::Report;
@@ -26,7 +26,7 @@ pub(crate) enum Event {
     /// The tick timer fired.
     Tick,
     /// Entries were read back from the log.
-    ColdRead(Box<ColdRead>),
+    LogRead(Box<LogRead>),
     /// A snapshot that was blocking its shard from applying entries has made progress.
     SnapshotProgress(Box<ShardId>),
     /// A local snapshot is durable, or was abandoned.

@@ -9,7 +9,7 @@ use crate::core::Core;
 use crate::core::open::transfer_rate;
 use crate::env::Env;
 use crate::limits::{
-    RELIEF_SNAPSHOT_PAUSE, REWRITE_READ_BYTES, SNAPSHOT_HURRY_BYTES_PER_S,
+    DISK_FULL_SNAPSHOT_PAUSE, REWRITE_READ_BYTES, SNAPSHOT_HURRY_BYTES_PER_S,
     SNAPSHOT_WRITE_BYTES_PER_S,
 };
 use crate::log::fetcher::Reader;
@@ -137,7 +137,7 @@ impl<E: Env> Core<E> {
     /// Updates the counters that are too expensive to compute in each turn.
     fn count(&mut self) {
         let hosted = self.shards.len() + self.lost.len();
-        let returning = |shard: &&Replica| shard.raft.standing() != Some(VotingStatus::Member);
+        let returning = |shard: &&Replica| shard.raft.voting_status() != Some(VotingStatus::Member);
         let refuses = |shard: &Replica| self.snapshots.installer.refusal(shard.id).is_some();
         let halts = |shard: &&Replica| shard.halted().is_some() || refuses(shard);
         let halted = self.shards.iter().filter(halts).count();
@@ -213,7 +213,7 @@ impl<E: Env> Core<E> {
             self.snapshots.store.newest_disk_bytes(id).max(least).saturating_add(grown);
         // Writes accepted on a full disk shrink the state, but only the next snapshot frees the
         // space.
-        let relieved = self.maintenance.refuses() && grown > 0 && age >= RELIEF_SNAPSHOT_PAUSE;
+        let relieved = self.maintenance.refuses() && grown > 0 && age >= DISK_FULL_SNAPSHOT_PAUSE;
         let state = ShardState {
             applied: shard.applied(),
             snapshot,
@@ -228,9 +228,9 @@ impl<E: Env> Core<E> {
         };
         // Hold back an outdated snapshot: the next one is cheaper to fetch than this one plus the
         // log since.
-        let news = self.shards[at].applied() > snapshot;
+        let has_newer_state = self.shards[at].applied() > snapshot;
         let outdated = self.config.tiers.is_outdated(grown, snapshot_bytes);
-        let outdated = outdated && possible && news;
+        let outdated = outdated && possible && has_newer_state;
         self.shards[at].raft.hold_offers(outdated);
         state
     }

@@ -32,11 +32,11 @@ fn is_founding(identity: Option<ClusterIdentity>) -> bool {
 impl<E: Env> Core<E> {
     /// Handles a change of the member table or the cluster identity.
     pub(crate) fn on_members(&mut self, update: Arc<MemberUpdate>) {
-        let MemberUpdate { identity, book, members } = Arc::unwrap_or_clone(update);
-        let members = self.keep_counted(&book, members);
-        let known = self.cluster.book.replace(book.clone());
+        let MemberUpdate { identity, book: table, members } = Arc::unwrap_or_clone(update);
+        let members = self.keep_counted(&table, members);
+        let known = self.cluster.member_table.replace(table.clone());
         if self.config.core == CoreId(0) {
-            let events = changes_of_members(&known, &book);
+            let events = changes_of_members(&known, &table);
             events.into_iter().for_each(|event| self.subscribers.tell(|| event));
         }
         let before = self.cluster.identity.replace(identity);
@@ -55,10 +55,10 @@ impl<E: Env> Core<E> {
             self.cluster.view.borrow_mut().note_upgraded();
         }
         self.cluster.publish_stage();
-        if known.stage() != book.stage() {
+        if known.stage() != table.stage() {
             self.manager.stage_changed();
         }
-        if let (None, Some(fence)) = (known.fence(), book.fence()) {
+        if let (None, Some(fence)) = (known.fence(), table.fence()) {
             // Without peers, this core cannot learn of a leader to redirect clients to.
             self.manager.close();
             let reason = fence.to_string();
@@ -66,7 +66,7 @@ impl<E: Env> Core<E> {
         }
         self.manager.take_members(&self.env, &moved);
         let connections: Vec<Rc<PeerConnection>> = self.connections.values().cloned().collect();
-        connections.iter().for_each(|connection| self.send_book(connection));
+        connections.iter().for_each(|connection| self.send_member_table(connection));
     }
 
     /// During cluster bootstrap, reports when no replica of this core is blank any more. After
@@ -80,7 +80,7 @@ impl<E: Env> Core<E> {
         let durable = self.storage.wal().durable();
         let is_stored = |shard: &Replica| {
             let stored = self.storage.index().shard(shard.id).and_then(|own| own.hard_state_at());
-            shard.raft.standing().is_some() && stored.is_some_and(|at| at < durable)
+            shard.raft.voting_status().is_some() && stored.is_some_and(|at| at < durable)
         };
         if self.shards.iter().all(is_stored) {
             self.formed = self.cluster.tell_formed(self.config.core);
@@ -88,14 +88,14 @@ impl<E: Env> Core<E> {
     }
 
     /// Sends the member table over a connection if both ends are core 0.
-    pub(crate) fn send_book(&mut self, connection: &PeerConnection) {
+    pub(crate) fn send_member_table(&mut self, connection: &PeerConnection) {
         let between_first = self.config.core == CoreId(0) && connection.peer.core == CoreId(0);
-        let book = self.cluster.book.borrow().clone();
+        let table = self.cluster.member_table.borrow().clone();
         if between_first
-            && !book.is_empty()
-            && !connection.send_members(self.cluster.identity.get(), &book)
+            && !table.is_empty()
+            && !connection.send_members(self.cluster.identity.get(), &table)
         {
-            self.book_missed = true;
+            self.member_table_unsent = true;
         }
     }
 
@@ -104,9 +104,9 @@ impl<E: Env> Core<E> {
     pub(crate) fn maintain_members(&mut self) {
         self.manager.close_removed(self.env.now());
         self.decommission(self.env.now());
-        if std::mem::take(&mut self.book_missed) {
+        if std::mem::take(&mut self.member_table_unsent) {
             let connections: Vec<Rc<PeerConnection>> = self.connections.values().cloned().collect();
-            connections.iter().for_each(|connection| self.send_book(connection));
+            connections.iter().for_each(|connection| self.send_member_table(connection));
         }
     }
 
@@ -134,9 +134,9 @@ impl<E: Env> Core<E> {
         }
         sometimes!(old_read_refused);
         // If the leader is unknown, redirect to any other member, which can name the leader.
-        let book = self.cluster.book.borrow();
+        let table = self.cluster.member_table.borrow();
         let is_member =
-            |node: &NodeId| *node != own && book.get(*node).is_some_and(|record| !record.removed);
+            |node: &NodeId| *node != own && table.get(*node).is_some_and(|record| !record.removed);
         let leader = shard.raft.leader().filter(|leader| *leader != own);
         let leader = leader.or_else(|| configuration.incoming().iter().find(is_member));
         Some(QueryError::NotLeader { shard: shard.id, leader })
@@ -144,12 +144,12 @@ impl<E: Env> Core<E> {
 
     /// Returns the member table, with each node's core count and liveness as seen by this core.
     pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
-        let (book, view) = (self.cluster.book.borrow(), self.cluster.view.borrow());
+        let (table, view) = (self.cluster.member_table.borrow(), self.cluster.view.borrow());
         let status = |record: &MemberRecord| {
             let known = view.member(record.id);
             let (cores, up) = known.map_or((None, false), |member| (member.cores, member.up));
             MemberStatus { record: record.clone(), cores, up }
         };
-        book.records().map(status).collect()
+        table.records().map(status).collect()
     }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use coracle_wal::Lsn;
 
 use crate::LogIndex;
+use crate::ShardId;
 use crate::client::metrics::{CoreMetrics, Histogram, ShardMetrics};
 use crate::client::trace::Tracer;
 use crate::core::Core;
 use crate::env::Env;
 use crate::limits::TIMED_BATCHES_MAX;
-use crate::ShardId;
 use crate::prefetch::{Depth, prefetch_ends};
 use crate::raft::Role;
 use crate::replica::Replica;

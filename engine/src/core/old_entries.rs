@@ -8,8 +8,8 @@ use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 
 use crate::core::Core;
 use crate::env::Env;
-use crate::limits::COLD_APPLY_BYTES;
-use crate::log::fetcher::{ColdError, ColdRead, ReadRequest, Reader};
+use crate::limits::LOG_READ_APPLY_BYTES;
+use crate::log::fetcher::{LogRead, LogReadError, ReadRequest, Reader};
 use crate::log::run_of;
 use crate::raft::{self, Fetch, Runs};
 use crate::replica::Replica;
@@ -25,7 +25,7 @@ impl<E: Env> Core<E> {
         let begun = self.env.now();
         let index = self.storage.index();
         let begins = |shard: &Replica| {
-            let first = shard.wants_cold()?;
+            let first = shard.wants_log_read()?;
             index.shard(shard.id)?.runs.locate(first).map(|run| run.batch)
         };
         let Some(from) = self.shards.iter().filter_map(begins).min() else { return };
@@ -35,11 +35,12 @@ impl<E: Env> Core<E> {
             for record in batch.records() {
                 let Some(at) = self.position_of(ShardId(record.stream)) else { continue };
                 let shard = &mut self.shards[at];
-                if let Some(run) = shard.wants_cold().and_then(|_| run_of(&record)) {
+                if let Some(run) = shard.wants_log_read().and_then(|_| run_of(&record)) {
                     shard.apply_old(run, &mut self.counters);
                 }
             }
-            if batch.next >= end || self.shards.iter().all(|shard| shard.wants_cold().is_none()) {
+            if batch.next >= end || self.shards.iter().all(|shard| shard.wants_log_read().is_none())
+            {
                 break;
             }
             self.env.yield_now().await; // lets disk reads complete
@@ -52,11 +53,11 @@ impl<E: Env> Core<E> {
     }
 
     pub(crate) fn read_for_machine(&mut self, at: usize) {
-        let Some(first) = self.shards[at].wants_cold() else { return };
+        let Some(first) = self.shards[at].wants_log_read() else { return };
         let last = self.shards[at].raft.commit();
-        match self.locate_live(at, Reader::Apply, (first, last), COLD_APPLY_BYTES) {
+        match self.locate_live(at, Reader::Apply, (first, last), LOG_READ_APPLY_BYTES) {
             Some(want) => {
-                self.shards[at].begin_cold_read();
+                self.shards[at].begin_log_read();
                 self.fetcher.want(want);
             }
             None => {
@@ -151,11 +152,11 @@ impl<E: Env> Core<E> {
         })
     }
 
-    pub(crate) fn on_cold_read(&mut self, read: ColdRead) {
-        let ColdRead { want, result } = read;
+    pub(crate) fn on_log_read(&mut self, read: LogRead) {
+        let LogRead { want, result } = read;
         if let Err(error) = &result {
-            sometimes!(cold_read_gone, matches!(error, ColdError::Gone(_)));
-            sometimes!(cold_read_damaged, matches!(error, ColdError::Damaged(_)));
+            sometimes!(log_read_gone, matches!(error, LogReadError::Gone(_)));
+            sometimes!(log_read_damaged, matches!(error, LogReadError::Damaged(_)));
             tracing::warn!(
                 shard = %want.shard, first = %want.first, last = %want.last, at = %want.at,
                 "cannot read old entries: {error}"
@@ -165,7 +166,7 @@ impl<E: Env> Core<E> {
             (Reader::Rewrite, _, Ok(entries)) => self.write_entries_again(want.shard, entries),
             (Reader::Rewrite, at, Err(error)) => {
                 self.end_rewriting();
-                if let (ColdError::Damaged(_), Some(at)) = (error, at) {
+                if let (LogReadError::Damaged(_), Some(at)) = (error, at) {
                     self.leave_damaged(at, want.last);
                 }
             }
@@ -176,33 +177,33 @@ impl<E: Env> Core<E> {
                 shard.raft.fetched(to, want.first, entries, &mut shard.ready);
             }
             (Reader::Follower(to), Some(at), Err(error)) => {
-                if let ColdError::Damaged(_) = error {
+                if let LogReadError::Damaged(_) = error {
                     self.leave_damaged(at, want.last);
                 }
                 self.step(at, raft::Event::FetchFailed { to, first: want.first });
             }
             (Reader::Apply, Some(at), Ok(entries)) => {
-                self.shards[at].end_cold_read(entries);
+                self.shards[at].end_log_read(entries);
                 self.touch(at);
             }
             (Reader::Apply, Some(at), Err(error)) => {
-                self.shards[at].end_cold_read(Runs::new());
-                if self.shards[at].wants_cold() != Some(want.first) {
+                self.shards[at].end_log_read(Runs::new());
+                if self.shards[at].wants_log_read() != Some(want.first) {
                     // A snapshot has replaced the entry. Later entries may also need reading, and
                     // nothing else would wake a quiescent shard.
-                    sometimes!(cold_read_outdated);
+                    sometimes!(log_read_outdated);
                     return self.touch(at);
                 }
                 let now_at = self
-                    .locate_live(at, Reader::Apply, (want.first, want.last), COLD_APPLY_BYTES)
+                    .locate_live(at, Reader::Apply, (want.first, want.last), LOG_READ_APPLY_BYTES)
                     .map(|now| now.at);
                 match error {
                     // `release_synced` retries once the entries are durable.
-                    ColdError::NotYet(end) if self.storage.wal().durable() <= end => {}
-                    // The read has already paused. See `COLD_RETRY_PAUSE`.
-                    ColdError::NotYet(_) | ColdError::Failed(_) => self.touch(at),
-                    ColdError::Gone(_) if now_at.is_some_and(|now| now != want.at) => {
-                        sometimes!(cold_read_moved);
+                    LogReadError::NotYet(end) if self.storage.wal().durable() <= end => {}
+                    // The read has already paused. See `LOG_READ_RETRY_PAUSE`.
+                    LogReadError::NotYet(_) | LogReadError::Failed(_) => self.touch(at),
+                    LogReadError::Gone(_) if now_at.is_some_and(|now| now != want.at) => {
+                        sometimes!(log_read_moved);
                         self.touch(at);
                     }
                     error => {

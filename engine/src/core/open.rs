@@ -277,7 +277,7 @@ impl<E: Env> Core<E> {
         env.spawn_first(async move { drop(driver.run().await) });
 
         let cluster = Cluster::new(first_view(&config), config.identity);
-        let cluster = Rc::new(cluster.with_book(config.book.clone(), config.news.clone()));
+        let cluster = Rc::new(cluster.with_member_table(config.book.clone(), config.news.clone()));
         let arrived = Rc::<Signal>::default();
         let events = Rc::new(EventQueue::new(limits, arrived.clone()));
         let commands = Rc::new(CommandQueue::new(cluster.clone(), limits, arrived.clone()));
@@ -368,7 +368,7 @@ impl<E: Env> Core<E> {
         let fetcher = LogFetcher::new(
             wal.clone(),
             config.tiers.log_memory_bytes,
-            events.report(Event::ColdRead),
+            events.report(Event::LogRead),
             arrived,
         );
         let snapshots = Snapshots {
@@ -420,7 +420,7 @@ impl<E: Env> Core<E> {
             counters: CoreCounters::default(),
             recovery,
             missed_updates: Default::default(),
-            book_missed: false,
+            member_table_unsent: false,
             formed: false,
             decommission,
             failed: false,
@@ -723,9 +723,9 @@ fn marked(hard_state: HardState) -> HardState {
 /// Returns an empty log that starts after `snapshot`, or at 0.
 fn anew(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredShard {
     let base = snapshot.map_or((LogIndex(0), Term(0)), |id| (id.index, id.term));
-    let HardState { term, vote, standing, .. } = hard_state;
+    let HardState { term, vote, standing: status, .. } = hard_state;
     // The vote in a lost term is unknown. The replica does not vote until its peers readmit it.
     let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
-    let hard_state = HardState { term, vote, commit: base.0, standing };
+    let hard_state = HardState { term, vote, commit: base.0, standing: status };
     RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }
 }

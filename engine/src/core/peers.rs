@@ -90,7 +90,7 @@ impl<E: Env> Core<E> {
         if self.failed {
             return connection.close();
         }
-        self.send_book(&connection);
+        self.send_member_table(&connection);
         if self.connections.insert(peer, connection).is_some() {
             self.forget_lag_behind(peer);
         }

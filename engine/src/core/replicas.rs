@@ -9,8 +9,11 @@ use std::time::Duration;
 use crate::client::events::ClusterEvent;
 use crate::core::Core;
 use crate::env::Env;
+use crate::limits::{
+    COLLECTING_GROUPS_MIN, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
+    UNNEEDED_BYTES_PER_TURN,
+};
 use crate::prefetch::Depth;
-use crate::limits::{COLLECTING_GROUPS_MIN, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK, UNNEEDED_BYTES_PER_TURN};
 use crate::raft::{self, Role};
 use crate::replica::Replica;
 use crate::transport::connection::PeerCore;

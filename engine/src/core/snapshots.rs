@@ -156,7 +156,7 @@ impl<E: Env> Core<E> {
     /// because the snapshot is retried soon.
     fn note_snapshot_failed(&mut self, shard: ShardId, error: &dyn std::error::Error) {
         self.counters.snapshots_failed += 1;
-        if self.snapshots.scheduler.is_news(shard, error.to_string()) {
+        if self.snapshots.scheduler.note_failure(shard, error.to_string()) {
             tracing::warn!(%shard, "a snapshot failed, and the log grows until one succeeds: {error}");
         }
     }
@@ -394,9 +394,9 @@ impl<E: Env> Core<E> {
         };
         // The replica may have caught up from the log in the meantime.
         let stateless = self.snapshots.installer.refusal(id.shard).is_some();
-        let news = self.shards[at].raft.needs_snapshot(id.index) || stateless;
-        sometimes!(snapshot_pulled_in_vain, !news);
-        if !news || self.shards[at].applied() >= id.index {
+        let is_needed = self.shards[at].raft.needs_snapshot(id.index) || stateless;
+        sometimes!(snapshot_pulled_in_vain, !is_needed);
+        if !is_needed || self.shards[at].applied() >= id.index {
             self.snapshots.installer.end(id.shard);
             return self.step(at, installed(&manifest));
         }

@@ -109,11 +109,11 @@ pub fn take_request(handle: &CoreHandle) -> Option<TestRequest> {
         Request::Command(command) => command,
         Request::Propose { shard, payload, answer }
         | Request::ReadInOrder { shard, payload, answer } => {
-            let answer = Answer(answer::Answer::Desk(answer));
+            let answer = Answer(answer::Answer::Pooled(answer));
             return Some(TestRequest::Propose { shard, payload, answer });
         }
         Request::Query { shard, payload, consistency, answer } => {
-            let answer = Answer(answer::Answer::Desk(answer));
+            let answer = Answer(answer::Answer::Pooled(answer));
             return Some(TestRequest::Query { shard, payload, consistency, answer });
         }
     };

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! ReadRequest { shard, reader, first..=last of one run, term, position }
-//!   -> queue -> task: recently read batches, or the disk -> ColdRead
+//!   -> queue -> task: recently read batches, or the disk -> LogRead
 //! ```
 //!
 //! # One pass for all shards
@@ -17,11 +17,11 @@
 //! requests of the same kind are served in one **sweep** over the log: the request with the lowest
 //! position goes first, together with the requests close to it. A request ahead of the sweep waits
 //! until the sweep reaches it. If the shard that was served last makes no new request within
-//! [`COLD_SWEEP_PATIENCE`], the sweep moves on.
+//! [`LOG_SWEEP_IDLE_TIMEOUT`], the sweep moves on.
 //!
-//! Recently read batches are cached briefly, up to [`COLD_RECENT_BYTES`], so the log is read about
-//! once. The three kinds of readers take turns. Disk readers are shared: a request reuses the one
-//! that is already at its position, including its read-ahead data.
+//! Recently read batches are cached briefly, up to [`LOG_READ_CACHE_BYTES`], so the log is read
+//! about once. The three kinds of readers take turns. Disk readers are shared: a request reuses the
+//! one that is already at its position, including its read-ahead data.
 //!
 //! Fetched entries go only to the caller, so catching up never evicts the newest entries from
 //! memory.
@@ -29,10 +29,10 @@
 //! # Failures
 //! | error | reason |
 //! |---|---|
-//! | [`ColdError::NotYet`] | the entries were rewritten at the head of the log, and the copy is not durable yet |
-//! | [`ColdError::Gone`] | the segment was deleted, or the entries moved: look them up again |
-//! | [`ColdError::Damaged`] | the segment is missing or damaged |
-//! | [`ColdError::Failed`] | an error unrelated to the data, such as too many open files, persisted too long |
+//! | [`LogReadError::NotYet`] | the entries were rewritten at the head of the log, and the copy is not durable yet |
+//! | [`LogReadError::Gone`] | the segment was deleted, or the entries moved: look them up again |
+//! | [`LogReadError::Damaged`] | the segment is missing or damaged |
+//! | [`LogReadError::Failed`] | an error unrelated to the data, such as too many open files, persisted too long |
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -40,13 +40,13 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_wal::{ColdBatch, Disk, LogReader, Lsn, ReadError, Wal, is_unreadable};
+use coracle_wal::{Disk, DurableBatch, LogReader, Lsn, ReadError, Wal, is_unreadable};
 use thiserror::Error;
 
 use crate::env::Env;
 use crate::limits::{
-    COLD_CURSORS_MAX, COLD_READS_MAX, COLD_RECENT_BYTES, COLD_RECENT_KEPT, COLD_RECENT_PARTS,
-    COLD_RETRY_PAUSE, COLD_SKIP_BYTES_MAX, COLD_SWEEP_PATIENCE,
+    LOG_READ_CACHE_BYTES, LOG_READ_CACHE_DIVISOR, LOG_READ_CACHE_TTL, LOG_READ_CURSORS_MAX,
+    LOG_READ_RETRY_PAUSE, LOG_READ_SKIP_BYTES_MAX, LOG_READS_MAX, LOG_SWEEP_IDLE_TIMEOUT,
 };
 use crate::log::run_of;
 use crate::raft::{EntryRun, Runs};
@@ -93,7 +93,7 @@ impl ReadRequest {
 
 /// An error from reading evicted entries.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub(crate) enum ColdError {
+pub(crate) enum LogReadError {
     /// The entries were rewritten, and the log was durable only up to this position.
     #[error("the entries were rewritten, and the log was durable only up to {0}")]
     NotYet(Lsn),
@@ -111,9 +111,9 @@ pub(crate) enum ColdError {
 /// The outcome of a [`ReadRequest`]. On success it holds at least one entry, starting at `first`,
 /// without gaps.
 #[derive(Debug)]
-pub(crate) struct ColdRead {
+pub(crate) struct LogRead {
     pub(crate) want: ReadRequest,
-    pub(crate) result: Result<Runs, ColdError>,
+    pub(crate) result: Result<Runs, LogReadError>,
 }
 
 /// The point within a run at which a reader stopped.
@@ -132,7 +132,7 @@ struct Cursor {
 struct Recent {
     /// Keyed by the position where the search started. Each value is the first batch with records
     /// at or after its key.
-    batches: BTreeMap<Lsn, ColdBatch>,
+    batches: BTreeMap<Lsn, DurableBatch>,
     /// The keys, in the order in which they were read.
     order: VecDeque<Lsn>,
     bytes: usize,
@@ -145,12 +145,12 @@ impl Recent {
     }
 
     /// Returns the first batch with records at or after `at`, if it is cached.
-    fn get(&self, at: Lsn) -> Option<ColdBatch> {
+    fn get(&self, at: Lsn) -> Option<DurableBatch> {
         let (_, batch) = self.batches.range(..=at).next_back()?;
         (at <= batch.position).then(|| batch.clone())
     }
 
-    fn put(&mut self, at: Lsn, batch: ColdBatch) {
+    fn put(&mut self, at: Lsn, batch: DurableBatch) {
         self.bytes += batch.memory_bytes();
         self.order.push_back(at);
         if let Some(old) = self.batches.insert(at, batch) {
@@ -201,10 +201,10 @@ impl Queue {
             let ahead = sweeps.get(reader).is_some_and(|sweep| {
                 at > sweep.at
                     && !near(at, sweep.at)
-                    && now < sweep.since + COLD_SWEEP_PATIENCE
+                    && now < sweep.since + LOG_SWEEP_IDLE_TIMEOUT
                     && !is_back(reader, sweep)
             });
-            sometimes!(cold_read_waits_for_sweep, ahead);
+            sometimes!(log_read_waits_for_sweep, ahead);
             !ahead && !running.iter().any(|other| near(*other, at))
         };
         let begin = first.into_iter().filter(|(reader, (at, _))| may_begin(reader, *at));
@@ -220,7 +220,7 @@ impl Queue {
 pub(crate) struct LogFetcher<D: Disk> {
     wal: Wal<D>,
     /// Receives the results.
-    done: Report<ColdRead>,
+    done: Report<LogRead>,
     /// Wakes the event loop so that it calls [`LogFetcher::start`] again.
     wake: Rc<Signal>,
     queue: RefCell<Queue>,
@@ -244,12 +244,12 @@ impl<D: Disk> LogFetcher<D> {
     pub(crate) fn new(
         wal: Wal<D>,
         log_memory_bytes: u64,
-        done: Report<ColdRead>,
+        done: Report<LogRead>,
         wake: Rc<Signal>,
     ) -> Rc<Self> {
-        let recent_bytes = log_memory_bytes / COLD_RECENT_PARTS;
+        let recent_bytes = log_memory_bytes / LOG_READ_CACHE_DIVISOR;
         let recent_bytes =
-            usize::try_from(recent_bytes).unwrap_or(usize::MAX).min(COLD_RECENT_BYTES);
+            usize::try_from(recent_bytes).unwrap_or(usize::MAX).min(LOG_READ_CACHE_BYTES);
         Rc::new(Self {
             wal,
             done,
@@ -276,27 +276,27 @@ impl<D: Disk> LogFetcher<D> {
         let now = env.now();
         while let Some(want) = self.next(now) {
             self.running.borrow_mut().push(want.at);
-            let (cold, env_of_task) = (self.clone(), env.clone());
+            let (fetcher, env_of_task) = (self.clone(), env.clone());
             env.spawn(async move {
-                let result = cold.read(&want).await;
-                cold.ended(&want);
-                if let Err(ColdError::Failed(_)) = result {
+                let result = fetcher.read(&want).await;
+                fetcher.ended(&want);
+                if let Err(LogReadError::Failed(_)) = result {
                     // Back off: the log does not pause after every error, and the requester retries
                     // immediately.
-                    env_of_task.sleep(COLD_RETRY_PAUSE).await;
+                    env_of_task.sleep(LOG_READ_RETRY_PAUSE).await;
                 }
-                cold.done.send(ColdRead { want, result });
+                fetcher.done.send(LogRead { want, result });
             });
         }
         // A finished read wakes the loop. If no read is running, set a timer, because the next tick
         // may be too late.
         let waits = self.running.borrow().is_empty() && !self.queue.borrow().wants.is_empty();
         if waits && !self.looks_again.replace(true) {
-            let (cold, env_of_task) = (self.clone(), env.clone());
+            let (fetcher, env_of_task) = (self.clone(), env.clone());
             env.spawn(async move {
-                env_of_task.sleep(COLD_SWEEP_PATIENCE).await;
-                cold.looks_again.set(false);
-                cold.wake.set();
+                env_of_task.sleep(LOG_SWEEP_IDLE_TIMEOUT).await;
+                fetcher.looks_again.set(false);
+                fetcher.wake.set();
             });
         }
         self.rest(now);
@@ -314,8 +314,8 @@ impl<D: Disk> LogFetcher<D> {
         let span = self.recent.borrow().bytes_max as u64;
         let (running, mut queue) = (self.running.borrow(), self.queue.borrow_mut());
         let next =
-            if running.len() < COLD_READS_MAX { queue.next(&running, span, now) } else { None };
-        sometimes!(cold_reads_queued, !queue.wants.is_empty());
+            if running.len() < LOG_READS_MAX { queue.next(&running, span, now) } else { None };
+        sometimes!(log_reads_queued, !queue.wants.is_empty());
         next
     }
 
@@ -323,7 +323,7 @@ impl<D: Disk> LogFetcher<D> {
     fn rest(&self, now: Duration) {
         if !self.running.borrow().is_empty() {
             self.busy_at.set(now);
-        } else if now >= self.busy_at.get() + COLD_RECENT_KEPT {
+        } else if now >= self.busy_at.get() + LOG_READ_CACHE_TTL {
             let mut recent = self.recent.borrow_mut();
             self.queue.borrow_mut().sweeps.clear();
             if !recent.batches.is_empty() || !self.readers.borrow().is_empty() {
@@ -338,7 +338,7 @@ impl<D: Disk> LogFetcher<D> {
         self.cursors.borrow_mut().retain(|(of, _), _| *of != shard);
     }
 
-    async fn read(&self, want: &ReadRequest) -> Result<Runs, ColdError> {
+    async fn read(&self, want: &ReadRequest) -> Result<Runs, LogReadError> {
         let key = (want.shard, want.reader);
         let known = self.cursors.borrow_mut().remove(&key);
         let within = want.at..=want.end;
@@ -346,8 +346,8 @@ impl<D: Disk> LogFetcher<D> {
             known.filter(|known| known.next == want.first && within.contains(&known.position));
         let (entries, position) = match known {
             Some(known) => match self.collect(want, known.position).await {
-                Err(ColdError::Gone(_)) => {
-                    sometimes!(cold_cursor_trimmed);
+                Err(LogReadError::Gone(_)) => {
+                    sometimes!(log_read_cursor_trimmed);
                     self.collect(want, want.at).await?
                 }
                 other => other?,
@@ -364,10 +364,10 @@ impl<D: Disk> LogFetcher<D> {
     fn keep(&self, key: (ShardId, Reader), cursor: Cursor) {
         let mut cursors = self.cursors.borrow_mut();
         cursors.insert(key, cursor);
-        if cursors.len() > COLD_CURSORS_MAX {
+        if cursors.len() > LOG_READ_CURSORS_MAX {
             let oldest = cursors.iter().min_by_key(|(_, cursor)| cursor.used).map(|(key, _)| *key);
             oldest.and_then(|oldest| cursors.remove(&oldest));
-            sometimes!(cold_cursor_dropped);
+            sometimes!(log_read_cursor_dropped);
         }
     }
 
@@ -377,7 +377,7 @@ impl<D: Disk> LogFetcher<D> {
         &self,
         want: &ReadRequest,
         mut position: Lsn,
-    ) -> Result<(Runs, Lsn), ColdError> {
+    ) -> Result<(Runs, Lsn), LogReadError> {
         let mut entries = Runs::new();
         let (mut next, mut cost) = (want.first, 0);
         while position < want.end {
@@ -386,28 +386,28 @@ impl<D: Disk> LogFetcher<D> {
                 Ok(Some(batch)) => batch,
                 // The rest of the run is newer and not durable yet.
                 Ok(None) if !entries.is_empty() => {
-                    sometimes!(cold_read_met_end);
+                    sometimes!(log_read_met_end);
                     return Ok((entries, position));
                 }
                 // The entry was durable when it was evicted, but it has been rewritten since, and
                 // the index points to the copy, which is not durable yet.
                 Ok(None) => {
-                    sometimes!(cold_read_too_early);
-                    return Err(ColdError::NotYet(durable));
+                    sometimes!(log_read_too_early);
+                    return Err(LogReadError::NotYet(durable));
                 }
                 Err(error @ ReadError::Trimmed { .. }) => {
-                    return Err(ColdError::Gone(error.to_string()));
+                    return Err(LogReadError::Gone(error.to_string()));
                 }
                 Err(error @ ReadError::Damaged { .. }) => {
-                    return Err(ColdError::Damaged(error.to_string()));
+                    return Err(LogReadError::Damaged(error.to_string()));
                 }
                 Err(error @ ReadError::Io { .. }) => {
                     let is_damage = matches!(&error, ReadError::Io { source, .. }
                         if is_unreadable(source) || source.kind() == io::ErrorKind::NotFound);
                     let text = error.to_string();
                     return Err(match is_damage {
-                        true => ColdError::Damaged(text),
-                        false => ColdError::Failed(text),
+                        true => LogReadError::Damaged(text),
+                        false => LogReadError::Failed(text),
                     });
                 }
             };
@@ -430,13 +430,13 @@ impl<D: Disk> LogFetcher<D> {
         }
         if entries.is_empty() {
             let ReadRequest { first, at, end, .. } = want;
-            return Err(ColdError::Gone(format!("entry {first} is not between {at} and {end}")));
+            return Err(LogReadError::Gone(format!("entry {first} is not between {at} and {end}")));
         }
         Ok((entries, position))
     }
 
     /// Returns the first batch with records at or after `position`.
-    async fn batch(&self, position: Lsn) -> Result<Option<ColdBatch>, ReadError> {
+    async fn batch(&self, position: Lsn) -> Result<Option<DurableBatch>, ReadError> {
         let recent = self.recent.borrow().get(position);
         if recent.is_some() {
             return Ok(recent);
@@ -448,7 +448,7 @@ impl<D: Disk> LogFetcher<D> {
         }
         let mut readers = self.readers.borrow_mut();
         readers.push(reader);
-        if readers.len() > COLD_READS_MAX {
+        if readers.len() > LOG_READS_MAX {
             readers.remove(0);
         }
         Ok(batch)
@@ -459,7 +459,7 @@ impl<D: Disk> LogFetcher<D> {
         let mut readers = self.readers.borrow_mut();
         let skipped = |reader: &LogReader<D>| position.0.checked_sub(reader.position().0);
         let near = readers.iter().enumerate().filter_map(|(at, own)| Some((skipped(own)?, at)));
-        let near = near.min().filter(|(skipped, _)| *skipped <= COLD_SKIP_BYTES_MAX);
+        let near = near.min().filter(|(skipped, _)| *skipped <= LOG_READ_SKIP_BYTES_MAX);
         let Some((_, at)) = near else {
             return self.wal.reader(position);
         };
@@ -516,8 +516,8 @@ mod tests {
     fn who_is_ahead_is_served_when_the_sweep_rests() {
         let mut queue = queue([want(Reader::Apply, 1, 1000), want(Reader::Apply, 2, 300)]);
         assert_eq!(queue.next(&[], 100, Duration::ZERO).unwrap().at, Lsn(300));
-        assert_eq!(queue.next(&[], 100, COLD_SWEEP_PATIENCE / 2), None);
-        assert_eq!(queue.next(&[], 100, COLD_SWEEP_PATIENCE).unwrap().at, Lsn(1000));
+        assert_eq!(queue.next(&[], 100, LOG_SWEEP_IDLE_TIMEOUT / 2), None);
+        assert_eq!(queue.next(&[], 100, LOG_SWEEP_IDLE_TIMEOUT).unwrap().at, Lsn(1000));
     }
 
     #[test]
@@ -570,9 +570,9 @@ mod tests {
             Operation::Open | Operation::Read => Fate::System(24), // too many open files
             _ => Fate::Succeed,
         });
-        let cold = LogFetcher::new(wal, 1 << 20, Report::new(|_| ()), Rc::default());
+        let fetcher = LogFetcher::new(wal, 1 << 20, Report::new(|_| ()), Rc::default());
         let want = ReadRequest { end: appended.end, ..want(Reader::Apply, 1, appended.batch.0) };
-        let error = run_to_end(cold.read(&want)).unwrap_err();
-        assert!(matches!(error, ColdError::Failed(_)), "{error}");
+        let error = run_to_end(fetcher.read(&want)).unwrap_err();
+        assert!(matches!(error, LogReadError::Failed(_)), "{error}");
     }
 }

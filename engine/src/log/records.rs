@@ -15,7 +15,7 @@
 //! Hard state and base are rewritten unchanged, except that `reset` is cleared: a rewritten base
 //! does not affect the entries above it.
 
-use coracle_wal::{ColdRecord, Record, RecordView};
+use coracle_wal::{DurableRecord, Record, RecordView};
 use thiserror::Error;
 
 use crate::limits::{PAYLOAD_BYTES_MAX, RUN_COST_BYTES_MAX, TERM_MAX};
@@ -34,8 +34,8 @@ const ENTRY_NORMAL: u8 = 0;
 const ENTRY_NOOP: u8 = 1;
 const ENTRY_READMISSION: u8 = 2;
 const ENTRY_RECONFIGURATION: u8 = 3;
-const STANDING_MEMBER: u8 = 0;
-const STANDING_RETURNING: u8 = 1;
+const STATUS_MEMBER: u8 = 0;
+const STATUS_RECOVERING: u8 = 1;
 pub(crate) const ENTRY_HEAD_BYTES: usize = 17;
 const RUN_HEAD_BYTES: usize = 20;
 pub(crate) const HARD_STATE_BYTES: usize = 33;
@@ -102,11 +102,11 @@ pub(crate) fn hard_state_head(state: &HardState) -> [u8; HARD_STATE_BYTES] {
     head[..8].copy_from_slice(&state.term.0.to_le_bytes());
     head[8..16].copy_from_slice(&state.vote.map_or(0, |node| node.0).to_le_bytes());
     head[16..24].copy_from_slice(&state.commit.0.to_le_bytes());
-    let (standing, incarnation) = match state.standing {
-        VotingStatus::Member => (STANDING_MEMBER, 0),
-        VotingStatus::Returning(incarnation) => (STANDING_RETURNING, incarnation),
+    let (status, incarnation) = match state.standing {
+        VotingStatus::Member => (STATUS_MEMBER, 0),
+        VotingStatus::Returning(incarnation) => (STATUS_RECOVERING, incarnation),
     };
-    head[24] = standing;
+    head[24] = status;
     head[25..].copy_from_slice(&incarnation.to_le_bytes());
     head
 }
@@ -244,7 +244,7 @@ impl<'a> RunRecord<'a> {
 }
 
 /// Returns the entries that a record holds, if it holds any. They share the buffer that was read.
-pub(crate) fn run_of(record: &ColdRecord) -> Option<EntryRun> {
+pub(crate) fn run_of(record: &DurableRecord) -> Option<EntryRun> {
     let share = |part| record.payload.slice_ref(part);
     if let Some(run) = RunRecord::decode(record.kind, &record.payload) {
         let payloads = Payloads::from_valid(run.count, share(run.packed));
@@ -333,12 +333,12 @@ fn decode_entry(payload: &[u8]) -> Option<LogRecord<'_>> {
 }
 
 pub(crate) fn decode_hard_state(payload: &[u8]) -> Option<HardState> {
-    let standing = match (payload.len(), payload.get(24)) {
+    let status = match (payload.len(), payload.get(24)) {
         (HARD_STATE_BYTES_OLD, _) => VotingStatus::Member,
-        (HARD_STATE_BYTES, Some(&STANDING_MEMBER)) if u64_at(payload, 25) == Some(0) => {
+        (HARD_STATE_BYTES, Some(&STATUS_MEMBER)) if u64_at(payload, 25) == Some(0) => {
             VotingStatus::Member
         }
-        (HARD_STATE_BYTES, Some(&STANDING_RETURNING)) => {
+        (HARD_STATE_BYTES, Some(&STATUS_RECOVERING)) => {
             VotingStatus::Returning(u64_at(payload, 25)?)
         }
         _ => return None,
@@ -348,7 +348,7 @@ pub(crate) fn decode_hard_state(payload: &[u8]) -> Option<HardState> {
         term: term_at(payload)?,
         vote: (vote != 0).then_some(NodeId(vote)),
         commit: LogIndex(u64_at(payload, 16)?),
-        standing,
+        standing: status,
     })
 }
 

@@ -65,7 +65,7 @@ pub struct Again {
 }
 
 /// In-memory index of the records in the log.
-struct Books {
+struct Bookkeeping {
     /// End of the last appended record, even if the log rejected the rest of its group.
     appended: Lsn,
     /// Locations of the records.
@@ -89,7 +89,7 @@ pub struct Storage<D: Disk> {
     spare_lists: Vec<Vec<Addressed>>,
     /// Whether runs of several entries may be written as one record.
     writes_runs: bool,
-    books: Books,
+    bookkeeping: Bookkeeping,
     limits: Limits,
 }
 
@@ -102,7 +102,7 @@ impl<D: Disk> Storage<D> {
         hard_states: BTreeMap<ShardId, HardState>,
         limits: Limits,
     ) -> Self {
-        let books = Books { appended: wal.durable(), index, memory, hard_states };
+        let bookkeeping = Bookkeeping { appended: wal.durable(), index, memory, hard_states };
         Self {
             wal,
             refused: VecDeque::new(),
@@ -110,7 +110,7 @@ impl<D: Disk> Storage<D> {
             pending_syncs: VecDeque::new(),
             spare_lists: Vec::new(),
             writes_runs: false,
-            books,
+            bookkeeping,
             limits,
         }
     }
@@ -140,7 +140,7 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the end position of the last append.
     pub fn appended(&self) -> Lsn {
-        self.books.appended
+        self.bookkeeping.appended
     }
 
     /// Returns the numbers of temporarily rejected groups and of pending syncs.
@@ -171,12 +171,12 @@ impl<D: Disk> Storage<D> {
         // Drop the replaced entries from memory now, even if the log cannot accept the new records
         // yet.
         match (&base, runs.first()) {
-            (Some(Base { reset: true, .. }), _) => self.books.memory.reset(shard),
-            (_, Some(run)) => self.books.memory.truncate_from(shard, run.first()),
+            (Some(Base { reset: true, .. }), _) => self.bookkeeping.memory.reset(shard),
+            (_, Some(run)) => self.bookkeeping.memory.truncate_from(shard, run.first()),
             _ => {}
         }
         if let Some(base) = &base {
-            self.books.memory.compact_to(shard, base.index);
+            self.bookkeeping.memory.compact_to(shard, base.index);
         }
         let mut messages = Vec::new();
         if !ready.after_durable.is_empty() {
@@ -229,10 +229,10 @@ impl<D: Disk> Storage<D> {
         let promise = PendingSync { shard, mark: None, messages: Vec::new() };
         let mut group = Group { base, hard_state, runs, kept: true, promise };
         let bytes_max = self.limits.append_group_bytes_max;
-        let outcome = append(&self.wal, &mut group, &mut self.books, bytes_max);
+        let outcome = append(&self.wal, &mut group, &mut self.bookkeeping, bytes_max);
         sometimes!(rewriting_refused, outcome.is_err());
         if reads && outcome.is_ok() {
-            self.pending_syncs.push_back((self.books.appended, group.promise));
+            self.pending_syncs.push_back((self.bookkeeping.appended, group.promise));
         }
         outcome.is_ok()
     }
@@ -249,23 +249,23 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the newest hard state of a shard that the log has accepted.
     pub fn hard_state(&self, shard: ShardId) -> Option<HardState> {
-        self.books.hard_states.get(&shard).copied()
+        self.bookkeeping.hard_states.get(&shard).copied()
     }
 
     /// Returns the index of record locations.
     pub fn index(&self) -> &Index {
-        &self.books.index
+        &self.bookkeeping.index
     }
 
     /// Returns the bytes of entries in memory.
     pub fn memory_bytes(&self) -> u64 {
-        self.books.memory.bytes()
+        self.bookkeeping.memory.bytes()
     }
 
     /// Returns the next entries to evict. `evictable` returns the index up to which a shard's
     /// entries may be evicted.
     pub fn next_eviction(&mut self, evictable: impl Fn(ShardId) -> LogIndex) -> Option<Eviction> {
-        self.books.memory.next_eviction(self.wal.durable(), evictable)
+        self.bookkeeping.memory.next_eviction(self.wal.durable(), evictable)
     }
 
     /// Evicts the oldest in-memory entries, if `done` reports that their shard no longer needs
@@ -274,12 +274,12 @@ impl<D: Disk> Storage<D> {
         &mut self,
         done: impl FnOnce(ShardId) -> LogIndex,
     ) -> Option<Eviction> {
-        self.books.memory.next_unneeded(self.wal.durable(), done)
+        self.bookkeeping.memory.next_unneeded(self.wal.durable(), done)
     }
 
     /// Evicts a shard's entries up to `index`, which must be durable.
     pub fn leave_memory(&mut self, shard: ShardId, index: LogIndex) {
-        self.books.memory.compact_to(shard, index);
+        self.bookkeeping.memory.compact_to(shard, index);
     }
 
     /// Passes the log a summary of each segment that was sealed since the last call.
@@ -287,7 +287,7 @@ impl<D: Disk> Storage<D> {
         while let Some(sealed) = self.wal.take_sealed() {
             let bytes_max = self.wal.summary_bytes_max();
             if let Some(summary) =
-                self.books.index.take_summary(sealed.start, sealed.end, bytes_max)
+                self.bookkeeping.index.take_summary(sealed.start, sealed.end, bytes_max)
             {
                 self.wal.summarize(sealed.sequence, summary);
             }
@@ -322,7 +322,12 @@ impl<D: Disk> Storage<D> {
                 at += 1;
                 continue;
             }
-            match append(&self.wal, group, &mut self.books, self.limits.append_group_bytes_max) {
+            match append(
+                &self.wal,
+                group,
+                &mut self.bookkeeping,
+                self.limits.append_group_bytes_max,
+            ) {
                 // If there was nothing to write, the sync waits for the earlier appends.
                 Ok(()) => {}
                 Err(error @ AppendError::TooLarge { .. }) => {
@@ -344,7 +349,7 @@ impl<D: Disk> Storage<D> {
             }
             sometimes!(group_overtakes, at > 0);
             if let Some(Group { promise, .. }) = self.refused.remove(at) {
-                self.pending_syncs.push_back((self.books.appended, promise));
+                self.pending_syncs.push_back((self.bookkeeping.appended, promise));
             }
         }
     }
@@ -380,13 +385,16 @@ impl<D: Disk> Storage<D> {
     /// Returns the shards of the promises that [`Storage::next_synced`] will return.
     pub(crate) fn synced_shards(&self) -> impl Iterator<Item = ShardId> + Clone {
         let durable = self.wal.durable();
-        self.pending_syncs.iter().take_while(move |(lsn, _)| *lsn <= durable).map(|(_, it)| it.shard)
+        self.pending_syncs
+            .iter()
+            .take_while(move |(lsn, _)| *lsn <= durable)
+            .map(|(_, it)| it.shard)
     }
 
     /// Requests the memory that an append of `shard` uses.
     pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
-        self.books.index.prefetch(shard, depth);
-        self.books.memory.prefetch(shard, depth);
+        self.bookkeeping.index.prefetch(shard, depth);
+        self.bookkeeping.memory.prefetch(shard, depth);
     }
 
     /// Removes and returns the next pending sync whose records are durable.
@@ -404,12 +412,12 @@ impl<D: Disk> Storage<D> {
 /// Appends a group in pieces that fit a batch, starting with the base and hard state.
 ///
 /// Appended records are removed from the group, so that the append can resume after an error. Each
-/// piece is recorded in `books` immediately, because the records that it replaces must stay in the
-/// log until it is durable.
+/// piece is recorded in `bookkeeping` immediately, because the records that it replaces must stay
+/// in the log until it is durable.
 fn append<D: Disk>(
     wal: &Wal<D>,
     group: &mut Group,
-    books: &mut Books,
+    bookkeeping: &mut Bookkeeping,
     bytes_max: usize,
 ) -> Result<(), AppendError> {
     let shard = group.promise.shard;
@@ -425,7 +433,7 @@ fn append<D: Disk>(
             true => state,
             false => hint(state, runs),
         });
-        append_records(wal, shard, (group.base, state), (runs, group.kept), books)?;
+        append_records(wal, shard, (group.base, state), (runs, group.kept), bookkeeping)?;
         let written = runs.last().map_or(LogIndex(0), EntryRun::last);
         (group.base, group.hard_state) = (None, None);
         group.runs = match piece {
@@ -439,13 +447,13 @@ fn append<D: Disk>(
     Ok(())
 }
 
-/// Appends records of one shard atomically and adds them to `books`.
+/// Appends records of one shard atomically and adds them to `bookkeeping`.
 fn append_records<D: Disk>(
     wal: &Wal<D>,
     shard: ShardId,
     (base, state): (Option<Base>, Option<HardState>),
     (runs, kept): (&[EntryRun], bool),
-    books: &mut Books,
+    bookkeeping: &mut Bookkeeping,
 ) -> Result<(), AppendError> {
     let (base_bytes, state_bytes) =
         (base.as_ref().map(base_head), state.as_ref().map(hard_state_head));
@@ -456,7 +464,7 @@ fn append_records<D: Disk>(
     records.extend(runs.iter().zip(&heads).map(|(run, head)| run_record(shard, head, run, kept)));
     let coracle_wal::Appended { batch, end } = wal.append(&records)?;
 
-    let Books { appended, index, memory, hard_states } = books;
+    let Bookkeeping { appended, index, memory, hard_states } = bookkeeping;
     *appended = end;
     let bytes_of = |it: &Record<'_>| (RECORD_HEADER_BYTES + it.head.len() + it.body.len()) as u64;
     let mut position = end.0 - records.iter().map(bytes_of).sum::<u64>();

@@ -186,7 +186,8 @@ impl Raft {
     /// so both ignore the mark.
     pub(super) fn learn_committed(&mut self, mark: CommitMark, ready: &mut Ready) {
         let has_it = self.log.term_at(mark.index) == Some(mark.term);
-        let learns = has_it && self.role != Role::Leader && self.standing == VotingStatus::Member;
+        let learns =
+            has_it && self.role != Role::Leader && self.voting_status == VotingStatus::Member;
         if learns && mark.index > self.log.committed() {
             sometimes!(commit_learned_of_vote);
             self.commit_to(mark.index, ready);
@@ -332,7 +333,7 @@ impl Raft {
         let fraction = (self.next_random() >> 32) as u32;
         let nanos = (base.as_nanos() * u128::from(fraction)) >> 32;
         let extra = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        self.election_timeout = base + extra + self.patience();
+        self.election_timeout = base + extra + self.campaign_delay();
         self.election_due = self.now + self.election_timeout;
     }
 

@@ -50,7 +50,7 @@ impl Raft {
         sometimes!(append_kept_suffix, proven < self.log.last_index());
         self.commit_to(m.commit.min(proven), ready);
         let outcome = AppendOutcome::Accepted { matched: proven };
-        let reply = AppendReply { term: self.term, outcome, standing: self.standing };
+        let reply = AppendReply { term: self.term, outcome, standing: self.voting_status };
         let reply = Message::AppendReply(reply);
         if self.is_durable(proven) && !self.stores_entries(ready) {
             ready.send(from, reply);
@@ -67,7 +67,7 @@ impl Raft {
         }
         let (index, last) = (m.commit, self.log.last_index());
         // The leader may rely on acknowledgements from before this replica lost its data.
-        let lost = self.standing != VotingStatus::Member;
+        let lost = self.voting_status != VotingStatus::Member;
         sometimes!(commit_of_lost_log, lost && index > last);
         if index > last && !lost {
             Self::fault(ready, Fault::AckedEntriesMissing { from, index, last });
@@ -76,10 +76,10 @@ impl Raft {
         if !lost {
             self.commit_to(index, ready);
         }
-        let (term, round, standing) = (self.term, m.round, self.standing);
+        let (term, round, voting_status) = (self.term, m.round, self.voting_status);
         let quiet_ms = self.promise_quiet();
         let priority = self.priority;
-        let reply = HeartbeatReply { term, round, standing, quiet_ms, priority };
+        let reply = HeartbeatReply { term, round, standing: voting_status, quiet_ms, priority };
         ready.send(from, Message::HeartbeatReply(reply));
     }
 
@@ -136,7 +136,7 @@ impl Raft {
         let prev_index = m.prev_index;
         sometimes!(hint_jumped_term, hint_index < prev_index.min(self.log.last_index()));
         let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-        let reply = AppendReply { term: self.term, outcome, standing: self.standing };
+        let reply = AppendReply { term: self.term, outcome, standing: self.voting_status };
         ready.send(from, Message::AppendReply(reply));
     }
 }

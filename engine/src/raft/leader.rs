@@ -158,7 +158,7 @@ impl Raft {
             Self::fault(ready, Fault::ImpossibleAck { from, position: matched.0 });
             return;
         }
-        let anew = self.note_standing(place, m.standing);
+        let anew = self.note_voting_status(place, m.standing);
         let progress = &mut self.peers[place].progress;
         progress.answered = true;
         progress.quiet = false;
@@ -257,7 +257,7 @@ impl Raft {
             Self::fault(ready, Fault::ImpossibleAck { from, position: m.round });
             return;
         }
-        if self.note_standing(place, m.standing) {
+        if self.note_voting_status(place, m.standing) {
             self.replicate_to(place, ready);
         }
         self.note_quiet(place, &m);

@@ -68,7 +68,7 @@ impl Raft {
     }
 
     /// Returns the extra delay before this replica campaigns.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn campaign_delay(&self) -> Duration {
         let steps = (-i32::from(self.priority)).clamp(0, i32::from(PRIORITY_MAX));
         self.config.election_timeout * steps.unsigned_abs()
     }

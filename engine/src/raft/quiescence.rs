@@ -191,7 +191,7 @@ impl Raft {
             return;
         }
         let at_rest = self.config.quiesce
-            && self.standing() == Some(VotingStatus::Member)
+            && self.voting_status() == Some(VotingStatus::Member)
             && self.log.last_index() == m.last
             && self.log.committed() == m.last
             && self.is_durable(m.last);

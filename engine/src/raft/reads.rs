@@ -188,11 +188,14 @@ impl Raft {
             ready.reads_failed.push(id);
             return;
         };
-        let (term, standing) = (self.term, self.standing);
+        let (term, voting_status) = (self.term, self.voting_status);
         let question = Question { owner_id: id, id: self.question_id, term, leader };
         self.question_id = self.question_id.wrapping_add(1);
         self.question = Some(question);
-        ready.send(leader, Message::ReadIndex(ReadIndex { term, id: question.id, standing }));
+        ready.send(
+            leader,
+            Message::ReadIndex(ReadIndex { term, id: question.id, standing: voting_status }),
+        );
     }
 
     /// Handles a read index request from another replica.

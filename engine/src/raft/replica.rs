@@ -74,7 +74,7 @@ pub struct Raft {
     pub(super) offers_held: bool,
     /// Whether this replica votes and counts towards quorums. See [`may_vote`](Raft::may_vote) for
     /// a replica whose status is still undetermined.
-    pub(super) standing: VotingStatus,
+    pub(super) voting_status: VotingStatus,
     /// Present while a blank or damaged replica has not determined its voting status.
     pub(super) asking: Option<Box<Asking>>,
     /// The index of the entry that readmits this replica.
@@ -177,7 +177,7 @@ impl Raft {
         now: Duration,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let HardState { term, vote, commit, standing } = hard_state;
+        let HardState { term, vote, commit, standing: voting_status } = hard_state;
         if config.blank.is_some() && (hard_state != HardState::default() || !log.is_empty()) {
             let what = "marked as blank, but has a hard state or a log".to_owned();
             return Err(StartError::Config(what));
@@ -195,7 +195,7 @@ impl Raft {
         log.begin_with(initial);
         // A damaged replica reports this status immediately, but stores it only when it discards
         // its old log.
-        let standing = config.damaged.map_or(standing, VotingStatus::Returning);
+        let voting_status = config.damaged.map_or(voting_status, VotingStatus::Returning);
         if log.last_term() > term {
             return Err(StartError::TermBehindLog { term, last: log.last_term() });
         }
@@ -232,7 +232,7 @@ impl Raft {
             term_start: LogIndex(0),
             snapshot: None,
             offers_held: false,
-            standing,
+            voting_status,
             asking: Asking::begin(&config, now).map(Box::new),
             readmission: None,
             lease: Lease::new(&config, now),
@@ -480,7 +480,7 @@ impl Raft {
             term: self.term,
             vote: self.vote,
             commit: self.log.committed(),
-            standing: self.standing,
+            standing: self.voting_status,
         }
     }
 
@@ -615,9 +615,10 @@ impl Raft {
         | Message::Quiesced(_)
         | Message::ReadIndex(_) = message
         {
-            let (term, standing) = (self.term, self.standing);
+            let (term, voting_status) = (self.term, self.voting_status);
             let priority = self.priority;
-            let reply = HeartbeatReply { term, round: 0, standing, quiet_ms: 0, priority };
+            let reply =
+                HeartbeatReply { term, round: 0, standing: voting_status, quiet_ms: 0, priority };
             ready.send(from, Message::HeartbeatReply(reply));
         }
     }

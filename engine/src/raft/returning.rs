@@ -145,8 +145,16 @@ impl Asking {
 impl Raft {
     /// Returns this replica's voting status, or `None` while it is undetermined.
     #[must_use]
+    pub fn voting_status(&self) -> Option<VotingStatus> {
+        self.asking.is_none().then_some(self.voting_status)
+    }
+
+    /// Former name of [`Raft::voting_status`].
+    #[deprecated = "renamed to voting_status"]
+    #[doc(hidden)]
+    #[must_use]
     pub fn standing(&self) -> Option<VotingStatus> {
-        self.asking.is_none().then_some(self.standing)
+        self.voting_status()
     }
 
     /// Returns true if this replica is damaged and has not yet discarded its log on disk.
@@ -190,7 +198,7 @@ impl Raft {
         self.quiescence = Quiescence::default();
         self.log.begin_anew(index, term);
         self.readmission = None;
-        self.standing = VotingStatus::Returning(incarnation);
+        self.voting_status = VotingStatus::Returning(incarnation);
         let (damaged, founding, due, empty) = (true, false, self.now, Vec::new());
         self.asking = Some(Box::new(Asking { incarnation, damaged, founding, due, empty }));
         ready.hard_state = Some(HardState { standing: VotingStatus::DAMAGED, ..self.hard_state() });
@@ -199,7 +207,7 @@ impl Raft {
 
     /// Returns true if this replica may vote, campaign and lead.
     pub(super) fn may_vote(&self) -> bool {
-        self.standing() == Some(VotingStatus::Member)
+        self.voting_status() == Some(VotingStatus::Member)
     }
 
     /// Handles a tick on a replica that may not vote: forgets a silent leader, and sends bootstrap
@@ -229,8 +237,8 @@ impl Raft {
         ready: &mut Ready,
     ) -> bool {
         match message {
-            Message::Census(m) => self.on_census(from, *m, ready),
-            Message::CensusReply(m) => self.on_census_reply(from, *m, ready),
+            Message::Census(m) => self.on_bootstrap_probe(from, *m, ready),
+            Message::CensusReply(m) => self.on_bootstrap_probe_reply(from, *m, ready),
             Message::Append(_) | Message::Heartbeat(_) | Message::SnapshotOffer(_) => {
                 // A sender from an earlier term may no longer lead. It is sent the current term,
                 // and is not treated as a leader.
@@ -269,13 +277,18 @@ impl Raft {
         false
     }
 
-    fn on_census(&self, from: NodeId, m: BootstrapProbe, ready: &mut Ready) {
-        let empty = self.log.is_empty() && self.standing == VotingStatus::Member;
+    fn on_bootstrap_probe(&self, from: NodeId, m: BootstrapProbe, ready: &mut Ready) {
+        let empty = self.log.is_empty() && self.voting_status == VotingStatus::Member;
         let reply = BootstrapProbeReply { term: self.term, empty, incarnation: m.incarnation };
         ready.send(from, Message::CensusReply(reply));
     }
 
-    fn on_census_reply(&mut self, from: NodeId, m: BootstrapProbeReply, ready: &mut Ready) {
+    fn on_bootstrap_probe_reply(
+        &mut self,
+        from: NodeId,
+        m: BootstrapProbeReply,
+        ready: &mut Ready,
+    ) {
         let Some(asking) =
             self.asking.as_mut().filter(|own| own.incarnation == m.incarnation && !own.damaged)
         else {
@@ -328,7 +341,7 @@ impl Raft {
 
     fn become_returning(&mut self, incarnation: u64, ready: &mut Ready) {
         self.asking = None;
-        self.standing = VotingStatus::Returning(incarnation);
+        self.voting_status = VotingStatus::Returning(incarnation);
         self.store_hard_state(ready);
     }
 
@@ -347,7 +360,7 @@ impl Raft {
     }
 
     fn readmits_me(&self, entry: &Entry) -> bool {
-        let VotingStatus::Returning(incarnation) = self.standing else { return false };
+        let VotingStatus::Returning(incarnation) = self.voting_status else { return false };
         let own = Readmission { node: self.config.id, incarnation };
         entry.kind == EntryKind::Readmission && Readmission::decode(&entry.payload) == Some(own)
     }
@@ -363,7 +376,7 @@ impl Raft {
                 "a member from {base} on has snapshot {snapshot:?}"
             );
             self.readmission = None;
-            self.standing = VotingStatus::Member;
+            self.voting_status = VotingStatus::Member;
             self.restart_election_timer();
             self.store_hard_state(ready);
         }
@@ -371,11 +384,11 @@ impl Raft {
 
     /// Records the voting status in a follower's reply. Returns true if it reveals that the
     /// follower has lost its data.
-    pub(super) fn note_standing(&mut self, place: usize, standing: VotingStatus) -> bool {
+    pub(super) fn note_voting_status(&mut self, place: usize, voting_status: VotingStatus) -> bool {
         let last = self.log.last_index();
         let progress = &mut self.peers[place].progress;
         progress.contact = self.now;
-        match standing {
+        match voting_status {
             VotingStatus::Member => {
                 progress.member_contact = self.now;
                 progress.returning = None;

@@ -273,7 +273,7 @@ impl Raft {
             && (progress.next, progress.state) == (next, State::Replicate)
             && let Some(budget) = progress.budget(&self.config)
         {
-            sometimes!(cold_entries_sent);
+            sometimes!(evicted_entries_sent);
             let unsent = rest.iter().filter_map(|run| run.slice(next, run.last()));
             let (sent, bytes) = fitting(unsent, budget);
             next = sent.last().map_or(next, |run| run.last().next());
@@ -392,7 +392,7 @@ impl Raft {
     /// Acknowledges the log up to `matched` to the leader, once it is durable.
     fn acknowledge(&self, leader: NodeId, matched: LogIndex, ready: &mut Ready) {
         let outcome = AppendOutcome::Accepted { matched };
-        let reply = AppendReply { term: self.term, outcome, standing: self.standing };
+        let reply = AppendReply { term: self.term, outcome, standing: self.voting_status };
         let reply = Message::AppendReply(reply);
         if self.is_durable(matched) && !self.stores_entries(ready) {
             ready.send(leader, reply);

@@ -2,8 +2,8 @@
 //!
 //! Entries whose replies are not needed go to
 //! [`StateMachine::apply_run`](crate::StateMachine::apply_run). The others go to `apply`, one by
-//! one. The loop reads evicted entries from disk when [`Replica::wants_cold`] requests them, and
-//! they wait in `cold` until they are applied.
+//! one. The loop reads evicted entries from disk when [`Replica::wants_log_read`] requests them,
+//! and they wait in `fetched` until they are applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -71,9 +71,9 @@ impl Replica {
         {}
         scratch.clear();
         counters.applied += self.applied.0 - before.0;
-        if !self.cold.is_empty() {
+        if !self.fetched.is_empty() {
             let applied = self.applied;
-            self.cold.retain(|run| run.last() > applied);
+            self.fetched.retain(|run| run.last() > applied);
         }
     }
 
@@ -83,7 +83,7 @@ impl Replica {
         if next >= log.first_in_memory() {
             return log.runs(next, last).next();
         }
-        let run = self.cold.get(self.cold.partition_point(|run| run.last() < next))?;
+        let run = self.fetched.get(self.fetched.partition_point(|run| run.last() < next))?;
         run.slice(next, last).filter(|run| run.first() == next)
     }
 
@@ -171,34 +171,35 @@ impl Replica {
         let next = self.applied.next();
         next <= self.raft.commit()
             && next < self.raft.log().first_in_memory()
-            && self.cold.back().is_none_or(|run| run.last() < next)
+            && self.fetched.back().is_none_or(|run| run.last() < next)
     }
 
     /// Returns the first committed entry that must be read from disk, unless a read is in progress.
-    pub(crate) fn wants_cold(&self) -> Option<LogIndex> {
-        (self.lacks_next() && !self.cold_reading && self.has_state()).then(|| self.applied.next())
+    pub(crate) fn wants_log_read(&self) -> Option<LogIndex> {
+        (self.lacks_next() && !self.reading_log && self.has_state()).then(|| self.applied.next())
     }
 
-    /// Applies entries that were read back, if they include the one that [`Replica::wants_cold`]
-    /// names. Entries that have been replaced since they were written are left out.
+    /// Applies entries that were read back, if they include the one that
+    /// [`Replica::wants_log_read`] names. Entries that have been replaced since they were written
+    /// are left out.
     pub(crate) fn apply_old(&mut self, run: EntryRun, counters: &mut CoreCounters) {
         let (log, next) = (self.raft.log(), self.applied.next());
         if (run.first()..=run.last()).contains(&next) && log.term_at(next) == Some(run.term()) {
             let last = run.last().min(log.term_end(next)).min(self.raft.commit());
-            self.cold.push_back(run);
+            self.fetched.push_back(run);
             self.apply_until(last, &mut Pace::unlimited(), counters);
-            self.cold.clear();
+            self.fetched.clear();
         }
     }
 
-    /// Marks the read for [`Replica::wants_cold`] as started.
-    pub(crate) fn begin_cold_read(&mut self) {
-        self.cold_reading = true;
+    /// Marks the read for [`Replica::wants_log_read`] as started.
+    pub(crate) fn begin_log_read(&mut self) {
+        self.reading_log = true;
     }
 
     /// Finishes that read with the `runs` that it found.
-    pub(crate) fn end_cold_read(&mut self, runs: Runs) {
-        self.cold_reading = false;
-        self.cold = VecDeque::from(runs.into_vec()).into();
+    pub(crate) fn end_log_read(&mut self, runs: Runs) {
+        self.reading_log = false;
+        self.fetched = VecDeque::from(runs.into_vec()).into();
     }
 }

@@ -40,8 +40,8 @@ impl Replica {
             return false;
         }
         self.reads_count += 1;
-        let patience = self.raft.config().election_timeout * BOUNDED_READ_TIMEOUTS;
-        let deadline = now.saturating_add(patience);
+        let timeout = self.raft.config().election_timeout * BOUNDED_READ_TIMEOUTS;
+        let deadline = now.saturating_add(timeout);
         let freshness = self.freshness.get_or_insert_default();
         if self.restoring {
             // Otherwise a later read could be answered at once while this one still waits.
@@ -54,12 +54,12 @@ impl Replica {
     /// Requests a read index if a waiting read needs one. Called at the end of the turn.
     pub(crate) fn ask_for_proof(&mut self, now: Duration) {
         self.confirm_reads(); // a reply may have arrived just before the timeout
-        let patience = match self.raft.role() {
+        let retry_timeout = match self.raft.role() {
             Role::Leader => Duration::MAX, // a local request cannot be lost
             _ => self.raft.config().election_timeout / QUESTIONS_PER_TIMEOUT,
         };
         let id = self.read_id_last + 1;
-        if self.freshness.as_mut().is_some_and(|freshness| freshness.asks(id, now, patience)) {
+        if self.freshness.as_mut().is_some_and(|freshness| freshness.asks(id, now, retry_timeout)) {
             self.read_id_last = id;
             self.step(Event::AskReadIndex { id, now });
         }

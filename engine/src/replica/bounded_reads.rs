@@ -137,10 +137,10 @@ impl<W> BoundedReads<W> {
     /// Returns true if the caller must now send a request with `id`, which must be higher than all
     /// earlier ids.
     ///
-    /// `now` must be read after the reads arrived. A request that is at least `patience` old counts
-    /// as lost.
-    pub(crate) fn asks(&mut self, id: u64, now: Duration, patience: Duration) -> bool {
-        let lost = |question: &Question| now >= question.at.saturating_add(patience);
+    /// `now` must be read after the reads arrived. A request that is at least `retry_timeout` old
+    /// counts as lost.
+    pub(crate) fn asks(&mut self, id: u64, now: Duration, retry_timeout: Duration) -> bool {
+        let lost = |question: &Question| now >= question.at.saturating_add(retry_timeout);
         if self.waiting.is_empty() || !self.question.as_ref().is_none_or(lost) {
             return false;
         }
@@ -204,7 +204,7 @@ impl<W> BoundedReads<W> {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = ms(500);
+    const RETRY_TIMEOUT: Duration = ms(500);
     const NEVER: Duration = Duration::MAX;
 
     const fn ms(ms: u64) -> Duration {
@@ -224,10 +224,10 @@ mod tests {
     fn a_read_is_served_by_the_question_that_is_asked_after_it_when_that_much_is_applied() {
         let mut freshness = BoundedReads::default();
         assert!(!freshness.is_fresh(ms(1000), ms(900)), "nothing is known");
-        assert!(!freshness.asks(1, ms(1000), PATIENCE), "no read is waiting");
+        assert!(!freshness.asks(1, ms(1000), RETRY_TIMEOUT), "no read is waiting");
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
-        assert!(!freshness.asks(2, ms(1001), PATIENCE), "one question at a time");
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
+        assert!(!freshness.asks(2, ms(1001), RETRY_TIMEOUT), "one question at a time");
         freshness.answered(1, LogIndex(17));
         assert!(hold(&mut freshness, 16).is_empty());
         assert!(!freshness.is_fresh(ms(1010), ms(500)), "known, and not applied");
@@ -239,7 +239,7 @@ mod tests {
     fn what_is_shown_is_of_the_time_of_the_question() {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
         freshness.answered(1, LogIndex(1)); // the arrival time, say 300 ms later, is irrelevant
         assert_eq!(hold(&mut freshness, 1), ["a"]);
         assert!(freshness.is_fresh(ms(1300), ms(301)));
@@ -258,28 +258,28 @@ mod tests {
     fn the_question_under_way_serves_who_needs_no_more_and_all_others_share_the_next() {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "first");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
         freshness.wait(ms(1010), Duration::ZERO, NEVER, "late");
         freshness.wait(ms(1010), ms(5), NEVER, "late, too");
         freshness.wait(ms(1010), ms(50), NEVER, "modest");
         freshness.answered(1, LogIndex(5));
-        assert!(freshness.asks(2, ms(1020), PATIENCE));
+        assert!(freshness.asks(2, ms(1020), RETRY_TIMEOUT));
         assert_eq!(hold(&mut freshness, 5), ["first", "modest"]);
         freshness.answered(2, LogIndex(5));
         assert_eq!(hold(&mut freshness, 5), ["late", "late, too"]);
-        assert!(!freshness.asks(3, ms(1030), PATIENCE));
+        assert!(!freshness.asks(3, ms(1030), RETRY_TIMEOUT));
     }
 
     #[test]
     fn a_read_joins_a_proof_that_waits_to_be_applied() {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
         freshness.answered(1, LogIndex(9));
         freshness.wait(ms(1100), ms(200), NEVER, "b");
-        assert!(!freshness.asks(2, ms(1100), PATIENCE));
+        assert!(!freshness.asks(2, ms(1100), RETRY_TIMEOUT));
         freshness.wait(ms(1100), ms(50), NEVER, "c");
-        assert!(freshness.asks(2, ms(1100), PATIENCE), "a replica that lags asks on");
+        assert!(freshness.asks(2, ms(1100), RETRY_TIMEOUT), "a replica that lags asks on");
         freshness.answered(2, LogIndex(12));
         assert_eq!(hold(&mut freshness, 9), ["a", "b"]);
         assert_eq!(hold(&mut freshness, 12), ["c"]);
@@ -289,15 +289,15 @@ mod tests {
     fn lost_questions_are_asked_again_and_late_answers_are_ignored() {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, NEVER, "a");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
-        assert!(!freshness.asks(2, ms(1499), PATIENCE));
-        assert!(freshness.asks(2, ms(1500), PATIENCE));
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
+        assert!(!freshness.asks(2, ms(1499), RETRY_TIMEOUT));
+        assert!(freshness.asks(2, ms(1500), RETRY_TIMEOUT));
         freshness.answered(1, LogIndex(3));
         assert!(hold(&mut freshness, 3).is_empty());
         freshness.failed(1);
-        assert!(!freshness.asks(3, ms(1510), PATIENCE), "the second is under way");
+        assert!(!freshness.asks(3, ms(1510), RETRY_TIMEOUT), "the second is under way");
         freshness.failed(2);
-        assert!(freshness.asks(3, ms(1510), PATIENCE), "another leader");
+        assert!(freshness.asks(3, ms(1510), RETRY_TIMEOUT), "another leader");
         freshness.answered(3, LogIndex(4));
         assert_eq!(hold(&mut freshness, 4), ["a"]);
     }
@@ -306,7 +306,7 @@ mod tests {
     fn who_waits_too_long_is_refused_wherever_it_waits() {
         let mut freshness = BoundedReads::default();
         freshness.wait(ms(1000), Duration::ZERO, ms(2000), "a");
-        assert!(freshness.asks(1, ms(1000), PATIENCE));
+        assert!(freshness.asks(1, ms(1000), RETRY_TIMEOUT));
         freshness.wait(ms(1001), Duration::ZERO, ms(2001), "b");
         freshness.answered(1, LogIndex(1000));
         freshness.wait(ms(1100), ms(500), ms(2100), "c");
@@ -323,7 +323,7 @@ mod tests {
             let now = ms(1000 * id);
             freshness.wait(now, Duration::ZERO, now + ms(1500), "a");
             freshness.expire(now);
-            assert!(freshness.asks(id, now, PATIENCE));
+            assert!(freshness.asks(id, now, RETRY_TIMEOUT));
             freshness.answered(id, LogIndex(1000 + id));
             assert!(freshness.coming.len() <= 3, "{freshness:?}");
         }

@@ -41,7 +41,7 @@ impl Replica {
         );
         self.fail(reason);
         self.discard_ready();
-        self.cold.free();
+        self.fetched.free();
         self.raft.become_damaged(self.applied, incarnation, &mut self.ready);
     }
 

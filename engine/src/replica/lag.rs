@@ -90,10 +90,10 @@ impl Replica {
             Message::ReadIndexReply(m) => m.committed.index,
             Message::Heartbeat(m) if m.term == term && self.lag.term == Term(0) => {
                 self.lag.heartbeats = (self.lag.heartbeats + 1) % COMMIT_QUERY_HEARTBEATS;
-                let standing = self.raft.standing().filter(|_| self.lag.heartbeats == 0)?;
+                let status = self.raft.voting_status().filter(|_| self.lag.heartbeats == 0)?;
                 sometimes!(commit_index_requested);
                 // Raft ignores the reply, because its own requests have other ids.
-                return Some(Message::ReadIndex(ReadIndex { term, id: 0, standing }));
+                return Some(Message::ReadIndex(ReadIndex { term, id: 0, standing: status }));
             }
             _ => return None,
         };

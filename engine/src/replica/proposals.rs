@@ -11,7 +11,8 @@ use super::{AcceptedAnswer, ProposeAnswer, Replica};
 use crate::client::command::Position;
 use crate::client::status::CoreCounters;
 use crate::limits::{
-    COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES, RIDER_BYTES_MAX,
+    COLLECTED_BYTES_MAX, ENTRY_COST_BYTES, GATHER_BYTES_MIN, MERGE_BUFFER_BYTES,
+    PIGGYBACKED_READ_BYTES_MAX,
 };
 use crate::payloads::{self, LENGTH_BYTES, Payloads};
 use crate::raft::{Refusal, Role};
@@ -128,7 +129,7 @@ impl Replica {
     /// seen the proposal yet.
     pub(crate) fn read_in_order(&mut self, payload: Bytes, answer: ProposeAnswer) {
         let waiting = self.waiting.len() + self.incoming.len();
-        let is_small = payload.len() <= RIDER_BYTES_MAX;
+        let is_small = payload.len() <= PIGGYBACKED_READ_BYTES_MAX;
         if self.incoming.is_empty() || !is_small || waiting >= self.limits.queries_per_shard_max {
             return self.propose(payload, None, answer);
         }
@@ -165,7 +166,7 @@ impl Replica {
         self.incoming_bytes = 0;
         for incoming in std::mem::take(&mut self.incoming) {
             if keep_freeing && incoming.frees_space(&self.machine) {
-                sometimes!(relief_admitted);
+                sometimes!(space_freeing_admitted);
                 self.incoming_bytes += incoming.cost();
                 self.incoming.push(incoming);
             } else {

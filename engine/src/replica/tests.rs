@@ -165,18 +165,18 @@ fn proposals_that_were_cut_away_are_answered_when_this_replica_leads_again() {
     let (prev_index, prev_term, commit) = (LogIndex(0), Term(0), LogIndex(0));
     let append = Append { term, prev_index, prev_term, commit, entries };
     shard.message(RIVAL, Message::Append(append));
-    let (now, patience) = (Duration::from_secs(10), Duration::from_secs(60));
-    shard.give_up_on_lost(Duration::from_secs(2), patience);
+    let (now, timeout) = (Duration::from_secs(10), Duration::from_secs(60));
+    shard.give_up_on_lost(Duration::from_secs(2), timeout);
     assert!(lost.iter_mut().all(|pending| pending.now_or_never().is_none()));
 
     elect(&mut shard, now);
-    shard.give_up_on_lost(now, patience);
+    shard.give_up_on_lost(now, timeout);
     let unknown = Err(ProposeError::OutcomeUnknown { shard: ShardId(0) });
     for pending in lost {
         assert_eq!(pending.now_or_never(), Some(Ok(unknown.clone())));
     }
     let kept = propose(&mut shard);
-    shard.give_up_on_lost(now, patience);
+    shard.give_up_on_lost(now, timeout);
     assert!(kept.now_or_never().is_none(), "this one is in the log");
 }
 

@@ -159,9 +159,9 @@ impl SnapshotInstaller {
 
     /// Records that a state machine rejected a snapshot. Returns `true` if the reason has changed.
     pub(crate) fn refuse(&mut self, shard: ShardId, reason: String, now: Duration) -> bool {
-        let is_news = self.refusal(shard) != Some(&reason);
+        let is_new = self.refusal(shard) != Some(&reason);
         self.refusals.insert(shard, Refusal { reason, again_at: now + REFUSED_RETRY_PAUSE });
-        is_news
+        is_new
     }
 
     /// Returns the reason if a shard's state machine rejected its last snapshot.

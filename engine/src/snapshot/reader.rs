@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use coracle_wal::{
-    AlignedBuf, Disk, OpenMode, Patience, is_unreadable, patiently, system_code, transfer,
+    AlignedBuf, Disk, OpenMode, RetryState, is_unreadable, patiently, system_code, transfer,
 };
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -91,12 +91,12 @@ impl<D: Disk> Source<D> {
         mut buf: AlignedBuf,
         len: usize,
     ) -> (io::Result<usize>, AlignedBuf) {
-        let mut patience = Patience::default();
+        let mut retry = RetryState::default();
         loop {
             let (result, returned) = transfer::read(&self.file, offset, buf, len).await;
             buf = returned;
             match result {
-                Err(error) if patience.again(&self.disk, &error).await => {}
+                Err(error) if retry.again(&self.disk, &error).await => {}
                 done => return (done, buf),
             }
         }

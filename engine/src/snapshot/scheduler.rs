@@ -161,7 +161,7 @@ impl SnapshotScheduler {
     }
 
     /// Records a failure reason, and returns `true` if it differs from the shard's previous one.
-    pub(crate) fn is_news(&mut self, shard: ShardId, reason: String) -> bool {
+    pub(crate) fn note_failure(&mut self, shard: ShardId, reason: String) -> bool {
         self.told.insert(shard, reason.clone()).is_none_or(|before| before != reason)
     }
 

@@ -15,11 +15,11 @@ use crate::{CoreId, NodeId};
 pub(crate) struct Cluster {
     pub(crate) view: RefCell<ClusterView>,
     /// The latest member table received.
-    pub(crate) book: RefCell<Arc<MemberTable>>,
+    pub(crate) member_table: RefCell<Arc<MemberTable>>,
     /// The latest known identity of this node's cluster.
     pub(crate) identity: Cell<Option<ClusterIdentity>>,
     /// The queue to the membership service, which owns the member table and the identity.
-    news: Option<MembershipQueue>,
+    membership_queue: Option<MembershipQueue>,
 }
 
 impl Cluster {
@@ -27,56 +27,56 @@ impl Cluster {
     pub(crate) fn new(view: ClusterView, identity: Option<ClusterIdentity>) -> Self {
         Self {
             view: RefCell::new(view),
-            book: RefCell::default(),
+            member_table: RefCell::default(),
             identity: Cell::new(identity),
-            news: None,
+            membership_queue: None,
         }
     }
 
     /// Sets the member table and the queue to the membership service.
-    pub(crate) fn with_book(
+    pub(crate) fn with_member_table(
         mut self,
-        book: Arc<MemberTable>,
-        news: Option<MembershipQueue>,
+        member_table: Arc<MemberTable>,
+        membership_queue: Option<MembershipQueue>,
     ) -> Self {
-        self.book.replace(book);
-        self.news = news;
+        self.member_table.replace(member_table);
+        self.membership_queue = membership_queue;
         self.publish_stage();
         self
     }
 
     /// Returns this node's persisted upgrade stage.
     pub(crate) fn stage(&self) -> UpgradeStage {
-        self.book.borrow().stage()
+        self.member_table.borrow().stage()
     }
 
     /// Updates the view with the upgrade stage. Without a membership service there is no stage, and
     /// the view relies on handshakes alone.
     pub(crate) fn publish_stage(&self) {
-        if self.has_keeper() {
+        if self.has_membership_service() {
             self.view.borrow_mut().note_stage(self.stage());
         }
     }
 
     /// Passes an observation about node `from` to the membership service.
     pub(crate) fn report(&self, from: NodeId, observed: Observed) {
-        if let Some(news) = &self.news {
-            news.report(PeerReport { from, observed });
+        if let Some(membership_queue) = &self.membership_queue {
+            membership_queue.report(PeerReport { from, observed });
         }
     }
 
     /// Returns `true` if a membership service maintains the member table and accepts updates from
     /// peers.
-    pub(crate) fn has_keeper(&self) -> bool {
-        self.news.is_some()
+    pub(crate) fn has_membership_service(&self) -> bool {
+        self.membership_queue.is_some()
     }
 
     /// Forwards another node's member list to the membership service, if it contains new
     /// information. Returns `false` if the queue is full.
     pub(crate) fn hear_members(&self, from: NodeId, protocol: u8, list: MemberList) -> bool {
-        let Some(news) = self.news.as_ref() else { return true };
-        self.is_content() && self.book.borrow().covers(from, &list.records)
-            || news.post(MembershipEvent::Heard { from, protocol, list })
+        let Some(membership_queue) = self.membership_queue.as_ref() else { return true };
+        self.is_content() && self.member_table.borrow().covers(from, &list.records)
+            || membership_queue.post(MembershipEvent::Heard { from, protocol, list })
     }
 
     /// Returns whether the identity and the upgrade stage are final, so that other nodes can add
@@ -99,6 +99,8 @@ impl Cluster {
     /// Reports that the replicas of `core` have participated in the cluster. Returns `false` if the
     /// queue is full.
     pub(crate) fn tell_formed(&self, core: CoreId) -> bool {
-        self.news.as_ref().is_none_or(|news| news.post(MembershipEvent::Formed(core)))
+        self.membership_queue
+            .as_ref()
+            .is_none_or(|membership_queue| membership_queue.post(MembershipEvent::Formed(core)))
     }
 }

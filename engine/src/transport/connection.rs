@@ -180,12 +180,12 @@ impl PeerConnection {
     pub(crate) fn send_members(
         &self,
         identity: Option<ClusterIdentity>,
-        book: &MemberTable,
+        table: &MemberTable,
     ) -> bool {
         if self.closed.get() || self.is_full() {
             return self.closed.get();
         }
-        if let Err(error) = self.out.borrow_mut().push_members(identity, book.records()) {
+        if let Err(error) = self.out.borrow_mut().push_members(identity, table.records()) {
             tracing::error!(peer = %self.peer, "member table not sent: {error}");
         }
         true
@@ -238,7 +238,7 @@ impl PeerConnection {
     /// peer that is not reading.
     pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
         if self.is_closed() || self.is_full() {
-            return sometimes!(pulse_withheld);
+            return sometimes!(node_heartbeat_withheld);
         }
         if let Err(error) = self.out.borrow_mut().push_heartbeat(heartbeat, memory_room) {
             tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");

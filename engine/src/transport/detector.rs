@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::NodeId;
-use crate::limits::{DETECTOR_PULSES_MAX, DETECTOR_PULSES_MISSED_MIN};
+use crate::limits::{DETECTOR_HEARTBEATS_MAX, DETECTOR_HEARTBEATS_MISSED_MIN};
 
 /// Decides whether a peer has gone silent. All times are from one clock and may be slightly out of
 /// order.
@@ -91,17 +91,17 @@ const PHI_MAX: f64 = 8.0;
 
 /// A phi accrual failure detector (Hayashibara et al., 2004).
 ///
-/// Suspicion grows with silence. The more regular the last [`DETECTOR_PULSES_MAX`] heartbeat
+/// Suspicion grows with silence. The more regular the last [`DETECTOR_HEARTBEATS_MAX`] heartbeat
 /// intervals were, the sooner a peer is suspected. A peer is never suspected before
-/// [`DETECTOR_PULSES_MISSED_MIN`] heartbeat intervals, and always after an election timeout.
+/// [`DETECTOR_HEARTBEATS_MISSED_MIN`] heartbeat intervals, and always after an election timeout.
 #[derive(Debug)]
 pub struct Phi {
     interval: Duration,
     election_timeout: Duration,
     heard: Duration,
-    last_pulse: Duration,
+    last_heartbeat: Duration,
     /// A ring buffer of the most recent intervals, in seconds.
-    intervals: [f32; DETECTOR_PULSES_MAX],
+    intervals: [f32; DETECTOR_HEARTBEATS_MAX],
     count: usize,
 }
 
@@ -114,8 +114,8 @@ impl Phi {
             interval,
             election_timeout,
             heard: now,
-            last_pulse: now,
-            intervals: [0.0; DETECTOR_PULSES_MAX],
+            last_heartbeat: now,
+            intervals: [0.0; DETECTOR_HEARTBEATS_MAX],
             count: 0,
         }
     }
@@ -124,7 +124,7 @@ impl Phi {
     /// interval, because the sample is small at first and may be too regular by chance.
     fn distribution(&self) -> (f64, f64) {
         let expected = self.interval.as_secs_f64();
-        let known = &self.intervals[..self.count.min(DETECTOR_PULSES_MAX)];
+        let known = &self.intervals[..self.count.min(DETECTOR_HEARTBEATS_MAX)];
         if known.is_empty() {
             return (expected, expected / 2.0);
         }
@@ -148,11 +148,11 @@ impl Phi {
 
 impl FailureDetector for Phi {
     fn pulsed(&mut self, at: Duration) {
-        let interval = at.saturating_sub(self.last_pulse);
-        self.last_pulse = self.last_pulse.max(at);
+        let interval = at.saturating_sub(self.last_heartbeat);
+        self.last_heartbeat = self.last_heartbeat.max(at);
         // Longer intervals indicate a fault and are not representative.
         if interval <= self.election_timeout {
-            self.intervals[self.count % DETECTOR_PULSES_MAX] = interval.as_secs_f32();
+            self.intervals[self.count % DETECTOR_HEARTBEATS_MAX] = interval.as_secs_f32();
             self.count += 1;
         }
         self.heard(at);
@@ -164,12 +164,12 @@ impl FailureDetector for Phi {
 
     fn forgive(&mut self, now: Duration) {
         self.heard(now);
-        self.last_pulse = self.last_pulse.max(now);
+        self.last_heartbeat = self.last_heartbeat.max(now);
     }
 
     fn suspects(&self, now: Duration) -> bool {
         let silence = now.saturating_sub(self.heard);
-        if silence < self.interval * DETECTOR_PULSES_MISSED_MIN {
+        if silence < self.interval * DETECTOR_HEARTBEATS_MISSED_MIN {
             return false;
         }
         silence >= self.election_timeout || self.phi(silence) > PHI_MAX
@@ -199,59 +199,63 @@ mod tests {
     }
 
     /// Returns the length of silence after which the detector suspects the peer.
-    fn patience(detector: &dyn FailureDetector, since: Duration) -> Duration {
+    fn time_to_suspect(detector: &dyn FailureDetector, since: Duration) -> Duration {
         let suspects = |after: &u64| detector.suspects(since + ms(*after));
         ms((0..10_000).find(suspects).unwrap_or(u64::MAX))
     }
 
     #[test]
-    fn regular_pulses_make_a_short_patience() {
+    fn regular_heartbeats_give_a_short_timeout() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);
         let last = replay(&mut phi, &[100; 50]);
-        let patience = patience(&phi, last);
-        assert!((ms(300)..ms(450)).contains(&patience), "{patience:?}");
+        let timeout = time_to_suspect(&phi, last);
+        assert!((ms(300)..ms(450)).contains(&timeout), "{timeout:?}");
     }
 
     /// Recorded on loopback with two busy processors: the sender's ticks are late and arrive in
     /// pairs.
     #[test]
-    fn irregular_pulses_make_a_longer_one() {
+    fn irregular_heartbeats_give_a_longer_timeout() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);
         let gaps = [101, 99, 152, 51, 100, 223, 98, 7, 101, 187, 54, 112, 90, 240, 61, 99, 102];
         let last = replay(&mut phi, &gaps.repeat(4));
-        let patience = patience(&phi, last);
-        assert!((ms(400)..ms(700)).contains(&patience), "{patience:?}");
+        let timeout = time_to_suspect(&phi, last);
+        assert!((ms(400)..ms(700)).contains(&timeout), "{timeout:?}");
     }
 
     #[test]
     fn a_pause_of_the_peer_is_noticed_and_does_not_spoil_what_is_known() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);
         let last = replay(&mut phi, &[100; 50]);
-        let before = patience(&phi, last);
+        let before = time_to_suspect(&phi, last);
         assert!(phi.suspects(last + ms(3000)));
         phi.pulsed(last + ms(3000));
         assert!(!phi.suspects(last + ms(3001)), "it is back");
-        assert_eq!(patience(&phi, last + ms(3000)), before);
+        assert_eq!(time_to_suspect(&phi, last + ms(3000)), before);
     }
 
     #[test]
-    fn there_is_a_bound_however_irregular_the_pulses_were() {
+    fn the_timeout_is_bounded_for_irregular_heartbeats() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);
         let mut at = Duration::ZERO;
         for gap in [10, 990].repeat(40) {
             at += ms(gap);
             phi.pulsed(at);
         }
-        assert_eq!(patience(&phi, at), TIMEOUT);
+        assert_eq!(time_to_suspect(&phi, at), TIMEOUT);
     }
 
     #[test]
-    fn whatever_is_heard_counts_and_only_pulses_are_measured() {
+    fn every_message_counts_but_only_heartbeats_are_measured() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);
         let last = replay(&mut phi, &[100; 50]);
-        let before = patience(&phi, last);
+        let before = time_to_suspect(&phi, last);
         (1..1000).for_each(|at| phi.heard(last + ms(at)));
-        assert_eq!(patience(&phi, last + ms(999)), before, "a burst does not shorten the timeout");
+        assert_eq!(
+            time_to_suspect(&phi, last + ms(999)),
+            before,
+            "a burst does not shorten the timeout"
+        );
     }
 
     #[test]
@@ -260,10 +264,10 @@ mod tests {
             .map(|kind| kind.detector(INTERVAL, TIMEOUT, Duration::ZERO))
         {
             let last = replay(&mut *detector, &[100; 20]);
-            let before = patience(&*detector, last);
+            let before = time_to_suspect(&*detector, last);
             assert!(detector.suspects(last + ms(5000)));
             detector.forgive(last + ms(5000));
-            assert_eq!(patience(&*detector, last + ms(5000)), before);
+            assert_eq!(time_to_suspect(&*detector, last + ms(5000)), before);
         }
     }
 
@@ -271,6 +275,6 @@ mod tests {
     fn the_fixed_one_waits_for_its_timeout() {
         let mut fixed = Detection::Fixed.detector(INTERVAL, TIMEOUT, Duration::ZERO);
         let last = replay(&mut *fixed, &[100, 900, 1, 99]);
-        assert_eq!(patience(&*fixed, last), TIMEOUT);
+        assert_eq!(time_to_suspect(&*fixed, last), TIMEOUT);
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! The heartbeat carries a digest of the peer's replicas that this core's leaders consider
 //! quiescent. The peer compares it with its actual quiescent replicas. The two can differ while
-//! messages are in flight. If they differ in [`PULSES_UNLIKE_MAX`] consecutive heartbeats, a
+//! messages are in flight. If they differ in [`DIGEST_MISMATCHES_MAX`] consecutive heartbeats, a
 //! message was lost or the two sides disagree about a replica's state, and the peer is marked as
 //! *doubted*.
 //!
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::limits::PULSES_UNLIKE_MAX;
+use crate::limits::DIGEST_MISMATCHES_MAX;
 use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::FailureDetector;
 use crate::transport::wire::NodeHeartbeat;
@@ -153,7 +153,7 @@ impl Liveness {
                 let ours = self.digests.get(peer).map_or(NodeHeartbeat::default(), |d| d.here);
                 let is_like = (heartbeat.count, heartbeat.hash) == (ours.count, ours.hash);
                 watch.unlike = if is_like { 0 } else { watch.unlike + 1 };
-                if watch.unlike >= PULSES_UNLIKE_MAX {
+                if watch.unlike >= DIGEST_MISMATCHES_MAX {
                     watch.unlike = 0;
                     found.doubted.push(*peer);
                 }

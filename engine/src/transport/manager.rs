@@ -37,10 +37,10 @@
 //! A connection for **snapshots** starts with its own handshake, `SnapshotHello`, which has the
 //! same content and is validated the same way. The connection is then passed to the
 //! [`SnapshotService`].
-mod bell;
 mod dialling;
 mod fencing;
 mod joining;
+mod notifier;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -61,8 +61,8 @@ use crate::limits::{
 };
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, write};
-use crate::transport::manager::bell::Bell;
 use crate::transport::manager::fencing::Acceptance;
+use crate::transport::manager::notifier::Notifier;
 use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{
@@ -122,11 +122,11 @@ pub(crate) struct ConnectionManager {
 struct Peer {
     /// Notified when dialing may succeed: the member introduced itself, or its address or this
     /// node's identity changed.
-    dial: Bell,
+    dial: Notifier,
     /// Notified when a new introduction may be needed: a connection to the member ended, or its
     /// address or this node's identity changed. The member's own introduction does not trigger it,
     /// because two blank nodes would then answer each other forever.
-    meet: Bell,
+    meet: Notifier,
     /// Set when the member is removed, which ends the tasks.
     gone: Cell<bool>,
     /// Whether the member has reported the same cluster identity, or uses a protocol version
@@ -185,8 +185,8 @@ impl ConnectionManager {
         self.refused.borrow_mut().clear();
         for peer in self.peers.borrow().values() {
             peer.agrees.set(false);
-            peer.dial.ring();
-            peer.meet.ring();
+            peer.dial.notify();
+            peer.meet.notify();
         }
     }
 
@@ -208,8 +208,8 @@ impl ConnectionManager {
                 leaving.insert(*id, env.now() + GOODBYE_TIME);
             }
             if !stays || moved.contains(id) {
-                peer.dial.ring();
-                peer.meet.ring();
+                peer.dial.notify();
+                peer.meet.notify();
             }
             stays
         });
@@ -330,7 +330,14 @@ impl ConnectionManager {
 
     /// Returns the rejection for a node that is not a member.
     fn stranger(&self, node: NodeId) -> (RefuseReason, String) {
-        if self.endpoint.cluster.book.borrow().get(node).is_some_and(|record| record.removed) {
+        if self
+            .endpoint
+            .cluster
+            .member_table
+            .borrow()
+            .get(node)
+            .is_some_and(|record| record.removed)
+        {
             let text = format!("node {node} was removed from the cluster; it may be added again");
             return (RefuseReason::Removed, text);
         }
@@ -343,7 +350,7 @@ impl ConnectionManager {
 
     /// Returns a rejection if a member's certificate is not valid for its registered host.
     fn impostor(&self, node: NodeId, reader: &impl StreamReader) -> Option<(RefuseReason, String)> {
-        let host = self.endpoint.cluster.book.borrow().get(node)?.peer_host.clone();
+        let host = self.endpoint.cluster.member_table.borrow().get(node)?.peer_host.clone();
         let text = format!(
             "the certificate of node {node} is not valid for the host {host}; if the node has moved, \
              give its new addresses to coraclectl add"
@@ -403,8 +410,8 @@ impl ConnectionManager {
         let view = self.endpoint.cluster.view.borrow();
         let member = view.member(member)?;
         let port = member.peer_port.checked_add(core.0)?;
-        let (ip, book) = (&member.peer_host, self.endpoint.cluster.book.borrow());
-        Some(match book.get(member.id).map(|record| &record.peer_host) {
+        let (ip, table) = (&member.peer_host, self.endpoint.cluster.member_table.borrow());
+        Some(match table.get(member.id).map(|record| &record.peer_host) {
             Some(name) if name != ip => format!("{name}/{ip}:{port}"),
             _ => format!("{ip}:{port}"),
         })
@@ -458,7 +465,7 @@ impl ConnectionManager {
             connections.remove(&connection.peer);
             drop(connections);
             if let Some(peer) = self.peers.borrow().get(&connection.peer.node) {
-                peer.meet.ring();
+                peer.meet.notify();
             }
         }
     }
@@ -541,16 +548,16 @@ async fn exchange_in<E: Env>(
 ) -> Result<Greeted<E>, DialError> {
     let (mut reader, mut writer) = env.connect(address, CONNECT_TIMEOUT).await?;
     let began = env.now();
-    let book = manager.endpoint.cluster.book.borrow().clone();
+    let table = manager.endpoint.cluster.member_table.borrow().clone();
     let ours = manager.hello();
     let greeting = |out: &mut OutBuf| {
-        out.set_stage(book.stage());
+        out.set_stage(table.stage());
         match purpose {
             // Include the member table: the peer may have an outdated address for this node and be
             // unable to dial it.
-            Purpose::Introduction if !book.is_empty() => {
+            Purpose::Introduction if !table.is_empty() => {
                 out.push_introduction(&ours)?;
-                out.push_members(ours.identity, book.records())
+                out.push_members(ours.identity, table.records())
             }
             Purpose::Introduction => out.push_introduction(&ours),
             Purpose::PeerConnection => out.push_hello(&ours),
@@ -724,13 +731,15 @@ async fn greet<E: Env>(
     let ours = manager.hello();
     let identity = ours.identity;
     let accepted = HelloReply::Accepted(ours);
-    let book = manager.endpoint.cluster.book.borrow().clone();
+    let table = manager.endpoint.cluster.member_table.borrow().clone();
     let reply = |out: &mut OutBuf| {
-        out.set_stage(book.stage());
+        out.set_stage(table.stage());
         purpose.push_reply(out, &accepted)?;
         match purpose {
             // Include the member table: this node may be the peer's only contact.
-            Purpose::Introduction if !book.is_empty() => out.push_members(identity, book.records()),
+            Purpose::Introduction if !table.is_empty() => {
+                out.push_members(identity, table.records())
+            }
             _ => Ok(()),
         }
     };
@@ -746,10 +755,10 @@ async fn greet<E: Env>(
             if replied.await
                 && let Some(peer) = manager.peers.borrow().get(&hello.node)
             {
-                peer.dial.ring();
+                peer.dial.notify();
             }
         };
-        join(replied, take_book(&env, &manager, &hello, &mut reader, received)).await;
+        join(replied, receive_member_table(&env, &manager, &hello, &mut reader, received)).await;
         return;
     }
     if !replied.await {
@@ -766,24 +775,24 @@ async fn greet<E: Env>(
 }
 
 /// Processes the member table that follows an introduction, if there is one.
-async fn take_book<E: Env>(
+async fn receive_member_table<E: Env>(
     env: &E,
     manager: &ConnectionManager,
     from: &Hello,
     reader: &mut E::Reader,
     received: BytesMut,
 ) {
-    if !manager.endpoint.cluster.has_keeper() {
+    if !manager.endpoint.cluster.has_membership_service() {
         return;
     }
-    if let Ok(list) = read_book(env, reader, received).await {
+    if let Ok(list) = read_member_table(env, reader, received).await {
         // If the queue is full, the table is sent again on the regular connection.
         let _ = manager.endpoint.cluster.hear_members(from.node, from.protocol, list);
     }
 }
 
 /// Reads the member table that follows a handshake.
-async fn read_book<E: Env>(
+async fn read_member_table<E: Env>(
     env: &E,
     reader: &mut E::Reader,
     received: BytesMut,

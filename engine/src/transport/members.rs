@@ -22,7 +22,7 @@
 //!
 //! # Limits
 //!
-//! At most [`MEMBERS_MAX`] members can be added, and a table has at most [`BOOK_RECORDS_MAX`]
+//! At most [`MEMBERS_MAX`] members can be added, and a table has at most [`MEMBER_RECORDS_MAX`]
 //! records. Beyond that, it drops tombstones, lowest id first. A node that was offline for the
 //! whole time may then bring a removed member back, which must be removed again. Records from other
 //! nodes are validated with [`MemberRecord::flaw`].
@@ -32,7 +32,7 @@ use std::fmt;
 
 use crate::NodeId;
 use crate::identity::ClusterIdentity;
-use crate::limits::{BOOK_RECORDS_MAX, HOST_BYTES_MAX, MEMBER_VERSION_MAX, MEMBERS_MAX};
+use crate::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX, MEMBER_VERSION_MAX, MEMBERS_MAX};
 
 /// The addresses of one member. Of two records with the same id, the greater one is newer. See the
 /// [module](self) documentation.
@@ -133,12 +133,17 @@ fn is_host(text: &str) -> bool {
 
 /// An error from adding a record to a member table. The table is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BookError {
+pub enum MemberTableError {
     /// The table already has [`MEMBERS_MAX`] members.
     Full,
     /// The record is invalid. See [`MemberRecord::flaw`].
     Flaw(&'static str),
 }
+
+/// Former name of [`MemberTableError`].
+#[deprecated = "renamed to MemberTableError"]
+#[doc(hidden)]
+pub type BookError = MemberTableError;
 
 /// A member table as sent from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -207,7 +212,7 @@ impl MemberTable {
     #[must_use]
     pub fn covers(&self, from: NodeId, records: &[MemberRecord]) -> bool {
         let own_word = |record: &MemberRecord| self.own_word(from, record).is_some();
-        records.iter().all(|record| !self.is_news(record) && !own_word(record))
+        records.iter().all(|record| !self.is_newer(record) && !own_word(record))
     }
 
     /// Merges the newer records from the table of node `from`, and the fields that this sender
@@ -231,7 +236,7 @@ impl MemberTable {
         (record.version == 0 && told != *known).then_some(told)
     }
 
-    fn is_news(&self, record: &MemberRecord) -> bool {
+    fn is_newer(&self, record: &MemberRecord) -> bool {
         match self.get(record.id) {
             Some(known) => record.version > 0 && record > known,
             None => true,
@@ -243,7 +248,7 @@ impl MemberTable {
     pub fn merge(&mut self, records: impl IntoIterator<Item = MemberRecord>) -> Vec<NodeId> {
         let mut newer = Vec::new();
         for record in records {
-            if self.is_news(&record) {
+            if self.is_newer(&record) {
                 let id = record.id;
                 newer.push((id, self.records.insert(id, record)));
             }
@@ -261,13 +266,13 @@ impl MemberTable {
     ///
     /// # Errors
     ///
-    /// Returns a [`BookError`] if the record is invalid or would exceed the member limit.
-    pub fn put(&mut self, record: MemberRecord) -> Result<&MemberRecord, BookError> {
+    /// Returns a [`MemberTableError`] if the record is invalid or would exceed the member limit.
+    pub fn put(&mut self, record: MemberRecord) -> Result<&MemberRecord, MemberTableError> {
         let id = record.id;
         let known = self.get(id);
         let is_member = known.is_some_and(|known| !known.removed);
         if !record.removed && !is_member && self.members().count() >= MEMBERS_MAX {
-            return Err(BookError::Full);
+            return Err(MemberTableError::Full);
         }
         let version = match known {
             Some(known) if known.says_the_same(&record) => known.version,
@@ -276,16 +281,16 @@ impl MemberTable {
         };
         let record = MemberRecord { version, ..record };
         if let Some(flaw) = record.flaw() {
-            return Err(BookError::Flaw(flaw));
+            return Err(MemberTableError::Flaw(flaw));
         }
         self.records.insert(id, record);
         self.forget_surplus();
-        self.get(id).ok_or(BookError::Full)
+        self.get(id).ok_or(MemberTableError::Full)
     }
 
     /// Drops records beyond the size limit, removed members first.
     fn forget_surplus(&mut self) {
-        while self.records.len() > BOOK_RECORDS_MAX {
+        while self.records.len() > MEMBER_RECORDS_MAX {
             let removed = self.records().find(|record| record.removed).map(|record| record.id);
             let last = || self.records.keys().next_back().copied();
             let Some(id) = removed.or_else(last) else { return };

@@ -13,7 +13,7 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
-use crate::limits::MEMBER_NEWS_MAX;
+use crate::limits::MEMBERSHIP_EVENTS_MAX;
 use crate::origin::Origin;
 use crate::pending::Pending;
 use crate::transport::members::{MemberRecord, PeerReport, Waiting};
@@ -76,8 +76,8 @@ impl MembershipQueue {
     #[must_use]
     pub fn new() -> (Self, MembershipEvents) {
         let queue = Self(Arc::new(Inner {
-            queue: ArrayQueue::new(MEMBER_NEWS_MAX),
-            reports: ArrayQueue::new(MEMBER_NEWS_MAX),
+            queue: ArrayQueue::new(MEMBERSHIP_EVENTS_MAX),
+            reports: ArrayQueue::new(MEMBERSHIP_EVENTS_MAX),
             waker: AtomicWaker::new(),
             closed: AtomicBool::new(false),
             origin: Origin::current(),
@@ -87,11 +87,11 @@ impl MembershipQueue {
 
     /// Queues an event. Returns `false` and drops the event if the queue is full.
     #[must_use]
-    pub fn post(&self, news: MembershipEvent) -> bool {
+    pub fn post(&self, event: MembershipEvent) -> bool {
         if self.0.origin.is_inherited() {
             return true; // dropped, as in a closed queue
         }
-        let posted = self.0.queue.push(news).is_ok();
+        let posted = self.0.queue.push(event).is_ok();
         if self.0.closed.load(Ordering::SeqCst) {
             // Either this thread sees the closed flag, or the closing thread sees the event.
             self.drop_all();
@@ -157,8 +157,8 @@ impl MembershipEvents {
     /// Polls for the next event. If there is none, the next event wakes `cx`.
     pub fn poll_next(&self, cx: &Context<'_>) -> Poll<MembershipEvent> {
         let inner = &self.0.0;
-        if let Some(news) = inner.queue.pop() {
-            return Poll::Ready(news);
+        if let Some(event) = inner.queue.pop() {
+            return Poll::Ready(event);
         }
         inner.waker.register(cx.waker());
         inner.queue.pop().map_or(Poll::Pending, Poll::Ready)
@@ -193,20 +193,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_come_in_order_and_a_full_queue_refuses() {
+    fn events_arrive_in_order_and_a_full_queue_refuses() {
         let (queue, receiver) = MembershipQueue::new();
         let mut waiting = Vec::new();
-        for id in 0..MEMBER_NEWS_MAX as u64 {
+        for id in 0..MEMBERSHIP_EVENTS_MAX as u64 {
             waiting.push(queue.remove(NodeId(id)));
         }
         assert!(!queue.post(MembershipEvent::Stop));
         let refused = queue.remove(NodeId(1)).now_or_never();
         assert_eq!(refused, Some(Err(RemoveMemberError::Overloaded(FULL))));
         let cx = Context::from_waker(std::task::Waker::noop());
-        for expected in 0..MEMBER_NEWS_MAX as u64 {
-            let news = receiver.poll_next(&cx);
+        for expected in 0..MEMBERSHIP_EVENTS_MAX as u64 {
+            let event = receiver.poll_next(&cx);
             assert!(
-                matches!(news, Poll::Ready(MembershipEvent::Remove { id, .. }) if id.0 == expected)
+                matches!(event, Poll::Ready(MembershipEvent::Remove { id, .. }) if id.0 == expected)
             );
         }
         assert!(receiver.poll_next(&cx).is_pending());
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_keeper_that_has_ended() {
+    fn requests_do_not_wait_for_a_stopped_service() {
         let (queue, receiver) = MembershipQueue::new();
         let before = queue.remove(NodeId(1));
         drop(receiver);

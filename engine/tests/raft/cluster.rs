@@ -149,7 +149,7 @@ pub struct Cluster {
     template: Config,
     /// Whether nodes that never stored anything run a bootstrap probe. Nodes that lost their disk
     /// always do.
-    census: bool,
+    bootstrap_probe: bool,
     ready: Ready,
 }
 
@@ -164,7 +164,7 @@ impl Cluster {
         let voters: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let mut template = Config::new(NodeId(1), voters.clone(), seed);
         change(&mut template);
-        let census = template.blank.take().is_some();
+        let bootstrap_probe = template.blank.take().is_some();
         let node = |id| Node {
             id,
             raft: None,
@@ -180,7 +180,7 @@ impl Cluster {
         };
         let nodes = (1..=size + spares).map(NodeId).map(|id| (id, node(id))).collect();
         let mut cluster =
-            Self { nodes, network: Vec::new(), template, census, ready: Ready::default() };
+            Self { nodes, network: Vec::new(), template, bootstrap_probe, ready: Ready::default() };
         for id in cluster.ids() {
             cluster.restart(id);
         }
@@ -213,7 +213,7 @@ impl Cluster {
         }
         raft.step(event, &mut self.ready);
         let ready = &self.ready;
-        node.counts |= raft.standing() == Some(VotingStatus::Member);
+        node.counts |= raft.voting_status() == Some(VotingStatus::Member);
         node.fetches.extend(&ready.fetches);
         node.pull = ready.offered.or(node.pull);
         if ready.write_mark.is_some() {
@@ -302,7 +302,7 @@ impl Cluster {
     pub fn restart_with(&mut self, id: NodeId, change: impl Fn(&mut Config)) {
         let mut config = Config { id, ..self.template.clone() };
         change(&mut config);
-        let census = self.census;
+        let bootstrap_probe = self.bootstrap_probe;
         let node = self.node_mut(id);
         config.random_seed ^= node.starts << 32;
         node.starts += 1;
@@ -310,7 +310,7 @@ impl Cluster {
         if joins {
             config.voters.clear();
         }
-        let blank = !node.disk.written && (census || joins || !node.lost.is_empty());
+        let blank = !node.disk.written && (bootstrap_probe || joins || !node.lost.is_empty());
         config.blank = blank.then_some(id.0 * 100 + node.starts);
         let log = node.disk.log();
         let raft = Raft::new(config, node.disk.hard_state, log, node.now).unwrap();

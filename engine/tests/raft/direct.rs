@@ -242,7 +242,7 @@ fn strangers_are_answered_but_do_not_count() {
         assert_eq!(raft.term(), Term(9));
     }
     let mut raft = raft;
-    let (term, standing) = (Term(9), VotingStatus::Member);
+    let (term, status) = (Term(9), VotingStatus::Member);
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
     for message in [
         Message::VoteReply(VoteReply {
@@ -259,11 +259,11 @@ fn strangers_are_answered_but_do_not_count() {
         Message::HeartbeatReply(HeartbeatReply {
             term,
             round: 0,
-            standing,
+            standing: status,
             quiet_ms: 0,
             priority: 0,
         }),
-        Message::AppendReply(AppendReply { term, outcome, standing }),
+        Message::AppendReply(AppendReply { term, outcome, standing: status }),
     ] {
         assert!(tell(&mut raft, 4, message).is_empty());
         assert_eq!(raft.term(), Term(1));
@@ -562,7 +562,7 @@ fn damaged(base: (u64, u64)) -> Raft {
 fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard() {
     for base in [(0, 0), (2, 5)] {
         let mut raft = damaged(base);
-        assert_eq!((raft.is_damaged(), raft.standing()), (true, None));
+        assert_eq!((raft.is_damaged(), raft.voting_status()), (true, None));
         let mut ready = Ready::default();
         raft.step(Event::Tick { now: Duration::from_secs(60) }, &mut ready);
         assert!(ready.is_empty(), "{ready:?}");
@@ -585,10 +585,10 @@ fn a_damaged_replica_neither_votes_nor_stores_anything_until_a_leader_is_heard()
         let ready = tell(&mut raft, 3, beat(4));
         let (index, term) = (LogIndex(base.1), Term(base.0));
         assert_eq!(ready.base, Some(Base { index, term, reset: true }));
-        let standing = VotingStatus::Returning(77);
-        let stored = HardState { term: Term(4), vote: None, commit: index, standing };
+        let status = VotingStatus::Returning(77);
+        let stored = HardState { term: Term(4), vote: None, commit: index, standing: status };
         assert_eq!(ready.hard_state, Some(stored));
-        assert_eq!((raft.is_damaged(), raft.standing()), (false, Some(standing)));
+        assert_eq!((raft.is_damaged(), raft.voting_status()), (false, Some(status)));
     }
 }
 
@@ -622,7 +622,7 @@ fn a_leader_that_can_t_read_its_log_steps_down_and_keeps_its_term_and_vote() {
     let ready = tell(&mut raft, 2, append(3, (1, 1), 1, vec![entry(3, 2)]));
     assert_eq!(ready.base.map(|base| (base.index, base.reset)), Some((LogIndex(1), true)));
     assert_eq!(ready.entries, [entry(3, 2)]);
-    assert_eq!(raft.standing(), Some(VotingStatus::Returning(78)));
+    assert_eq!(raft.voting_status(), Some(VotingStatus::Returning(78)));
 }
 
 /// A node that lost its disk may have been the only voter, and other nodes may have its data.

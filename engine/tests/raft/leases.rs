@@ -82,8 +82,8 @@ fn elected(config: Config) -> Raft {
 
 fn acknowledge(raft: &mut Raft, from: NodeId) {
     let outcome = AppendOutcome::Accepted { matched: raft.last_index() };
-    let (term, standing) = (raft.term(), VotingStatus::Member);
-    tell(raft, from, Message::AppendReply(AppendReply { term, outcome, standing }));
+    let (term, status) = (raft.term(), VotingStatus::Member);
+    tell(raft, from, Message::AppendReply(AppendReply { term, outcome, standing: status }));
 }
 
 /// Like `elected`, but with the first entry committed.

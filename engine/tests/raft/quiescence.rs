@@ -34,7 +34,7 @@ fn cluster() -> Cluster {
     cluster_with(|_| {})
 }
 
-fn asleep(cluster: &Cluster) -> Vec<u64> {
+fn quiescent_nodes(cluster: &Cluster) -> Vec<u64> {
     let sleeps = |node: &&Node| node.raft.as_ref().is_some_and(|raft| raft.is_asleep());
     cluster.nodes.values().filter(sleeps).map(|node| node.id.0).collect()
 }
@@ -52,7 +52,7 @@ fn pass(cluster: &mut Cluster, time: u64, deaf: &[u64]) {
 fn sleeping() -> Cluster {
     let mut cluster = cluster();
     pass(&mut cluster, 1000, &[]);
-    assert_eq!(asleep(&cluster), ALL);
+    assert_eq!(quiescent_nodes(&cluster), ALL);
     cluster
 }
 
@@ -88,10 +88,10 @@ fn a_shard_at_rest_falls_asleep_and_says_nothing_more() {
 fn a_shard_that_may_not_sleep_or_lacks_a_member_stays_awake() {
     let mut cluster = cluster_with(|config| config.quiesce = false);
     pass(&mut cluster, 2000, &[]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     let mut cluster = self::cluster();
     pass(&mut cluster, 2000, &[3]);
-    assert!(!asleep(&cluster).contains(&1), "node 3 does not say that it sleeps");
+    assert!(!quiescent_nodes(&cluster).contains(&1), "node 3 has not reported quiescence");
     assert_eq!(leader(&cluster), Some(1), "the sleep of node 2 counts as being heard");
 }
 
@@ -100,15 +100,15 @@ fn who_is_silent_for_long_is_not_waited_for() {
     let mut cluster = cluster();
     cluster.crash(NodeId(3));
     pass(&mut cluster, 9000, &[3]);
-    assert!(!asleep(&cluster).contains(&1));
+    assert!(!quiescent_nodes(&cluster).contains(&1));
     pass(&mut cluster, 3000, &[3]);
-    assert_eq!(asleep(&cluster), [1, 2]);
+    assert_eq!(quiescent_nodes(&cluster), [1, 2]);
     cluster.restart(NodeId(3));
     step(&mut cluster, 1, Event::PeerReachable { node: NodeId(3) });
     settle(&mut cluster, &[]);
-    assert_eq!(asleep(&cluster), [], "it is back");
+    assert_eq!(quiescent_nodes(&cluster), [], "the node is back");
     pass(&mut cluster, 1000, &[]);
-    assert_eq!(asleep(&cluster), ALL);
+    assert_eq!(quiescent_nodes(&cluster), ALL);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_majority_must_sleep() {
     cluster.crash(NodeId(2));
     cluster.crash(NodeId(3));
     pass(&mut cluster, 20_000, &[2, 3]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     assert_eq!(leader(&cluster), None, "it steps down instead");
 }
 
@@ -126,10 +126,10 @@ fn a_proposal_wakes_all_and_is_committed() {
     let mut cluster = sleeping();
     propose(&mut cluster, 1);
     settle(&mut cluster, &[]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     assert_eq!(cluster.raft(NodeId(1)).unwrap().commit(), LogIndex(2));
     pass(&mut cluster, 1000, &[]);
-    assert_eq!(asleep(&cluster), ALL, "and all sleep again");
+    assert_eq!(quiescent_nodes(&cluster), ALL, "all replicas quiesce again");
     for id in ALL {
         assert_eq!(cluster.raft(NodeId(id)).unwrap().commit(), LogIndex(2));
     }
@@ -146,7 +146,7 @@ fn a_read_takes_a_round_and_wakes_all() {
         confirmed.extend(ready.read_states.clone());
     }
     assert_eq!(confirmed, [(7, LogIndex(1))]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
 }
 
 /// However long a leader was quiescent, followers that wake first do not depose it.
@@ -170,7 +170,7 @@ fn followers_of_a_suspected_node_elect_another_leader_in_time() {
     for id in [2, 3] {
         suspect(&mut cluster, id, 1);
     }
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     // The leader has been silent for 400 ms. The longest timer expires 2 s after its last message,
     // and the first candidate's pre-votes are answered.
     let mut passed = 0;
@@ -187,10 +187,10 @@ fn a_wrong_suspicion_wakes_the_leader_and_changes_nothing() {
     let mut cluster = sleeping();
     suspect(&mut cluster, 2, 1);
     settle(&mut cluster, &[]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     pass(&mut cluster, 5000, &[]);
     assert_eq!((leader(&cluster), cluster.raft(NodeId(2)).unwrap().term()), (Some(1), Term(1)));
-    assert_eq!(asleep(&cluster), ALL);
+    assert_eq!(quiescent_nodes(&cluster), ALL);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_suspected_follower_keeps_the_leader_awake_until_it_is_given_up() {
     suspect(&mut cluster, 1, 3);
     settle(&mut cluster, &[3]);
     pass(&mut cluster, 3000, &[3]);
-    assert!(!asleep(&cluster).contains(&1));
+    assert!(!quiescent_nodes(&cluster).contains(&1));
     assert_eq!(leader(&cluster), Some(1));
 }
 
@@ -217,7 +217,7 @@ fn a_question_for_votes_wakes_and_is_not_answered() {
         panic!("it only wakes its leader: {ready:?}");
     };
     settle(&mut cluster, &[]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     assert_eq!(leader(&cluster), Some(1));
 }
 
@@ -226,12 +226,12 @@ fn a_lost_waking_is_made_good_by_doubt() {
     let mut cluster = sleeping();
     propose(&mut cluster, 1);
     settle(&mut cluster, &[3]);
-    assert_eq!(asleep(&cluster), [3], "it did not hear of it");
+    assert_eq!(quiescent_nodes(&cluster), [3], "node 3 missed the wake-up");
     step(&mut cluster, 3, Event::PeerDoubted { node: NodeId(1) });
     settle(&mut cluster, &[]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     pass(&mut cluster, 1000, &[]);
-    assert_eq!(asleep(&cluster), ALL);
+    assert_eq!(quiescent_nodes(&cluster), ALL);
 }
 
 /// The others elected a new leader without this follower and quiesced. The old leader has seen the
@@ -243,7 +243,7 @@ fn a_follower_that_missed_a_term_gets_to_it() {
     cluster.step(NodeId(1), Event::TransferLeadership { id: 1, to: Some(NodeId(2)) });
     settle(&mut cluster, &[3]);
     pass(&mut cluster, 12_000, &[3]);
-    assert_eq!((leader(&cluster), asleep(&cluster)), (Some(2), vec![1, 2, 3]));
+    assert_eq!((leader(&cluster), quiescent_nodes(&cluster)), (Some(2), vec![1, 2, 3]));
     let term = |cluster: &Cluster, id| cluster.raft(NodeId(id)).unwrap().term();
     assert_eq!((term(&cluster, 1), term(&cluster, 3)), (Term(2), Term(1)));
     let sleeps_with = |cluster: &Cluster, id| -> Vec<NodeId> {
@@ -253,7 +253,7 @@ fn a_follower_that_missed_a_term_gets_to_it() {
     assert_eq!(sleeps_with(&cluster, 1), [NodeId(2)]);
     step(&mut cluster, 3, Event::PeerDoubted { node: NodeId(1) });
     pass(&mut cluster, 3000, &[]);
-    assert_eq!((leader(&cluster), asleep(&cluster)), (Some(2), vec![1, 2, 3]));
+    assert_eq!((leader(&cluster), quiescent_nodes(&cluster)), (Some(2), vec![1, 2, 3]));
     assert_eq!((term(&cluster, 1), term(&cluster, 3)), (Term(2), Term(2)));
     assert_eq!(sleeps_with(&cluster, 2), [NodeId(1), NodeId(3)]);
 }
@@ -271,7 +271,7 @@ fn a_leader_that_missed_a_term_is_told() {
         settle(&mut cluster, &[1]);
     }
     let leads = |id| cluster.raft(NodeId(id)).unwrap().role() == Role::Leader;
-    assert!(asleep(&cluster).contains(&1) && leads(1) && (leads(2) || leads(3)));
+    assert!(quiescent_nodes(&cluster).contains(&1) && leads(1) && (leads(2) || leads(3)));
     let follower = if leads(2) { 3 } else { 2 };
     step(&mut cluster, follower, Event::PeerDoubted { node: NodeId(1) });
     settle(&mut cluster, &[]);
@@ -290,7 +290,7 @@ fn a_lease_ends_while_the_shard_sleeps() {
         config.quiesce = true;
         config.lease = lease;
     });
-    while asleep(&cluster) != ALL {
+    while quiescent_nodes(&cluster) != ALL {
         pass(&mut cluster, 50, &[]);
     }
     let raft = |cluster: &Cluster, id| cluster.raft(NodeId(id)).unwrap().clone();
@@ -317,7 +317,7 @@ fn a_single_voter_sleeps_alone() {
         tick(&mut cluster, 1, 50);
         settle(&mut cluster, &[]);
     }
-    assert_eq!(asleep(&cluster), [1]);
+    assert_eq!(quiescent_nodes(&cluster), [1]);
     propose(&mut cluster, 1);
     settle(&mut cluster, &[]);
     assert_eq!(cluster.raft(NodeId(1)).unwrap().commit(), LogIndex(2));
@@ -338,8 +338,8 @@ fn a_question_wakes_a_shard_and_is_answered() {
         answered.extend(ready.read_states.clone());
     }
     assert_eq!(answered, [(4, LogIndex(1))]);
-    assert_eq!(asleep(&cluster), []);
+    assert_eq!(quiescent_nodes(&cluster), []);
     pass(&mut cluster, 1000, &[]);
-    assert_eq!(asleep(&cluster), ALL);
+    assert_eq!(quiescent_nodes(&cluster), ALL);
     assert_eq!(cluster.raft(NodeId(1)).unwrap().reads_pending(), 0);
 }

@@ -141,7 +141,7 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
     let mut world = World::new(4, 3);
     world.propose(1);
     world.settle();
-    assert_eq!(world.raft(4).standing(), None, "it has not received any message");
+    assert_eq!(world.raft(4).voting_status(), None, "it has not received any message");
     assert!(!world.cluster.node(NodeId(4)).disk.written);
     let promote = auto(&[voter(4)]);
     let refusal = |readiness| ReconfigureRefusal::NotReady { node: NodeId(4), readiness };
@@ -150,7 +150,7 @@ fn a_node_joins_as_a_learner_and_is_promoted_when_it_is_ready() {
     assert_ne!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
     world.settle();
     world.pass(600);
-    assert_eq!(world.raft(4).standing(), Some(VotingStatus::Member), "readmitted");
+    assert_eq!(world.raft(4).voting_status(), Some(VotingStatus::Member), "readmitted");
     assert_eq!(world.says(4), "voters=(1 2 3) learners=(4)");
     let follower = world.raft(1).followers().find(|known| known.id == NodeId(4)).unwrap();
     assert_eq!(follower.membership, Membership::Learner);
@@ -513,9 +513,9 @@ fn a_node_that_comes_again_with_a_blank_disk_counts_when_it_is_readmitted() {
     world.cluster.wipe(NodeId(4));
     world.cluster.restart(NodeId(4));
     world.change(1, auto(&[learner(4)]));
-    assert!(matches!(world.raft(4).standing(), Some(VotingStatus::Returning(_))));
+    assert!(matches!(world.raft(4).voting_status(), Some(VotingStatus::Returning(_))));
     world.pass(600);
-    assert_eq!(world.raft(4).standing(), Some(VotingStatus::Member));
+    assert_eq!(world.raft(4).voting_status(), Some(VotingStatus::Member));
     assert_eq!(world.raft(1).readiness(NodeId(4)), Readiness::Ready);
 }
 
@@ -541,9 +541,9 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
     let own = ready.write_mark.take().unwrap();
     raft.step(Event::Durable(own), &mut ready);
     assert_eq!(raft.role(), Role::Leader);
-    let accepted = |matched: LogIndex, standing| {
+    let accepted = |matched: LogIndex, status| {
         let outcome = AppendOutcome::Accepted { matched };
-        Message::AppendReply(AppendReply { term, outcome, standing })
+        Message::AppendReply(AppendReply { term, outcome, standing: status })
     };
     let returning = VotingStatus::Returning(9);
     let mut hear = |raft: &mut Raft, from, message| {
@@ -575,8 +575,8 @@ fn what_was_acknowledged_before_a_readmission_needs_no_other_entry_to_be_committ
         }
         now += Duration::from_millis(60);
         raft.step(Event::Tick { now }, &mut ready);
-        let (standing, round) = (VotingStatus::Member, 0);
-        let reply = HeartbeatReply { term, round, standing, quiet_ms: 0, priority: 0 };
+        let (status, round) = (VotingStatus::Member, 0);
+        let reply = HeartbeatReply { term, round, standing: status, quiet_ms: 0, priority: 0 };
         message = Message::HeartbeatReply(reply);
     }
     assert!(asked, "3 has all entries, but nothing that it said counts");
@@ -765,7 +765,7 @@ fn a_term_has_one_leader() {
         world.settle();
     }
     world.pass(1000);
-    assert_eq!(world.raft(3).standing(), Some(VotingStatus::Member));
+    assert_eq!(world.raft(3).voting_status(), Some(VotingStatus::Member));
     tell(&mut world, 2); // the requests are lost
     world.cut = vec![2];
     world.settle();

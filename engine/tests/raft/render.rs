@@ -36,8 +36,8 @@ pub fn entries(list: &[Entry]) -> String {
 }
 
 /// Formats a voting status. Returns an empty string for a member.
-fn standing(standing: VotingStatus) -> String {
-    match standing {
+fn status_suffix(voting_status: VotingStatus) -> String {
+    match voting_status {
         VotingStatus::Member => String::new(),
         VotingStatus::Returning(incarnation) => format!(" returning={incarnation}"),
     }
@@ -58,27 +58,27 @@ pub fn message(message: &Message) -> String {
             format!("Append prev={prev} commit={commit} {}", entries(&m.entries))
         }
         Message::AppendReply(m) => {
-            let standing = standing(m.standing);
+            let voting_status = status_suffix(m.standing);
             match m.outcome {
                 AppendOutcome::Accepted { matched } => {
-                    format!("AppendReply accepted={matched}{standing}")
+                    format!("AppendReply accepted={matched}{voting_status}")
                 }
                 AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
                     let hint = format!("hint={hint_term}/{hint_index}");
-                    format!("AppendReply rejected={prev_index} {hint}{standing}")
+                    format!("AppendReply rejected={prev_index} {hint}{voting_status}")
                 }
             }
         }
         Message::Heartbeat(m) => format!("Heartbeat commit={} round={}", m.commit, m.round),
         Message::HeartbeatReply(m) => {
-            format!("HeartbeatReply round={}{}", m.round, standing(m.standing))
+            format!("HeartbeatReply round={}{}", m.round, status_suffix(m.standing))
         }
         Message::TimeoutNow(_) => "TimeoutNow".to_owned(),
         Message::SnapshotOffer(m) => format!("SnapshotOffer {}/{}", m.snapshot_term, m.index),
         Message::Census(m) => return format!("Census of {}", m.incarnation),
         Message::Quiesce(m) => format!("Quiesce last={}", m.last),
         Message::Quiesced(m) => format!("Quiesced last={} asleep={}", m.last, m.asleep),
-        Message::ReadIndex(m) => format!("ReadIndex id={}{}", m.id, standing(m.standing)),
+        Message::ReadIndex(m) => format!("ReadIndex id={}{}", m.id, status_suffix(m.standing)),
         Message::ReadIndexReply(m) => {
             format!("ReadIndexReply id={} {}/{}", m.id, m.committed.term, m.committed.index)
         }
@@ -108,8 +108,8 @@ pub fn effects(ready: &Ready, lines: &mut Vec<String>) {
     }
     if let Some(hs) = ready.hard_state {
         let vote = hs.vote.map_or("nobody".to_owned(), |vote| vote.to_string());
-        let (term, commit, standing) = (hs.term, hs.commit, standing(hs.standing));
-        lines.push(format!("stores term={term} vote={vote} commit={commit}{standing}"));
+        let (term, commit, voting_status) = (hs.term, hs.commit, status_suffix(hs.standing));
+        lines.push(format!("stores term={term} vote={vote} commit={commit}{voting_status}"));
     }
     if !ready.entries.is_empty() {
         lines.push(format!("stores {}", entries(&ready.entries)));
@@ -146,7 +146,7 @@ pub fn effects(ready: &Ready, lines: &mut Vec<String>) {
 pub fn status(raft: &Raft) -> String {
     let status = raft.status();
     let leader = status.soft.leader.map_or("nobody".to_owned(), |leader| leader.to_string());
-    let standing = raft.standing().map_or(" blank".to_owned(), standing);
+    let voting_status = raft.voting_status().map_or(" blank".to_owned(), status_suffix);
     let base = match raft.log().base_index() {
         LogIndex(0) => String::new(),
         index => format!(" base={index}"),
@@ -155,6 +155,6 @@ pub fn status(raft: &Raft) -> String {
     let (durable, commit) = (status.durable, status.commit);
     format!(
         "{role:?} term={term} leader={leader}{base} last={last} durable={durable} \
-         commit={commit}{standing}"
+         commit={commit}{voting_status}"
     )
 }

@@ -78,7 +78,7 @@ struct Faults {
     /// Chance that a crash also loses the disk.
     wipe: usize,
     /// Whether nodes without data run a bootstrap probe.
-    census: bool,
+    bootstrap_probe: bool,
     /// Chance that a leader is asked for a membership change.
     churn: usize,
     /// Chance that an election message is delayed for a long time. Other messages have a tenth of
@@ -136,7 +136,7 @@ struct Run {
     transferred: usize,
     wipes: usize,
     installed: usize,
-    cold: usize,
+    fetches: usize,
     /// Number of accepted membership changes.
     changes: usize,
     /// The initial voters.
@@ -161,7 +161,7 @@ impl Run {
             evict: [0, 5, 50][random.below(3)],
             snapshot: [0, 15, 90][random.below(3)],
             wipe: [0, 30, 70][random.below(3)],
-            census: random.percent(40),
+            bootstrap_probe: random.percent(40),
             churn: [0, 0, 20, 80][random.below(4)],
             behind: [0, 5, 30][random.below(3)],
             lease: seed % 3 == 1,
@@ -174,7 +174,7 @@ impl Run {
         let cluster = Cluster::with_spares(size, spares, seed, |config| {
             config.fetch_bytes_max = fetch_bytes;
             config.lease = faults.lease.then_some(LeaseConfig { drift_ppm: DRIFT_PPM });
-            config.blank = faults.census.then_some(0);
+            config.blank = faults.bootstrap_probe.then_some(0);
             config.election_timeout = Duration::from_millis(100);
             config.heartbeat_interval = Duration::from_millis(20);
             config.inflight_messages_max = window;
@@ -212,7 +212,7 @@ impl Run {
             transferred: 0,
             wipes: 0,
             installed: 0,
-            cold: 0,
+            fetches: 0,
             changes: 0,
             initial: Configuration::of_voters((1..=size).map(NodeId)).unwrap(),
             proposals: 0,
@@ -488,7 +488,7 @@ impl Run {
 
     fn fetch(&mut self, id: NodeId, works: bool) {
         if let Some(event) = self.cluster.finish_fetch(id, works) {
-            self.cold += 1;
+            self.fetches += 1;
             self.step(id, event);
         }
     }
@@ -682,7 +682,7 @@ impl Run {
             transfers: self.transferred,
             wipes: self.wipes,
             installed: self.installed,
-            cold: self.cold,
+            fetches: self.fetches,
             changes: self.changes,
             dead: self.dead.len(),
         }
@@ -700,7 +700,7 @@ struct Outcome {
     transfers: usize,
     wipes: usize,
     installed: usize,
-    cold: usize,
+    fetches: usize,
     changes: usize,
     dead: usize,
 }
@@ -751,7 +751,7 @@ fn clusters_stay_safe_under_faults_and_live_after_them() {
         total.transfers += outcome.transfers;
         total.wipes += outcome.wipes;
         total.installed += outcome.installed;
-        total.cold += outcome.cold;
+        total.fetches += outcome.fetches;
         total.changes += outcome.changes;
         total.dead += outcome.dead;
     }
@@ -767,7 +767,7 @@ fn clusters_stay_safe_under_faults_and_live_after_them() {
     assert!(total.installed > 3 * seeds / 4, "hardly any snapshots installed: {total:?}");
     assert!(total.changes > 2 * seeds / 3, "hardly any changes of members: {total:?}");
     assert!(total.dead > seeds / 4, "hardly any nodes that never return: {total:?}");
-    assert!(total.cold > 10 * seeds, "hardly anything fetched: {total:?}");
+    assert!(total.fetches > 10 * seeds, "hardly anything fetched: {total:?}");
     eprintln!("{seeds} seeds: {total:?}");
 }
 

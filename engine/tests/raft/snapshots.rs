@@ -67,8 +67,8 @@ fn installed(term: u64, index: u64) -> Event {
 
 fn accepted(term: u64, matched: u64) -> Message {
     let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    let standing = VotingStatus::Member;
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing })
+    let status = VotingStatus::Member;
+    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: status })
 }
 
 /// Elects a replica with the vote of node 2 and makes its log durable.
@@ -103,7 +103,7 @@ fn elect(raft: &mut Raft) -> Ready {
 fn an_offer_is_contact_with_the_leader() {
     let mut raft = start(1, &[(1, 1)]);
     let ready = tell(&mut raft, 2, offer(3, (2, 9)));
-    assert_eq!(ready.offered, None, "not before the disk knows of the term");
+    assert_eq!(ready.offered, None, "not before the term is durable");
     assert_eq!((raft.term(), raft.leader()), (Term(3), Some(NodeId(2))));
     step(&mut raft, Event::Durable(ready.write_mark.unwrap()));
     let ready = tell(&mut raft, 2, offer(3, (2, 9)));
@@ -183,7 +183,7 @@ fn nothing_is_acknowledged_before_the_new_base_is_durable() {
 }
 
 #[test]
-fn a_snapshot_that_is_no_news_changes_nothing() {
+fn a_redundant_snapshot_changes_nothing() {
     let mut raft = start(2, &[(1, 1), (2, 2), (2, 3)]);
     tell(&mut raft, 2, append(2, (2, 3), 3, &[]));
     assert!(!raft.needs_snapshot(LogIndex(3)) && raft.needs_snapshot(LogIndex(4)));
@@ -264,7 +264,7 @@ fn a_leader_evicts_only_what_is_committed() {
 }
 
 #[test]
-fn a_new_leader_with_cold_uncommitted_entries_commits_them() {
+fn a_new_leader_commits_evicted_uncommitted_entries() {
     let mut raft = start(1, &[(1, 1), (1, 2), (1, 3)]);
     raft.evict_to(LogIndex(2));
     elect(&mut raft);

@@ -206,7 +206,7 @@ fn a_failed_write_is_never_tried_again() {
             if let (Err(error), None) = (&result, &first) {
                 first = Some(error.clone());
             }
-            assert_eq!(result.err(), first, "the first failure is told again and again");
+            assert_eq!(result.err(), first, "every call returns the first failure");
         }
         assert!(first.is_some());
         assert!(receiver.sync().await.is_err());

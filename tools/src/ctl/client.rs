@@ -166,12 +166,12 @@ impl AdminClient {
         CallError::Broken { address: self.address.clone(), reason }
     }
 
-    fn exchange(&mut self, envelope: &Envelope, patience: Duration) -> io::Result<Reply> {
+    fn exchange(&mut self, envelope: &Envelope, timeout: Duration) -> io::Result<Reply> {
         let mut line = serde_json::to_vec(envelope)?;
         line.push(b'\n');
         let stream = self.stream.get_mut();
-        stream.socket().set_write_timeout(Some(patience))?;
-        stream.socket().set_read_timeout(Some(patience))?;
+        stream.socket().set_write_timeout(Some(timeout))?;
+        stream.socket().set_read_timeout(Some(timeout))?;
         stream.write_all(&line)?;
         stream.flush()?;
         line.clear();

@@ -197,7 +197,7 @@ fn introduce(
         }
         progress.say(format!("adding node {} as a member", member.id));
         while let Some(error) =
-            change_book(session, &[], &Request::AddMember { member: member.to_string() })?
+            change_members(session, &[], &Request::AddMember { member: member.to_string() })?
         {
             progress.say(error.to_string());
         }
@@ -219,7 +219,7 @@ fn introduce(
 
 /// Asks a responding node that is not in `except` to change the member table. Returns `Some` with
 /// the error if the request failed and can be retried.
-fn change_book(
+fn change_members(
     session: &mut Session,
     except: &[NodeId],
     request: &Request,
@@ -366,7 +366,8 @@ fn take_out(
 ) -> Result<(), CtlError> {
     for node in nodes {
         progress.say(format!("node {node} is no longer a member"));
-        while let Some(error) = change_book(session, nodes, &Request::RemoveMember { id: node.0 })?
+        while let Some(error) =
+            change_members(session, nodes, &Request::RemoveMember { id: node.0 })?
         {
             progress.say(error.to_string());
             reach(session, progress, goals)?;

@@ -35,7 +35,7 @@ pub struct Session {
     /// The address at which each node was last reached.
     reached: BTreeMap<NodeId, String>,
     /// The newest member record of each node, including removed nodes.
-    book: BTreeMap<NodeId, MemberInfo>,
+    member_table: BTreeMap<NodeId, MemberInfo>,
     cluster: Option<String>,
     /// The cluster UUID of each node that has reported one.
     uuids: BTreeMap<NodeId, String>,
@@ -48,12 +48,12 @@ impl Session {
     /// Creates a session that starts at one of `addresses` and expires after `timeout`.
     #[must_use]
     pub fn new(addresses: Vec<String>, timeout: Duration) -> Self {
-        let (reached, book, uuids) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (reached, member_table, uuids) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let deadline = Instant::now() + timeout;
         Self {
             addresses,
             reached,
-            book,
+            member_table,
             cluster: None,
             uuids,
             credentials: Credentials::default(),
@@ -104,20 +104,20 @@ impl Session {
 
     /// Returns the current members according to the newest records.
     fn members(&self) -> Vec<MemberInfo> {
-        self.book.values().filter(|member| !member.removed).cloned().collect()
+        self.member_table.values().filter(|member| !member.removed).cloned().collect()
     }
 
     fn is_member(&self, id: u64) -> bool {
-        self.book.get(&NodeId(id)).is_some_and(|member| !member.removed)
+        self.member_table.get(&NodeId(id)).is_some_and(|member| !member.removed)
     }
 
     /// Merges a node's member records. At equal versions the contact's record wins, because the
     /// `up` flag changes often.
     fn note(&mut self, members: Vec<MemberInfo>, is_contact: bool) {
         for member in members {
-            let known = self.book.get(&NodeId(member.id)).map(|known| known.version);
+            let known = self.member_table.get(&NodeId(member.id)).map(|known| known.version);
             if known.is_none_or(|v| v < member.version || is_contact && v == member.version) {
-                self.book.insert(NodeId(member.id), member);
+                self.member_table.insert(NodeId(member.id), member);
             }
         }
     }
@@ -125,7 +125,7 @@ impl Session {
     /// Returns whether any node lists `node` as a current or removed member.
     #[must_use]
     pub fn knows(&self, node: NodeId) -> bool {
-        self.book.contains_key(&node)
+        self.member_table.contains_key(&node)
     }
 
     /// Polls all `members` concurrently. `contact` is the first node contacted.
@@ -134,7 +134,7 @@ impl Session {
         members: Vec<MemberInfo>,
         contact: &NodeStatus,
     ) -> BTreeMap<NodeId, Node> {
-        let own = self.book.get(&NodeId(contact.node)).cloned();
+        let own = self.member_table.get(&NodeId(contact.node)).cloned();
         let asked: Vec<(MemberInfo, Result<Said, String>)> = thread::scope(|scope| {
             let threads: Vec<_> = members
                 .into_iter()

@@ -199,7 +199,7 @@ impl<W: Workload> Clients<W> {
     }
 
     /// Starts a client that frees space in every shard, retrying until it succeeds.
-    pub fn start_relief(self: &Rc<Self>, client: u32) {
+    pub fn start_freeing_space(self: &Rc<Self>, client: u32) {
         self.start_list(client, W::relief);
     }
 

@@ -174,7 +174,7 @@ impl Cluster {
 
 /// An event found by polling the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum NodeEvent {
     /// A node that was asked to stop has stopped.
     Stopped(usize),
     /// A disk operation failed. The node must be restarted after dropping its disk's cache.
@@ -298,8 +298,8 @@ impl Cluster {
         self.nodes[at].device.begin_process();
         let process = process_id(at, self.nodes[at].incarnation + 1);
         let instance = self.random.u128(..);
-        let (service, news, heard) = self.open_members(at);
-        let config = self.core_config(at, instance, &service, news);
+        let (service, queue, heard) = self.open_members(at);
+        let config = self.core_config(at, instance, &service, queue);
         let until_upgrade = self.until_upgrade();
         let node = &mut self.nodes[at];
         for core in 0..node.disks.len() {
@@ -325,8 +325,8 @@ impl Cluster {
                 .spawn(process, vary_limit(env.clone(), self.world.clone(), memory_limit.clone()));
         }
         let (file, mailboxes) = (node.members.clone(), config.mailboxes.clone());
-        let keeper = members::keep(env, service, file, heard, mailboxes, until_upgrade);
-        self.world.spawn(process, keeper);
+        let membership_task = members::keep(env, service, file, heard, mailboxes, until_upgrade);
+        self.world.spawn(process, membership_task);
         for core in 0..node.disks.len() {
             let mut config = config.clone();
             config.core = CoreId(core as u16);
@@ -368,7 +368,7 @@ impl Cluster {
         &mut self,
         at: usize,
     ) -> (MembershipService, MembershipQueue, MembershipEvents) {
-        let (news, heard) = MembershipQueue::new();
+        let (queue, heard) = MembershipQueue::new();
         let node = &self.nodes[at];
         let beginning = Beginning {
             nodes: self.nodes.iter().map(|node| node.id).collect(),
@@ -378,7 +378,7 @@ impl Cluster {
             ordered: node.disk_number == 1 && node.voters == [node.id],
             found_after: Duration::from_millis(self.random.u64(0..100)),
         };
-        (members::open(node.id, beginning, &node.members), news, heard)
+        (members::open(node.id, beginning, &node.members), queue, heard)
     }
 
     fn core_config(
@@ -386,10 +386,10 @@ impl Cluster {
         at: usize,
         instance: u128,
         service: &MembershipService,
-        news: MembershipQueue,
+        queue: MembershipQueue,
     ) -> CoreConfig {
         let (settings, node) = (&self.settings, &self.nodes[at]);
-        let MemberUpdate { identity, book, members } =
+        let MemberUpdate { identity, book: table, members } =
             members::update(service, !self.until_upgrade().is_zero());
         let cores = node.disks.len() as u16;
         CoreConfig {
@@ -400,8 +400,8 @@ impl Cluster {
             cores,
             shards: settings.shards,
             members,
-            book,
-            news: Some(news),
+            book: table,
+            news: Some(queue),
             join: None,
             voters: node.voters.clone(),
             instance,
@@ -572,8 +572,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a node with an undamaged disk refuses to start.
-    pub fn look(&mut self) -> Result<Vec<News>, String> {
-        let mut news = Vec::new();
+    pub fn look(&mut self) -> Result<Vec<NodeEvent>, String> {
+        let mut events = Vec::new();
         for at in 0..self.len() {
             if !matches!(self.nodes[at].health, Health::Up | Health::Stopping) {
                 continue;
@@ -591,9 +591,9 @@ impl Cluster {
                 node.disk_failed = true;
                 self.world.story(|| format!("node {} refuses: {}", node.id, refusal.text));
                 if !refusal.damage && !node.damaged {
-                    news.push(News::Failed(at));
+                    events.push(NodeEvent::Failed(at));
                 } else if node.damaged {
-                    news.push(News::Lost(at));
+                    events.push(NodeEvent::Lost(at));
                 } else {
                     return Err(format!(
                         "node {} refuses to start, but nothing has damaged its disk: {}",
@@ -612,13 +612,13 @@ impl Cluster {
                 }
                 self.world.story(|| format!("node {} has stopped", node.id));
                 self.checks.ended(node.id);
-                news.push(News::Stopped(at));
+                events.push(NodeEvent::Stopped(at));
             } else if self.checks.take_storage_failure(node.id) {
                 node.disk_failed = true;
-                news.push(News::Failed(at));
+                events.push(NodeEvent::Failed(at));
             }
         }
-        Ok(news)
+        Ok(events)
     }
 }
 

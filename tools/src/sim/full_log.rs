@@ -40,7 +40,7 @@ use super::world::{ProcessId, Step, World};
 /// The process that owns the log.
 const PROCESS: ProcessId = ProcessId(1);
 /// Maximum virtual time to open the log, or to recover from a full log.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 /// Interval at which a core checks for free space and maintains its log.
 const TICK: Duration = Duration::from_millis(5);
 
@@ -488,10 +488,10 @@ impl<'w> Scenario<'w> {
         what: &str,
         done: impl Fn(&Model) -> bool,
     ) -> Result<(), Finding> {
-        if self.run_until(self.world.now() + PATIENCE, done)? {
+        if self.run_until(self.world.now() + TIME_LIMIT, done)? {
             return Ok(());
         }
-        Err(Finding { invariant, message: format!("{what} after {PATIENCE:?}") })
+        Err(Finding { invariant, message: format!("{what} after {TIME_LIMIT:?}") })
     }
 
     /// Runs the world, and returns true if `done` holds before `until`.

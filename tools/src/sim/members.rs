@@ -76,9 +76,9 @@ fn record(id: NodeId) -> MemberRecord {
 /// upgrade is complete.
 #[must_use]
 pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
-    let Knowledge { identity, book, .. } = service.knowledge();
+    let Knowledge { identity, book: table, .. } = service.knowledge();
     let own = service.own();
-    let others = book.members().filter(|record| record.id != own.id);
+    let others = table.members().filter(|record| record.id != own.id);
     let view = |record: &MemberRecord| MemberView {
         id: record.id,
         client_host: record.client_host.clone(),
@@ -90,11 +90,11 @@ pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
         up: false,
     };
     let members = others.chain([own]).map(view).collect();
-    let mut book = book.clone();
+    let mut table = table.clone();
     if is_upgrading {
-        book.set_stage(book.stage().min(UpgradeStage::Committed));
+        table.set_stage(table.stage().min(UpgradeStage::Committed));
     }
-    MemberUpdate { identity: *identity, book: Arc::new(book), members }
+    MemberUpdate { identity: *identity, book: Arc::new(table), members }
 }
 
 /// Runs the membership service for the lifetime of the process.
@@ -102,7 +102,7 @@ pub async fn keep(
     env: SimEnv,
     mut service: MembershipService,
     file: File,
-    news: MembershipEvents,
+    events: MembershipEvents,
     mailboxes: Vec<Mailbox>,
     until_upgrade: Duration,
 ) {
@@ -117,8 +117,8 @@ pub async fn keep(
             true => is_upgrading.then(|| until_upgrade.saturating_sub(now).max(LOOK_INTERVAL)),
             false => Some(LOOK_INTERVAL),
         };
-        let event = next(&env, &news, timeout).await;
-        std::iter::from_fn(|| news.next_report()).for_each(|report| service.report(report));
+        let event = next(&env, &events, timeout).await;
+        std::iter::from_fn(|| events.next_report()).for_each(|report| service.report(report));
         match event {
             Some(MembershipEvent::Heard { from, protocol, list }) => {
                 service.hear(now, (from, protocol), list, random);
@@ -159,13 +159,13 @@ pub async fn keep(
 /// Returns the next event, or `None` after `timeout`.
 async fn next(
     env: &SimEnv,
-    news: &MembershipEvents,
+    events: &MembershipEvents,
     timeout: Option<Duration>,
 ) -> Option<MembershipEvent> {
-    let mut arrived = pin!(poll_fn(|cx: &mut Context<'_>| news.poll_next(cx)));
+    let mut arrived = pin!(poll_fn(|cx: &mut Context<'_>| events.poll_next(cx)));
     let Some(timeout) = timeout else { return Some(arrived.await) };
     match select(arrived.as_mut(), pin!(env.sleep(timeout))).await {
-        Either::Left((news, _)) => Some(news),
+        Either::Left((event, _)) => Some(event),
         Either::Right(_) => None,
     }
 }

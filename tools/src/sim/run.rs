@@ -37,7 +37,7 @@ use fastrand::Rng;
 
 use super::checks::decides;
 use super::client::{Clients, Tally};
-use super::cluster::{Cluster, Health, News};
+use super::cluster::{Cluster, Health, NodeEvent};
 use super::connections::Users;
 use super::disk::SimDevice;
 use super::full_log;
@@ -411,7 +411,7 @@ impl<W: Workload> Driver<W> {
 
     /// Checks that clients finish some work and read the whole state within the time limit.
     fn work_must_get_done(&mut self, first_client: u32) -> Result<(), Failure> {
-        let deadline = self.world.now() + self.patience();
+        let deadline = self.world.now() + self.time_limit();
         self.start_clients(first_client, 3, deadline);
         self.clients.start_final_reads(first_client + 500);
         let are_done = |driver: &Self| {
@@ -420,7 +420,7 @@ impl<W: Workload> Driver<W> {
         if !self.advance(deadline, are_done)? {
             let message = format!(
                 "clients got no answer within {:?} although a majority was healthy and connected: {}",
-                self.patience(),
+                self.time_limit(),
                 self.checks.describe()
             );
             return Err(self.failure("progress", message));
@@ -449,14 +449,14 @@ impl<W: Workload> Driver<W> {
             self.operators.tidy_up(self.settings.shards);
         }
         let sound = self.sound();
-        let deadline = self.world.now() + self.patience();
+        let deadline = self.world.now() + self.time_limit();
         let ids: Vec<NodeId> = sound.iter().map(|at| NodeId(*at as u64 + 1)).collect();
         let commits = self.checks.commits();
         if !self.advance(deadline, |driver| driver.checks.have_converged(&ids, &commits))? {
             let message = format!(
                 "replicas of nodes {} did not converge within {:?}: {}",
                 list(&sound),
-                self.patience(),
+                self.time_limit(),
                 self.checks.describe()
             );
             return Err(self.failure("convergence", message));
@@ -475,12 +475,12 @@ impl<W: Workload> Driver<W> {
             self.revive(*at);
         }
         self.work_must_get_done(2000)?;
-        let deadline = self.world.now() + self.patience();
+        let deadline = self.world.now() + self.time_limit();
         if self.advance(deadline, |driver| driver.workload.borrow().is_done())? {
             return Ok(());
         }
         let message =
-            format!("the workload did not finish on its own within {:?}", self.patience());
+            format!("the workload did not finish on its own within {:?}", self.time_limit());
         Err(self.failure("progress", message))
     }
 
@@ -498,7 +498,7 @@ impl<W: Workload> Driver<W> {
     }
 
     /// Returns the time limit for a healthy majority to finish any task.
-    fn patience(&self) -> Duration {
+    fn time_limit(&self) -> Duration {
         Duration::from_secs(120) + 200 * self.settings.election_timeout()
     }
 
@@ -570,15 +570,15 @@ impl<W: Workload> Driver<W> {
     }
 
     fn look(&mut self) -> Result<(), Failure> {
-        let news = self.cluster.borrow_mut().look();
-        let news = news.map_err(|message| self.failure("refused_start", message))?;
-        for news in news {
-            match news {
-                News::Stopped(_) => {} // its restart is on the agenda
-                News::Lost(at) => {
+        let events = self.cluster.borrow_mut().look();
+        let events = events.map_err(|message| self.failure("refused_start", message))?;
+        for event in events {
+            match event {
+                NodeEvent::Stopped(_) => {} // its restart is on the agenda
+                NodeEvent::Lost(at) => {
                     self.cluster.borrow_mut().lose(at, "it refuses its damaged disk");
                 }
-                News::Failed(at) => {
+                NodeEvent::Failed(at) => {
                     // An operator notices after a while.
                     let delay = self.rng.u64(..2 * self.settings.election_timeout_ms);
                     let fault =

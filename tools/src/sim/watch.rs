@@ -195,8 +195,8 @@ impl Checks {
         net.set_arrival_tap(Rc::new(move |frame| {
             let (from, to) = (NodeId(frame.from.0.into()), NodeId(frame.to.0.into()));
             let now = inner.world.now();
-            if frame.is_pulse() {
-                inner.contact.borrow_mut().pulsed(from, to, now);
+            if frame.is_node_heartbeat() {
+                inner.contact.borrow_mut().note_heartbeat(from, to, now);
             }
             // Frames corrupted by the network are skipped, because their receivers reject them too.
             for (shard, _) in frame.messages().unwrap_or_default() {

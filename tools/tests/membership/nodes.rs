@@ -21,7 +21,7 @@ use crate::support::wait::{self, SOON};
 pub const NODES: u64 = 6;
 
 /// Command timeout. It is generous because the machine may be slow and busy.
-const PATIENCE: &str = "--timeout-s 120";
+const TIMEOUT_FLAG: &str = "--timeout-s 120";
 
 /// Size of a log segment: small, since no test here writes much.
 const SEGMENT_MIB: u64 = 16;
@@ -223,12 +223,12 @@ impl Nodes {
 
     /// Starts `coraclectl` with a long timeout, unless `line` has its own `--timeout-s`.
     pub fn begin(&self, line: &str) -> Running {
-        let patience = if line.contains("--timeout-s") { "" } else { PATIENCE };
+        let timeout_flag = if line.contains("--timeout-s") { "" } else { TIMEOUT_FLAG };
         let admin = |id: &u64| format!("127.0.0.1:{}", self.ports.admin(*id));
         let admin: Vec<String> = self.running.keys().map(admin).collect();
         let child = Command::new(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["--admin", &admin.join(",")])
-            .args(patience.split_whitespace())
+            .args(timeout_flag.split_whitespace())
             .args(line.split_whitespace())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -102,7 +102,7 @@
 //! let set = Entry::Set { at_ms: 1_000, payload: Bytes::from_static(b"wake up") };
 //! apply(&mut machine, &set.encode())?;
 //! assert_eq!(machine.times().at_unix_ms, Some(1_000));
-//! // What the core of the leader does when its clock shows that:
+//! // The leader's core does this when its clock reaches that time:
 //! let call = HookCall { shard: ShardId(0), term: Term(1), unix_ms: 1_003, interval: false };
 //! for fire in machine.call(call) {
 //!     apply(&mut machine, &fire)?;

@@ -13,9 +13,9 @@ use futures_util::future::{Either, select};
 use crate::env::Env;
 use crate::limits::{DIAL_PAUSE_LOCAL_MAX, DIAL_PAUSE_MAX, DIAL_PAUSE_MIN};
 use crate::transport::connection::PeerCore;
-use crate::transport::manager::bell::{Bell, Heard};
+use crate::transport::manager::notifier::{Heard, Notifier};
 use crate::transport::manager::{
-    ConnectionManager, DialError, Peer, Purpose, read_book, say_hello,
+    ConnectionManager, DialError, Peer, Purpose, read_member_table, say_hello,
 };
 use crate::{CoreId, NodeId, ShardId};
 
@@ -89,10 +89,10 @@ async fn meet<E: Env>(
     let (theirs, mut reader, _writer, received) =
         say_hello(env, manager, member, CoreId(0), Purpose::Introduction).await?;
     let ours = manager.endpoint.cluster.identity.get();
-    if manager.endpoint.cluster.has_keeper()
+    if manager.endpoint.cluster.has_membership_service()
         && ours.map(|own| own.uuid) != theirs.identity.map(|id| id.uuid)
     {
-        let list = read_book(env, &mut reader, received).await?;
+        let list = read_member_table(env, &mut reader, received).await?;
         // If the queue is full, the table is requested again later.
         let _ = manager.endpoint.cluster.hear_members(theirs.node, theirs.protocol, list);
     }
@@ -116,7 +116,7 @@ async fn dial<E: Env>(
                 Ok((hello, reader, writer, received)) => {
                     pause.begin_anew();
                     reported.clear();
-                    peer.meet.ring(); // the handshake may have reported a new core count
+                    peer.meet.notify(); // the handshake may have reported a new core count
                     if is_needed() {
                         manager.run_link(&env, &hello, (reader, writer), received).await;
                     }
@@ -125,7 +125,7 @@ async fn dial<E: Env>(
                     // The member may have lost its disk, and needs a new introduction to learn the
                     // cluster.
                     if matches!(error, DialError::Busy(_)) && peer.agrees.replace(false) {
-                        peer.meet.ring();
+                        peer.meet.notify();
                     }
                     report(&PeerCore { node: member, core }, &error, &mut reported);
                 }
@@ -182,19 +182,19 @@ impl Pause {
         self.attempts = 0;
     }
 
-    /// Waits for the backoff delay or a notification on `bell`, whichever comes first. If `content`
-    /// is set, waits only for the notification.
-    pub(crate) async fn wait<E: Env>(&mut self, env: &E, bell: &Bell, content: bool) {
+    /// Waits for the backoff delay or a notification on `notifier`, whichever comes first. If
+    /// `content` is set, waits only for the notification.
+    pub(crate) async fn wait<E: Env>(&mut self, env: &E, notifier: &Notifier, content: bool) {
         if content {
             self.attempts = 0;
-            return bell.wait(&mut self.heard).await;
+            return notifier.wait(&mut self.heard).await;
         }
         let base = DIAL_PAUSE_MIN.saturating_mul(1 << self.attempts.min(10)).min(self.longest);
         self.attempts += 1;
         let jitter = base.mul_f64((env.random() % 1000) as f64 / 2000.0);
         let sleep = pin!(env.sleep(base / 2 + jitter));
-        let rung = pin!(bell.wait(&mut self.heard));
-        if let Either::Right(_) = select(sleep, rung).await {
+        let notified = pin!(notifier.wait(&mut self.heard));
+        if let Either::Right(_) = select(sleep, notified).await {
             sometimes!(dial_poked);
             self.attempts = 0;
         }

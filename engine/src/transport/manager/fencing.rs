@@ -9,7 +9,7 @@ use crate::NodeId;
 use crate::env::{Env, StreamReader};
 use crate::identity::IDENTITY_SINCE;
 use crate::transport::handshake::DialError;
-use crate::transport::manager::{ConnectionManager, read_book};
+use crate::transport::manager::{ConnectionManager, read_member_table};
 use crate::transport::members::Observed;
 use crate::transport::wire::{Hello, RefuseReason};
 
@@ -41,7 +41,7 @@ impl ConnectionManager {
         match (reason, peer.acceptance.get()) {
             // The member may have lost its disk and founded a new cluster. An introduction sends it
             // the member table that proves this.
-            (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.ring(),
+            (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.notify(),
             (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
                 peer.acceptance.set(Acceptance::DuplicateSince(now));
             }
@@ -73,7 +73,7 @@ pub(super) async fn read_claim<E: Env>(
     if !is_foreign || from.cluster_id != own.cluster_id || from.shards != own.shards {
         return;
     }
-    let Ok(list) = read_book(env, reader, received).await else { return };
+    let Ok(list) = read_member_table(env, reader, received).await else { return };
     let record = |id| list.records.iter().find(|record| record.id == id);
     let is_genuine = record(from.node).is_some_and(|caller| reader.peer_may_be(&caller.peer_host));
     if let Some(claim) = record(own.node).filter(|_| is_genuine) {

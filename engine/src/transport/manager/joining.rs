@@ -10,10 +10,10 @@
 use std::rc::Rc;
 
 use crate::env::Env;
-use crate::transport::manager::bell::Bell;
 use crate::transport::manager::dialling::{Pause, report};
+use crate::transport::manager::notifier::Notifier;
 use crate::transport::manager::{
-    ConnectionManager, DialError, Purpose, exchange_hellos, read_book,
+    ConnectionManager, DialError, Purpose, exchange_hellos, read_member_table,
 };
 use crate::transport::wire::RefuseReason;
 
@@ -30,7 +30,7 @@ pub(crate) async fn join<E: Env>(env: E, manager: Rc<ConnectionManager>, address
             Ok(_) => {}
             Err(error) => report(&peer, &explained(&manager, error), &mut reported),
         }
-        pause.wait(&env, &Bell::default(), false).await;
+        pause.wait(&env, &Notifier::default(), false).await;
     }
 }
 
@@ -42,7 +42,7 @@ async fn ask<E: Env>(
 ) -> Result<usize, DialError> {
     let (theirs, mut reader, _writer, received) =
         exchange_hellos(env, manager, address, Purpose::Introduction).await?;
-    let list = read_book(env, &mut reader, received).await?;
+    let list = read_member_table(env, &mut reader, received).await?;
     let members = list.records.iter().filter(|record| !record.removed).count();
     if !manager.endpoint.cluster.hear_members(theirs.node, theirs.protocol, list) {
         tracing::debug!("cannot queue the member list from node {}", theirs.node);
@@ -54,7 +54,7 @@ async fn ask<E: Env>(
 fn explained(manager: &ConnectionManager, error: DialError) -> DialError {
     let DialError::Refused { peer, reason, text } = error else { return error };
     let id = manager.own.node;
-    let own = manager.endpoint.cluster.book.borrow().get(id).map(ToString::to_string);
+    let own = manager.endpoint.cluster.member_table.borrow().get(id).map(ToString::to_string);
     let add = own.unwrap_or_else(|| format!("{id}=CLIENT_HOST:PORT,PEER_HOST:PORT"));
     let text = match reason {
         RefuseReason::UnknownNode => {

@@ -68,7 +68,7 @@ impl ConnectionManager {
             cluster.report(hello.node, Observed::Greeting(greeting));
         }
         let is_behind = own == UpgradeStage::Reversible && stage == UpgradeStage::Complete;
-        (is_behind && purpose == Purpose::PeerConnection && cluster.has_keeper())
+        (is_behind && purpose == Purpose::PeerConnection && cluster.has_membership_service())
             .then(|| format!("node {} has not stored the new data format yet", self.own.node))
     }
 }

@@ -41,7 +41,7 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::identity::{ClusterIdentity, ClusterUuid, Comparison, IDENTITY_SINCE, Phase, compare};
 use crate::transport::members::upgrade::{FLOOR_VERSION, Greeting, Greetings, UpgradeStage};
-use crate::transport::members::{BookError, Fence, MemberList, MemberRecord, MemberTable};
+use crate::transport::members::{Fence, MemberList, MemberRecord, MemberTable, MemberTableError};
 
 /// The membership state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -186,13 +186,13 @@ impl MembershipService {
     /// Creates the service from the persisted state. `found` is `None` for a blank disk.
     #[must_use]
     pub fn new(found: Option<Knowledge>, voters: Vec<NodeId>, start: Start) -> Self {
-        let Knowledge { identity, join, book, .. } = found.unwrap_or_default();
+        let Knowledge { identity, join, book: table, .. } = found.unwrap_or_default();
         let moved = identity.is_some()
-            && book.get(start.own.id).is_some_and(|last| !last.has_peer_address_of(&start.own));
-        let table_lost = identity.is_some() && book.is_empty();
-        let mut book = configured(book, &start);
-        announce(&mut book, &start.own);
-        let knowledge = Knowledge { identity, voters, join, book };
+            && table.get(start.own.id).is_some_and(|last| !last.has_peer_address_of(&start.own));
+        let table_lost = identity.is_some() && table.is_empty();
+        let mut table = configured(table, &start);
+        announce(&mut table, &start.own);
+        let knowledge = Knowledge { identity, voters, join, book: table };
         let mut service = Self {
             knowledge,
             start,
@@ -341,14 +341,14 @@ impl MembershipService {
     /// after every other change, before the state is persisted.
     pub fn advance_upgrade(&mut self) {
         let Some(identity) = self.knowledge.identity else { return };
-        let book = &mut self.knowledge.book;
+        let table = &mut self.knowledge.book;
         let was_founder = self.knowledge.voters.contains(&self.start.own.id);
-        if book.records().len() <= 1 && (self.table_lost || !was_founder) {
+        if table.records().len() <= 1 && (self.table_lost || !was_founder) {
             return; // there may be unknown members
         }
         let is_new = std::mem::take(&mut self.just_founded);
-        let stage = self.greetings.stage((self.start.own.id, identity.uuid), book, is_new);
-        book.stage = book.stage.max(stage);
+        let stage = self.greetings.stage((self.start.own.id, identity.uuid), table, is_new);
+        table.stage = table.stage.max(stage);
     }
 
     /// Processes another node's report while this node has no identity.
@@ -460,8 +460,8 @@ impl MembershipService {
     ///
     /// # Errors
     ///
-    /// Returns a [`BookError`] and leaves the table unchanged.
-    pub fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, BookError> {
+    /// Returns a [`MemberTableError`] and leaves the table unchanged.
+    pub fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, MemberTableError> {
         let record = match self.knowledge.book.get(record.id) {
             Some(known) => complete(&record, known),
             None => record,
@@ -484,23 +484,23 @@ impl MembershipService {
     }
 
     /// Updates this node's record in the member table. Returns the error if the update fails.
-    pub fn announce(&mut self) -> Option<BookError> {
+    pub fn announce(&mut self) -> Option<MemberTableError> {
         announce(&mut self.knowledge.book, &self.start.own)
     }
 }
 
 /// Applies the configured addresses of other members to the stored table. They get version 0, so
 /// they do not override other nodes' records, and any change that a member reports replaces them.
-fn configured(mut book: MemberTable, start: &Start) -> MemberTable {
+fn configured(mut table: MemberTable, start: &Start) -> MemberTable {
     // This node's own record is handled by `announce`, which propagates changes.
     for named in start.named.iter().filter(|named| named.id != start.own.id) {
-        if book.get(named.id).is_some_and(|known| !known.removed && !known.has_addresses_of(named))
+        if table.get(named.id).is_some_and(|known| !known.removed && !known.has_addresses_of(named))
         {
-            book.records.remove(&named.id);
+            table.records.remove(&named.id);
         }
-        book.merge([MemberRecord { version: 0, ..named.clone() }]);
+        table.merge([MemberRecord { version: 0, ..named.clone() }]);
     }
-    book
+    table
 }
 
 /// Fills the optional fields that `record` omits from `known`.
@@ -524,16 +524,16 @@ fn is_misknown(known: &MemberRecord, own: &MemberRecord) -> bool {
 }
 
 /// Updates this node's record in the member table, unless the node was removed.
-fn announce(book: &mut MemberTable, own: &MemberRecord) -> Option<BookError> {
-    let Some(known) = book.get(own.id) else {
-        book.merge([own.clone()]); // version 0: other nodes get this record from their configuration or by adding the node
+fn announce(table: &mut MemberTable, own: &MemberRecord) -> Option<MemberTableError> {
+    let Some(known) = table.get(own.id) else {
+        table.merge([own.clone()]); // version 0: other nodes get this record from their configuration or by adding the node
         return None;
     };
     if !is_misknown(known, own) {
         return None;
     }
     let own = as_of_own(own, known);
-    book.put(own).err()
+    table.put(own).err()
 }
 
 #[cfg(test)]

@@ -23,27 +23,27 @@ fn any_record() -> impl Strategy<Value = MemberRecord> {
     )
 }
 
-fn book(records: &[MemberRecord]) -> MemberTable {
-    let mut book = MemberTable::default();
-    book.merge(records.iter().cloned());
-    book
+fn table_of(records: &[MemberRecord]) -> MemberTable {
+    let mut table = MemberTable::default();
+    table.merge(records.iter().cloned());
+    table
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn all_who_hear_the_same_records_end_with_the_same_book(
+    fn the_same_records_yield_the_same_table(
         records in vec(any_record(), 0..30),
         split in any::<prop::sample::Index>(),
     ) {
-        let expected = book(&records);
+        let expected = table_of(&records);
         let backwards: Vec<_> = records.iter().rev().cloned().collect();
-        prop_assert_eq!(&book(&backwards), &expected);
+        prop_assert_eq!(&table_of(&backwards), &expected);
         // Two nodes each receive part of the records and then exchange tables, in one direction
         // repeatedly.
         let (first, second) = records.split_at(split.index(records.len() + 1));
-        let (mut one, mut other) = (book(first), book(second));
+        let (mut one, mut other) = (table_of(first), table_of(second));
         let told: Vec<_> = one.records().cloned().collect();
         other.merge(told.clone());
         one.merge(other.records().cloned());
@@ -55,7 +55,7 @@ proptest! {
 
     #[test]
     fn what_is_put_is_newer_than_all_that_was(records in vec(any_record(), 1..20), new in any_record()) {
-        let before = book(&records);
+        let before = table_of(&records);
         let mut after = before.clone();
         let put = after.put(new.clone()).unwrap().clone();
         prop_assert!(put.says_the_same(&new));
@@ -67,19 +67,19 @@ proptest! {
     }
 
     #[test]
-    fn a_book_never_outgrows_its_bound(ids in vec((1..500_u64, any::<bool>()), 0..300)) {
+    fn a_table_never_exceeds_its_limit(ids in vec((1..500_u64, any::<bool>()), 0..300)) {
         let mut all = MemberTable::default();
         for (id, removed) in ids {
             let changed = all.merge([MemberRecord { removed, ..record(id) }]);
             prop_assert!(changed.iter().all(|id| all.get(*id).is_some()));
-            prop_assert!(all.records().len() <= BOOK_RECORDS_MAX);
+            prop_assert!(all.records().len() <= MEMBER_RECORDS_MAX);
         }
     }
 }
 
 #[test]
 fn a_configured_address_is_the_own_affair_of_a_node_until_somebody_changes_it() {
-    let mut ours = book(&[record(1)]);
+    let mut ours = table_of(&[record(1)]);
     let theirs = MemberRecord::new(NodeId(1), ("z", 9), ("z", 9));
     assert!(ours.covers(NodeId(2), std::slice::from_ref(&theirs)));
     assert!(ours.merge([theirs.clone()]).is_empty());
@@ -97,13 +97,13 @@ fn one_member_too_many_is_refused_until_one_is_removed() {
     for id in 1..=MEMBERS_MAX as u64 {
         all.put(record(id)).unwrap();
     }
-    assert_eq!(all.put(record(99)), Err(BookError::Full));
+    assert_eq!(all.put(record(99)), Err(MemberTableError::Full));
     all.put(record(7)).unwrap();
     all.put(MemberRecord { removed: true, ..record(7) }).unwrap();
     assert_eq!(all.put(record(99)).unwrap().version, 1);
     assert_eq!(
         all.put(record(7)),
-        Err(BookError::Full),
+        Err(MemberTableError::Full),
         "re-adding a member also counts toward the limit"
     );
     assert_eq!(all.members().count(), MEMBERS_MAX);
@@ -141,11 +141,14 @@ fn what_can_not_be_used_is_named() {
     for host in ["", "a b", "a\n", "é", "a=b", "a,b", long.as_str()] {
         let bad = MemberRecord { client_host: host.to_owned(), ..record(1) };
         assert!(bad.flaw().is_some(), "{host:?}");
-        assert!(matches!(MemberTable::default().put(bad), Err(BookError::Flaw(_))));
+        assert!(matches!(MemberTable::default().put(bad), Err(MemberTableError::Flaw(_))));
     }
     let last = MemberRecord { version: MEMBER_VERSION_MAX, ..record(1) };
     assert_eq!(last.flaw(), None);
-    let mut book = book(&[last]);
+    let mut table = table_of(&[last]);
     let after = MemberRecord { removed: true, ..record(1) };
-    assert!(matches!(book.put(after), Err(BookError::Flaw(_))), "no version comes after the last");
+    assert!(
+        matches!(table.put(after), Err(MemberTableError::Flaw(_))),
+        "no version comes after the last"
+    );
 }

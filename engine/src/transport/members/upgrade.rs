@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::NodeId;
 use crate::identity::ClusterUuid;
-use crate::limits::BOOK_RECORDS_MAX;
+use crate::limits::MEMBER_RECORDS_MAX;
 use crate::transport::members::MemberTable;
 
 /// The version of the peer protocol that [`UpgradeStage`] refers to.
@@ -58,7 +58,7 @@ pub(super) struct Greetings {
 
 impl Greetings {
     pub(super) fn insert(&mut self, from: NodeId, greeting: Greeting, table: &MemberTable) {
-        if self.last.len() >= 2 * BOOK_RECORDS_MAX {
+        if self.last.len() >= 2 * MEMBER_RECORDS_MAX {
             self.last.retain(|id, _| table.get(*id).is_some());
             self.tables.retain(|id| table.get(*id).is_some());
         }

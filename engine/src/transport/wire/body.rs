@@ -99,7 +99,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
         Message::HeartbeatReply(m) => {
             out.put_u64_le(m.term.0);
             out.put_u64_le(m.round);
-            encode_standing(m.standing, out);
+            encode_voting_status(m.standing, out);
             out.put_u32_le(m.quiet_ms);
             out.put_i8(m.priority);
         }
@@ -125,7 +125,7 @@ pub(crate) fn encode_fixed(version: u8, message: &Message, out: &mut BytesMut) {
         Message::ReadIndex(m) => {
             out.put_u64_le(m.term.0);
             out.put_u64_le(m.id);
-            encode_standing(m.standing, out);
+            encode_voting_status(m.standing, out);
         }
         Message::ReadIndexReply(m) => {
             out.put_u64_le(m.term.0);
@@ -215,11 +215,11 @@ fn encode_append_reply(m: &AppendReply, out: &mut BytesMut) {
             out.put_u64_le(hint_term.0);
         }
     }
-    encode_standing(m.standing, out);
+    encode_voting_status(m.standing, out);
 }
 
-fn encode_standing(standing: VotingStatus, out: &mut BytesMut) {
-    let (kind, incarnation) = match standing {
+fn encode_voting_status(status: VotingStatus, out: &mut BytesMut) {
+    let (kind, incarnation) = match status {
         VotingStatus::Member => (MEMBER, 0),
         VotingStatus::Returning(incarnation) => (RETURNING, incarnation),
     };
@@ -286,7 +286,7 @@ pub(crate) fn decode(version: u8, kind: Kind, mut body: Bytes) -> Result<Option<
         }
         Kind::ReadIndex => {
             let (term, id) = (begun_term(b)?, get_u64(b)?);
-            Message::ReadIndex(ReadIndex { term, id, standing: decode_standing(b)? })
+            Message::ReadIndex(ReadIndex { term, id, standing: decode_voting_status(b)? })
         }
         Kind::ReadIndexReply => {
             let (term, id) = (begun_term(b)?, get_u64(b)?);
@@ -307,9 +307,9 @@ pub(super) fn decode_heartbeat(body: &mut impl Buf) -> Result<Heartbeat, Problem
 
 pub(super) fn decode_heartbeat_reply(body: &mut impl Buf) -> Result<HeartbeatReply, Problem> {
     let (term, round) = (Term(get_u64(body)?), get_u64(body)?);
-    let (standing, quiet_ms) = (decode_standing(body)?, get_u32(body)?);
+    let (status, quiet_ms) = (decode_voting_status(body)?, get_u32(body)?);
     let priority = body.try_get_i8().map_err(|_| Problem::SHORT)?;
-    Ok(HeartbeatReply { term, round, standing, quiet_ms, priority })
+    Ok(HeartbeatReply { term, round, standing: status, quiet_ms, priority })
 }
 
 fn decode_question(body: &mut Bytes) -> Result<(Term, LogIndex, Term), Problem> {
@@ -413,10 +413,10 @@ pub(super) fn decode_append_reply(body: &mut impl Buf) -> Result<AppendReply, Pr
         Ok(_) => return Err(Problem("neither accepted nor rejected")),
         Err(_) => return Err(Problem::SHORT),
     };
-    Ok(AppendReply { term, outcome, standing: decode_standing(body)? })
+    Ok(AppendReply { term, outcome, standing: decode_voting_status(body)? })
 }
 
-fn decode_standing(body: &mut impl Buf) -> Result<VotingStatus, Problem> {
+fn decode_voting_status(body: &mut impl Buf) -> Result<VotingStatus, Problem> {
     match (get_u8(body)?, get_u64(body)?) {
         (MEMBER, 0) => Ok(VotingStatus::Member),
         (RETURNING, incarnation) => Ok(VotingStatus::Returning(incarnation)),

@@ -8,10 +8,10 @@ use crate::transport::wire::body::{self, Problem};
 use crate::transport::wire::bundle::Bundle;
 use crate::transport::wire::error::WireError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind};
+use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::{self, LeaderReport};
 use crate::transport::wire::members;
-use crate::transport::wire::pulse::NodeHeartbeat;
 use crate::{NodeId, ShardId};
 
 /// A valid frame of any version of the protocol.

@@ -9,7 +9,7 @@ use crate::transport::wire::hello::{stage_flags, stage_of};
 use crate::transport::wire::leaders::{LEADERS_SINCE, QUERY_BYTES, REPORT_BYTES_MAX};
 
 /// Maximum body length of a node heartbeat.
-const PULSE_BYTES: usize = 21;
+const NODE_HEARTBEAT_BYTES: usize = 21;
 
 /// Length of a frame header in bytes.
 pub const HEADER_BYTES: usize = 24;
@@ -104,7 +104,7 @@ impl Kind {
             Self::Members => MEMBERS_BYTES_MAX,
             Self::LeaderQuery => QUERY_BYTES,
             Self::LeaderReport => REPORT_BYTES_MAX,
-            Self::NodeHeartbeat => PULSE_BYTES,
+            Self::NodeHeartbeat => NODE_HEARTBEAT_BYTES,
             Self::Append | Self::Bundle => FRAME_BYTES_MAX - HEADER_BYTES,
             _ => 64,
         }

@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::NodeId;
 use crate::identity::{ClusterIdentity, IDENTITY_SINCE};
-use crate::limits::{BOOK_RECORDS_MAX, HOST_BYTES_MAX};
+use crate::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use crate::transport::members::{MemberList, MemberRecord};
 use crate::transport::wire::body::{Problem, finish, get_u16, get_u64};
 use crate::transport::wire::hello::{decode_identity, decode_text, encode_identity, encode_text};
@@ -55,7 +55,7 @@ pub(crate) fn encode<'a>(
 pub(crate) fn decode(version: u8, mut body: Bytes) -> Result<MemberList, Problem> {
     let identity = if version >= IDENTITY_SINCE { decode_identity(&mut body)? } else { None };
     let count = usize::from(get_u16(&mut body)?);
-    if count > BOOK_RECORDS_MAX {
+    if count > MEMBER_RECORDS_MAX {
         return Err(Problem("more members than a member table holds"));
     }
     let mut records: Vec<MemberRecord> = Vec::with_capacity(count);

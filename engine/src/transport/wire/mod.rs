@@ -30,11 +30,11 @@ pub mod client;
 mod decoder;
 mod error;
 mod header;
+mod heartbeat;
 mod hello;
 mod leaders;
 mod members;
 mod out;
-mod pulse;
 
 pub use crate::transport::members::MemberList;
 pub(crate) use body::CANDIDACY_SINCE;
@@ -42,13 +42,13 @@ pub use bundle::Bundle;
 pub use decoder::{AnyFrame, Frame, FrameDecoder};
 pub use error::{EncodeError, WireError};
 pub use header::{HEADER_BYTES, VERSION, VERSION_MIN};
+pub use heartbeat::NodeHeartbeat;
+#[allow(deprecated)]
+pub use heartbeat::Pulse;
 pub use hello::{Hello, HelloReply, RefuseReason};
 pub(crate) use leaders::LEADERS_SINCE;
 pub use leaders::LeaderReport;
 pub use out::OutBuf;
-pub use pulse::NodeHeartbeat;
-#[allow(deprecated)]
-pub use pulse::Pulse;
 
 /// Returns `true` if `received` starts with a TLS alert or handshake record instead of a frame.
 #[must_use]

@@ -11,10 +11,10 @@ use crate::transport::wire::body::{append_bytes, encode_fixed, kind_of};
 use crate::transport::wire::bundle::{self, BUNDLES_SINCE};
 use crate::transport::wire::error::EncodeError;
 use crate::transport::wire::header::{HEADER_BYTES, Header, Kind, VERSION, VERSION_MIN};
+use crate::transport::wire::heartbeat::NodeHeartbeat;
 use crate::transport::wire::hello::{self, Hello, HelloReply};
 use crate::transport::wire::leaders::LeaderReport;
 use crate::transport::wire::members;
-use crate::transport::wire::pulse::NodeHeartbeat;
 use crate::{NodeId, ShardId};
 
 /// The ordered send buffer of one connection. New frames are encoded at the end. A payload of
@@ -145,8 +145,15 @@ impl OutBuf {
     /// # Errors
     ///
     /// Never fails with [`EncodeError::TooLong`], because heartbeats are short.
-    pub fn push_pulse(&mut self, pulse: &NodeHeartbeat) -> Result<(), EncodeError> {
-        self.push_heartbeat(pulse, None)
+    pub fn push_node_heartbeat(&mut self, heartbeat: &NodeHeartbeat) -> Result<(), EncodeError> {
+        self.push_heartbeat(heartbeat, None)
+    }
+
+    /// Former name of [`OutBuf::push_node_heartbeat`].
+    #[deprecated = "renamed to push_node_heartbeat"]
+    #[doc(hidden)]
+    pub fn push_pulse(&mut self, heartbeat: &NodeHeartbeat) -> Result<(), EncodeError> {
+        self.push_node_heartbeat(heartbeat)
     }
 
     /// Adds a node heartbeat with the headroom under the sender's memory limit in bytes, if it has
@@ -154,7 +161,7 @@ impl OutBuf {
     ///
     /// # Errors
     ///
-    /// Same as [`OutBuf::push_pulse`].
+    /// Same as [`OutBuf::push_node_heartbeat`].
     pub fn push_heartbeat(
         &mut self,
         heartbeat: &NodeHeartbeat,

@@ -32,7 +32,7 @@ pub struct Node {
     pub heard: bool,
     /// The number of ticks after which the scenario makes the node campaign. `waited` counts the
     /// elapsed ticks.
-    pub patience: Option<u64>,
+    pub election_ticks: Option<u64>,
     pub waited: u64,
     /// The value of [`Node::to_tell`] when heartbeats were last due.
     pub told: Vec<LogIndex>,
@@ -67,7 +67,7 @@ impl Node {
             raft,
             now: Duration::ZERO,
             heard: false,
-            patience: None,
+            election_ticks: None,
             waited: 0,
             told: Vec::new(),
             ready: Ready::default(),

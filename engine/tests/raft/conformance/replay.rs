@@ -132,7 +132,7 @@ impl Replay {
             "tick-election" => self.tick_election(first),
             "set-randomized-election-timeout" => {
                 let ticks = case.value("timeout").and_then(|ticks| ticks.parse().ok());
-                (self.nodes[first].patience, self.nodes[first].waited) = (ticks, 0);
+                (self.nodes[first].election_ticks, self.nodes[first].waited) = (ticks, 0);
             }
             "report-unreachable" => {
                 let node = NodeId(numbers.get(1).map_or(0, |id| *id as u64));
@@ -145,7 +145,7 @@ impl Replay {
                 let node = |key| case.value(key).and_then(|id| id.parse::<u64>().ok());
                 match (node("from"), node("to").map(NodeId)) {
                     (Some(from), Some(to)) => self.transfer(from as usize - 1, to),
-                    _ => self.cannot("hand over leadership from or to nobody"),
+                    _ => self.cannot("transfer leadership without a source or a target"),
                 }
             }
             "compact" => self.compact(first, numbers.get(1).map_or(0, |index| *index as u64)),
@@ -255,7 +255,7 @@ impl Replay {
         let node = &mut self.nodes[place];
         node.waited += ELECTION_TICKS;
         let led = node.role() == Role::Leader;
-        if !led && node.patience.is_some_and(|ticks| node.waited >= ticks) {
+        if !led && node.election_ticks.is_some_and(|ticks| node.waited >= ticks) {
             node.waited = 0;
             self.campaign(place);
             return;
@@ -584,7 +584,7 @@ impl Replay {
         let leads = raft.role() == Role::Leader;
         let newer = message.term() > raft.term() && raft.leader().is_some();
         let hears = newer && !checkquorum && (leads || node.heard);
-        let patience = match message {
+        let trusts_leader = match message {
             Message::Vote(_) => hears,
             // A leader would have to step down to answer a pre-vote for an election that may never
             // happen.
@@ -595,7 +595,7 @@ impl Replay {
             }
             _ => false,
         };
-        if patience {
+        if trusts_leader {
             node.heard = false;
             let times = if leads { 2 } else { 1 };
             let now = node.moved(|config| config.election_timeout * times);

@@ -12,7 +12,7 @@ impl Run {
         let ids = self.cluster.ids();
         let counts = |id: &NodeId| {
             let node = self.cluster.node(*id);
-            let asks = self.faults.census || !self.initial.is_voter(*id);
+            let asks = self.faults.bootstrap_probe || !self.initial.is_voter(*id);
             let stored = node.disk.written || !asks && node.lost.is_empty();
             node.counts && stored && node.disk.hard_state.standing == VotingStatus::Member
         };

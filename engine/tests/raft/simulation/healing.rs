@@ -185,7 +185,7 @@ impl Run {
             && !configuration.is_joint()
             && configuration.members().iter().filter(|id| !self.dead.contains(id)).all(|id| {
                 let raft = self.cluster.raft(id).unwrap();
-                let member = raft.standing() == Some(VotingStatus::Member);
+                let member = raft.voting_status() == Some(VotingStatus::Member);
                 member && raft.commit() >= goal && raft.commit() == raft.last_index()
             })
     }

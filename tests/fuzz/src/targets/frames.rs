@@ -83,7 +83,7 @@ pub(super) fn encode_like(data: &[u8], frames: &[Frame]) -> Vec<u8> {
             Frame::SnapshotHelloReply(reply) => out.push_snapshot_hello_reply(reply),
             Frame::Raft { shard, message } => out.push_message(*shard, message),
             Frame::Members(list) => out.push_members(list.identity, list.records.iter()),
-            Frame::Pulse(pulse) => out.push_heartbeat(pulse, decoder.memory_room()),
+            Frame::Pulse(heartbeat) => out.push_heartbeat(heartbeat, decoder.memory_room()),
         };
         pushed.expect("a decoded frame can be encoded");
     }
@@ -182,9 +182,9 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         raft(Message::AppendReply(AppendReply { term, outcome, standing: VotingStatus::Member }))
     };
     let beat = Heartbeat { term, commit: LogIndex(12), round: 4 };
-    let standing = VotingStatus::Returning(77);
+    let status = VotingStatus::Returning(77);
     let offer = SnapshotOffer { term, index: last_index, snapshot_term: last_term };
-    let census_reply = BootstrapProbeReply { term, empty: true, incarnation: 77 };
+    let probe_reply = BootstrapProbeReply { term, empty: true, incarnation: 77 };
     vec![
         ("hello", Frame::Hello(hello())),
         ("hello-accepted", Frame::HelloReply(HelloReply::Accepted(hello()))),
@@ -241,7 +241,7 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
             raft(Message::HeartbeatReply(HeartbeatReply {
                 term,
                 round: 4,
-                standing,
+                standing: status,
                 quiet_ms: 0,
                 priority: 0,
             })),
@@ -249,10 +249,10 @@ pub(super) fn examples() -> Vec<(&'static str, Frame)> {
         ("timeout-now", raft(Message::TimeoutNow(TimeoutNow { term }))),
         ("snapshot-offer", raft(Message::SnapshotOffer(offer))),
         ("census", raft(Message::Census(BootstrapProbe { incarnation: 77 }))),
-        ("census-reply", raft(Message::CensusReply(census_reply))),
+        ("census-reply", raft(Message::CensusReply(probe_reply))),
         ("quiesce", raft(Message::Quiesce(Quiesce { term, last: last_index }))),
         ("quiesced", raft(Message::Quiesced(Quiesced { term, last: last_index, asleep: true }))),
-        ("read-index", raft(Message::ReadIndex(ReadIndex { term, id: 5, standing }))),
+        ("read-index", raft(Message::ReadIndex(ReadIndex { term, id: 5, standing: status }))),
         (
             "read-index-reply",
             raft(Message::ReadIndexReply(ReadIndexReply {

@@ -35,7 +35,7 @@ pub fn text(stored: &Stored) -> String {
         Some(cluster) => format!("cluster uuid: {} (not all members have it yet)\n", cluster.uuid),
         None => "cluster uuid: none yet\n".to_owned(),
     };
-    let members = node.book().records().map(|record| {
+    let members = node.member_table().records().map(|record| {
         let (client, peer) = (
             format!("{}:{}", record.client_host, record.client_port),
             format!("{}:{}", record.peer_host, record.peer_port),
@@ -270,7 +270,7 @@ fn replica(stored: &Stored, (shard, core, found): (ShardId, CoreId, &StoredShard
 #[must_use]
 pub fn json(stored: &Stored) -> Value {
     let node = &stored.node;
-    let members = node.book().records().map(|record| {
+    let members = node.member_table().records().map(|record| {
         json!({
             "id": record.id.0,
             "client": format!("{}:{}", record.client_host, record.client_port),

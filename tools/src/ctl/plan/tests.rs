@@ -100,7 +100,7 @@ fn only_one_change_is_under_way() {
     now.auto_leave = true;
     waits_for(&next(&now, &wants), "not committed yet");
     now.auto_leave = false;
-    assert_eq!(changes(&next(&now, &wants)), [], "nobody else leaves it");
+    assert_eq!(changes(&next(&now, &wants)), [], "the plan must leave the joint configuration");
 }
 
 #[test]

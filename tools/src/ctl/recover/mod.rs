@@ -179,7 +179,8 @@ fn look(args: &RecoverArgs) -> Result<Recovery, CtlError> {
         shards.push(plan::choose(shard, &candidates, first.first_voters()).map_err(unfit)?);
     }
     let is_here = |id: NodeId| survivors.iter().any(|it| it.stored.node.node() == id);
-    let lost = first.book().members().map(|record| record.id).filter(|id| !is_here(*id)).collect();
+    let lost =
+        first.member_table().members().map(|record| record.id).filter(|id| !is_here(*id)).collect();
     let newest_ms =
         shards.iter().filter_map(|plan| Some((plan.shard, newest_ms(&survivors, plan)?))).collect();
     let (target, aside) = write::places(first.path(), args.to.as_deref())?;

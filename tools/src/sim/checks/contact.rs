@@ -20,7 +20,7 @@ pub struct Contact {
     heard: BTreeMap<(NodeId, NodeId, ShardId), Duration>,
     /// Time of the last node heartbeat received, by receiver and sender. It covers the sender's
     /// quiescent replicas.
-    pulsed: BTreeMap<(NodeId, NodeId), Duration>,
+    heartbeats: BTreeMap<(NodeId, NodeId), Duration>,
     /// Time at which each leader was first seen without a majority.
     alone: BTreeMap<(NodeId, ShardId), Duration>,
 }
@@ -33,7 +33,7 @@ impl Contact {
             terms: BTreeMap::new(),
             election_timeout,
             heard: BTreeMap::new(),
-            pulsed: BTreeMap::new(),
+            heartbeats: BTreeMap::new(),
             alone: BTreeMap::new(),
         }
     }
@@ -44,8 +44,15 @@ impl Contact {
     }
 
     /// Records that `to` received a node heartbeat from `from`.
+    pub fn note_heartbeat(&mut self, from: NodeId, to: NodeId, now: Duration) {
+        self.heartbeats.insert((to, from), now);
+    }
+
+    /// Former name of [`Self::note_heartbeat`].
+    #[deprecated = "renamed to note_heartbeat"]
+    #[doc(hidden)]
     pub fn pulsed(&mut self, from: NodeId, to: NodeId, now: Duration) {
-        self.pulsed.insert((to, from), now);
+        self.note_heartbeat(from, to, now);
     }
 
     /// Records that a node started or resumed after a pause. It needs time to notice that it has no
@@ -86,8 +93,8 @@ impl Contact {
         now: Duration,
     ) -> Checked {
         let is_heard = |from: NodeId| {
-            let pulse = self.pulsed.get(&(node, from));
-            let last = self.heard.get(&(node, from, shard)).max(pulse);
+            let heartbeat = self.heartbeats.get(&(node, from));
+            let last = self.heard.get(&(node, from, shard)).max(heartbeat);
             let heard = last.is_some_and(|last| now.saturating_sub(*last) <= self.election_timeout);
             from == node || heard
         };

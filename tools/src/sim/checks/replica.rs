@@ -167,7 +167,7 @@ impl Replica for ShardView<'_> {
     }
 
     fn is_member(&self) -> bool {
-        self.raft().standing() == Some(VotingStatus::Member)
+        self.raft().voting_status() == Some(VotingStatus::Member)
     }
 
     fn followers(&self) -> impl Iterator<Item = FollowerStatus> {
@@ -270,12 +270,12 @@ impl Mirror {
     /// Returns true if the replica has detected damage since the last check, or is already damaged
     /// at the first check.
     pub(super) fn is_newly_damaged(&self, replica: &impl Replica) -> bool {
-        let standing = replica.hard_state().standing;
+        let status = replica.hard_state().standing;
         // Each recovery from damage has a new number. An empty replica has nothing to lose.
-        let returns_anew = matches!(standing, VotingStatus::Returning(_))
-            && standing != self.state.standing
+        let returns_anew = matches!(status, VotingStatus::Returning(_))
+            && status != self.state.standing
             && self.log.last() > LogIndex(0);
-        returns_anew || (replica.is_damaged() && standing != self.state.standing)
+        returns_anew || (replica.is_damaged() && status != self.state.standing)
     }
 
     /// Discards the log and commit index, as a damaged replica does. Keeps the term, vote and

@@ -410,11 +410,11 @@ fn a_round_of_reads_that_too_few_have_answered() {
         Fake { followers, confirmed_round, ..fake(2, &[]).leads(A) }
     };
     let answer = |term, round| {
-        let standing = VotingStatus::Member;
+        let voting_status = VotingStatus::Member;
         Message::HeartbeatReply(HeartbeatReply {
             term: Term(term),
             round,
-            standing,
+            standing: voting_status,
             quiet_ms: 0,
             priority: 0,
         })

@@ -18,7 +18,7 @@ use super::watch::DurableChange;
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Time until a busy core becomes idle.
-const LULL: Duration = Duration::from_micros(300);
+const IDLE_WAIT: Duration = Duration::from_micros(300);
 
 /// The directory of one core. Clones refer to the same directory.
 #[derive(Clone)]
@@ -199,7 +199,7 @@ impl Disk for SimDisk {
     /// Simulates a busy core in every second process incarnation.
     async fn lull(&self) {
         if (self.epoch + u64::from(self.core)) % 2 == 1 {
-            self.device.0.world.sleep(LULL).await;
+            self.device.0.world.sleep(IDLE_WAIT).await;
         }
     }
 

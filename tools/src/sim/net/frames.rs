@@ -53,7 +53,7 @@ pub struct SentFrame {
 }
 
 /// The frame type of a node heartbeat (`docs/wire-format.md`).
-const PULSE: u8 = 3;
+const NODE_HEARTBEAT: u8 = 3;
 
 impl SentFrame {
     /// Returns the frame type from the header.
@@ -64,8 +64,16 @@ impl SentFrame {
 
     /// Returns true if the frame is a node heartbeat between two cores.
     #[must_use]
+    pub fn is_node_heartbeat(&self) -> bool {
+        self.kind() == NODE_HEARTBEAT
+    }
+
+    /// Former name of [`Self::is_node_heartbeat`].
+    #[deprecated = "renamed to is_node_heartbeat"]
+    #[doc(hidden)]
+    #[must_use]
     pub fn is_pulse(&self) -> bool {
-        self.kind() == PULSE
+        self.is_node_heartbeat()
     }
 
     /// Returns true if the frame is a bundle or has a Raft type.

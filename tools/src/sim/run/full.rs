@@ -52,8 +52,8 @@ impl<W: Workload> Driver<W> {
         // soon free space.
         let soon = self.world.now() + self.settings.election_timeout() * self.rng.u32(1..10);
         self.advance(soon, |driver| driver.clients.met_full_disk())?;
-        self.clients.start_relief(3900);
-        self.advance(end + self.patience(), |driver| driver.clients.are_done())?;
+        self.clients.start_freeing_space(3900);
+        self.advance(end + self.time_limit(), |driver| driver.clients.are_done())?;
         if self.rng.bool() {
             for at in &sound {
                 self.cluster.borrow_mut().crash(*at, true);
@@ -62,12 +62,12 @@ impl<W: Workload> Driver<W> {
                 self.revive(*at);
             }
         }
-        self.clients.start_relief(4000);
-        let deadline = self.world.now() + self.patience();
+        self.clients.start_freeing_space(4000);
+        let deadline = self.world.now() + self.time_limit();
         if !self.advance(deadline, |driver| driver.clients.are_done())? {
             let message = format!(
                 "nothing could be deleted within {:?} while the disks were full: {}",
-                self.patience(),
+                self.time_limit(),
                 self.checks.describe()
             );
             return Err(self.failure("relief", message));

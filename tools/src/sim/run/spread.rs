@@ -23,11 +23,11 @@ impl<W: Workload> Driver<W> {
         if !self.settings.spread_leaders || self.settings.priorities.iter().any(|own| *own != 0) {
             return Ok(());
         }
-        let deadline = self.world.now() + self.patience();
+        let deadline = self.world.now() + self.time_limit();
         if !self.advance(deadline, |driver| driver.crowded_core().is_none())? {
             let message = format!(
                 "leaders were not balanced within {:?}: {}; {}",
-                self.patience(),
+                self.time_limit(),
                 self.crowded_core().unwrap_or_default(),
                 self.checks.describe()
             );

@@ -31,7 +31,7 @@ pub(super) const RECEIVER: HostId = HostId(2);
 pub(super) const ADDRESS: &str = "n1:7100";
 const LOG_ID: [u8; 16] = [7; 16];
 /// Limit on the simulated time of any wait.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 /// Returns the ID of a snapshot of shard 0.
 pub(super) fn id(index: u64) -> SnapshotId {
@@ -217,7 +217,7 @@ impl Rig {
 
     /// Runs until a condition holds.
     pub(super) fn run_until(&self, mut condition: impl FnMut(&Self) -> bool) {
-        let (mut polls, end) = (0, self.now() + PATIENCE);
+        let (mut polls, end) = (0, self.now() + TIME_LIMIT);
         while !condition(self) {
             assert_eq!(self.world.step(end, &mut polls), Step::Ran, "it never came to that");
         }

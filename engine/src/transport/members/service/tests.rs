@@ -32,8 +32,8 @@ fn meet(now: Duration, from: &mut MembershipService, to: &mut MembershipService)
 }
 
 fn said(service: &MembershipService) -> MemberList {
-    let Knowledge { identity, book, .. } = service.knowledge();
-    MemberList { identity: *identity, records: book.records().cloned().collect() }
+    let Knowledge { identity, book: table, .. } = service.knowledge();
+    MemberList { identity: *identity, records: table.records().cloned().collect() }
 }
 
 fn identity(service: &MembershipService) -> ClusterIdentity {
@@ -146,11 +146,11 @@ fn a_node_that_joins_remembers_where_until_it_is_added() {
 
 /// Creates a node whose data directory was written by a version without identities.
 fn upgraded(id: u64, members: &[u64], bits: u128) -> MembershipService {
-    let mut book = MemberTable::default();
-    book.merge(members.iter().copied().map(record));
+    let mut table = MemberTable::default();
+    table.merge(members.iter().copied().map(record));
     let uuid = ClusterUuid::from_bits(bits);
     let identity = Some(ClusterIdentity { uuid, phase: Phase::Founding, settled: false });
-    let found = Knowledge { identity, voters: ids(members), join: None, book };
+    let found = Knowledge { identity, voters: ids(members), join: None, book: table };
     let start =
         Start { own: record(id), named: Vec::new(), alone: Alone::Waits, found_after: SOON };
     MembershipService::new(Some(found), ids(members), start)
@@ -185,28 +185,28 @@ fn a_cluster_that_is_upgraded_takes_on_one_identity() {
 #[test]
 fn configured_addresses_replace_stored_ones_and_are_not_passed_on() {
     let at = |id: u64, host: &str| MemberRecord::new(NodeId(id), (host, 1), (host, 2));
-    let mut book = MemberTable::default();
-    book.merge((1..=5).map(|id| at(id, "old")));
-    book.put(at(3, "moved")).unwrap();
-    book.put(MemberRecord { removed: true, ..at(4, "old") }).unwrap();
+    let mut table = MemberTable::default();
+    table.merge((1..=5).map(|id| at(id, "old")));
+    table.put(at(3, "moved")).unwrap();
+    table.put(MemberRecord { removed: true, ..at(4, "old") }).unwrap();
     let named = [1, 2, 3, 4, 6].map(|id| at(id, "new")).to_vec();
     let start = Start { own: at(1, "new"), named, alone: Alone::Waits, found_after: SOON };
-    let found = Knowledge { book, ..Knowledge::default() };
+    let found = Knowledge { book: table, ..Knowledge::default() };
     let service = MembershipService::new(Some(found), Vec::new(), start);
-    let book = &service.knowledge().book;
-    let hosts: Vec<&str> = book.records().map(|record| record.peer_host.as_str()).collect();
+    let table = &service.knowledge().book;
+    let hosts: Vec<&str> = table.records().map(|record| record.peer_host.as_str()).collect();
     assert_eq!(hosts, ["new", "new", "new", "old", "old", "new"]);
-    assert_eq!(book.get(NodeId(3)).unwrap().version, 0);
-    assert!(book.get(NodeId(4)).unwrap().removed);
-    assert_eq!(book.get(NodeId(1)).unwrap().version, 1, "it tells all others that it has moved");
+    assert_eq!(table.get(NodeId(3)).unwrap().version, 0);
+    assert!(table.get(NodeId(4)).unwrap().removed);
+    assert_eq!(table.get(NodeId(1)).unwrap().version, 1, "it tells all others that it has moved");
 }
 
 #[test]
 fn a_removed_node_does_not_bring_itself_back() {
-    let mut book = MemberTable::default();
-    book.put(MemberRecord { removed: true, ..record(1) }).unwrap();
-    assert_eq!(announce(&mut book, &record(1)), None);
-    assert!(book.get(NodeId(1)).unwrap().removed);
+    let mut table = MemberTable::default();
+    table.put(MemberRecord { removed: true, ..record(1) }).unwrap();
+    assert_eq!(announce(&mut table, &record(1)), None);
+    assert!(table.get(NodeId(1)).unwrap().removed);
 }
 
 /// A wiped node has an empty member table, while the others have a newer record with its old data
@@ -214,15 +214,15 @@ fn a_removed_node_does_not_bring_itself_back() {
 #[test]
 fn a_node_that_others_know_otherwise_says_so_with_a_newer_record() {
     let own = MemberRecord { incarnation: Some(2), ..record(1) };
-    let mut book = MemberTable::default();
-    announce(&mut book, &own);
-    assert_eq!(book.get(own.id).unwrap().version, 0, "until then it is as the configuration says");
+    let mut table = MemberTable::default();
+    announce(&mut table, &own);
+    assert_eq!(table.get(own.id).unwrap().version, 0, "until then it is as the configuration says");
     let admin = Some("a:9".to_owned());
     let theirs = MemberRecord { version: 7, incarnation: Some(1), admin, ..record(1) };
-    book.merge([theirs.clone()]);
+    table.merge([theirs.clone()]);
     assert!(is_misknown(&theirs, &own));
-    announce(&mut book, &own);
-    let said = book.get(own.id).unwrap();
+    announce(&mut table, &own);
+    let said = table.get(own.id).unwrap();
     assert_eq!((said.version, said.incarnation), (8, Some(2)));
     assert_eq!(said.admin, None, "whether it has an admin port only it knows");
     assert!(!is_misknown(said, &own));

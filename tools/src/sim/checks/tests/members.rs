@@ -72,7 +72,7 @@ fn a_change_before_the_leader_has_committed_in_its_term() {
 /// A leader learns that its entry is stored after a later leader has already committed it, and
 /// steps down before it is checked (seed 621113).
 #[test]
-fn a_change_after_a_commit_that_is_no_news() {
+fn a_change_after_an_already_known_commit() {
     let mut rig = Rig::new();
     rig.commits(A, &fake(1, &[1]));
     let elected = fake(2, &[1, 2]).commits(1);

@@ -7,8 +7,8 @@ use std::task::{Poll, Waker};
 
 /// A broadcast notifier. Several notifications before a task waits are coalesced into one.
 #[derive(Debug, Default)]
-pub(crate) struct Bell {
-    rings: Cell<u64>,
+pub(crate) struct Notifier {
+    count: Cell<u64>,
     waiting: RefCell<Vec<Waker>>,
 }
 
@@ -16,18 +16,18 @@ pub(crate) struct Bell {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Heard(u64);
 
-impl Bell {
+impl Notifier {
     /// Notifies every task that is waiting now or waits later.
-    pub(crate) fn ring(&self) {
-        self.rings.set(self.rings.get() + 1);
+    pub(crate) fn notify(&self) {
+        self.count.set(self.count.get() + 1);
         self.waiting.borrow_mut().drain(..).for_each(Waker::wake);
     }
 
     /// Waits for a notification that the task has not seen yet.
     pub(crate) async fn wait(&self, heard: &mut Heard) {
         poll_fn(|cx| {
-            if self.rings.get() != heard.0 {
-                heard.0 = self.rings.get();
+            if self.count.get() != heard.0 {
+                heard.0 = self.count.get();
                 return Poll::Ready(());
             }
             let mut waiting = self.waiting.borrow_mut();
@@ -48,15 +48,15 @@ mod tests {
 
     /// When a peer returns, all tasks that dial its cores must wake up, not only the first.
     #[test]
-    fn everybody_hears_each_ring_once() {
-        let bell = Bell::default();
+    fn every_task_receives_each_notification_once() {
+        let notifier = Notifier::default();
         let (mut first, mut second) = (Heard::default(), Heard::default());
-        assert!(bell.wait(&mut first).now_or_never().is_none());
-        bell.ring();
-        bell.ring();
+        assert!(notifier.wait(&mut first).now_or_never().is_none());
+        notifier.notify();
+        notifier.notify();
         for heard in [&mut first, &mut second] {
-            assert!(bell.wait(heard).now_or_never().is_some());
-            assert!(bell.wait(heard).now_or_never().is_none());
+            assert!(notifier.wait(heard).now_or_never().is_some());
+            assert!(notifier.wait(heard).now_or_never().is_none());
         }
     }
 }

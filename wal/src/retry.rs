@@ -68,14 +68,14 @@ pub fn is_unreadable(error: &io::Error) -> bool {
 
 /// Retry state for an operation that has no side effects when it fails.
 #[derive(Debug, Default)]
-pub struct Patience {
+pub struct RetryState {
     tries: u32,
     /// Number of consecutive recent attempts that failed with an [`is_unreadable`] error. Only
     /// these count towards damage; earlier failures, such as a lack of descriptors, do not.
     unreadable: u32,
 }
 
-impl Patience {
+impl RetryState {
     /// Returns whether to retry after `error`, and waits briefly if so. Returns `false` if the
     /// error is permanent or has persisted too long.
     pub async fn again<D: Disk>(&mut self, disk: &D, error: &io::Error) -> bool {
@@ -109,10 +109,10 @@ pub async fn patiently<D: Disk, T>(
     disk: &D,
     mut operation: impl AsyncFnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut patience = Patience::default();
+    let mut retry = RetryState::default();
     loop {
         match operation().await {
-            Err(error) if patience.again(disk, &error).await => {}
+            Err(error) if retry.again(disk, &error).await => {}
             done => return done,
         }
     }
@@ -125,11 +125,11 @@ pub(crate) async fn while_opening<D: Disk, T>(
     file: &str,
     mut operation: impl AsyncFnMut() -> io::Result<T>,
 ) -> Result<T, Fault> {
-    let mut patience = Patience::default();
+    let mut retry = RetryState::default();
     loop {
         match operation().await {
             Ok(done) => return Ok(done),
-            Err(error) => patience.wait(disk, Fault::new(action, file, error)).await?,
+            Err(error) => retry.wait(disk, Fault::new(action, file, error)).await?,
         }
     }
 }
@@ -139,11 +139,11 @@ pub(crate) async fn step<D: Disk, T>(
     disk: &D,
     mut step: impl AsyncFnMut() -> Result<T, Trouble>,
 ) -> Result<T, Fault> {
-    let mut patience = Patience::default();
+    let mut retry = RetryState::default();
     loop {
         match step().await {
             Ok(done) => return Ok(done),
-            Err(Trouble::Passing(fault)) => patience.wait(disk, fault).await?,
+            Err(Trouble::Passing(fault)) => retry.wait(disk, fault).await?,
             Err(Trouble::Final(fault)) => return Err(fault),
             Err(Trouble::Stopped) => unreachable!("opening cannot be stopped"),
         }
@@ -161,8 +161,8 @@ mod tests {
         let (no_files, unreadable) =
             (io::Error::from_raw_os_error(24), io::Error::from_raw_os_error(5));
         let disk = MemDisk::new();
-        let mut patience = Patience::default();
-        let mut again = |error| run_to_end(patience.again(&disk, error));
+        let mut retry = RetryState::default();
+        let mut again = |error| run_to_end(retry.again(&disk, error));
         for _ in 1..OPENING_TRIES_MAX {
             assert!(again(&no_files));
         }

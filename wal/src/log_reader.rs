@@ -7,7 +7,7 @@
 //!
 //! | content at the position | result |
 //! |---|---|
-//! | a durable batch | [`ColdBatch`]; batches without records are skipped |
+//! | a durable batch | [`DurableBatch`]; batches without records are skipped |
 //! | the end of the durable log | `None`; more may follow later |
 //! | a segment that was trimmed, before or during the read | [`ReadError::Trimmed`] |
 //! | a live segment, but no intact batch | [`ReadError::Damaged`], with its extent |
@@ -32,8 +32,8 @@ use thiserror::Error;
 use self::window::Window;
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, FIRST_BATCH_OFFSET, Flaw};
 use crate::limits::{BLOCK_BYTES, READER_FILES_MAX, READS_IN_FLIGHT_MAX};
-use crate::patience::Patience;
 use crate::recovery::Extent;
+use crate::retry::RetryState;
 use crate::segment::FileName;
 use crate::state::{Locate, Spot};
 use crate::{Disk, Lsn, OpenMode, Wal};
@@ -66,7 +66,7 @@ pub enum ReadError {
 
 /// A record that was read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ColdRecord {
+pub struct DurableRecord {
     /// The stream that the record belongs to.
     pub stream: u32,
     /// The kind of the record.
@@ -80,7 +80,7 @@ pub struct ColdRecord {
 
 /// A batch that was read back and validated.
 #[derive(Clone, Debug)]
-pub struct ColdBatch {
+pub struct DurableBatch {
     /// Position of the batch's first byte.
     pub position: Lsn,
     /// Position at which to continue reading after this batch.
@@ -92,16 +92,16 @@ pub struct ColdBatch {
     memory_bytes: usize,
 }
 
-impl ColdBatch {
+impl DurableBatch {
     /// Iterates over the records in order.
-    pub fn records(&self) -> impl Iterator<Item = ColdRecord> + '_ {
+    pub fn records(&self) -> impl Iterator<Item = DurableRecord> + '_ {
         let mut at = BATCH_HEADER_BYTES;
         std::iter::from_fn(move || {
             let record = format::record_at(&self.bytes, at)?;
             let payload = self.bytes.slice(record.payload.clone());
             at = record.payload.end;
             let lsn = Lsn(self.position.0 + at as u64);
-            Some(ColdRecord { stream: record.stream, kind: record.kind, lsn, payload })
+            Some(DurableRecord { stream: record.stream, kind: record.kind, lsn, payload })
         })
     }
 
@@ -142,7 +142,7 @@ pub struct LogReader<D: Disk> {
 
 /// The result of reading at a position.
 enum Found {
-    Batch(ColdBatch, BatchHeader),
+    Batch(DurableBatch, BatchHeader),
     /// No intact batch.
     Damage,
 }
@@ -179,7 +179,7 @@ impl<D: Disk> LogReader<D> {
     ///
     /// # Errors
     /// [`ReadError`]; the reader's position is unchanged.
-    pub async fn next(&mut self) -> Result<Option<ColdBatch>, ReadError> {
+    pub async fn next(&mut self) -> Result<Option<DurableBatch>, ReadError> {
         loop {
             match self.step().await? {
                 Some(batch) if batch.is_empty() => {}
@@ -193,7 +193,7 @@ impl<D: Disk> LogReader<D> {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn batch_at(&mut self, position: Lsn) -> Result<Option<ColdBatch>, ReadError> {
+    pub async fn batch_at(&mut self, position: Lsn) -> Result<Option<DurableBatch>, ReadError> {
         self.seek(position);
         self.window.sequential = false;
         let batch = self.step().await?;
@@ -202,18 +202,18 @@ impl<D: Disk> LogReader<D> {
     }
 
     /// Reads one batch, retrying after transient errors.
-    async fn step(&mut self) -> Result<Option<ColdBatch>, ReadError> {
-        let mut patience = Patience::default();
+    async fn step(&mut self) -> Result<Option<DurableBatch>, ReadError> {
+        let mut retry = RetryState::default();
         loop {
             match self.try_step().await {
-                Err(ReadError::Io { source, .. })
-                    if patience.again(&self.wal.disk, &source).await => {}
+                Err(ReadError::Io { source, .. }) if retry.again(&self.wal.disk, &source).await => {
+                }
                 done => return done,
             }
         }
     }
 
-    async fn try_step(&mut self) -> Result<Option<ColdBatch>, ReadError> {
+    async fn try_step(&mut self) -> Result<Option<DurableBatch>, ReadError> {
         let located = self.wal.state.borrow().locate(self.position);
         let spot = match located {
             Locate::End => return Ok(None),
@@ -300,7 +300,7 @@ impl<D: Disk> LogReader<D> {
         let memory_bytes = self.window.memory_bytes(offset, padded);
         let bytes = bytes.slice(..header.bytes as usize);
         let (position, next, records) = (header.position, header.end(), header.records);
-        Ok(Found::Batch(ColdBatch { position, next, bytes, records, memory_bytes }, header))
+        Ok(Found::Batch(DurableBatch { position, next, bytes, records, memory_bytes }, header))
     }
 
     /// Returns the error for a position without an intact batch.

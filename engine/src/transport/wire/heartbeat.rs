@@ -90,22 +90,22 @@ mod tests {
 
     #[test]
     fn what_was_added_and_removed_in_any_order_leaves_nothing() {
-        let mut pulse = NodeHeartbeat::default();
-        pulse.add(ShardId(1), Term(2));
-        let one = pulse;
-        pulse.add(ShardId(2), Term(1));
-        assert_ne!(pulse.hash, one.hash);
-        pulse.remove(ShardId(1), Term(2));
-        pulse.remove(ShardId(2), Term(1));
-        assert_eq!(pulse, NodeHeartbeat::default());
+        let mut heartbeat = NodeHeartbeat::default();
+        heartbeat.add(ShardId(1), Term(2));
+        let one = heartbeat;
+        heartbeat.add(ShardId(2), Term(1));
+        assert_ne!(heartbeat.hash, one.hash);
+        heartbeat.remove(ShardId(1), Term(2));
+        heartbeat.remove(ShardId(2), Term(1));
+        assert_eq!(heartbeat, NodeHeartbeat::default());
     }
 
     #[test]
     fn shards_and_terms_are_told_apart() {
         let of = |shard, term| {
-            let mut pulse = NodeHeartbeat::default();
-            pulse.add(ShardId(shard), Term(term));
-            pulse
+            let mut heartbeat = NodeHeartbeat::default();
+            heartbeat.add(ShardId(shard), Term(term));
+            heartbeat
         };
         assert_ne!(of(1, 2), of(2, 1));
         assert_ne!(of(0, 1), of(0, 2));

@@ -36,7 +36,7 @@ const WAY_NS_MAX: u64 = 10_000_000_000;
 
 /// Options of `coracle-bench heartbeat`.
 #[derive(Args, Clone, Debug)]
-pub struct PulseArgs {
+pub struct HeartbeatArgs {
     /// Heartbeats per measurement
     #[arg(long, default_value_t = 20_000)]
     count: u32,
@@ -49,7 +49,7 @@ pub struct PulseArgs {
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn run(args: &PulseArgs) -> io::Result<()> {
+pub fn run(args: &HeartbeatArgs) -> io::Result<()> {
     report::print(&format!("send, alone over TCP         {:>8.2} us\n", send_alone_tcp(args)?));
     report::print(&format!("send, alone as a datagram    {:>8.2} us\n", send_alone_udp(args)?));
     report::print(&format!("send, with others over TCP   {:>8.2} us\n", send_along(args)));
@@ -65,9 +65,9 @@ pub fn run(args: &PulseArgs) -> io::Result<()> {
     Ok(())
 }
 
-fn pulse(number: u32) -> Bytes {
+fn heartbeat_frame(number: u32) -> Bytes {
     let mut out = OutBuf::new();
-    out.push_pulse(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
+    out.push_node_heartbeat(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
         .expect("node heartbeats are short");
     joined(&mut out)
 }
@@ -101,30 +101,30 @@ fn each(count: u32, mut call: impl FnMut(u32) -> io::Result<()>) -> io::Result<f
     Ok(begun.elapsed().as_secs_f64() * 1e6 / f64::from(count))
 }
 
-fn send_alone_tcp(args: &PulseArgs) -> io::Result<f64> {
+fn send_alone_tcp(args: &HeartbeatArgs) -> io::Result<f64> {
     let (mut near, mut far) = tcp_pair()?;
     let reading = thread::spawn(move || io::copy(&mut far, &mut io::sink()));
-    let cost = each(args.count, |number| near.write_all(&pulse(number)))?;
+    let cost = each(args.count, |number| near.write_all(&heartbeat_frame(number)))?;
     drop(near);
     drop(reading.join());
     Ok(cost)
 }
 
-fn send_alone_udp(args: &PulseArgs) -> io::Result<f64> {
+fn send_alone_udp(args: &HeartbeatArgs) -> io::Result<f64> {
     let (near, far) = udp_pair()?;
     far.set_read_timeout(Some(Duration::from_millis(200)))?;
     let reading = thread::spawn(move || while far.recv(&mut [0; 64]).is_ok() {});
-    let cost = each(args.count, |number| near.send(&pulse(number)).map(drop))?;
+    let cost = each(args.count, |number| near.send(&heartbeat_frame(number)).map(drop))?;
     drop(reading.join());
     Ok(cost)
 }
 
 /// Measures the cost of adding a frame to a buffer that is sent anyway, which involves no system
 /// call.
-fn send_along(args: &PulseArgs) -> f64 {
+fn send_along(args: &HeartbeatArgs) -> f64 {
     let mut out = OutBuf::new();
     let cost = each(args.count, |number| {
-        out.push_pulse(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
+        out.push_node_heartbeat(&NodeHeartbeat { count: number, ..NodeHeartbeat::default() })
             .expect("node heartbeats are short");
         Ok(())
     });
@@ -162,15 +162,15 @@ fn receive(mut stream: TcpStream, count: u32) -> Vec<Option<Instant>> {
         }
         received.extend_from_slice(&piece[..bytes]);
         while let Ok(Some(frame)) = decoder.decode(&mut received) {
-            if let Frame::Pulse(pulse) = frame {
-                came[pulse.count as usize] = Some(Instant::now());
+            if let Frame::Pulse(heartbeat) = frame {
+                came[heartbeat.count as usize] = Some(Instant::now());
             }
         }
     }
     came
 }
 
-fn way_tcp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
+fn way_tcp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     let (mut near, far) = tcp_pair()?;
     let count = args.count.min(5000);
     let reading = thread::spawn(move || receive(far, count));
@@ -178,7 +178,7 @@ fn way_tcp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     let mut sent = Vec::new();
     for number in 0..count {
         sent.push(Instant::now());
-        near.write_all(&pulse(number))?;
+        near.write_all(&heartbeat_frame(number))?;
         if loaded {
             near.write_all(&bulk)?;
         } else {
@@ -189,7 +189,7 @@ fn way_tcp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     Ok(ways(&sent, &reading.join().unwrap_or_default()))
 }
 
-fn way_udp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
+fn way_udp(args: &HeartbeatArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     let count = args.count.min(5000);
     let (near, far) = udp_pair()?;
     far.set_read_timeout(Some(Duration::from_millis(200)))?;
@@ -198,8 +198,8 @@ fn way_udp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
         let mut frame = [0; 64];
         while let Ok(bytes) = far.recv(&mut frame) {
             let mut received = BytesMut::from(&frame[..bytes]);
-            if let Ok(Some(Frame::Pulse(pulse))) = FrameDecoder::new().decode(&mut received) {
-                came[pulse.count as usize] = Some(Instant::now());
+            if let Ok(Some(Frame::Pulse(heartbeat))) = FrameDecoder::new().decode(&mut received) {
+                came[heartbeat.count as usize] = Some(Instant::now());
             }
         }
         came
@@ -214,7 +214,7 @@ fn way_udp(args: &PulseArgs, loaded: bool) -> io::Result<Histogram<u64>> {
     let mut sent = Vec::new();
     for number in 0..count {
         sent.push(Instant::now());
-        near.send(&pulse(number))?;
+        near.send(&heartbeat_frame(number))?;
         thread::sleep(Duration::from_micros(args.pause_us));
     }
     done.store(true, Ordering::Relaxed);
