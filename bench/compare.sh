@@ -5,8 +5,10 @@
 # docs/performance.md.
 # Usage: bench/compare.sh [ROUNDS [SECONDS per run [picture.svg]]]
 # Needs: cargo build --release --workspace; redis-server, or another one in REDIS_SERVER
+# BIN chooses another build, and READS, CLIENTS and PIPELINES other rows, as in READS=0 CLIENTS="64 512" PIPELINES=16.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+bin=${BIN:-target/release}
 rounds=${1:-5} seconds=${2:-2} picture=${3:-}
 redis=${REDIS_SERVER:-redis-server}
 command -v "$redis" >/dev/null || { echo "$redis is missing: install Redis to compare with it" >&2; exit 1; }
@@ -23,7 +25,7 @@ trap stop EXIT
 
 member() { echo "$1=127.0.0.1:$2,127.0.0.1:$(($2 + 1000))"; }
 serve() { # data directory, then arguments
-  target/release/coracle serve --data-dir "$dir/$1" --shards 16 "${@:2}" >"$dir/$1.log" 2>&1 &
+  "$bin"/coracle serve --data-dir "$dir/$1" --shards 16 "${@:2}" >"$dir/$1.log" 2>&1 &
 }
 serve one --id 1 --member "$(member 1 27001)"
 pids[one]=$! address[one]=27001
@@ -55,7 +57,7 @@ load() { # who, then arguments of the tool
   local more=()
   [[ $1 != redis* ]] || more=(--single)
   [ "$1" != redis3 ] || more+=(--waitaof 1)
-  target/release/coracle-bench load --value-bytes 128 --addr "127.0.0.1:${address[$1]}" "${more[@]}" "${@:2}"
+  "$bin"/coracle-bench load --value-bytes 128 --addr "127.0.0.1:${address[$1]}" "${more[@]}" "${@:2}"
 }
 cpu_ticks() { # of the processes of somebody
   local pid ticks=0
@@ -71,12 +73,12 @@ for who in "${all[@]}"; do
   done
 done
 sleep 5 # the first segments of the logs are being filled
-target/release/coracle-bench embedded --in-flight 1 --seconds 1 2>/dev/null | grep '  raw' || true
+"$bin"/coracle-bench embedded --in-flight 1 --seconds 1 2>/dev/null | grep '  raw' || true
 
 echo "Redis $version. Requests/s (p50, p99, processor time of the server per request); one node to one Redis, three to two replicas or one"
-for reads in 0 50 100; do
-  for clients in 1 64 512; do
-    for pipeline in 1 16; do
+for reads in ${READS:-0 50 100}; do
+  for clients in ${CLIENTS:-1 64 512}; do
+    for pipeline in ${PIPELINES:-1 16}; do
       for _ in $(seq "$rounds"); do
         for who in "${all[@]}"; do
           [ "$who $reads" != "redis3 100" ] || continue # reads wait for no disk

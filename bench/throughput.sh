@@ -9,6 +9,9 @@ runs=${1:-5} seconds=${2:-5}
 bench=${BENCH:-target/release/coracle-bench}
 openraft=${OPENRAFT:-bench/peers/openraft/target/release/openraft-peer}
 
+# A new log fills its files with zeros until it can reuse them. The floor and openraft start with filled files.
+warmup=${WARMUP:-3}
+
 # Commands per batch, by the size of a command.
 batch_16=${BATCH_16:-2048}
 batch_256=${BATCH_256:-2048}
@@ -36,7 +39,7 @@ results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 
 measure() { # the file that collects the results, a jq condition for a valid result, then the command
-  if ! "${@:3}" --seconds "$seconds" --dir "${DIR:-.}" --json "$results/last" >"$results/log" 2>&1 ||
+  if ! "${@:3}" --warmup "$warmup" --seconds "$seconds" --dir "${DIR:-.}" --json "$results/last" >"$results/log" 2>&1 ||
     ! jq -e ".committed > 0 and $2" "$results/last" >/dev/null; then
     cat "$results/log" >&2
     fail "this run failed or had errors: ${*:3}"

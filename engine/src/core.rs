@@ -140,6 +140,8 @@ pub struct Core<E: Env> {
     pub(crate) lost_statuses: Vec<ShardStatus>,
     /// Indices into `shards` of the replicas to process in this turn.
     pub(crate) touched: Vec<usize>,
+    /// Replicas that changed in this turn without a visit. Only recorded for an observer.
+    pub(crate) unvisited: Vec<usize>,
     /// Replicas that are not quiescent, and so receive ticks.
     pub(crate) active: Vec<usize>,
     /// Entries evicted since the last tick because their shards are quiescent.
@@ -248,25 +250,31 @@ impl<E: Env> Core<E> {
         if ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Runs one turn, and further ones while they only continue with the events of other shards.
-    /// The other tasks wait meanwhile, so that these turns share their writes to the log and the
-    /// connections.
+    /// Processes the queued commands and events. Events of many shards are split over several short
+    /// turns. The other tasks wait meanwhile, so that these turns share their writes to the log and
+    /// the connections.
     fn take_turns(&mut self) {
         let began = self.env.now();
-        while self.turn() && self.env.now().saturating_sub(began) < APPLY_TURN_MAX {}
+        let mut intake = Intake { commands: true, few_shards: true };
+        while self.turn(intake) {
+            let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
+            intake = Intake { commands: false, few_shards };
+        }
     }
 
-    /// One turn; see the module documentation. Returns true if it stopped taking events because it
-    /// had enough shards.
-    fn turn(&mut self) -> bool {
-        // Shards that are left from the last turn have slow state machines, so short turns would
-        // not be quick.
-        let may_be_short = self.touched.is_empty();
+    /// Runs one turn; see the module documentation. Returns true if it left events for a next turn
+    /// that follows at once.
+    fn turn(&mut self, intake: Intake) -> bool {
+        // Shards that are left from the last turn have slow state machines. Each short turn would
+        // visit them again.
+        let may_be_short = intake.few_shards && self.touched.is_empty();
         self.counters.turns += 1;
         self.check_storage();
         self.release_synced();
         self.storage.retry();
-        self.take_commands();
+        if intake.commands {
+            self.take_commands();
+        }
         let is_short = self.take_events(may_be_short);
         sometimes!(events_left_over, !self.events.is_empty());
         self.finish_turn();
@@ -274,7 +282,7 @@ impl<E: Env> Core<E> {
         self.check_drain();
         self.publish_counters();
         self.check_local_reads();
-        is_short && self.touched.is_empty()
+        is_short
     }
 
     fn check_storage(&mut self) {
@@ -557,6 +565,14 @@ impl<E: Env> Core<E> {
     pub(crate) fn failure_text(&self) -> String {
         self.storage.wal().failure().map_or_else(String::new, |failure| failure.to_string())
     }
+}
+
+/// The input of a turn.
+#[derive(Clone, Copy)]
+struct Intake {
+    commands: bool,
+    /// Stop taking events once they concern enough shards.
+    few_shards: bool,
 }
 
 /// The time that a turn has spent in state machines.

@@ -127,8 +127,7 @@ pub(crate) struct Replica {
     restoring: bool,
     /// Whether the state machine rejected that snapshot. The restore is retried later.
     refuses: bool,
-    /// The cost of the proposals in `incoming`, not counting those that the memory limit has
-    /// deferred.
+    /// The cost of the proposals in `incoming`.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
     pub(crate) transfers: Transfers,
@@ -261,9 +260,11 @@ impl Replica {
     /// Submits this turn's client requests to Raft, unless they are held. `now` must be read after
     /// all of them arrived.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
-        if !self.incoming.is_empty() && !self.raft.holds_clients() {
+        if !self.raft.holds_clients() {
             self.incoming_bytes = 0;
-            self.submit_proposals(counters);
+            if !self.incoming.is_empty() {
+                self.submit_proposals(counters);
+            }
         }
         self.submit_reads(now);
     }

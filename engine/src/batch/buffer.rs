@@ -4,6 +4,8 @@
 //! That takes longer than replicating its contents. Large buffers are therefore reused. A caller's
 //! thread fills a buffer and a core drops it, so the spares belong to the whole process. Each slot
 //! is one atomic pointer, and no thread waits for another.
+//!
+//! Cores free the spares when they go unused. A process that only runs a client keeps them.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -153,7 +153,11 @@ impl<E: Env> Core<E> {
     /// Calls the observer, if any, with the first `done` touched shards.
     pub(crate) fn show(&mut self, done: usize) {
         let Some(mut observer) = self.observer.take() else { return };
-        observer.after_turn(&self.look(Some(&self.touched[..done])));
+        self.unvisited.extend(&self.touched[..done]);
+        self.unvisited.sort_unstable();
+        self.unvisited.dedup();
+        observer.after_turn(&self.look(Some(&self.unvisited)));
+        self.unvisited.clear();
         self.observer = Some(observer);
     }
 

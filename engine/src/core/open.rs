@@ -413,6 +413,7 @@ impl<E: Env> Core<E> {
             refused: refusing,
             lost_statuses,
             touched: Vec::new(),
+            unvisited: Vec::new(),
             connections: BTreeMap::new(),
             liveness,
             leader_hints: Default::default(),

@@ -52,6 +52,9 @@ impl<E: Env> Core<E> {
         } else {
             sometimes!(visit_skipped);
             shard.return_outputs();
+            if self.observer.is_some() {
+                self.unvisited.push(at);
+            }
         }
     }
 
@@ -125,6 +128,7 @@ impl<E: Env> Core<E> {
                 shard.ticking = false;
                 return false;
             }
+            shard.borrow_outputs();
             shard.step(raft::Event::Tick { now });
             shard.give_up_on_lost(now, 2 * self.config.election_timeout);
             shard.refuse_late_reads(now);

@@ -101,6 +101,7 @@ impl Replica {
 
     /// Queues deferred requests again, after the admitted ones have been submitted.
     pub(crate) fn resume(&mut self, deferred: Deferred) {
+        self.incoming_bytes += deferred.0.iter().map(Incoming::cost).sum::<usize>();
         self.incoming.extend(deferred.0);
     }
 }

@@ -22,6 +22,17 @@ impl StateMachine for Nothing {
     fn query(&self, _: &Bytes, _: &mut BytesMut) {}
 }
 
+/// A state machine in which every entry takes memory.
+struct Growing;
+
+impl StateMachine for Growing {
+    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
+    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
+    fn memory_growth(&self, _: &Bytes) -> u64 {
+        1
+    }
+}
+
 const OWN: NodeId = NodeId(1);
 const FRIEND: NodeId = NodeId(2);
 const RIVAL: NodeId = NodeId(3);
@@ -336,6 +347,59 @@ fn what_waits_is_taken_when_the_transfer_is_given_up_and_is_bounded_until_then()
         pending.into_iter().map(refused).collect::<Vec<_>>(),
         [false, false, false, true, true]
     );
+}
+
+#[test]
+fn proposals_refused_for_memory_do_not_count_as_waiting() {
+    let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
+    shard.machine = Machine::new(Box::new(Growing));
+    elect(&mut shard, Duration::from_secs(2));
+    let (answer, pending) = oneshot::channel();
+    shard.propose(Bytes::from_static(b"x"), None, answer.into());
+    let counters = &mut CoreCounters::default();
+    assert!(shard.admit(crate::memory::Budget::new(0, 1, 0), counters).refused_any);
+    shard.submit(Duration::ZERO, counters);
+    assert_eq!(pending.now_or_never(), Some(Ok(Err(ProposeError::OUT_OF_MEMORY))));
+    assert_eq!(shard.incoming_bytes, 0);
+}
+
+#[test]
+fn only_the_acknowledgement_that_commits_needs_a_visit() {
+    let mut shard = shard(&[OWN, FRIEND, RIVAL], Vec::new());
+    let term = elect(&mut shard, Duration::from_secs(2));
+    let mark = shard.ready.write_mark.unwrap();
+    let acknowledge = |shard: &mut Replica, from| {
+        let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
+        let reply = AppendReply { term, outcome, standing: VotingStatus::Member };
+        shard.message(from, Message::AppendReply(reply));
+    };
+    shard.discard_ready();
+    shard.step(Event::Durable(mark));
+    assert!(!shard.needs_visit());
+    acknowledge(&mut shard, FRIEND);
+    assert!(shard.needs_visit());
+    apply(&mut shard, &mut CoreCounters::default());
+    shard.return_outputs();
+    acknowledge(&mut shard, RIVAL);
+    assert!(!shard.needs_visit());
+}
+
+#[test]
+fn shared_buffers_carry_nothing_from_one_replica_to_the_next() {
+    let (mut first, mut second) = (shard(&[OWN, FRIEND], Vec::new()), shard(&[OWN], Vec::new()));
+    second.scratch = first.scratch.clone();
+    elect(&mut first, Duration::from_secs(2));
+    first.return_outputs();
+    second.borrow_outputs();
+    assert!(!second.ready.is_allocated(), "the first replica still has messages to send");
+
+    let mark = first.ready.write_mark;
+    first.discard_ready();
+    first.ready.write_mark = mark;
+    first.return_outputs();
+    second.borrow_outputs();
+    assert!(mark.is_some() && second.ready.is_allocated() && !first.ready.is_allocated());
+    assert_eq!(second.ready.write_mark, None);
 }
 
 /// A core has thousands of replicas, most of them quiescent.

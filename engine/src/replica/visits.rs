@@ -62,7 +62,8 @@ impl Replica {
     /// Frees all but `count` of the core's spare buffers.
     pub(crate) fn keep_spare_outputs(&self, count: usize) {
         let mut outputs = self.scratch.outputs.borrow_mut();
-        outputs.truncate(count);
+        let surplus = outputs.len().saturating_sub(count);
+        outputs.drain(..surplus);
         outputs.shrink_to(2 * count);
     }
 

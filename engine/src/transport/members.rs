@@ -141,9 +141,9 @@ pub enum MemberTableError {
 }
 
 /// Former name of [`MemberTableError`].
-#[deprecated = "renamed to MemberTableError"]
+// A type alias could be deprecated, but its variants could not be imported.
 #[doc(hidden)]
-pub type BookError = MemberTableError;
+pub use MemberTableError as BookError;
 
 /// A member table as sent from one node to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
