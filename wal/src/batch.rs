@@ -5,7 +5,6 @@ use crc32fast::Hasher;
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Chain, SegmentId};
 use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES, BUFFER_BYTES_MIN, BUFFER_GROWTH, HUGE_PAGE_BYTES,
-    SMALL_PAGES_BYTES_MAX,
 };
 use crate::{AlignedBuf, Lsn, Record};
 
@@ -23,7 +22,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(kept_max: usize) -> Self {
-        Self { buffers: Vec::with_capacity(kept_max + 1), kept_max, wanted: 0 }
+        Self { buffers: Vec::with_capacity(kept_max + 1), kept_max, wanted: BUFFER_BYTES_MIN }
     }
 
     /// Returns a buffer of at least `bytes`, with arbitrary content.
@@ -50,7 +49,7 @@ impl Pool {
 
 /// Returns the size class for `bytes`. A lightly loaded log needs no huge pages.
 fn class(bytes: usize) -> usize {
-    if bytes <= SMALL_PAGES_BYTES_MAX {
+    if bytes <= BUFFER_BYTES_MIN {
         BUFFER_BYTES_MIN
     } else {
         bytes.next_multiple_of(HUGE_PAGE_BYTES)

@@ -100,10 +100,6 @@ pub const BESIDE_BYTES_MIN: usize = 64 << 10;
 /// Minimum size of a batch buffer. Larger buffers are whole huge pages, up to [`BATCH_BYTES_MAX`].
 pub const BUFFER_BYTES_MIN: usize = 64 << 10;
 
-/// A log whose batches are larger than this writes them from huge pages. In a virtual machine, each
-/// ordinary page adds about 3 µs to a write.
-pub(crate) const SMALL_PAGES_BYTES_MAX: usize = 24 << 10;
-
 /// Minimum growth factor of a batch buffer.
 pub const BUFFER_GROWTH: usize = 4;
 
