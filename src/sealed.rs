@@ -69,7 +69,7 @@ pub(crate) struct Seal {
     pub(crate) cluster: Option<String>,
 }
 
-/// The text of a readable file, and its seal if it has one.
+/// A file's text, and its checksum if it has one.
 #[derive(Debug)]
 pub(crate) struct Text {
     pub(crate) seal: Option<Seal>,

@@ -325,8 +325,8 @@ pub const DETECTOR_HEARTBEATS_MAX: usize = 32;
 #[doc(hidden)]
 pub const DETECTOR_PULSES_MAX: usize = DETECTOR_HEARTBEATS_MAX;
 
-/// Minimum heartbeat intervals of silence before a peer is suspected. One node heartbeat may be
-/// late.
+/// Minimum heartbeat intervals of silence before a peer is suspected. This tolerates one late
+/// heartbeat.
 pub const DETECTOR_HEARTBEATS_MISSED_MIN: u32 = 2;
 
 /// Former name of [`DETECTOR_HEARTBEATS_MISSED_MIN`].

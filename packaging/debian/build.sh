@@ -37,10 +37,10 @@ done
 install -Dm644 -t "$root/lib/systemd/system" "$here/coracle.service"
 install -Dm644 -t "$root/etc/coracle" "$here/coracle.toml"
 install -Dm644 -t "$share/coracle" monitoring/*
-install -Dm644 -t "$doc" docs/*.md "$here/copyright"
+install -Dm644 -t "$doc" docs/*.md CHANGELOG.md "$here/copyright"
 install -D -t "$root/DEBIAN" "$here"/{postinst,prerm,postrm}
 echo /etc/coracle/coracle.toml >"$root/DEBIAN/conffiles"
-printf 'coracle (%s) unstable; urgency=medium\n\n  * See the upgrade notes in operations.md.\n\n -- %s  %s\n' \
+printf 'coracle (%s) unstable; urgency=medium\n\n  * See the upgrade notes in CHANGELOG.md.\n\n -- %s  %s\n' \
   "$version" "$maintainer" "$(date -R)" >"$doc/changelog.Debian"
 
 # The programs contain other crates, whose notices have to travel with them.

@@ -59,8 +59,8 @@ impl Waiter {
         let timeout = Itimerspec { it_interval: ZERO, it_value: sleep_max.try_into().ok()? };
         timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &timeout).ok()?;
         let Some(ring) = poller.ring() else { return Some(&self.epoll) };
-        // The ring reports its signals too, but late: the kernel defers signalling one eventfd from
-        // within another.
+        // Poll these eventfds directly. The ring would report them late, because the kernel defers
+        // nested eventfd notifications.
         let signals = ring.signals();
         for signal in signals[self.signals.replace(signals.len())..].iter().flatten() {
             // SAFETY: a signal is removed from the list before it is closed.

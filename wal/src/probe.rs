@@ -128,7 +128,7 @@ declare_probes! {
     recovery_unlinked_batch,
     /// The scan left a segment at the point where a later start of the log had truncated it.
     recovery_next_start,
-    /// The owner rejected a summary, so the records were read.
+    /// The caller rejected a segment summary, so recovery read the records.
     recovery_summary_refused,
     /// A summary was damaged or did not match the segment's batches.
     recovery_summary_unfit,

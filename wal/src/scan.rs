@@ -553,8 +553,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         halt.unlinked.filter(|header| header.durable > last).map(|_| last)
     }
 
-    /// Searches for valid batches after a stop. Returns the next one and the highest durable
-    /// position that they record.
+    /// Searches for valid batches beyond the point where the scan stopped. Returns the first one,
+    /// and the highest durable position in their headers.
     async fn probe(&mut self, halt: &Halt) -> Result<Probe, Fault> {
         let (index, offset) = halt.place;
         if halt.stop == Stop::Closed && self.is_untouched_behind(index) {

@@ -46,7 +46,7 @@ pub struct Asked {
     pub keys: u32,
     /// Size of a value in bytes.
     pub value_bytes: usize,
-    /// Servers at the start.
+    /// The addresses of the servers when the run began.
     pub servers: Vec<String>,
 }
 

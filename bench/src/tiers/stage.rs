@@ -19,7 +19,7 @@ use crate::report::{Progress, Table, grouped, micros};
 
 /// Polling interval for a running load.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// Length of the load's intervals.
+/// How often the load's statistics are sampled.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -54,7 +54,7 @@ pub(crate) struct MemoryGuard {
 struct Room {
     bytes: u64,
     received: Duration,
-    /// The value of [`MemoryGuard::admitted`] at that time.
+    /// The value of [`MemoryGuard::admitted`] when the report arrived.
     admitted: u64,
 }
 

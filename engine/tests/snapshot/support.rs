@@ -69,7 +69,7 @@ pub fn manifest(id: SnapshotId, count: usize) -> Manifest {
     Manifest::new(id, voters(), table).expect("a good manifest")
 }
 
-/// Puts a chunk of [`chunks`] into a receiver.
+/// Writes one of the test [`chunks`] to `receiver`.
 pub async fn put(
     receiver: &mut Receiver<MemDisk>,
     number: u32,

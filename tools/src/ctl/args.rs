@@ -114,7 +114,7 @@ pub enum Command {
         /// The node to move them from.
         #[arg(long, value_name = "ID")]
         from: u64,
-        /// The node to move them to.
+        /// The node to move the replicas to.
         #[arg(long, value_name = "ID")]
         to: u64,
     },

@@ -52,7 +52,7 @@ pub(crate) struct Greeting {
 #[derive(Debug, Default)]
 pub(super) struct Greetings {
     last: BTreeMap<NodeId, Greeting>,
-    /// The members whose table has been merged.
+    /// The peers whose member table has been merged into ours.
     tables: BTreeSet<NodeId>,
 }
 
