@@ -5,6 +5,10 @@
 //! connects to the cluster from any process. **The [guide] takes you from an empty project to a
 //! cluster of three machines.**
 //!
+//! The quickest start is a [`typed`] state machine, which has serde types and built-in snapshots
+//! and sessions. A [`StateMachine`] works on bytes, and suits large states and the highest
+//! throughput:
+//!
 //! ```no_run
 //! use coracle::bytes::{Bytes, BytesMut};
 //! use coracle::{Apply, Config, Consistency, Node, NodeId, ShardId, StateMachine};
@@ -84,6 +88,7 @@ mod slots;
 pub mod stored_node;
 pub mod tls;
 mod tuning;
+pub mod typed;
 #[doc(hidden)]
 pub mod uring;
 mod wait;

@@ -12,13 +12,14 @@ use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{
     Apply, BatchError, Client, ClientError, Config, Consistency, HookCall, HookTimes, LeaderHook,
     LocalCluster, LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId, ProposeError,
-    SessionClient, SessionError, ShardId, StartError, StateMachine, Timers,
+    SessionClient, SessionError, ShardId, StartError, StateMachine, Timers, typed,
 };
 use futures_executor::block_on;
 
 use crate::client::{Fixture, SHARD, plain};
 use crate::counter::{Counter, machine};
 use crate::support::wait::{self, SOON};
+use crate::typed::{Change, SoldOut, Stock};
 
 #[test]
 fn every_listing_is_code_that_tests_run() {
@@ -27,6 +28,8 @@ fn every_listing_is_code_that_tests_run() {
         include_str!("guide.rs"),
         include_str!("../../examples/counter.rs"),
         include_str!("../../examples/large_state.rs"),
+        // Its `main` is visible only so that a test can call it.
+        &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
     ]
     .map(words);
     let listings: Vec<_> =
@@ -43,6 +46,23 @@ fn reaches(client: &Client, wanted: u64) {
         let found = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64();
         (found == wanted).then_some(()).ok_or(format!("{found}, not {wanted}"))
     });
+}
+
+async fn sell(client: &typed::Client<Stock>, item: String) -> Result<bool, Box<dyn Error>> {
+    match client.propose(client.shard_of(item.as_bytes()), &Change::Take { item }).await {
+        Ok(_left) => Ok(true),
+        Err(typed::Error::Machine(SoldOut)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[test]
+fn a_typed_client() {
+    let Fixture { client, .. } = &Fixture::start(1, typed::machine::<Stock>);
+    let client = typed::Client::<Stock>::new(client.clone());
+    let delivery = Change::Add { item: "tea".into(), count: 1 };
+    client.propose(client.shard_of(b"tea"), &delivery).wait().unwrap();
+    assert_eq!([(); 2].map(|()| block_on(sell(&client, "tea".into())).unwrap()), [true, false]);
 }
 
 fn start(id: NodeId, dir: &Path, members: Vec<Member>) -> Result<Node, StartError> {

@@ -14,6 +14,8 @@ mod job_queue;
 #[path = "../../examples/large_state.rs"]
 #[allow(dead_code, reason = "its `main`")]
 mod large_state;
+#[path = "../../examples/typed_counter.rs"]
+mod typed_counter;
 
 mod backpressure;
 mod batches;
@@ -29,3 +31,4 @@ mod memory_limit;
 mod mistakes;
 mod producer;
 mod timers;
+mod typed;

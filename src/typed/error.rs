@@ -1,0 +1,57 @@
+//! [`Error`], the error type of typed calls.
+
+use crate::{ClientError, ProposeError, QueryError};
+
+/// An error from a typed [`Client`](super::Client) or [`Handle`](super::Handle). `E` is the
+/// [machine's own error](super::Machine::Error).
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error<E> {
+    /// The machine ran the request and returned this error.
+    #[error("the state machine returned an error: {0:?}")]
+    Machine(E),
+    /// The request could not be encoded, so it was not sent.
+    #[error("cannot encode the request: {0}")]
+    Unencodable(String),
+    /// The node that replied could not decode the request, and did not run it.
+    #[error("the node cannot decode the request, check that it has the client's types: {0}")]
+    Undecodable(String),
+    /// The request **was** run, but its result is not available. Either the result could not be
+    /// encoded or decoded, or the command was retried and its reply was too large for the session
+    /// to keep.
+    #[error("the request was carried out, but its reply cannot be read: {0}")]
+    ReplyLost(String),
+    /// A call of a [`Client`](super::Client) got no reply from the machine.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// [`Handle::propose`](super::Handle::propose) got no reply from the machine.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// [`Handle::query`](super::Handle::query) got no reply from the machine.
+    #[error(transparent)]
+    Query(#[from] QueryError),
+}
+
+impl<E> Error<E> {
+    /// Returns true if a retry, possibly on another node, may succeed and cannot apply a command
+    /// twice. Returns false for the machine's own errors.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Client(error) => error.is_retryable(),
+            Self::Propose(error) => error.is_retryable(),
+            Self::Query(error) => error.is_retryable(),
+            _ => false,
+        }
+    }
+
+    /// Returns true if it is not known whether the command has been or will be applied.
+    #[must_use]
+    pub fn outcome_is_unknown(&self) -> bool {
+        match self {
+            Self::Client(error) => error.outcome_is_unknown(),
+            Self::Propose(error) => error.outcome_is_unknown(),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! State machines whose commands, queries, replies and state are serde types.
+//!
+//! Implement [`Machine`], and pass [`machine`] to [`Node::builder`](crate::Node::builder).
+//! Snapshots and [sessions](crate::Sessions) are built in. A [`Client`] reaches the cluster from
+//! any process and has each command applied exactly once. A [`Handle`] talks to the node in this
+//! process, without a network hop.
+//!
+//! ```no_run
+//! use coracle::{Consistency, ShardId, typed};
+//!
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Names {
+//!     taken: std::collections::BTreeSet<String>,
+//! }
+//!
+//! impl typed::Machine for Names {
+//!     type Command = String;
+//!     type Query = ();
+//!     type Reply = usize;
+//!     type Error = String;
+//!
+//!     fn apply(&mut self, name: String) -> Result<usize, String> {
+//!         if self.taken.insert(name) { Ok(self.taken.len()) } else { Err("taken".into()) }
+//!     }
+//!
+//!     fn query(&self, (): ()) -> Result<usize, String> {
+//!         Ok(self.taken.len())
+//!     }
+//! }
+//!
+//! # async fn example(config: coracle::Config) -> Result<(), Box<dyn std::error::Error>> {
+//! let node = coracle::Node::builder(config, typed::machine::<Names>).start()?;
+//! let client = typed::Client::<Names>::new(node.handle().client().connect().await?);
+//! match client.propose(ShardId(0), &"ada".to_owned()).await {
+//!     Ok(count) => println!("registered as number {count}"),
+//!     Err(typed::Error::Machine(reason)) => println!("refused: {reason}"),
+//!     Err(error) => return Err(error.into()),
+//! }
+//! let count = client.query(ShardId(0), &(), Consistency::Linearizable).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Changing the types
+//! A replica skips a command that it cannot decode, and ignores fields that it does not know. Newer
+//! replicas would apply both, and the states would differ. Therefore, **upgrade all nodes before
+//! any client uses a new variant or field, and do not downgrade a node afterwards**. Existing
+//! commands must keep their effect and their reply. The chapter "Typed state machines" of the
+//! [guide](crate::guide) lists the changes that are safe.
+//!
+//! # Limits
+//! A snapshot encodes the whole state in one step, and decodes the result to check that it can be
+//! restored. This blocks all shards of the core, so it suits states of up to a few megabytes per
+//! shard. For larger states, implement [`StateMachine`](crate::StateMachine) with a
+//! [`SnapshotStream`](crate::SnapshotStream). Hooks, timers, the memory limit and deleting data on
+//! a full disk also need that interface.
+//!
+//! Commands and queries may be nested 64 levels deep, and replies and states 128 levels.
+//!
+//! # Format
+//! Values are [CBOR](https://www.rfc-editor.org/rfc/rfc8949). A struct is a map from field names to
+//! values. An enum is the name of its variant, or a map from that name to the variant's content.
+//! The first byte is the version of this format, and nothing may follow the value.
+//!
+//! ```text
+//! command, query, snapshot = 0x01 | value
+//! reply = 0x01 | 0x00 | value    the machine returned `Ok`
+//!       | 0x01 | 0x01 | value    the machine returned `Err`
+//!       | 0x01 | 0x02 | reason   the request could not be decoded; UTF-8, empty for a command
+//!       | 0x01 | 0x03            the machine's result could not be encoded
+//! ```
+//!
+//! The [session layer](crate::sessions) adds its own framing to commands, their replies and
+//! snapshots.
+
+mod client;
+mod error;
+mod format;
+mod pending;
+mod state;
+
+pub use self::client::{Client, Handle};
+pub use self::error::Error;
+pub use self::pending::Pending;
+pub use self::state::{Machine, machine};
