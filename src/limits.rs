@@ -98,7 +98,7 @@ const _: () = assert!(
 pub const PRODUCER_BATCHES_MAX: usize = 16;
 
 /// A batch counts as small if this many batches of its size would not fill the producer's window.
-pub const PRODUCER_BATCHES_PER_WINDOW: usize = 4;
+pub const PRODUCER_BATCHES_PER_WINDOW: usize = 2;
 
 /// With this many batches in flight, a producer lets a small batch grow, unless the caller is
 /// waiting.

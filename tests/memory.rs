@@ -28,6 +28,9 @@ const REPLICA_BYTES_MAX: usize = 3000;
 const SHARDS: [u32; 2] = [100, 600];
 const NODES: usize = 3;
 
+/// Samples in a row without a new minimum after which the heap counts as settled.
+const STEADY_SAMPLES: u32 = 40;
+
 #[test]
 fn an_idle_replica_takes_little_memory() {
     let [few, many] = SHARDS.map(bytes_asleep);
@@ -49,9 +52,22 @@ fn bytes_asleep(shards: u32) -> usize {
     let cluster = LocalCluster::start(&config, |_| Box::<KvSessions>::default()).unwrap();
     let nodes = cluster.handles();
     wait::until("all shards to quiesce", Duration::from_secs(120), || awake(&nodes));
-    let bytes = MEMORY.current_usage().saturating_sub(before);
+    let bytes = settled_usage().saturating_sub(before);
     cluster.stop();
     bytes
+}
+
+/// Returns the heap usage once it has stopped falling. The cores shrink their queues on the ticks
+/// after the last shard has quiesced, and the last status reports may not be freed yet.
+fn settled_usage() -> usize {
+    let (mut lowest, mut steady) = (MEMORY.current_usage(), 0);
+    while steady < STEADY_SAMPLES {
+        std::thread::sleep(Duration::from_millis(25));
+        let usage = MEMORY.current_usage();
+        steady = if usage < lowest { 0 } else { steady + 1 };
+        lowest = lowest.min(usage);
+    }
+    lowest
 }
 
 /// Returns an error while any shard has no leader or any replica is not quiescent.
