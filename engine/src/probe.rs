@@ -92,7 +92,7 @@ declare_probes! {
     /// A process extended its peers' deadlines after it had been paused.
     detector_forgave,
     /// A node heartbeat was not sent because the connection was full or closing.
-    node_heartbeat_withheld,
+    pulse_withheld,
     /// A joining replica took no snapshot because its log had no configuration yet.
     snapshot_without_configuration,
     /// A segment got no summary because it contains a configuration entry.
@@ -179,11 +179,11 @@ declare_probes! {
     /// An acknowledgement changed nothing that needed a visit.
     visit_skipped,
     /// A follower's log was truncated below its first entry in memory.
-    evicted_entries_cut,
+    cold_entries_cut,
     /// A follower was probed at an index whose entries had been evicted.
     probe_without_entries,
     /// Entries that had been read from disk were sent.
-    evicted_entries_sent,
+    cold_entries_sent,
     /// Fetched entries arrived after the follower or the leader had moved on.
     fetched_too_late,
     /// Some or all fetched entries were not sent.
@@ -321,7 +321,7 @@ declare_probes! {
     /// Proposals were refused because the log is behind.
     log_backlog_full,
     /// A space-freeing proposal was accepted on a full disk.
-    space_freeing_admitted,
+    relief_admitted,
     /// A proposal was refused because no majority of its shard had disk space.
     majority_full,
     /// A state machine took so long that the rest of its entries waited for the next turn.
@@ -436,23 +436,23 @@ declare_probes! {
     /// A store was opened with an unfinished download.
     snapshot_unfinished_kept,
     /// Log reads were queued behind other reads.
-    log_reads_queued,
+    cold_reads_queued,
     /// A log read waited for reads at earlier positions.
-    log_read_waits_for_sweep,
+    cold_read_waits_for_sweep,
     /// A log reader's cursor was evicted for another reader's.
-    log_read_cursor_dropped,
+    cold_cursor_dropped,
     /// Entries were trimmed from the log before they could be read.
-    log_read_gone,
-    log_read_met_end,
-    log_read_cursor_trimmed,
-    log_read_too_early,
-    log_read_moved,
+    cold_read_gone,
+    cold_read_met_end,
+    cold_cursor_trimmed,
+    cold_read_too_early,
+    cold_read_moved,
     /// A log read for a state machine failed, but a snapshot had already advanced the machine past
     /// it.
-    log_read_outdated,
+    cold_read_outdated,
     snapshot_offer_withdrawn,
     /// A log read found damaged data.
-    log_read_damaged,
+    cold_read_damaged,
     /// A transfer started by the leader balancer failed.
     spread_failed,
     /// A shard's entries were evicted because it was quiescent.

@@ -14,9 +14,11 @@ use crate::{
 /// The state of one shard, and the operations on it.
 ///
 /// A shard starts with the [`Default`] value, and a snapshot is the serialized value. The whole
-/// state must survive serialization: do not skip fields that affect results, and avoid
-/// `Option<Option<T>>` and `Option<()>`, which can lose their outer `Some`. Use `BTreeMap` rather
-/// than `HashMap`, whose order differs between replicas.
+/// state must survive serialization, so do not skip fields that affect results. Use `BTreeMap`
+/// rather than `HashMap`, whose order differs between replicas.
+///
+/// In the state and in all four associated types, avoid `Option<Option<T>>` and `Option<()>`:
+/// `Some(None)` and `Some(())` are decoded as `None`. Use an enum instead.
 pub trait Machine: Default + Serialize + DeserializeOwned + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;

@@ -32,8 +32,8 @@ fn every_listing_is_code_that_tests_run() {
         &include_str!("../../examples/typed_counter.rs").replace("pub(crate) ", ""),
     ]
     .map(words);
-    let listings: Vec<_> =
-        include_str!("../../docs/embedding.md").split("```rust").skip(1).collect();
+    let pages = [include_str!("../../docs/embedding.md"), include_str!("../../README.md")];
+    let listings: Vec<_> = pages.iter().flat_map(|page| page.split("```rust").skip(1)).collect();
     assert!(!listings.is_empty());
     for listing in listings {
         let listing = listing.split_once("```").unwrap().0;

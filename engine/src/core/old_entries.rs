@@ -155,8 +155,8 @@ impl<E: Env> Core<E> {
     pub(crate) fn on_log_read(&mut self, read: LogRead) {
         let LogRead { want, result } = read;
         if let Err(error) = &result {
-            sometimes!(log_read_gone, matches!(error, LogReadError::Gone(_)));
-            sometimes!(log_read_damaged, matches!(error, LogReadError::Damaged(_)));
+            sometimes!(cold_read_gone, matches!(error, LogReadError::Gone(_)));
+            sometimes!(cold_read_damaged, matches!(error, LogReadError::Damaged(_)));
             tracing::warn!(
                 shard = %want.shard, first = %want.first, last = %want.last, at = %want.at,
                 "cannot read old entries: {error}"
@@ -191,7 +191,7 @@ impl<E: Env> Core<E> {
                 if self.shards[at].wants_log_read() != Some(want.first) {
                     // A snapshot has replaced the entry. Later entries may also need reading, and
                     // nothing else would wake a quiescent shard.
-                    sometimes!(log_read_outdated);
+                    sometimes!(cold_read_outdated);
                     return self.touch(at);
                 }
                 let now_at = self
@@ -203,7 +203,7 @@ impl<E: Env> Core<E> {
                     // The read has already paused. See `LOG_READ_RETRY_PAUSE`.
                     LogReadError::NotYet(_) | LogReadError::Failed(_) => self.touch(at),
                     LogReadError::Gone(_) if now_at.is_some_and(|now| now != want.at) => {
-                        sometimes!(log_read_moved);
+                        sometimes!(cold_read_moved);
                         self.touch(at);
                     }
                     error => {

@@ -183,8 +183,7 @@ impl Configurations {
     /// Moves the base up to `index`.
     pub(super) fn compact_to(&mut self, index: LogIndex) {
         while self.changes.front().is_some_and(|(at, _)| *at <= index) {
-            self.base =
-                self.changes.pop_front().expect("there is always at least one configuration");
+            self.base = self.changes.pop_front().expect("the loop condition saw one");
         }
         self.base.0 = self.base.0.max(index);
     }

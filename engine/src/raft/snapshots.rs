@@ -273,7 +273,7 @@ impl Raft {
             && (progress.next, progress.state) == (next, State::Replicate)
             && let Some(budget) = progress.budget(&self.config)
         {
-            sometimes!(evicted_entries_sent);
+            sometimes!(cold_entries_sent);
             let unsent = rest.iter().filter_map(|run| run.slice(next, run.last()));
             let (sent, bytes) = fitting(unsent, budget);
             next = sent.last().map_or(next, |run| run.last().next());

@@ -238,7 +238,7 @@ impl PeerConnection {
     /// peer that is not reading.
     pub(crate) fn send_heartbeat(&self, heartbeat: &NodeHeartbeat, memory_room: Option<u64>) {
         if self.is_closed() || self.is_full() {
-            return sometimes!(node_heartbeat_withheld);
+            return sometimes!(pulse_withheld);
         }
         if let Err(error) = self.out.borrow_mut().push_heartbeat(heartbeat, memory_room) {
             tracing::error!(peer = %self.peer, "heartbeat not sent: {error}");
