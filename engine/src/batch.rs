@@ -18,7 +18,8 @@ use crate::{LogIndex, ProposeError, Term};
 /// prefix may be committed. [`BatchError`] says what is known in that case.
 ///
 /// ```
-/// use coracle_engine::{Batch, Replies};
+/// # use coracle_engine as coracle;
+/// use coracle::{Batch, Replies};
 ///
 /// let mut batch = Batch::new().with_replies(Replies::All);
 /// batch.push(b"add 1");

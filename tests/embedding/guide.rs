@@ -10,9 +10,10 @@ use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::detector::FailureDetector;
 use coracle::timers::{Entry, TimerId, TimerReply};
 use coracle::{
-    Apply, BatchError, Client, ClientError, Config, Consistency, HookCall, HookTimes, LeaderHook,
-    LocalCluster, LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId, ProposeError,
-    SessionClient, SessionError, ShardId, StartError, StateMachine, Timers, typed,
+    Apply, Batch, BatchError, Client, ClientError, Config, Consistency, HookCall, HookTimes,
+    LeaderHook, LocalCluster, LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId,
+    ProducerError, ProposeError, SessionClient, SessionError, ShardId, StartError, StateMachine,
+    Timers, typed,
 };
 use futures_executor::block_on;
 
@@ -118,8 +119,16 @@ fn proposals_through_a_handle() {
 
 async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result<(), BatchError> {
     let mut in_flight = VecDeque::new();
-    for chunk in events.chunks(1024) {
-        in_flight.push_back(node.propose_batch(shard, chunk.iter().collect()));
+    let mut events = events.iter().peekable();
+    while let Some(first) = events.next() {
+        let mut batch = Batch::new();
+        batch.push(first);
+        while batch.len() < 2048
+            && let Some(event) = events.next_if(|event| batch.has_room_for(event.len()))
+        {
+            batch.push(event);
+        }
+        in_flight.push_back(node.propose_batch(shard, batch));
         if in_flight.len() == 4
             && let Some(oldest) = in_flight.pop_front()
         {
@@ -136,6 +145,21 @@ async fn ingest(node: &NodeHandle, shard: ShardId, events: &[Vec<u8>]) -> Result
 fn batches_through_a_handle() {
     let Fixture { client, cluster, .. } = &Fixture::start(1, plain);
     block_on(ingest(&cluster.handles()[0], SHARD, &vec![Vec::new(); 5000])).unwrap();
+    reaches(client, 5000);
+}
+
+fn stream(client: &Client, shard: ShardId, events: &[Vec<u8>]) -> Result<(), ProducerError> {
+    let mut producer = client.producer(shard);
+    for event in events {
+        producer.blocking_send(event)?;
+    }
+    producer.blocking_flush()
+}
+
+#[test]
+fn a_stream_through_a_producer() {
+    let Fixture { client, .. } = &Fixture::start(1, machine);
+    stream(client, SHARD, &vec![Vec::new(); 5000]).unwrap();
     reaches(client, 5000);
 }
 

@@ -13,9 +13,12 @@ use super::{EmbeddedArgs, Via};
 use crate::load::LatencySummary;
 use crate::report::{Table, grouped, micros};
 
-/// The state machines have not applied exactly the commands that were acknowledged.
+/// The reason why a run is not valid.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum Mismatch {
+    /// No command was acknowledged in the measured time.
+    #[error("nothing was committed in the measured time: lower --in-flight, or raise --seconds")]
+    NothingMeasured,
     /// A leader did not answer.
     #[error("cannot check the run: a shard did not report how many commands it has applied")]
     Unchecked,
@@ -123,7 +126,8 @@ impl Outcome {
         if self.misplaced > 0 {
             return Err(Mismatch::Misplaced(self.misplaced));
         }
-        check_counts(self.committed_ever, self.unknown_outcomes, self.applied)
+        check_counts(self.committed_ever, self.unknown_outcomes, self.applied)?;
+        if self.committed == 0 { Err(Mismatch::NothingMeasured) } else { Ok(()) }
     }
 
     /// Prints the tables.

@@ -400,6 +400,14 @@ fn shared_buffers_carry_nothing_from_one_replica_to_the_next() {
     second.borrow_outputs();
     assert!(mark.is_some() && second.ready.is_allocated() && !first.ready.is_allocated());
     assert_eq!(second.ready.write_mark, None);
+
+    first.step(Event::Tick { now: Duration::from_millis(2200) });
+    let heartbeats = first.ready.messages.clone();
+    assert!(!heartbeats.is_empty() && first.needs_visit());
+    second.return_outputs();
+    first.return_outputs();
+    first.borrow_outputs();
+    assert_eq!(first.ready.messages, heartbeats, "unsent messages stay with their replica");
 }
 
 /// A core has thousands of replicas, most of them quiescent.
