@@ -345,7 +345,7 @@ impl<E: Env> Core<E> {
     }
 
     /// Returns true if it stopped early, which it does only if `may_be_short`.
-    fn take_events(&mut self, may_be_short: bool) -> bool {
+    fn take_events(&mut self, mut may_be_short: bool) -> bool {
         let events_max = self.config.limits.events_per_turn_max;
         let touched_max = self.touched.len() + (events_max / EVENTS_PER_SHARD_OF_TURN).max(2);
         for count in 0..events_max {
@@ -366,7 +366,11 @@ impl<E: Env> Core<E> {
                 Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
                     self.on_disconnected(&connection);
                 }
-                Some(Event::Tick) => self.on_tick(),
+                Some(Event::Tick) => {
+                    self.on_tick();
+                    // This turn visits all active shards, so later events cost no further visit.
+                    may_be_short = false;
+                }
                 Some(Event::LogRead(read)) => self.on_log_read(*read),
                 Some(Event::SnapshotProgress(shard)) => self.resume_applying(*shard),
                 Some(Event::SnapshotTaken(taken)) => self.on_snapshot_taken(&taken),
@@ -431,10 +435,12 @@ impl<E: Env> Core<E> {
         // shards.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
         let is_busy = self.is_collecting();
+        // The shards of a short turn are cached, and most visits after a tick use little memory.
+        let prefetches = (2 * PREFETCHED_SHARDS + 1..self.active.len()).contains(&done);
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
         for i in 0..done {
-            if i.is_multiple_of(PREFETCHED_SHARDS) && done > 2 * PREFETCHED_SHARDS {
+            if prefetches && i.is_multiple_of(PREFETCHED_SHARDS) {
                 let first = self.shards[0].id.0;
                 let next = self.touched[i..done].iter().map(|at| ShardId(first + *at as u32));
                 self.prefetch(next, true);

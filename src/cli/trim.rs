@@ -1,8 +1,8 @@
-//! Returns freed memory to the OS after large deletions.
+//! Returns freed memory to the OS after startup and after large deletions.
 //!
 //! glibc keeps freed memory unless it is at the end of a heap. `malloc_trim` releases the rest, but
-//! locks each heap while it works. It therefore runs on its own thread, and only after the data has
-//! shrunk considerably.
+//! locks each heap while it works. It therefore runs on its own thread, and only after startup or
+//! when the data has shrunk considerably.
 
 #![allow(unsafe_code, reason = "calls malloc_trim")]
 
@@ -25,7 +25,9 @@ const TRIM_AT_POLLS: [u32; 7] = [0, 1, 2, 4, 10, 30, 120];
 /// process ends.
 pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
     let run = move || {
-        let (mut schedule, mut pause) = (Schedule::default(), POLL);
+        // Recovery and the first elections leave freed memory behind, like a decrease.
+        let mut schedule = Schedule { polls_since_decrease: Some(0), ..Schedule::default() };
+        let mut pause = POLL;
         loop {
             std::thread::sleep(pause);
             let began = Instant::now();
