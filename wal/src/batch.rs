@@ -45,6 +45,12 @@ impl Pool {
             self.buffers.swap_remove(smallest.unwrap_or(0));
         }
     }
+
+    /// Frees the large buffers. An idle log would otherwise keep the huge pages of its last burst.
+    pub(crate) fn shrink(&mut self) {
+        self.wanted = BUFFER_BYTES_MIN;
+        self.buffers.retain(|buf| buf.len() <= BUFFER_BYTES_MIN);
+    }
 }
 
 /// Returns the size class for `bytes`. A lightly loaded log needs no huge pages.
@@ -201,4 +207,18 @@ pub(crate) struct Sealed {
     pub(crate) offset: u64,
     /// The encoded batch. The first [`BatchHeader::padded_bytes`] bytes are written.
     pub(crate) buf: AlignedBuf,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_that_has_shrunk_hands_out_small_buffers() {
+        let mut pool = Pool::new(2);
+        let large = pool.take(1 << 20);
+        pool.put(large, 1 << 20);
+        pool.shrink();
+        assert_eq!(pool.take(1).len(), BUFFER_BYTES_MIN);
+    }
 }

@@ -372,6 +372,7 @@ impl<F: Clone> State<F> {
 
     pub(crate) fn vouch(&mut self) {
         if self.may_vouch() {
+            self.pool.shrink();
             self.vouches = true;
             self.wake_driver();
         }
