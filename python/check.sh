@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Lints all Python code, builds the wheel, installs it in a virtual environment, and tests it there.
+# Lints all Python code, builds the wheel, installs it in a virtual environment, and tests it there
+# unless the argument is --no-tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 work=$PWD/target/python
@@ -14,4 +15,4 @@ mypy --strict --cache-dir "$work/mypy" python/coracle python/examples src/server
 rm -rf "$work/wheels"
 CARGO_PROFILE_DEV_OPT_LEVEL=0 maturin build --quiet --locked --manifest-path python/Cargo.toml --out "$work/wheels"
 pip install --quiet --force-reinstall "$work"/wheels/*.whl
-pytest --quiet -p no:cacheprovider python/tests
+[ "${1:-}" = --no-tests ] || pytest --quiet -p no:cacheprovider python/tests

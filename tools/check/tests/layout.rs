@@ -1,5 +1,5 @@
-//! Tests that the repository follows its layout rules and that the checker catches a violation of
-//! each rule.
+//! Tests that the repository follows its layout rules, that the checker catches a violation of each
+//! rule, and that `docs/architecture.md` names only code that exists.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -213,4 +213,53 @@ fn a_tree_without_a_manifest_is_an_error() {
     let empty = TempDir::new().unwrap();
     let error = layout::check(Path::new(empty.path())).unwrap_err().to_string();
     assert!(error.starts_with("cannot read Cargo.toml"), "{error}");
+}
+
+/// Returns the text between backticks in `text`.
+fn code_spans(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// Returns the reason why a place in the tour, such as "`Type::run` in `src/file.rs`", is wrong.
+fn fault_of_place(place: &str) -> Option<String> {
+    let names: Vec<&str> = code_spans(place).collect();
+    let Some((file, functions)) = names.split_last().filter(|(_, rest)| !rest.is_empty()) else {
+        return Some(format!("{place:?} does not name a function and a file"));
+    };
+    let Ok(source) = fs::read_to_string(layout::repository_root().join(file)) else {
+        return Some(format!("{file} does not exist"));
+    };
+    let words: Vec<&str> = source.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    let is_defined = |path: &str| {
+        let (owner, name) = path.rsplit_once("::").unwrap_or(("fn", path));
+        words.contains(&owner) && words.windows(2).any(|pair| pair == ["fn", name])
+    };
+    functions.iter().find(|path| !is_defined(path)).map(|path| format!("{file} lacks {path}"))
+}
+
+#[test]
+fn every_step_of_the_tour_names_a_function_and_its_file() {
+    let page = fs::read_to_string(layout::repository_root().join("docs/architecture.md")).unwrap();
+    let tour = page.split("\n## ").find(|part| part.starts_with("The path of a write")).unwrap();
+    let places = tour.lines().filter_map(|row| {
+        let mut cells = row.strip_prefix("| ")?.split(" | ");
+        cells.next()?.parse::<u32>().ok().and(cells.next())
+    });
+    let places: Vec<&str> = places.collect();
+    assert!(places.len() >= 10, "the tour has only {} steps", places.len());
+    let faults: Vec<_> =
+        places.iter().flat_map(|cell| cell.split("; ")).filter_map(fault_of_place).collect();
+    assert!(faults.is_empty(), "{faults:#?}");
+    assert!(fault_of_place("`no_such_function` in `src/lib.rs`").is_some());
+}
+
+#[test]
+fn every_source_path_in_the_architecture_exists() {
+    let root = layout::repository_root();
+    let page = fs::read_to_string(root.join("docs/architecture.md")).unwrap();
+    let prose: String = page.split("```").step_by(2).collect();
+    let tops = ["wal/", "engine/", "src/", "tools/", "bench/", "tests/"];
+    let paths = code_spans(&prose).filter(|span| tops.iter().any(|top| span.starts_with(top)));
+    let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
+    assert!(missing.is_empty(), "{missing:#?}");
 }
