@@ -1,17 +1,45 @@
-//! The follower side of replication: handles appends and heartbeats, and acknowledges them.
+//! The follower: accepts the leader's entries and snapshots, and recovers from lost data.
+//!
+//! Every append, heartbeat or offer restarts the election timer. An append is accepted if the log
+//! has the entry before it, and is otherwise rejected with a hint. The follower acknowledges only
+//! the prefix that the message proves to match, and only once that prefix and the term are durable.
+//!
+//! This file also has the follower's side of reads (`reads.rs`), quiescence (`quiescence.rs`) and
+//! recovery (`recovery.rs`). Those modules explain why each is safe.
+//!
+//! # Snapshots
+//! An offer implies that the snapshot's index is committed. If the log has that position, the
+//! histories match and the follower acknowledges it. Otherwise the owner is asked to pull the
+//! snapshot. If the snapshot is still needed when it is installed ([`Event::Installed`]), the log
+//! is kept if it has reached that position in the meantime, and replaced otherwise. Replacing is
+//! safe, because a log that lacks a committed position is either covered by the snapshot, or
+//! conflicts with it and was never committed. The acknowledgement is sent once the new base is
+//! durable.
+//!
+//! Offers and installations may be late, duplicated or lost. An offer below the commit index is
+//! answered with the commit index. An obsolete installed snapshot is ignored, and the next offer is
+//! acknowledged.
 
+use std::time::Duration;
+
+use crate::limits::WAKING_INTERVALS;
+use crate::raft::membership::Configuration;
 use crate::raft::message::{
-    Append, AppendOutcome, AppendReply, EntryKind, Heartbeat, HeartbeatReply, Message, VotingStatus,
+    Append, AppendOutcome, AppendReply, BootstrapProbe, BootstrapProbeReply, EntryKind, HardState,
+    Heartbeat, HeartbeatReply, Message, Quiesce, Quiesced, ReadIndex, ReadIndexReply,
+    SnapshotOffer, VotingStatus,
 };
-use crate::raft::ready::{Fault, Ready, Role};
+use crate::raft::quiescence::Quiescence;
+use crate::raft::ready::{Base, Event, Fault, Ready, Role};
 use crate::raft::replica::Raft;
 use crate::raft::run::{EntryRun, Runs};
-use crate::{LogIndex, NodeId};
+use crate::{LogIndex, NodeId, Term};
 
+/// Following a leader.
 impl Raft {
     /// Accepts `from` as the leader of the current term and restarts the election timer. Reports a
     /// fault and returns `false` if the term has another leader.
-    pub(super) fn follow(&mut self, from: NodeId, ready: &mut Ready) -> bool {
+    fn follow(&mut self, from: NodeId, ready: &mut Ready) -> bool {
         if self.leader.is_some_and(|leader| leader != from) {
             Self::fault(ready, Fault::TwoLeaders { from, term: self.term });
             return false;
@@ -28,11 +56,12 @@ impl Raft {
         true
     }
 
+    /// Handles an append, whose entries are in `runs`.
     pub(super) fn on_append(&mut self, from: NodeId, m: &Append, runs: Runs, ready: &mut Ready) {
         if !self.follow(from, ready) {
             return;
         }
-        if !follows_each_other(m, &runs) {
+        if !is_well_formed(m, &runs) {
             Self::fault(ready, Fault::BrokenAppend { from, index: m.prev_index });
             return;
         }
@@ -44,56 +73,18 @@ impl Raft {
         }
         // Acknowledge only the prefix that this message proves equal to the leader's log.
         let proven = runs.last().map_or(m.prev_index, EntryRun::last);
-        if !self.take_entries(from, runs, ready) {
+        if !self.append_runs(from, runs, ready) {
             return;
         }
         sometimes!(append_kept_suffix, proven < self.log.last_index());
         self.commit_to(m.commit.min(proven), ready);
-        let outcome = AppendOutcome::Accepted { matched: proven };
-        let reply = AppendReply { term: self.term, outcome, standing: self.voting_status };
-        let reply = Message::AppendReply(reply);
-        if self.is_durable(proven) && !self.stores_entries(ready) {
-            ready.send(from, reply);
-        } else {
-            let stored = proven <= self.log.durable() && !self.stores_entries(ready);
-            sometimes!(ack_waited_for_term, stored);
-            self.send_after_durable(from, reply, ready);
-        }
-    }
-
-    pub(super) fn on_heartbeat(&mut self, from: NodeId, m: Heartbeat, ready: &mut Ready) {
-        if !self.follow(from, ready) {
-            return;
-        }
-        let (index, last) = (m.commit, self.log.last_index());
-        // The leader may rely on acknowledgements from before this replica lost its data.
-        let lost = self.voting_status != VotingStatus::Member;
-        sometimes!(commit_of_lost_log, lost && index > last);
-        if index > last && !lost {
-            Self::fault(ready, Fault::AckedEntriesMissing { from, index, last });
-            return;
-        }
-        if !lost {
-            self.commit_to(index, ready);
-        }
-        let (term, round, voting_status) = (self.term, m.round, self.voting_status);
-        let quiet_ms = self.promise_quiet();
-        let priority = self.priority;
-        let reply = HeartbeatReply { term, round, standing: voting_status, quiet_ms, priority };
-        ready.send(from, Message::HeartbeatReply(reply));
-    }
-
-    /// Returns true if the term and the log up to `index` are durable, so both can be acknowledged
-    /// immediately.
-    pub(super) fn is_durable(&self, index: LogIndex) -> bool {
-        index <= self.log.durable()
-            && !self.log.is_being_replaced()
-            && self.durable_term == self.term
+        self.acknowledge(from, proven, ready);
     }
 
     /// Appends the entries that the log lacks. Truncates only where a term differs, because a
-    /// delayed message that ends before the end of the log must not shorten it.
-    fn take_entries(&mut self, from: NodeId, runs: Runs, ready: &mut Ready) -> bool {
+    /// delayed message that ends before the end of the log must not shorten it. Returns `false`
+    /// after a fault.
+    fn append_runs(&mut self, from: NodeId, runs: Runs, ready: &mut Ready) -> bool {
         for mut run in runs {
             let (mut index, theirs) = (run.first().max(self.log.base_index().next()), run.term());
             if self.log.term_at(index) == Some(theirs) {
@@ -115,14 +106,28 @@ impl Raft {
                     sometimes!(log_truncated_in_flight, in_flight);
                     sometimes!(log_truncated_again, self.log.rewrites() > 0);
                     self.log.truncate_from(index);
-                    self.readmission = self.readmission.filter(|at| *at < index);
+                    self.recovery.truncate_from(index);
                 }
                 None => {}
             }
-            run.as_entry().into_iter().for_each(|entry| self.note_readmission(entry));
+            if let Some(entry) = run.as_entry() {
+                self.recovery.record_entry(self.config.id, entry);
+            }
             self.log.append(run);
         }
         true
+    }
+
+    /// Acknowledges the log up to `matched` to the leader, once it is durable.
+    fn acknowledge(&self, leader: NodeId, matched: LogIndex, ready: &mut Ready) {
+        let reply = self.append_reply(AppendOutcome::Accepted { matched });
+        if self.is_durable(matched) && !self.stores_entries(ready) {
+            ready.send(leader, reply);
+        } else {
+            let stored = matched <= self.log.durable() && !self.stores_entries(ready);
+            sometimes!(ack_waited_for_term, stored);
+            self.send_after_durable(leader, reply, ready);
+        }
     }
 
     /// Rejects an append whose preceding entry does not match. The hint is the highest index at
@@ -136,12 +141,411 @@ impl Raft {
         let prev_index = m.prev_index;
         sometimes!(hint_jumped_term, hint_index < prev_index.min(self.log.last_index()));
         let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-        let reply = AppendReply { term: self.term, outcome, standing: self.voting_status };
-        ready.send(from, Message::AppendReply(reply));
+        ready.send(from, self.append_reply(outcome));
+    }
+
+    fn append_reply(&self, outcome: AppendOutcome) -> Message {
+        let standing = self.recovery.status();
+        Message::AppendReply(AppendReply { term: self.term, outcome, standing })
+    }
+
+    pub(super) fn on_heartbeat(&mut self, from: NodeId, m: Heartbeat, ready: &mut Ready) {
+        if !self.follow(from, ready) {
+            return;
+        }
+        let (index, last) = (m.commit, self.log.last_index());
+        // The leader may rely on acknowledgements from before this replica lost its data.
+        let lost = self.recovery.has_lost_data();
+        sometimes!(commit_of_lost_log, lost && index > last);
+        if index > last && !lost {
+            Self::fault(ready, Fault::AckedEntriesMissing { from, index, last });
+            return;
+        }
+        if !lost {
+            self.commit_to(index, ready);
+        }
+        let quiet_ms = self.lease.promise(&self.config);
+        ready.send(from, self.heartbeat_reply(m.round, quiet_ms));
+    }
+
+    pub(super) fn heartbeat_reply(&self, round: u64, quiet_ms: u32) -> Message {
+        let (term, standing, priority) = (self.term, self.recovery.status(), self.priority());
+        Message::HeartbeatReply(HeartbeatReply { term, round, standing, quiet_ms, priority })
     }
 }
 
-fn follows_each_other(m: &Append, runs: &[EntryRun]) -> bool {
+/// Installing snapshots.
+impl Raft {
+    /// Asks the owner to pull an offered snapshot, or acknowledges it if the log already covers it.
+    pub(super) fn on_snapshot_offer(&mut self, from: NodeId, m: SnapshotOffer, ready: &mut Ready) {
+        if !self.follow(from, ready) {
+            return;
+        }
+        let (index, term) = (m.index, m.snapshot_term);
+        if index == LogIndex(0) || term == Term(0) || term > m.term {
+            Self::fault(ready, Fault::BrokenOffer { from, index, term });
+            return;
+        }
+        if index > self.log.committed() && self.log.term_at(index) != Some(term) {
+            // The term must be durable first, so that a crash cannot keep the snapshot but lose the
+            // term.
+            if self.is_term_durable(term) {
+                ready.offered = Some((from, index, term));
+            } else {
+                sometimes!(offer_before_term_durable);
+            }
+            return;
+        }
+        sometimes!(snapshot_not_needed);
+        self.commit_to(index, ready);
+        self.acknowledge(from, self.log.committed(), ready);
+    }
+
+    /// Returns true if a snapshot at `index` is beyond the commit index.
+    #[must_use]
+    pub fn needs_snapshot(&self, index: LogIndex) -> bool {
+        index > self.log.committed()
+    }
+
+    /// Handles another replica's snapshot that is locally durable and restored.
+    pub(super) fn on_installed(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        configuration: Configuration,
+        ready: &mut Ready,
+    ) {
+        if index <= self.log.committed() {
+            sometimes!(snapshot_installed_late);
+            return;
+        }
+        self.adopt(index, term, configuration, ready);
+        if let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) {
+            self.acknowledge(leader, index, ready);
+        }
+    }
+
+    /// Adopts a snapshot beyond the commit index. The log is kept if it has the snapshot's
+    /// position, and replaced otherwise.
+    pub(super) fn adopt(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        configuration: Configuration,
+        ready: &mut Ready,
+    ) {
+        assert!(term <= self.term, "a snapshot of term {term} came before term {}", self.term);
+        if self.log.term_at(index) == Some(term) {
+            sometimes!(snapshot_kept_log);
+            self.snapshot = Some((index, term));
+            self.commit_to(index, ready);
+            return;
+        }
+        if self.role == Role::Leader {
+            Self::fault(ready, Fault::SnapshotContradictsLog { index, term });
+            return;
+        }
+        if self.role != Role::Follower {
+            self.become_follower(self.term, None, ready); // its vote requests described the old log
+        }
+        sometimes!(snapshot_replaced_log);
+        sometimes!(snapshot_replaced_conflict, index <= self.log.last_index());
+        self.snapshot = Some((index, term));
+        self.recovery.truncate_from(LogIndex(0));
+        self.log.reset_to(index, term);
+        self.log.configure(configuration);
+        ready.entries.clear();
+        ready.base = Some(Base { index, term, reset: true });
+        ready.committed = Some(index);
+        self.store_hard_state(ready);
+    }
+}
+
+/// Reads on a follower.
+impl Raft {
+    /// Handles the owner's request for a read index, on a leader or a follower.
+    pub(super) fn on_ask_read_index(&mut self, id: u64, now: Duration, ready: &mut Ready) {
+        if self.role == Role::Leader {
+            return self.on_lease_read(id, now, ready);
+        }
+        ready.reads_failed.extend(self.read_requests.cancel());
+        let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) else {
+            sometimes!(question_without_leader);
+            ready.reads_failed.push(id);
+            return;
+        };
+        let (term, standing) = (self.term, self.recovery.status());
+        let id = self.read_requests.begin(id, term, leader);
+        ready.send(leader, Message::ReadIndex(ReadIndex { term, id, standing }));
+    }
+
+    /// Handles the leader's reply to a read index request.
+    pub(super) fn on_read_reply(&mut self, m: ReadIndexReply, ready: &mut Ready) {
+        let Some(owner_id) = self.read_requests.complete(m.id) else {
+            sometimes!(answer_outdated);
+            return;
+        };
+        self.learn_committed(m.committed, ready);
+        ready.read_states.push((owner_id, m.committed.index));
+    }
+
+    /// Fails the pending request if the leader or the term has changed. Called after each step.
+    pub(super) fn fail_stale_read_request(&mut self, ready: &mut Ready) {
+        if let Some(owner_id) = self.read_requests.cancel_if_stale(self.term, self.leader) {
+            sometimes!(question_lost);
+            ready.reads_failed.push(owner_id);
+        }
+    }
+}
+
+/// Quiescence on a follower.
+impl Raft {
+    /// Handles the leader's request to quiesce.
+    pub(super) fn on_quiesce(&mut self, from: NodeId, m: Quiesce, ready: &mut Ready) {
+        if !self.follow(from, ready) {
+            return;
+        }
+        let idle = self.config.quiesce
+            && self.recovery.may_vote()
+            && self.log.last_index() == m.last
+            && self.log.committed() == m.last
+            && self.is_durable(m.last);
+        sometimes!(quiesce_refused, !idle);
+        self.quiescence.quiescent = idle;
+        self.report_quiescence(from, idle, ready);
+    }
+
+    /// Sets the timers of a follower that `event` has just woken.
+    pub(super) fn wake_follower(&mut self, event: &Event, ready: &mut Ready) {
+        match event {
+            Event::PeerSuspected { .. } => {
+                sometimes!(follower_woken_by_suspicion);
+                self.restart_election_timer();
+                self.leader_contact = Duration::ZERO;
+                self.send_wakeup(ready);
+            }
+            // The leader is already awake.
+            Event::Message { from, .. } if Some(*from) == self.leader => {
+                self.restart_election_timer();
+            }
+            _ => self.wake_trusting_leader(ready),
+        }
+    }
+
+    /// Wakes a follower that has no reason to suspect its leader.
+    pub(super) fn wake_trusting_leader(&mut self, ready: &mut Ready) {
+        self.restart_election_timer();
+        let claimed = self.config.heartbeat_interval * WAKING_INTERVALS;
+        let claimed = (self.now + claimed).saturating_sub(self.config.election_timeout);
+        self.leader_contact = self.leader_contact.max(claimed);
+        self.send_wakeup(ready);
+    }
+
+    /// Wakes the leader by reporting that this follower is active.
+    fn send_wakeup(&self, ready: &mut Ready) {
+        if let Some(leader) = self.leader {
+            self.report_quiescence(leader, false, ready);
+        }
+    }
+
+    pub(super) fn report_quiescence(&self, to: NodeId, asleep: bool, ready: &mut Ready) {
+        let reply = Quiesced { term: self.term, last: self.log.last_index(), asleep };
+        ready.send(to, Message::Quiesced(reply));
+    }
+}
+
+/// Blank and damaged replicas.
+impl Raft {
+    /// Returns this replica's voting status, or `None` while it is undetermined.
+    #[must_use]
+    pub fn voting_status(&self) -> Option<VotingStatus> {
+        self.recovery.is_determined().then_some(self.recovery.status())
+    }
+
+    /// Former name of [`Raft::voting_status`].
+    #[deprecated = "renamed to voting_status"]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn standing(&self) -> Option<VotingStatus> {
+        self.voting_status()
+    }
+
+    /// Returns true if this replica is damaged and has not yet discarded its log on disk.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.recovery.is_damaged()
+    }
+
+    /// Returns true if this replica is damaged and ignores leaders until a durable snapshot
+    /// ([`Event::Snapshot`]) covers the base of its new log.
+    #[must_use]
+    pub fn awaits_snapshot(&self) -> bool {
+        self.is_damaged() && !self.base_is_in_snapshot()
+    }
+
+    fn base_is_in_snapshot(&self) -> bool {
+        self.log.base_index() <= self.snapshot_index()
+    }
+
+    /// Marks this replica as damaged because its log is unreadable after `index`, which the state
+    /// machine has applied.
+    ///
+    /// The replica then behaves as if it had been found damaged at startup, with an empty log based
+    /// at `index`. `incarnation` is as in [`Config::damaged`](super::Config::damaged). `ready` must
+    /// not hold work from earlier steps.
+    ///
+    /// Its earlier votes and acknowledgements stay valid, like those of a replica that stopped, so
+    /// messages about durable state may still be sent.
+    ///
+    /// # Panics
+    /// Panics if this replica is the only voter, or if `index` is below the base.
+    pub fn become_damaged(&mut self, index: LogIndex, incarnation: u64, ready: &mut Ready) {
+        sometimes!(damaged_while_running);
+        assert!(!self.is_only_voter(), "the only voter has no peer to recover from");
+        let term = self.log.term_at(index);
+        let term = term.expect("the applied index is not below the base of the log");
+        if self.role != Role::Follower {
+            self.become_follower(self.term, None, ready);
+        }
+        self.leader = None;
+        self.quiescence = Quiescence::default();
+        self.log.begin_anew(index, term);
+        self.recovery.mark_damaged(incarnation);
+        ready.hard_state = Some(HardState { standing: VotingStatus::DAMAGED, ..self.hard_state() });
+        ready.soft_state = Some(self.soft_state());
+    }
+
+    /// Handles a tick on a replica that may not vote: forgets a silent leader, and sends bootstrap
+    /// probes when due.
+    pub(super) fn tick_without_vote(&mut self, ready: &mut Ready) {
+        if self.leader.is_some() && self.now >= self.election_due {
+            self.leader = None;
+        }
+        if let Some(probe) = self.recovery.next_probe(&self.config, self.now) {
+            for peer in &self.peers {
+                ready.send(peer.id, Message::Census(probe));
+            }
+        }
+    }
+
+    /// Handles bootstrap probes and their replies, and filters other messages by voting status.
+    /// Returns true if the message needs further handling.
+    pub(super) fn filter_by_voting_status(
+        &mut self,
+        from: NodeId,
+        message: &Message,
+        ready: &mut Ready,
+    ) -> bool {
+        match message {
+            Message::Census(m) => self.on_bootstrap_probe(from, *m, ready),
+            Message::CensusReply(m) => self.on_bootstrap_probe_reply(from, *m, ready),
+            Message::Append(_) | Message::Heartbeat(_) | Message::SnapshotOffer(_) => {
+                if self.awaits_snapshot() {
+                    sometimes!(damaged_without_snapshot);
+                    return false;
+                }
+                // A sender from an earlier term may no longer lead. It is sent the current term,
+                // and is not treated as a leader.
+                if !self.recovery.is_determined() && message.term() >= self.term {
+                    sometimes!(blank_found_leader, !self.is_damaged());
+                    sometimes!(damaged_found_leader, self.is_damaged());
+                    if self.is_damaged() {
+                        let (index, term) = (self.log.base_index(), self.log.base_term());
+                        ready.base = Some(Base { index, term, reset: true });
+                    }
+                    self.become_recovering(ready);
+                }
+                return true;
+            }
+            Message::AppendReply(_)
+            | Message::HeartbeatReply(_)
+            | Message::Quiesce(_)
+            | Message::Quiesced(_)
+            | Message::ReadIndex(_)
+            | Message::ReadIndexReply(_) => return self.recovery.is_determined(),
+            Message::PreVote(_)
+            | Message::PreVoteReply(_)
+            | Message::Vote(_)
+            | Message::VoteReply(_)
+            | Message::TimeoutNow(_) => {
+                sometimes!(vote_withheld, !self.recovery.may_vote());
+                return self.recovery.may_vote();
+            }
+        }
+        false
+    }
+
+    fn on_bootstrap_probe(&self, from: NodeId, m: BootstrapProbe, ready: &mut Ready) {
+        let empty = self.log.is_empty() && !self.recovery.has_lost_data();
+        let reply = BootstrapProbeReply { term: self.term, empty, incarnation: m.incarnation };
+        ready.send(from, Message::CensusReply(reply));
+    }
+
+    fn on_bootstrap_probe_reply(
+        &mut self,
+        from: NodeId,
+        m: BootstrapProbeReply,
+        ready: &mut Ready,
+    ) {
+        if !self.recovery.is_probing_as(m.incarnation) {
+            return;
+        }
+        if m.empty {
+            self.recovery.record_empty_peer(from, m.term);
+            self.bootstrap_if_all_empty(ready);
+        } else {
+            self.become_recovering(ready);
+        }
+    }
+
+    /// Handles the report that the cluster is new.
+    pub(super) fn on_founding(&mut self, ready: &mut Ready) {
+        self.recovery.record_new_cluster();
+        self.bootstrap_if_all_empty(ready);
+    }
+
+    /// Makes a blank replica a member of a new cluster once all other voters have reported empty
+    /// logs.
+    fn bootstrap_if_all_empty(&mut self, ready: &mut Ready) {
+        let Some(newest) = self.recovery.bootstrap(&self.config, self.peers.len()) else { return };
+        if newest > self.term {
+            sometimes!(blank_gives_up_vote);
+            (self.term, self.vote) = (newest, Some(self.config.id));
+        }
+        // Persist the membership, because peers might no longer be empty if this replica probed
+        // again after a restart.
+        self.store_hard_state(ready);
+        self.restart_election_timer();
+        if self.is_only_voter() {
+            self.election_due = self.now; // no other voter to wait for
+            self.on_tick(self.now, ready);
+        }
+    }
+
+    fn become_recovering(&mut self, ready: &mut Ready) {
+        self.recovery.begin();
+        self.store_hard_state(ready);
+    }
+
+    /// Makes this replica a member again once its readmission is committed. Called at the end of
+    /// each step.
+    pub(super) fn rejoin_if_readmitted(&mut self, ready: &mut Ready) {
+        if self.recovery.finish(self.log.committed()) {
+            sometimes!(readmitted);
+            let (base, snapshot) = (self.log.base_index(), self.snapshot);
+            assert!(
+                self.base_is_in_snapshot(),
+                "a member from {base} on has snapshot {snapshot:?}"
+            );
+            self.restart_election_timer();
+            self.store_hard_state(ready);
+        }
+    }
+}
+
+/// Returns true if the runs continue the log position in `m` without gaps, their terms neither
+/// decrease nor exceed the term of `m`, and their configurations are valid.
+fn is_well_formed(m: &Append, runs: &[EntryRun]) -> bool {
     let (mut index, mut term) = (m.prev_index, m.prev_term);
     for run in runs {
         let whole = run.kind() != EntryKind::Reconfiguration
@@ -158,13 +562,10 @@ fn follows_each_other(m: &Append, runs: &[EntryRun]) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::time::Duration;
-
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Term;
-    use crate::raft::{Config, Entry, Envelope, Event, HardState, RaftLog};
+    use crate::raft::{Config, Entry, Envelope, RaftLog};
 
     /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader
     /// of `term` has entries of term 1 up to `fork`, and its own after that.

@@ -1,20 +1,93 @@
-//! The leader side of replication: proposals, appends and their replies, commit, and reads.
+//! The leader: appends proposals, replicates and commits them, and confirms reads.
+//!
+//! The leader sends entries in parallel with its own write, as far as each follower's window allows
+//! (`progress.rs`). An entry of its term is committed once it is durable on a majority. In each
+//! heartbeat interval the leader checks its quorum and retries anything that may have been lost.
+//! Heartbeat replies also confirm reads (`reads.rs`) and extend the lease (`lease.rs`). The leader
+//! of an idle shard asks its followers to quiesce (`quiescence.rs`).
+//!
+//! # Followers that are far behind
+//! Entries that a follower lacks are sent from memory if possible, otherwise fetched by the owner
+//! and then sent, and otherwise replaced by a snapshot. See `progress.rs` for the states. The
+//! snapshot offer is a message that is repeated with heartbeats. The data goes over a separate
+//! connection, which the follower's owner opens. The leader learns of success from an ordinary
+//! acknowledgement. It never learns of a failure, and simply keeps offering.
+//!
+//! An outstanding offer pins the snapshot ([`Raft::offered`]). The owner should keep its file and
+//! the log after it, or the follower could not continue from it. The owner may still compact beyond
+//! it when space runs out. The follower is then offered the newest snapshot when it finishes, or
+//! immediately after [`Raft::withdraw_offer`]. A follower that is silent for several election
+//! timeouts pins nothing.
+//!
+//! After the snapshot, the follower must get the rest from the log, or it would never catch up
+//! under steady writes. It therefore counts as [catching up](Raft::catching_up) until it has been
+//! sent the whole log, or falls silent.
+//!
+//! An old snapshot is followed by a long log, which makes it expensive. The owner may therefore
+//! hold offers back ([`Raft::hold_offers`]) while it takes a new snapshot, which is offered to the
+//! waiting followers once it is durable.
+//!
+//! The result of a fetch may be late, duplicated or lost. Fetched entries are sent only if the
+//! follower needs them next and their terms match the current log.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::limits::{ENTRY_COST_BYTES, RUN_COST_BYTES_MAX};
+use crate::limits::{
+    ENTRY_COST_BYTES, OFFER_SILENCE_TIMEOUTS, QUIESCE_ABSENT_TIMEOUTS, RUN_COST_BYTES_MAX,
+};
 use crate::payloads::Payloads;
+use crate::raft::lease::Lease;
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply, Message,
-    ReadIndexReply, VotingStatus,
+    Quiesce, Quiesced, ReadIndex, ReadIndexReply, SnapshotOffer, VotingStatus,
 };
-use crate::raft::progress::State;
+use crate::raft::progress::{Fetching, FollowerStatus, State};
 use crate::raft::reads::Reader;
-use crate::raft::ready::{Fault, Proposed, Ready, Refusal, Role};
-use crate::raft::replica::Raft;
+use crate::raft::ready::{Fault, Fetch, Proposed, Ready, Refusal, Role};
+use crate::raft::replica::{Peer, Raft};
 use crate::raft::run::{EntryRun, Runs, fitting};
-use crate::{LogIndex, NodeId};
+use crate::{LogIndex, NodeId, Term};
 
+/// The leader's view of its term.
+impl Raft {
+    /// Returns the index of the first entry of this leader's term, or `None` on a non-leader.
+    #[must_use]
+    pub fn term_start(&self) -> Option<LogIndex> {
+        (self.role == Role::Leader).then_some(self.term_start)
+    }
+
+    /// Returns true if this leader has committed an entry of its term. Only then is its commit
+    /// index at least that of all earlier leaders.
+    pub(super) fn has_committed_in_term(&self) -> bool {
+        self.log.committed() >= self.term_start
+    }
+
+    /// Returns the status of each other member, including those being removed, in order of id.
+    /// Empty on a non-leader.
+    pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> {
+        let peers = self.led_peers().iter();
+        peers.map(|peer| peer.progress.status(peer.id, self.membership_of(peer.id)))
+    }
+
+    /// Returns the peers that this replica leads: all on a leader, and otherwise none.
+    pub(super) fn led_peers(&self) -> &[Peer] {
+        if self.role == Role::Leader { &self.peers } else { &[] }
+    }
+
+    /// Returns the index of a peer in `peers`, or `None` on a non-leader.
+    pub(super) fn follower(&self, id: NodeId) -> Option<usize> {
+        self.peer(id).filter(|_| self.role == Role::Leader)
+    }
+
+    /// Returns true if `peer` has responded within the last election timeout.
+    pub(super) fn is_responsive(&self, peer: &Peer) -> bool {
+        self.now < peer.progress.contact + self.config.election_timeout
+    }
+}
+
+/// Proposals.
 impl Raft {
     pub(super) fn on_propose(&mut self, payloads: Vec<Bytes>, ready: &mut Ready) {
         let proposed = self.admit(payloads.iter().map(|payload| payload.len() + ENTRY_COST_BYTES));
@@ -79,53 +152,50 @@ impl Raft {
         self.uncommitted += entry.cost();
         self.log.append(entry);
     }
+}
 
+/// Replication and commit.
+impl Raft {
     pub(super) fn replicate_to_all(&mut self, ready: &mut Ready) {
-        for place in 0..self.peers.len() {
-            self.replicate_to(place, ready);
+        for slot in 0..self.peers.len() {
+            self.replicate_to(slot, ready);
         }
     }
 
     /// Sends a follower the entries that it lacks, as far as its window allows. Evicted entries are
     /// fetched from disk, and compacted entries cause a snapshot offer.
-    pub(super) fn replicate_to(&mut self, place: usize, ready: &mut Ready) {
+    fn replicate_to(&mut self, slot: usize, ready: &mut Ready) {
         loop {
-            let progress = &self.peers[place].progress;
+            let progress = &self.peers[slot].progress;
             let (next, state) = (progress.next, progress.state);
             if next > self.log.last_index() {
                 return;
             }
             match state {
                 State::Probe { waiting: true } => return,
-                State::Snapshot { .. } => return self.renew_offer(place, ready),
-                _ if next <= self.log.base_index() => return self.begin_offering(place, ready),
+                State::Snapshot { .. } => return self.renew_offer(slot, ready),
+                _ if next <= self.log.base_index() => return self.begin_offering(slot, ready),
                 _ => {}
             }
             let Some(budget) = progress.budget(&self.config) else { return };
             if next >= self.log.first_in_memory() {
                 let (runs, bytes) = fitting(self.log.runs(next, self.log.last_index()), budget);
-                self.send_append(place, runs, bytes, ready);
+                self.send_append(slot, runs, bytes, ready);
             } else if state == State::Replicate {
-                self.fetch(place, ready);
+                self.fetch(slot, ready);
                 return;
             } else {
                 // Probe with an empty append to avoid a disk read.
                 sometimes!(probe_without_entries);
-                self.send_append(place, Runs::new(), 0, ready);
+                self.send_append(slot, Runs::new(), 0, ready);
             }
         }
     }
 
     /// Sends a follower `runs`, which cost `bytes` and start at its `next`. An empty append only
     /// checks the preceding entry, which must not be below the log's base.
-    pub(super) fn send_append(
-        &mut self,
-        place: usize,
-        runs: Runs,
-        bytes: usize,
-        ready: &mut Ready,
-    ) {
-        let peer = &mut self.peers[place];
+    fn send_append(&mut self, slot: usize, runs: Runs, bytes: usize, ready: &mut Ready) {
+        let peer = &mut self.peers[slot];
         let prev_index = peer.progress.next.prev();
         let prev_term = self.log.term_at(prev_index).expect("next is above the base");
         let last = runs.last().map_or(prev_index, EntryRun::last);
@@ -140,28 +210,25 @@ impl Raft {
 
     /// Sends an empty append to check that a follower has the entry before its `next`. Does nothing
     /// unless the follower is in the replicate state.
-    pub(super) fn send_question(&mut self, place: usize, ready: &mut Ready) {
-        let progress = &self.peers[place].progress;
+    pub(super) fn send_empty_append(&mut self, slot: usize, ready: &mut Ready) {
+        let progress = &self.peers[slot].progress;
         if progress.state == State::Replicate && progress.next > self.log.base_index() {
-            self.send_append(place, Runs::new(), 0, ready);
+            self.send_append(slot, Runs::new(), 0, ready);
         }
     }
 
     pub(super) fn on_append_reply(&mut self, from: NodeId, m: AppendReply, ready: &mut Ready) {
-        let Some(place) = self.peer(from) else { return };
-        if self.role != Role::Leader {
-            return;
-        }
+        let Some(slot) = self.follower(from) else { return };
         if let AppendOutcome::Accepted { matched } = m.outcome
             && matched > self.log.last_index()
         {
             Self::fault(ready, Fault::ImpossibleAck { from, position: matched.0 });
             return;
         }
-        let anew = self.note_voting_status(place, m.standing);
-        let progress = &mut self.peers[place].progress;
+        let newly_recovering = self.record_voting_status(slot, m.standing);
+        let progress = &mut self.peers[slot].progress;
         progress.answered = true;
-        progress.quiet = false;
+        progress.stalled = false;
         match m.outcome {
             AppendOutcome::Accepted { matched } => {
                 progress.accepted(matched, self.log.base_index(), &self.config);
@@ -169,16 +236,17 @@ impl Raft {
                     progress.counted = progress.counted.max(matched);
                 }
                 self.advance_commit(ready);
-                self.readmit_if_caught_up(place, ready);
+                self.readmit_if_caught_up(slot, ready);
             }
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
                 if let VotingStatus::Returning(incarnation) = m.standing
-                    && (anew || prev_index <= progress.matched)
+                    && (newly_recovering || prev_index <= progress.matched)
                 {
-                    sometimes!(returning_lost_acknowledged, !anew);
+                    sometimes!(returning_lost_acknowledged, !newly_recovering);
                     let last = self.log.last_index();
-                    progress.start_anew(incarnation, last);
-                    progress.next = prev_index.min(last).next(); // this reply gives a better starting point
+                    progress.restart_for_recovery(incarnation, last);
+                    // This reply gives a better starting point.
+                    progress.next = prev_index.min(last).next();
                 }
                 // Skip entries on both sides: no local entry above the result has a term that the
                 // follower can have. Terms below the base are no longer known.
@@ -192,7 +260,7 @@ impl Raft {
                 }
             }
         }
-        self.replicate_to(place, ready);
+        self.replicate_to(slot, ready);
     }
 
     /// Commits the entries that are durable on a majority. Only entries of the current term are
@@ -202,7 +270,7 @@ impl Raft {
             return;
         }
         let index = self.quorum_config().committed(|node| match self.peer(node) {
-            Some(place) => self.peers[place].progress.counted,
+            Some(slot) => self.peers[slot].progress.counted,
             None if node == self.config.id => self.log.durable(),
             None => LogIndex(0),
         });
@@ -215,27 +283,80 @@ impl Raft {
         }
     }
 
+    pub(super) fn on_reachable(&mut self, node: NodeId, ready: &mut Ready) {
+        let Some(slot) = self.follower(node) else { return };
+        let progress = &mut self.peers[slot].progress;
+        progress.unreachable(); // messages on the old connection are lost
+        progress.resume();
+        self.replicate_to(slot, ready);
+    }
+
+    pub(super) fn on_unreachable(&mut self, node: NodeId) {
+        if let Some(slot) = self.follower(node) {
+            self.peers[slot].progress.unreachable();
+        }
+    }
+}
+
+/// Heartbeats.
+impl Raft {
+    /// Does the work of a heartbeat interval when it is due, or steps down without a quorum.
+    pub(super) fn tick_leader(&mut self, ready: &mut Ready) {
+        if self.now < self.heartbeat_due {
+            return;
+        }
+        self.heartbeat_due = self.now + self.config.heartbeat_interval;
+        if self.has_quorum_contact() {
+            self.count_idle_interval();
+            self.send_periodic_heartbeats(ready);
+            self.request_quiescence(ready);
+            self.transfer_to_higher_priority();
+        } else {
+            sometimes!(check_quorum_failed);
+            self.become_follower(self.term, None, ready);
+        }
+    }
+
+    /// Returns true if a majority has responded within the last election timeout (check-quorum).
+    fn has_quorum_contact(&self) -> bool {
+        let since = self.now.saturating_sub(self.config.election_timeout);
+        // For a quiescent follower, node heartbeats count as contact.
+        let heard = |peer: &Peer| peer.progress.quiescent || peer.progress.member_contact >= since;
+        let own = self.config.id;
+        let in_contact =
+            |node| node == own || self.peer(node).is_some_and(|at| heard(&self.peers[at]));
+        self.quorum_config().has_quorum(in_contact)
+    }
+
     /// Sends the periodic heartbeats, and marks followers that have not replied since the last
     /// ones.
-    pub(super) fn send_periodic_heartbeats(&mut self, ready: &mut Ready) {
+    fn send_periodic_heartbeats(&mut self, ready: &mut Ready) {
         for peer in &mut self.peers {
-            peer.progress.quiet = !peer.progress.answered;
+            peer.progress.stalled = !peer.progress.answered;
             peer.progress.answered = false;
         }
         self.number_heartbeats();
         self.send_heartbeats(ready);
-        for place in 0..self.peers.len() {
-            self.repeat_offer(place, ready);
-            self.retry_fetch(place, ready);
-            self.attend_returning(place, ready);
+        for slot in 0..self.peers.len() {
+            self.repeat_offer(slot, ready);
+            self.retry_fetch(slot, ready);
+            self.drive_readmission(slot, ready);
         }
-        self.let_leaving_go();
+        self.drop_removed_peers();
+    }
+
+    /// Assigns a new round number to the next heartbeats. A read round in progress keeps its
+    /// number.
+    fn number_heartbeats(&mut self) {
+        if self.config.lease.is_some() {
+            self.reads.skip_round();
+        }
     }
 
     pub(super) fn send_heartbeats(&mut self, ready: &mut Ready) {
-        self.note_round_sent();
+        self.lease.record_round(&self.config, self.reads.round(), self.now);
         let (term, round) = (self.term, self.reads.round());
-        for peer in self.peers.iter().filter(|peer| !peer.progress.asleep) {
+        for peer in self.peers.iter().filter(|peer| !peer.progress.quiescent) {
             // Cap the commit index at the follower's match index, because its log may differ above
             // that.
             let commit = self.log.committed().min(peer.progress.matched);
@@ -249,25 +370,24 @@ impl Raft {
         m: HeartbeatReply,
         ready: &mut Ready,
     ) {
-        let Some(place) = self.peer(from) else { return };
-        if self.role != Role::Leader {
-            return;
-        }
+        let Some(slot) = self.follower(from) else { return };
         if m.round > self.reads.round() {
             Self::fault(ready, Fault::ImpossibleAck { from, position: m.round });
             return;
         }
-        if self.note_voting_status(place, m.standing) {
-            self.replicate_to(place, ready);
+        if self.record_voting_status(slot, m.standing) {
+            self.replicate_to(slot, ready);
         }
-        self.note_quiet(place, &m);
-        self.peers[place].progress.priority = m.priority;
+        let progress = &mut self.peers[slot].progress;
+        progress.priority = m.priority;
         if m.standing == VotingStatus::Member {
-            let progress = &mut self.peers[place].progress;
+            if Lease::accepts_promise(&self.config, m.quiet_ms) {
+                progress.quiet_round = progress.quiet_round.max(m.round);
+            }
             progress.round = progress.round.max(m.round);
             self.confirm_reads(ready);
         }
-        self.mend(place, ready);
+        self.resend_lost_appends(slot, ready);
     }
 
     /// Recovers from lost appends when a live follower lacks entries but has answered no append for
@@ -276,47 +396,82 @@ impl Raft {
     ///
     /// A newly readmitted member may have acknowledged all entries before it became a member. Those
     /// acknowledgements do not count, so it is asked again.
-    fn mend(&mut self, place: usize, ready: &mut Ready) {
+    fn resend_lost_appends(&mut self, slot: usize, ready: &mut Ready) {
         let last = self.log.last_index();
-        let progress = &mut self.peers[place].progress;
-        let recounts = progress.returning.is_none() && progress.counted < last;
-        if !progress.quiet || (progress.matched >= last && !recounts) {
+        let progress = &mut self.peers[slot].progress;
+        let needs_recount = progress.recovering.is_none() && progress.counted < last;
+        if !progress.stalled || (progress.matched >= last && !needs_recount) {
             return;
         }
-        progress.quiet = false;
+        progress.stalled = false;
         match progress.state {
             State::Probe { .. } => {
                 sometimes!(probe_repeated);
                 progress.resume();
                 if progress.next > last {
-                    self.send_append(place, Runs::new(), 0, ready);
+                    self.send_append(slot, Runs::new(), 0, ready);
                 }
-                self.replicate_to(place, ready);
+                self.replicate_to(slot, ready);
             }
             State::Replicate => {
                 sometimes!(quiet_follower_asked);
-                self.send_question(place, ready);
-                self.replicate_to(place, ready);
+                self.send_empty_append(slot, ready);
+                self.replicate_to(slot, ready);
             }
             State::Snapshot { .. } => {}
         }
     }
+}
 
-    pub(super) fn on_reachable(&mut self, node: NodeId, ready: &mut Ready) {
-        let Some(place) = self.peer(node) else { return };
-        if self.role == Role::Leader {
-            let progress = &mut self.peers[place].progress;
-            progress.unreachable(); // messages on the old connection are lost
-            progress.resume();
-            self.replicate_to(place, ready);
-        }
+/// Reads on a leader.
+impl Raft {
+    /// Returns the number of the owner's read batches that await confirmation.
+    #[must_use]
+    pub fn reads_pending(&self) -> usize {
+        self.reads.of_owner()
     }
 
-    pub(super) fn on_unreachable(&mut self, node: NodeId) {
-        if let Some(place) = self.peer(node)
-            && self.role == Role::Leader
+    /// Returns the number of read index requests from peers that await confirmation. There are at
+    /// most two per peer.
+    #[must_use]
+    pub fn questions_pending(&self) -> usize {
+        self.reads.pending() - self.reads.of_owner()
+    }
+
+    /// Returns the newest read round of this leader's term that a majority has confirmed, or 0 if
+    /// there is none.
+    #[must_use]
+    pub fn confirmed_round(&self) -> u64 {
+        self.reads.confirmed_round()
+    }
+
+    /// Returns when the lease expires on this replica's clock, or `None` without a lease. Until
+    /// then no other leader can exist, so linearizable reads need no heartbeat round.
+    #[must_use]
+    pub fn lease_until(&self) -> Option<Duration> {
+        if self.role != Role::Leader
+            || !self.lease.is_allowed(&self.config)
+            || !self.has_committed_in_term()
         {
-            self.peers[place].progress.unreachable();
+            return None;
+        }
+        let newest = self.quorum_config().committed(|node| match self.peer(node) {
+            Some(slot) => LogIndex(self.peers[slot].progress.quiet_round),
+            None if node == self.config.id => LogIndex(self.reads.round()),
+            None => LogIndex(0),
+        });
+        self.lease.expiry(&self.config, newest.0)
+    }
+
+    /// Handles a read at time `now`: immediately under a valid lease, and otherwise with a
+    /// heartbeat round.
+    pub(super) fn on_lease_read(&mut self, id: u64, now: Duration, ready: &mut Ready) {
+        let now = now.max(self.now);
+        if self.lease_until().is_some_and(|until| now < until) {
+            ready.read_states.push((id, self.log.committed()));
+        } else {
+            sometimes!(read_without_lease, self.config.lease.is_some());
+            self.on_read_index(id, ready);
         }
     }
 
@@ -326,16 +481,34 @@ impl Raft {
             ready.reads_failed.push(id);
             return;
         }
-        sometimes!(read_waited_for_commit, self.log.committed() < self.term_start);
+        sometimes!(read_waited_for_commit, !self.has_committed_in_term());
         sometimes!(read_waited_for_round, self.reads.is_confirming());
+        self.begin_read_round(ready);
+    }
+
+    /// Handles a read index request from another replica.
+    pub(super) fn on_read_request(&mut self, from: NodeId, m: ReadIndex, ready: &mut Ready) {
+        if self.role != Role::Leader {
+            return;
+        }
+        let (term, id, own) = (self.term, m.id, self.config.id);
+        let confirms = |node| node == own || (node == from && m.standing == VotingStatus::Member);
+        let confirmed = self.has_committed_in_term() && self.quorum_config().has_quorum(confirms);
+        if confirmed {
+            let committed = self.mark_at(self.log.committed());
+            let reply = ReadIndexReply { term, id, committed };
+            ready.send(from, Message::ReadIndexReply(reply));
+            return;
+        }
+        self.reads.push_request(from, id);
         self.begin_read_round(ready);
     }
 
     /// Starts a confirmation round for pending reads, unless one is in progress. Waits until an
     /// entry of the current term is committed, because until then the commit index may trail an
     /// earlier leader's.
-    pub(super) fn begin_read_round(&mut self, ready: &mut Ready) {
-        if !self.may_confirm_reads() || !self.reads.begin(self.log.committed()) {
+    fn begin_read_round(&mut self, ready: &mut Ready) {
+        if !self.has_committed_in_term() || !self.reads.begin(self.log.committed()) {
             return;
         }
         if self.is_only_voter() {
@@ -345,21 +518,17 @@ impl Raft {
         }
     }
 
-    /// Returns true if the commit index is at least that of all earlier leaders.
-    pub(super) fn may_confirm_reads(&self) -> bool {
-        self.log.committed() >= self.term_start
-    }
-
+    /// Answers the reads of the current round if a majority has confirmed it, and starts the next.
     pub(super) fn confirm_reads(&mut self, ready: &mut Ready) {
         if !self.reads.is_confirming() {
             return;
         }
         let (round, own) = (self.reads.reading(), self.config.id);
-        let stands = |node| match self.peer(node) {
-            Some(place) => self.peers[place].progress.round >= round,
+        let confirms = |node| match self.peer(node) {
+            Some(slot) => self.peers[slot].progress.round >= round,
             None => node == own,
         };
-        if !self.quorum_config().has_quorum(stands) {
+        if !self.quorum_config().has_quorum(confirms) {
             return;
         }
         let (term, committed) = (self.term, self.mark_at(self.reads.index()));
@@ -373,5 +542,299 @@ impl Raft {
             }
         }
         self.begin_read_round(ready);
+    }
+}
+
+/// Fetching evicted entries.
+impl Raft {
+    /// Requests the evicted entries that a follower needs, unless a fetch is in progress.
+    fn fetch(&mut self, slot: usize, ready: &mut Ready) {
+        let peer = &mut self.peers[slot];
+        if peer.progress.fetching == Fetching::Idle {
+            let first = peer.progress.next;
+            let bytes_max = peer.progress.fetch_budget(&self.config);
+            peer.progress.fetching = Fetching::Since(first);
+            ready.fetches.push(Fetch { to: peer.id, first, bytes_max });
+        }
+    }
+
+    /// Sends fetched entries as far as the follower still needs them and its window allows. Empty
+    /// `runs` means that the fetch failed.
+    pub(super) fn on_fetched(
+        &mut self,
+        to: NodeId,
+        first: LogIndex,
+        runs: &[EntryRun],
+        ready: &mut Ready,
+    ) {
+        let Some(slot) = self.peer(to) else { return };
+        let progress = &mut self.peers[slot].progress;
+        if self.role != Role::Leader || progress.fetching != Fetching::Since(first) {
+            sometimes!(fetched_too_late);
+            return;
+        }
+        let log = &self.log;
+        let mut next = first;
+        let fits = runs.iter().take_while(|run| {
+            let follows = std::mem::replace(&mut next, run.last().next()) == run.first();
+            follows && [run.first(), run.last()].map(|at| log.term_at(at)) == [Some(run.term()); 2]
+        });
+        let mut rest = &runs[..fits.count()];
+        sometimes!(fetch_failed, rest.is_empty());
+        progress.fetching = if rest.is_empty() { Fetching::Failed } else { Fetching::Idle };
+        if first <= log.base_index() {
+            rest = &[]; // compacted meanwhile
+            progress.fetching = Fetching::Idle;
+        }
+        let mut next = first;
+        while !rest.is_empty()
+            && let progress = &self.peers[slot].progress
+            && (progress.next, progress.state) == (next, State::Replicate)
+            && let Some(budget) = progress.budget(&self.config)
+        {
+            sometimes!(cold_entries_sent);
+            let unsent = rest.iter().filter_map(|run| run.slice(next, run.last()));
+            let (sent, bytes) = fitting(unsent, budget);
+            next = sent.last().map_or(next, |run| run.last().next());
+            self.send_append(slot, sent, bytes, ready);
+            rest = &rest[rest.partition_point(|run| run.last() < next)..];
+        }
+        sometimes!(fetched_in_vain, !rest.is_empty());
+        self.replicate_to(slot, ready);
+    }
+
+    /// Retries a failed fetch. Called with each periodic heartbeat.
+    fn retry_fetch(&mut self, slot: usize, ready: &mut Ready) {
+        let progress = &mut self.peers[slot].progress;
+        if progress.fetching == Fetching::Failed {
+            progress.fetching = Fetching::Idle;
+            self.replicate_to(slot, ready);
+        }
+    }
+
+    /// Offers the newest snapshot because the owner prefers that to reading the entries that the
+    /// follower lacks.
+    pub(super) fn on_snapshot_preferred(&mut self, to: NodeId, first: LogIndex, ready: &mut Ready) {
+        let Some(slot) = self.follower(to) else { return };
+        let waits = self.peers[slot].progress.fetching == Fetching::Since(first);
+        let useful = self.snapshot.is_some_and(|(index, _)| index >= first);
+        if waits && useful {
+            sometimes!(snapshot_preferred);
+            self.begin_offering(slot, ready);
+        }
+    }
+}
+
+/// Offering snapshots.
+impl Raft {
+    /// Returns the snapshots that are offered to followers. The owner should keep each one, and the
+    /// log after it.
+    pub fn offered(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        self.led_peers().iter().filter_map(|peer| match peer.progress.state {
+            State::Snapshot { offer: Some((index, _)) } => Some((peer.id, index)),
+            _ => None,
+        })
+    }
+
+    /// Returns the followers that fetch a snapshot or the entries after it, each with the first
+    /// entry that it needs. The owner should keep the log from there on, and should not prefer
+    /// another snapshot for them. Followers whose entries are gone already are left out.
+    pub fn catching_up(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        let installed = self.led_peers().iter().filter(|peer| peer.progress.follows_snapshot);
+        let all = self.offered().chain(installed.map(|peer| (peer.id, peer.progress.matched)));
+        let kept = all.filter(|(_, index)| *index >= self.log.base_index());
+        kept.map(|(node, index)| (node, index.next()))
+    }
+
+    /// Withdraws the offer to `node` because the owner no longer has that snapshot. The newest
+    /// snapshot is offered next.
+    pub fn withdraw_offer(&mut self, node: NodeId) {
+        if let Some(slot) = self.peer(node)
+            && let State::Snapshot { offer } = &mut self.peers[slot].progress.state
+        {
+            *offer = None;
+        }
+    }
+
+    /// Sets whether new offers are held back while the owner takes a much newer snapshot. The next
+    /// [`Event::Snapshot`](super::Event::Snapshot) ends the hold.
+    pub fn hold_offers(&mut self, hold: bool) {
+        self.offers_held = hold;
+    }
+
+    /// Returns true if a responsive follower is waiting for an offer that is being held back.
+    #[must_use]
+    pub fn is_offer_awaited(&self) -> bool {
+        let waits = |peer: &Peer| peer.progress.state == State::Snapshot { offer: None };
+        self.offers_held
+            && self.led_peers().iter().any(|peer| waits(peer) && self.is_responsive(peer))
+    }
+
+    /// Offers a snapshot to a follower that needs compacted entries.
+    fn begin_offering(&mut self, slot: usize, ready: &mut Ready) {
+        let offer = self.offerable();
+        self.peers[slot].progress.needs_snapshot(offer);
+        self.send_offer(slot, ready);
+    }
+
+    /// Offers the newest snapshot to a responsive follower that needs one and has no offer.
+    pub(super) fn renew_offer(&mut self, slot: usize, ready: &mut Ready) {
+        let peer = &self.peers[slot];
+        if self.is_responsive(peer) && peer.progress.state == (State::Snapshot { offer: None }) {
+            let offer = self.offerable();
+            self.peers[slot].progress.state = State::Snapshot { offer };
+            self.send_offer(slot, ready);
+        }
+    }
+
+    /// Repeats or renews the offer with each periodic heartbeat. A long-silent follower stops
+    /// pinning the snapshot and the log.
+    fn repeat_offer(&mut self, slot: usize, ready: &mut Ready) {
+        let progress = &mut self.peers[slot].progress;
+        let silence_max = self.config.election_timeout * OFFER_SILENCE_TIMEOUTS;
+        let responsive = self.now < progress.contact + silence_max;
+        progress.follows_snapshot &= responsive && progress.next <= self.log.last_index();
+        match progress.state {
+            State::Snapshot { offer: Some(_) } => {
+                if responsive {
+                    self.send_offer(slot, ready);
+                } else {
+                    sometimes!(snapshot_unpinned);
+                    progress.state = State::Snapshot { offer: None };
+                }
+            }
+            State::Snapshot { offer: None } => self.renew_offer(slot, ready),
+            _ => {}
+        }
+    }
+
+    /// Returns the snapshot to use for new offers, if any.
+    fn offerable(&self) -> Option<(LogIndex, Term)> {
+        sometimes!(snapshot_offer_held, self.offers_held);
+        self.snapshot.filter(|_| !self.offers_held)
+    }
+
+    fn send_offer(&self, slot: usize, ready: &mut Ready) {
+        let peer = &self.peers[slot];
+        if let State::Snapshot { offer: Some((index, snapshot_term)) } = peer.progress.state {
+            let offer = SnapshotOffer { term: self.term, index, snapshot_term };
+            ready.send(peer.id, Message::SnapshotOffer(offer));
+        }
+    }
+}
+
+/// Quiescence on a leader.
+impl Raft {
+    /// Returns true if the shard is idle, so the leader's ticks have no work to do.
+    fn is_idle(&self) -> bool {
+        let last = self.log.last_index();
+        let configuration = self.configuration();
+        self.config.quiesce
+            && self.role == Role::Leader
+            && self.log.committed() == last
+            && self.is_durable(last)
+            && self.reads.pending() == 0
+            && self.transfer.is_none()
+            && !self.declines()
+            && !configuration.is_joint()
+            && configuration.is_voter(self.config.id)
+            && self.peers.iter().all(|peer| {
+                let progress = &peer.progress;
+                // A follower stays in the probe state if there is nothing to send, so allow that
+                // state.
+                let snapshot = matches!(progress.state, State::Snapshot { .. });
+                let has_all = progress.counted == last && !snapshot;
+                peer.leaving.is_none()
+                    && progress.recovering.is_none()
+                    && progress.readmitting.is_none()
+                    && ((has_all && !self.is_preferred(peer)) || self.is_absent(progress.contact))
+            })
+    }
+
+    /// Returns true if a member whose last contact was at `contact` has been silent too long to
+    /// wait for.
+    fn is_absent(&self, contact: Duration) -> bool {
+        self.now >= contact + self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS
+    }
+
+    /// Counts idle heartbeat intervals. Called before each periodic heartbeat. While the shard is
+    /// idle, quiescent followers get no heartbeats.
+    fn count_idle_interval(&mut self) {
+        if self.is_idle() {
+            self.quiescence.count_idle_interval();
+        } else {
+            self.cancel_quiescing();
+        }
+    }
+
+    /// Asks active followers to quiesce once the shard has been idle long enough. Called after each
+    /// periodic heartbeat.
+    fn request_quiescence(&mut self, ready: &mut Ready) {
+        if !self.quiescence.is_due() {
+            return;
+        }
+        let request = Quiesce { term: self.term, last: self.log.last_index() };
+        for peer in self.peers.iter().filter(|peer| !peer.progress.quiescent) {
+            ready.send(peer.id, Message::Quiesce(request));
+        }
+        self.quiesce_after_followers();
+    }
+
+    /// Handles a follower's report that it is quiescent, or its request to wake the leader.
+    pub(super) fn on_quiesced(&mut self, from: NodeId, m: Quiesced) {
+        let Some(slot) = self.follower(from) else { return };
+        let current = self.quiescence.is_due() && m.last == self.log.last_index();
+        let progress = &mut self.peers[slot].progress;
+        if progress.recovering.is_none() {
+            (progress.contact, progress.member_contact) = (self.now, self.now);
+        }
+        progress.quiescent = m.asleep && current;
+        if progress.quiescent {
+            self.quiesce_after_followers();
+        }
+    }
+
+    /// Quiesces this leader once every member is quiescent or absent, and a majority is quiescent.
+    fn quiesce_after_followers(&mut self) {
+        let own = self.config.id;
+        let is_quiescent = |node| {
+            node == own || self.peer(node).is_some_and(|at| self.peers[at].progress.quiescent)
+        };
+        let all = self
+            .peers
+            .iter()
+            .all(|peer| peer.progress.quiescent || self.is_absent(peer.progress.contact));
+        if all && self.quorum_config().has_quorum(is_quiescent) && self.is_idle() {
+            sometimes!(asleep_without_absent, !self.peers.iter().all(|p| p.progress.quiescent));
+            self.quiescence.quiescent = true;
+        }
+    }
+
+    /// Restarts the idle count, and sends heartbeats if any replica was quiescent.
+    pub(super) fn wake_leader(&mut self, ready: &mut Ready) {
+        let was_quiescent = self.quiescence.wake();
+        let now = self.now;
+        let mut followers_were_quiescent = false;
+        for peer in self.peers.iter_mut().filter(|peer| peer.progress.quiescent) {
+            let progress = &mut peer.progress;
+            // The follower's node has not been suspected, so it counts as contacted now.
+            (progress.contact, progress.member_contact) = (now, now);
+            (progress.answered, progress.stalled) = (true, false);
+            followers_were_quiescent = true;
+        }
+        self.cancel_quiescing();
+        if was_quiescent || followers_were_quiescent {
+            self.heartbeat_due = now + self.config.heartbeat_interval;
+            self.number_heartbeats();
+            self.send_heartbeats(ready);
+        }
+    }
+
+    /// Cancels quiescing on a busy leader, and treats all followers as active.
+    fn cancel_quiescing(&mut self) {
+        self.quiescence.reset_idle_intervals();
+        for peer in &mut self.peers {
+            peer.progress.quiescent = false;
+        }
     }
 }

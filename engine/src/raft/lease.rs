@@ -79,16 +79,14 @@
 //! shown above. Leaders of later terms have no lease until they commit an entry under a
 //! configuration other than (V), and the first such configuration cannot commit before it is
 //! durable on V. A non-voter that V elects steps down at its first commit.
+//!
+//! [`Raft::lease_until`]: super::Raft::lease_until
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::LogIndex;
 use crate::limits::LEASE_ROUNDS_MAX;
 use crate::raft::config::Config;
-use crate::raft::message::{HeartbeatReply, Message, VotingStatus};
-use crate::raft::ready::{Ready, Role};
-use crate::raft::replica::Raft;
 
 /// Enables leases. Must be the same on all voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +111,7 @@ impl LeaseConfig {
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
     /// Whether a heartbeat arrived since the last tick. The quiet period starts at the next tick.
-    heard: bool,
+    promised: bool,
     quiet_until: Duration,
     /// A leader's heartbeat rounds, oldest first, with a lower bound on the send time of each.
     sent: VecDeque<(u64, Duration)>,
@@ -124,7 +122,7 @@ pub(super) struct Lease {
 impl Lease {
     pub(super) fn new(config: &Config, now: Duration) -> Self {
         let quiet_until = if config.lease.is_some() { now + config.election_timeout } else { now };
-        Self { heard: false, quiet_until, sent: VecDeque::new(), forfeited: false }
+        Self { promised: false, quiet_until, sent: VecDeque::new(), forfeited: false }
     }
 
     /// Frees unused memory.
@@ -143,110 +141,57 @@ impl Lease {
     pub(super) fn forfeit(&mut self) {
         self.forfeited = true;
     }
+
+    /// Returns true if leases are enabled, and this leader has not forfeited its lease.
+    pub(super) fn is_allowed(&self, config: &Config) -> bool {
+        config.lease.is_some() && !self.forfeited
+    }
+
+    /// Records the send time of a heartbeat round.
+    pub(super) fn record_round(&mut self, config: &Config, round: u64, now: Duration) {
+        if config.lease.is_none() {
+            return;
+        }
+        if self.sent.len() >= LEASE_ROUNDS_MAX {
+            sometimes!(lease_rounds_full);
+            self.sent.pop_front();
+        }
+        self.sent.push_back((round, now));
+    }
+
+    /// Returns true if a voter's promise is long enough to count towards a lease.
+    pub(super) fn accepts_promise(config: &Config, promised_ms: u32) -> bool {
+        let own = quiet_ms(config);
+        own > 0 && promised_ms >= own
+    }
+
+    /// Returns when the lease expires if `round` is the newest that a majority has answered.
+    pub(super) fn expiry(&self, config: &Config, round: u64) -> Option<Duration> {
+        let (_, sent_at) = self.sent.iter().find(|(sent, _)| *sent == round)?;
+        Some(*sent_at + config.lease?.duration(config.election_timeout))
+    }
+
+    /// Promises to be quiet, and returns the duration for the heartbeat reply.
+    pub(super) fn promise(&mut self, config: &Config) -> u32 {
+        self.promised = config.lease.is_some();
+        quiet_ms(config)
+    }
+
+    /// Starts the quiet period if a heartbeat arrived since the last tick.
+    pub(super) fn tick(&mut self, config: &Config, now: Duration) {
+        if std::mem::take(&mut self.promised) {
+            self.quiet_until = now + config.election_timeout;
+        }
+    }
+
+    /// Returns true if a promised quiet period has not ended. Only a tick can end it.
+    pub(super) fn owes_quiet(&self, config: &Config, now: Duration) -> bool {
+        config.lease.is_some() && (self.promised || now < self.quiet_until)
+    }
 }
 
 /// Returns the quiet period after a heartbeat in milliseconds, or 0 without leases.
 fn quiet_ms(config: &Config) -> u32 {
     let timeout = config.lease.map_or(0, |_| config.election_timeout.as_millis());
     u32::try_from(timeout).unwrap_or(u32::MAX)
-}
-
-impl Raft {
-    /// Returns when the lease expires on this replica's clock, or `None` without a lease. Until
-    /// then no other leader can exist, so linearizable reads need no heartbeat round.
-    #[must_use]
-    pub fn lease_until(&self) -> Option<Duration> {
-        let config = self.config.lease?;
-        if self.role != Role::Leader
-            || self.lease.forfeited
-            || self.log.committed() < self.term_start
-        {
-            return None;
-        }
-        let newest = self.quorum_config().committed(|node| match self.peer(node) {
-            Some(place) => LogIndex(self.peers[place].progress.quiet_round),
-            None if node == self.config.id => LogIndex(self.reads.round()),
-            None => LogIndex(0),
-        });
-        let sent = self.lease.sent.iter().find(|(round, _)| *round == newest.0)?.1;
-        Some(sent + config.duration(self.config.election_timeout))
-    }
-
-    /// Handles a read at time `now`: immediately under a valid lease, and otherwise with a
-    /// heartbeat round.
-    pub(super) fn on_lease_read(&mut self, id: u64, now: Duration, ready: &mut Ready) {
-        let now = now.max(self.now);
-        if self.lease_until().is_some_and(|until| now < until) {
-            ready.read_states.push((id, self.log.committed()));
-        } else {
-            sometimes!(read_without_lease, self.config.lease.is_some());
-            self.on_read_index(id, ready);
-        }
-    }
-
-    /// Assigns a new round number to the next heartbeats. A read round in progress keeps its
-    /// number.
-    pub(super) fn number_heartbeats(&mut self) {
-        if self.config.lease.is_some() {
-            self.reads.skip_round();
-        }
-    }
-
-    /// Records the send time of the newest heartbeat round.
-    pub(super) fn note_round_sent(&mut self) {
-        if self.config.lease.is_none() {
-            return;
-        }
-        let sent = &mut self.lease.sent;
-        if sent.len() >= LEASE_ROUNDS_MAX {
-            sometimes!(lease_rounds_full);
-            sent.pop_front();
-        }
-        sent.push_back((self.reads.round(), self.now));
-    }
-
-    /// Records a voter's promise from its heartbeat reply.
-    pub(super) fn note_quiet(&mut self, place: usize, reply: &HeartbeatReply) {
-        let own = quiet_ms(&self.config);
-        if own > 0 && reply.quiet_ms >= own && reply.standing == VotingStatus::Member {
-            let progress = &mut self.peers[place].progress;
-            progress.quiet_round = progress.quiet_round.max(reply.round);
-        }
-    }
-
-    /// Promises to be quiet, and returns the duration for the heartbeat reply.
-    pub(super) fn promise_quiet(&mut self) -> u32 {
-        self.lease.heard = self.config.lease.is_some();
-        quiet_ms(&self.config)
-    }
-
-    /// Starts the quiet period if a heartbeat arrived since the last tick.
-    pub(super) fn tick_quiet(&mut self) {
-        if std::mem::take(&mut self.lease.heard) {
-            self.lease.quiet_until = self.now + self.config.election_timeout;
-        }
-    }
-
-    /// Returns true if a promised quiet period has not ended. Only a tick can end it.
-    pub(super) fn owes_quiet(&self) -> bool {
-        self.config.lease.is_some() && (self.lease.heard || self.now < self.lease.quiet_until)
-    }
-
-    /// Returns true if this replica must be quiet because a leader may hold a lease. A sole voter
-    /// whose configuration is committed is exempt. See the module documentation.
-    pub(super) fn is_quiet(&self) -> bool {
-        let alone = self.is_only_voter() && self.is_configuration_committed();
-        !alone && self.owes_quiet()
-    }
-
-    /// Returns true if a message must be ignored because answering could violate a leader's lease.
-    pub(super) fn keeps_quiet_on(&self, message: &Message) -> bool {
-        let asks = match message {
-            Message::PreVote(_) => true,
-            Message::Vote(vote) => !vote.transfer,
-            _ => false,
-        };
-        sometimes!(vote_withheld_for_lease, asks && self.is_quiet());
-        asks && self.is_quiet()
-    }
 }

@@ -38,6 +38,11 @@
 //! A shard's configuration is a log entry, and takes effect when it is appended. `reconfigure.rs`
 //! describes when changes are allowed, and [`membership`] describes their results.
 //!
+//! # Source files
+//! The methods of [`Raft`] are in five files: `replica.rs` (state and event dispatch),
+//! `election.rs`, `follower.rs`, `leader.rs` and `reconfigure.rs`. The other files define types
+//! that do not depend on `Raft`, and document the rules that those types implement.
+//!
 //! # Runs
 //! Internally, entries are held as [`EntryRun`]s. [`Raft::step`] takes and returns single entries.
 //! A core uses `Raft::handle` and related methods instead, which behave the same but keep runs
@@ -55,7 +60,7 @@
 //! |---|---|
 //! | `VoteReply` | it names its candidacy, which distinguishes it from a forgotten candidacy in the same term |
 //! | `PreVoteReply` | it elects no leader; at worst it causes an election |
-//! | `AppendReply` | a replica never leads the same term after a restart, and acknowledged entries were durable; a replica that lost its disk counts as crashed until it is readmitted (`returning.rs`) |
+//! | `AppendReply` | a replica never leads the same term after a restart, and acknowledged entries were durable; a replica that lost its disk counts as crashed until it is readmitted (`recovery.rs`) |
 //! | `HeartbeatReply` | it names a round of its term, and was sent after that round began |
 //! | `ReadIndexReply`, `BootstrapProbeReply` | it names its request, and request ids are randomized at each start |
 //! | `Quiesced` | it decides nothing; a replica that is wrongly considered quiescent wakes the others |
@@ -131,10 +136,9 @@ pub mod quorum;
 mod reads;
 mod ready;
 mod reconfigure;
+mod recovery;
 mod replica;
-mod returning;
 mod run;
-mod snapshots;
 mod transfer;
 
 pub use config::{Config, StartError};
@@ -148,13 +152,13 @@ pub use message::{
 };
 #[allow(deprecated)]
 pub use message::{Census, CensusReply, Standing};
+pub use progress::{FollowerStatus, Membership, Readiness};
 #[allow(deprecated)]
 pub use ready::Effects;
 pub use ready::{
     Base, Event, Fault, Fetch, Proposed, Ready, ReconfigureRefusal, Reconfigured, Refusal, Role,
     SoftState, TransferOutcome, TransferRefusal, WriteMark,
 };
-pub use reconfigure::{Membership, Readiness};
-pub use replica::{FollowerStatus, Raft, Status};
+pub use replica::{Raft, Status};
 pub use run::EntryRun;
 pub(crate) use run::{Envelope, Runs, cost_of, fitting};

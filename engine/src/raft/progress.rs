@@ -15,18 +15,18 @@
 //!
 //! Two indexes track a follower. `matched` determines where sending continues. `counted` is the
 //! index that it acknowledged *as a member*, and is the only input to the commit index. See
-//! `returning.rs`.
+//! `recovery.rs`.
 //!
 //! The batch size adapts like TCP's congestion window: each acknowledged full batch adds a step,
 //! and each sign of loss halves it.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::time::Duration;
 
+use crate::limits::PROMOTION_ENTRIES_BEHIND_MAX;
 use crate::on_demand::Empty;
 use crate::raft::config::Config;
-use crate::raft::reconfigure::Membership;
-use crate::raft::replica::FollowerStatus;
 use crate::{LogIndex, NodeId, Term};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub(super) struct Progress {
     /// The time of the last message from the follower as a member.
     pub(super) member_contact: Duration,
     /// The follower's incarnation, if it has lost its data and is not readmitted yet.
-    pub(super) returning: Option<u64>,
+    pub(super) recovering: Option<u64>,
     /// The commit index at an earlier heartbeat. A recovering follower that has reached it is
     /// keeping up.
     pub(super) goal: Option<LogIndex>,
@@ -101,14 +101,14 @@ pub(super) struct Progress {
     /// The newest heartbeat round that the follower answered with a lease promise. See `lease.rs`.
     pub(super) quiet_round: u64,
     /// Whether the follower reported that it is quiescent, and has not been woken since.
-    pub(super) asleep: bool,
+    pub(super) quiescent: bool,
     /// The leader priority that the follower last reported.
     pub(super) priority: i8,
     /// Whether an append was answered since the last periodic heartbeat.
     pub(super) answered: bool,
     /// Whether no append was answered between the last two periodic heartbeats, so messages in
     /// flight may be lost.
-    pub(super) quiet: bool,
+    pub(super) stalled: bool,
     inflight: Inflight,
     batch_bytes: usize,
     /// [`Config::append_bytes_min`].
@@ -116,24 +116,24 @@ pub(super) struct Progress {
 }
 
 /// The progress that a non-leader holds for its peers.
-const NOTHING: Progress = Progress {
+const UNUSED: Progress = Progress {
     matched: LogIndex(0),
     counted: LogIndex(0),
     next: LogIndex(1),
     state: State::Probe { waiting: false },
     contact: Duration::ZERO,
     member_contact: Duration::ZERO,
-    returning: None,
+    recovering: None,
     goal: None,
     readmitting: None,
     fetching: Fetching::Idle,
     follows_snapshot: false,
     round: 0,
     quiet_round: 0,
-    asleep: false,
+    quiescent: false,
     priority: 0,
     answered: false,
-    quiet: false,
+    stalled: false,
     inflight: Inflight { messages: VecDeque::new(), bytes: 0 },
     batch_bytes: 0,
     batch_bytes_min: 0,
@@ -141,13 +141,13 @@ const NOTHING: Progress = Progress {
 
 impl Default for Progress {
     fn default() -> Self {
-        NOTHING
+        UNUSED
     }
 }
 
 impl Empty for Progress {
     fn empty() -> &'static Self {
-        static EMPTY: Progress = NOTHING;
+        static EMPTY: Progress = UNUSED;
         &EMPTY
     }
 }
@@ -161,7 +161,7 @@ impl Progress {
             member_contact: now,
             batch_bytes: config.append_bytes_min,
             batch_bytes_min: config.append_bytes_min,
-            ..NOTHING
+            ..UNUSED
         }
     }
 
@@ -179,7 +179,7 @@ impl Progress {
             next: self.next,
             replicating: self.state == State::Replicate,
             snapshot: matches!(self.state, State::Snapshot { .. }),
-            returning: self.returning,
+            returning: self.recovering,
             inflight_messages: self.inflight.messages.len(),
             inflight_bytes: self.inflight.bytes,
             contact: self.contact,
@@ -238,9 +238,9 @@ impl Progress {
     ///
     /// The next probe carries the last entry of the log, unless older entries are already being
     /// sent, because an idle leader has nothing else to probe with.
-    pub(super) fn start_anew(&mut self, incarnation: u64, last_index: LogIndex) {
+    pub(super) fn restart_for_recovery(&mut self, incarnation: u64, last_index: LogIndex) {
         (self.matched, self.counted) = (LogIndex(0), LogIndex(0));
-        self.returning = Some(incarnation);
+        self.recovering = Some(incarnation);
         self.goal = None;
         self.follows_snapshot = false;
         if !matches!(self.state, State::Snapshot { .. }) {
@@ -343,6 +343,86 @@ impl Progress {
                 self.batch_bytes =
                     (self.batch_bytes + self.batch_bytes_min).min(config.append_bytes_max);
             }
+        }
+    }
+}
+
+/// A leader's view of a follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FollowerStatus {
+    /// The follower.
+    pub id: NodeId,
+    /// The follower's role in the configuration.
+    pub membership: Membership,
+    /// The highest index that the follower has acknowledged.
+    pub matched: LogIndex,
+    /// The next index to send.
+    pub next: LogIndex,
+    /// Whether entries are pipelined without waiting for acknowledgements.
+    pub replicating: bool,
+    /// Whether the follower needs a snapshot before it can receive entries. See
+    /// [`Raft::offered`](super::Raft::offered).
+    pub snapshot: bool,
+    /// The follower's incarnation, if it has lost its data and does not count towards quorums.
+    pub returning: Option<u64>,
+    /// The number of unacknowledged append messages.
+    pub inflight_messages: usize,
+    /// The cost of the entries in the unacknowledged messages.
+    pub inflight_bytes: usize,
+    /// The time of the last message from the follower, on the tick clock.
+    pub contact: Duration,
+    /// The newest read round that the follower has confirmed, or 0 if there is none in this term.
+    pub round: u64,
+}
+
+/// A node's role in the leader's configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership {
+    /// The node votes and counts towards quorums.
+    Voter,
+    /// The node only receives entries.
+    Learner,
+    /// The node was removed, and is being notified.
+    Leaving,
+}
+
+/// The leader's view of whether a node can become a voter without delaying commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The node is keeping up, or is already a voter.
+    Ready,
+    /// The node is not a member. Add it as a learner first.
+    Stranger,
+    /// The node has been silent for an election timeout.
+    Silent,
+    /// The node is joining or has lost its data, and is not readmitted yet.
+    Returning,
+    /// The node needs a snapshot, or its log position is unknown.
+    Catching,
+    /// The node lacks too many committed entries.
+    Behind {
+        /// The number of committed entries that it lacks.
+        entries: u64,
+    },
+}
+
+impl fmt::Display for Readiness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready => write!(f, "it is ready"),
+            Self::Stranger => write!(f, "it is not a member; add it as a learner first"),
+            Self::Silent => {
+                write!(f, "it is not responding; check that it is running and reachable")
+            }
+            Self::Returning => {
+                write!(f, "it has just joined and does not count yet toward a quorum; try again")
+            }
+            Self::Catching => write!(f, "it is still receiving a snapshot or the log"),
+            Self::Behind { entries } => write!(
+                f,
+                "it lacks {entries} committed entries, at most {PROMOTION_ENTRIES_BEHIND_MAX} are \
+                 allowed; try again when it has caught up"
+            ),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! *after* the read arrived. One numbered heartbeat round serves all reads that arrived before it
 //! began. Reads that arrive during a round wait for the next one. A reply counts only for its own
 //! round and earlier ones, so a delayed reply cannot confirm a later read.
-
+//!
 //! # Reads on other replicas
 //! Any replica may serve a read from its own state once it has applied everything that was
 //! committed when the read arrived (Raft thesis, end of 6.4). A non-leader sends a [`ReadIndex`]
@@ -34,12 +34,10 @@
 //!
 //! Learners and recovering replicas may also send requests, because their applied state is as
 //! correct as any other. Requests from non-members, including removed replicas, are ignored.
+//!
+//! [`ReadIndex`]: super::ReadIndex
+//! [`ReadIndexReply`]: super::ReadIndexReply
 
-use std::time::Duration;
-
-use crate::raft::message::{Message, ReadIndex, ReadIndexReply, VotingStatus};
-use crate::raft::ready::{Ready, Role};
-use crate::raft::replica::Raft;
 use crate::{LogIndex, NodeId, Term};
 
 /// A reader waiting for a round.
@@ -51,22 +49,7 @@ pub(super) enum Reader {
     Peer { node: NodeId, id: u64 },
 }
 
-/// A pending read index request to the leader.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Question {
-    /// The owner's id for the request.
-    owner_id: u64,
-    /// The request's id in messages.
-    id: u64,
-    term: Term,
-    leader: NodeId,
-}
-
-/// Returns the id of a replica's first read index request. `seed` differs on each start.
-pub(super) fn first_question(seed: u64) -> u64 {
-    seed.rotate_left(17).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
+/// A leader's pending reads and its heartbeat rounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
     /// Number of the newest round of heartbeats; counted within the term.
@@ -98,7 +81,7 @@ impl Reads {
 
     /// Queues another replica's request, replacing any request of that replica that waits for the
     /// next round.
-    fn push_question(&mut self, node: NodeId, id: u64) {
+    pub(super) fn push_request(&mut self, node: NodeId, id: u64) {
         self.waiting.retain(|reader| !matches!(reader, Reader::Peer { node: n, .. } if *n == node));
         self.waiting.push(Reader::Peer { node, id });
     }
@@ -113,6 +96,7 @@ impl Reads {
     pub(super) fn pending(&self) -> usize {
         self.confirming.len() + self.waiting.len()
     }
+
     /// Returns the number of the newest round.
     pub(super) fn round(&self) -> u64 {
         self.round
@@ -176,63 +160,51 @@ impl Reads {
     }
 }
 
-impl Raft {
-    /// Handles the owner's request for a read index, on a leader or a follower.
-    pub(super) fn on_ask_read_index(&mut self, id: u64, now: Duration, ready: &mut Ready) {
-        if self.role == Role::Leader {
-            return self.on_lease_read(id, now, ready);
-        }
-        ready.reads_failed.extend(self.question.take().map(|question| question.owner_id));
-        let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) else {
-            sometimes!(question_without_leader);
-            ready.reads_failed.push(id);
-            return;
-        };
-        let (term, voting_status) = (self.term, self.voting_status);
-        let question = Question { owner_id: id, id: self.question_id, term, leader };
-        self.question_id = self.question_id.wrapping_add(1);
-        self.question = Some(question);
-        ready.send(
-            leader,
-            Message::ReadIndex(ReadIndex { term, id: question.id, standing: voting_status }),
-        );
+/// A follower's read index requests to its leader. At most one is pending.
+#[derive(Clone, Debug)]
+pub(super) struct ReadRequests {
+    pending: Option<Request>,
+    next_id: u64,
+}
+
+/// A pending read index request to the leader.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    /// The owner's id for the request.
+    owner_id: u64,
+    /// The request's id in messages.
+    id: u64,
+    term: Term,
+    leader: NodeId,
+}
+
+impl ReadRequests {
+    /// Derives the first request id from `seed`, which differs on each start.
+    pub(super) fn new(seed: u64) -> Self {
+        Self { pending: None, next_id: seed.rotate_left(17).wrapping_mul(0x9e37_79b9_7f4a_7c15) }
     }
 
-    /// Handles a read index request from another replica.
-    pub(super) fn on_question(&mut self, from: NodeId, m: ReadIndex, ready: &mut Ready) {
-        if self.role != Role::Leader {
-            return;
-        }
-        let (term, id, own) = (self.term, m.id, self.config.id);
-        let stands = |node| node == own || (node == from && m.standing == VotingStatus::Member);
-        let confirmed = self.may_confirm_reads() && self.quorum_config().has_quorum(stands);
-        if confirmed {
-            let committed = self.mark_at(self.log.committed());
-            let reply = ReadIndexReply { term, id, committed };
-            ready.send(from, Message::ReadIndexReply(reply));
-            return;
-        }
-        self.reads.push_question(from, id);
-        self.begin_read_round(ready);
+    /// Records a request to the `leader` of `term`, and returns the id for its message.
+    pub(super) fn begin(&mut self, owner_id: u64, term: Term, leader: NodeId) -> u64 {
+        let id = self.next_id;
+        self.next_id = id.wrapping_add(1);
+        self.pending = Some(Request { owner_id, id, term, leader });
+        id
     }
 
-    /// Handles the leader's reply to a read index request.
-    pub(super) fn on_question_answered(&mut self, m: ReadIndexReply, ready: &mut Ready) {
-        let Some(question) = self.question.take_if(|question| question.id == m.id) else {
-            sometimes!(answer_outdated);
-            return;
-        };
-        self.learn_committed(m.committed, ready);
-        ready.read_states.push((question.owner_id, m.committed.index));
+    /// Ends the pending request if a reply with `id` answers it, and returns the owner's id.
+    pub(super) fn complete(&mut self, id: u64) -> Option<u64> {
+        self.pending.take_if(|request| request.id == id).map(|request| request.owner_id)
     }
 
-    /// Fails the pending request if the leader or the term has changed. Called after each step.
-    pub(super) fn drop_lost_question(&mut self, ready: &mut Ready) {
-        let now = (self.term, self.leader);
-        let lost = |question: &mut Question| now != (question.term, Some(question.leader));
-        if let Some(question) = self.question.take_if(lost) {
-            sometimes!(question_lost);
-            ready.reads_failed.push(question.owner_id);
-        }
+    /// Drops the pending request, and returns the owner's id.
+    pub(super) fn cancel(&mut self) -> Option<u64> {
+        self.pending.take().map(|request| request.owner_id)
+    }
+
+    /// Like [`ReadRequests::cancel`], but only if the term or the leader has changed.
+    pub(super) fn cancel_if_stale(&mut self, term: Term, leader: Option<NodeId>) -> Option<u64> {
+        let stale = |request: &mut Request| (term, leader) != (request.term, Some(request.leader));
+        self.pending.take_if(stale).map(|request| request.owner_id)
     }
 }

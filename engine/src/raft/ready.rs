@@ -8,7 +8,7 @@ use thiserror::Error;
 use crate::on_demand::Empty;
 use crate::raft::membership::{ChangeError, Configuration, Reconfiguration};
 use crate::raft::message::{Entry, HardState, Message};
-use crate::raft::reconfigure::Readiness;
+use crate::raft::progress::Readiness;
 use crate::{LogIndex, NodeId, Term};
 
 /// An input to the Raft core.

@@ -2,7 +2,7 @@
 //!
 //! [`membership`](crate::raft::membership) defines the result of a change, and `configurations.rs`
 //! tracks where in the log it applies. This module decides when a change is allowed, and handles
-//! its consequences.
+//! its consequences. It also readmits members that have joined or lost their data (`recovery.rs`).
 //!
 //! # The life of a change
 //! ```text
@@ -64,12 +64,12 @@
 //!
 //! # Joining nodes
 //! A joining node starts with a blank disk and no configured voters. It is in the [probing
-//! state](crate::raft::returning) but has no peers to probe, and stores nothing until a leader
+//! state](crate::raft::recovery) but has no peers to probe, and stores nothing until a leader
 //! contacts it. It is then an ordinary recovering replica, which neither votes nor counts until its
 //! readmission is committed.
 //!
 //! A node id that was removed, lost its disk and rejoins therefore cannot vote twice in a term
-//! either, because the argument in `returning.rs` does not depend on the replica being a member. In
+//! either, because the argument in `recovery.rs` does not depend on the replica being a member. In
 //! short: until the readmission e is committed in term c, the shard behaves as if the replica had
 //! crashed permanently, even with its earlier votes and acknowledgements still in flight. This
 //! includes membership changes, and all leaders after c have e. The readmitted replica has all
@@ -83,81 +83,26 @@
 //! must join this way unless the other voters remain a majority, because it counts only after its
 //! readmission commits, which might otherwise need its own vote.
 
-use std::fmt;
-
-use crate::limits::{CONFIGURATIONS_MAX, LEAVING_BEATS, PROMOTION_ENTRIES_BEHIND_MAX};
+use crate::limits::{
+    CONFIGURATIONS_MAX, LEAVING_BEATS, PROMOTION_ENTRIES_BEHIND_MAX, READMISSION_BEATS,
+};
 use crate::raft::membership::{Configuration, Reconfiguration};
-use crate::raft::message::{EntryKind, Message, TimeoutNow};
-use crate::raft::progress::{Progress, State};
+use crate::raft::message::{EntryKind, Readmission, VotingStatus};
+use crate::raft::progress::{Membership, Progress, Readiness, Readmitting, State};
 use crate::raft::ready::{Ready, ReconfigureRefusal, Reconfigured, Role};
-use crate::raft::replica::{Peer, Raft};
+use crate::raft::replica::{Leaving, Peer, Raft};
 use crate::{LogIndex, NodeId};
 
-/// The leader's view of whether a node can become a voter without delaying commits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readiness {
-    /// The node is keeping up, or is already a voter.
-    Ready,
-    /// The node is not a member. Add it as a learner first.
-    Stranger,
-    /// The node has been silent for an election timeout.
-    Silent,
-    /// The node is joining or has lost its data, and is not readmitted yet.
-    Returning,
-    /// The node needs a snapshot, or its log position is unknown.
-    Catching,
-    /// The node lacks too many committed entries.
-    Behind {
-        /// The number of committed entries that it lacks.
-        entries: u64,
-    },
-}
-
-impl fmt::Display for Readiness {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ready => write!(f, "it is ready"),
-            Self::Stranger => write!(f, "it is not a member; add it as a learner first"),
-            Self::Silent => {
-                write!(f, "it is not responding; check that it is running and reachable")
-            }
-            Self::Returning => {
-                write!(f, "it has just joined and does not count yet toward a quorum; try again")
-            }
-            Self::Catching => write!(f, "it is still receiving a snapshot or the log"),
-            Self::Behind { entries } => write!(
-                f,
-                "it lacks {entries} committed entries, at most {PROMOTION_ENTRIES_BEHIND_MAX} are \
-                 allowed; try again when it has caught up"
-            ),
-        }
-    }
-}
-
-/// A node's role in the leader's configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Membership {
-    /// The node votes and counts towards quorums.
-    Voter,
-    /// The node only receives entries.
-    Learner,
-    /// The node was removed, and is being notified.
-    Leaving,
-}
-
-/// A removed node that may be unaware of its removal.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Leaving {
-    /// The index of the entry that removed the node.
-    index: LogIndex,
-    /// Periodic heartbeats since the removal was committed.
-    beats: u32,
-}
-
+/// The current configuration.
 impl Raft {
     /// Returns the newest configuration in the log, committed or not.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
+        self.log.configuration()
+    }
+
+    /// Returns the configuration that defines the quorums for votes, commits and reads.
+    pub(super) fn quorum_config(&self) -> &Configuration {
         self.log.configuration()
     }
 
@@ -174,6 +119,18 @@ impl Raft {
         configuration.is_voter(own) && configuration.has_quorum(|node| node == own)
     }
 
+    /// Returns a node's role in the current configuration.
+    pub(super) fn membership_of(&self, node: NodeId) -> Membership {
+        let configuration = self.log.configuration();
+        if configuration.is_voter(node) {
+            Membership::Voter
+        } else if configuration.is_member(node) {
+            Membership::Learner
+        } else {
+            Membership::Leaving
+        }
+    }
+
     /// Returns whether `node` can become a voter. Call this on the leader; other replicas report
     /// every non-voter as a non-member.
     #[must_use]
@@ -181,17 +138,17 @@ impl Raft {
         if self.log.configuration().is_voter(node) {
             return Readiness::Ready;
         }
-        let Some(place) = self.peer(node).filter(|_| self.role == Role::Leader) else {
+        let Some(slot) = self.follower(node) else {
             return Readiness::Stranger;
         };
-        let peer = &self.peers[place];
+        let peer = &self.peers[slot];
         let progress = &peer.progress;
         let behind = self.log.committed().0.saturating_sub(progress.counted.0);
         if peer.leaving.is_some() {
             Readiness::Stranger
-        } else if self.now >= progress.contact + self.config.election_timeout {
+        } else if !self.is_responsive(peer) {
             Readiness::Silent
-        } else if progress.returning.is_some() {
+        } else if progress.recovering.is_some() {
             Readiness::Returning
         } else if progress.state != State::Replicate {
             Readiness::Catching
@@ -201,19 +158,10 @@ impl Raft {
             Readiness::Ready
         }
     }
+}
 
-    /// Returns the configuration that defines the quorums for votes, commits and reads.
-    pub(super) fn quorum_config(&self) -> &Configuration {
-        self.log.configuration()
-    }
-
-    /// Returns true if this replica may campaign. See "Campaigning" in the module documentation.
-    pub(super) fn may_campaign(&self) -> bool {
-        let configuration = self.log.configuration();
-        configuration.is_voter(self.config.id)
-            || (self.needed && !configuration.incoming().is_empty())
-    }
-
+/// Configuration changes.
+impl Raft {
     pub(super) fn on_reconfigure(
         &mut self,
         change: &Reconfiguration,
@@ -234,7 +182,7 @@ impl Raft {
             return Err(ReconfigureRefusal::NotLeader { leader: self.leader });
         }
         let committed = self.log.committed();
-        if committed < self.term_start {
+        if !self.has_committed_in_term() {
             sometimes!(reconfigured_too_early);
             return Err(ReconfigureRefusal::TermNotCommitted);
         }
@@ -255,8 +203,8 @@ impl Raft {
         let since = self.now.saturating_sub(self.config.election_timeout);
         let answers = |node| match self.peer(node) {
             // The peer has replied recently in this term.
-            Some(place) => {
-                let progress = &self.peers[place].progress;
+            Some(slot) => {
+                let progress = &self.peers[slot].progress;
                 progress.counted > LogIndex(0) && progress.member_contact >= since
             }
             None => node == self.config.id,
@@ -273,20 +221,21 @@ impl Raft {
         Ok(after)
     }
 
+    /// Appends a configuration, which takes effect immediately.
     fn append_configuration(
         &mut self,
         configuration: &Configuration,
         ready: &mut Ready,
     ) -> Reconfigured {
         self.append_own(EntryKind::Reconfiguration, configuration.encode());
-        self.follow_configuration(ready);
+        self.update_peers(ready);
         self.replicate_to_all(ready);
         self.confirm_reads(ready); // the new quorum may not need the peers that have not replied
         Reconfigured { term: self.term, index: self.log.last_index() }
     }
 
     /// Updates the peers if the configuration has changed. Called after each step.
-    pub(super) fn follow_configuration(&mut self, ready: &mut Ready) {
+    pub(super) fn update_peers(&mut self, ready: &mut Ready) {
         let version = self.log.configurations().version();
         if version == self.configured {
             return;
@@ -306,12 +255,12 @@ impl Raft {
         // The first append to a new member carries the entry that adds it.
         let before = LogIndex(self.log.last_index().0.saturating_sub(1));
         for id in configuration.members().iter().filter(|id| *id != self.config.id) {
-            if let Err(place) = self.peers.binary_search_by_key(&id, |peer| peer.id) {
+            if let Err(slot) = self.peers.binary_search_by_key(&id, |peer| peer.id) {
                 let mut peer = Peer::new(id);
                 if leads {
                     *peer.progress = Progress::new(before, self.now, &self.config);
                 }
-                self.peers.insert(place, peer);
+                self.peers.insert(slot, peer);
             }
         }
         ready.configuration = Some(configuration.clone());
@@ -319,12 +268,11 @@ impl Raft {
 
     /// Acts on a committed configuration: leaves a joint configuration, or steps down if this
     /// leader is no longer a voter. Called after each step.
-    pub(super) fn settle_configuration(&mut self, ready: &mut Ready) {
-        let committed = self.log.committed();
-        if self.role != Role::Leader || committed < self.term_start {
+    pub(super) fn finish_reconfiguration(&mut self, ready: &mut Ready) {
+        if self.role != Role::Leader || !self.has_committed_in_term() {
             return;
         }
-        if self.log.configuration_index() > committed {
+        if !self.is_configuration_committed() {
             return;
         }
         let configuration = self.log.configuration();
@@ -339,12 +287,10 @@ impl Raft {
             sometimes!(removed_leader_stepped_down);
             self.send_heartbeats(ready); // announces the commit
             if self.transfer.is_none()
-                && let Ok(place) = self.best_successor()
+                && let Ok(slot) = self.best_successor()
             {
                 sometimes!(removed_leader_handed_over);
-                self.lease.forfeit();
-                let order = TimeoutNow { term: self.term };
-                ready.send(self.peers[place].id, Message::TimeoutNow(order));
+                self.send_timeout_now(self.peers[slot].id, ready);
             }
             self.become_follower(self.term, None, ready);
         }
@@ -352,7 +298,7 @@ impl Raft {
 
     /// Stops replicating to removed nodes that have received their removal or have timed out.
     /// Called after each periodic heartbeat.
-    pub(super) fn let_leaving_go(&mut self) {
+    pub(super) fn drop_removed_peers(&mut self) {
         let committed = self.log.committed();
         self.peers.retain_mut(|peer| {
             let Some(leaving) = peer.leaving.as_mut().filter(|own| own.index <= committed) else {
@@ -363,16 +309,85 @@ impl Raft {
             peer.progress.matched < leaving.index && leaving.beats < LEAVING_BEATS
         });
     }
+}
 
-    /// Returns a node's role in the current configuration.
-    pub(super) fn membership_of(&self, node: NodeId) -> Membership {
-        let configuration = self.log.configuration();
-        if configuration.is_voter(node) {
-            Membership::Voter
-        } else if configuration.is_member(node) {
-            Membership::Learner
-        } else {
-            Membership::Leaving
+/// Readmission of recovering followers.
+impl Raft {
+    /// Records the voting status in a follower's reply. Returns true if it reveals that the
+    /// follower has lost its data.
+    pub(super) fn record_voting_status(
+        &mut self,
+        slot: usize,
+        voting_status: VotingStatus,
+    ) -> bool {
+        let last = self.log.last_index();
+        let progress = &mut self.peers[slot].progress;
+        progress.contact = self.now;
+        match voting_status {
+            VotingStatus::Member => {
+                progress.member_contact = self.now;
+                progress.recovering = None;
+                progress.readmitting = None;
+                progress.goal = None;
+            }
+            VotingStatus::Returning(incarnation) if progress.recovering != Some(incarnation) => {
+                sometimes!(returning_noticed);
+                progress.restart_for_recovery(incarnation, last);
+                progress.readmitting = None;
+                return true;
+            }
+            VotingStatus::Returning(_) => {}
         }
+        false
+    }
+
+    /// Appends a readmission for a recovering follower once it keeps up, unless one is already in
+    /// the log.
+    pub(super) fn readmit_if_caught_up(&mut self, slot: usize, ready: &mut Ready) {
+        if self.role != Role::Leader {
+            return;
+        }
+        let peer = &self.peers[slot];
+        let progress = &peer.progress;
+        let Some(incarnation) = progress.recovering else { return };
+        if peer.leaving.is_some() {
+            return;
+        }
+        let goal = progress.goal.unwrap_or_else(|| self.log.committed());
+        let caught_up = progress.matched >= goal.min(self.log.committed());
+        if !caught_up || progress.readmitting.is_some_and(|own| own.incarnation == incarnation) {
+            return;
+        }
+        sometimes!(readmission_appended);
+        let payload = Readmission { node: peer.id, incarnation }.encode();
+        let index = self.log.last_index().next();
+        self.peers[slot].progress.readmitting = Some(Readmitting { incarnation, index, beats: 0 });
+        self.append_own(EntryKind::Readmission, payload);
+        self.replicate_to_all(ready);
+    }
+
+    /// Advances the readmission of a recovering follower. Called with each periodic heartbeat.
+    pub(super) fn drive_readmission(&mut self, slot: usize, ready: &mut Ready) {
+        let committed = self.log.committed();
+        let progress = &mut self.peers[slot].progress;
+        if progress.recovering.is_none() {
+            return;
+        }
+        // A follower can have the entry without noticing it, if the entry is below its base or it
+        // has restarted.
+        let known = committed.min(progress.matched);
+        if let Some(own) = &mut progress.readmitting
+            && own.index <= known
+        {
+            own.beats += 1;
+            if own.beats > READMISSION_BEATS {
+                sometimes!(readmission_repeated);
+                progress.readmitting = None;
+            }
+        }
+        self.readmit_if_caught_up(slot, ready);
+        self.peers[slot].progress.goal = Some(committed);
+        // A recovering follower ignores the commit index in heartbeats, so send an empty append.
+        self.send_empty_append(slot, ready);
     }
 }

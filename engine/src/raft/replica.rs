@@ -1,4 +1,11 @@
-//! The state of one replica, and its event dispatch.
+//! The state of one replica, and the dispatch of its events.
+//!
+//! Every event is one *step*. A step wakes the replica if necessary, passes the event to its
+//! handler, and ends in `end_step`, which acts on the new state and completes the [`Ready`].
+//! Messages first go through `on_message`, which filters them by sender, status and term.
+//!
+//! The handlers for each role are in `election.rs`, `follower.rs`, `leader.rs` and
+//! `reconfigure.rs`. This file has the parts that are the same in all roles.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -10,13 +17,13 @@ use crate::raft::config::{Config, StartError};
 use crate::raft::lease::Lease;
 use crate::raft::log::RaftLog;
 use crate::raft::membership::Configuration;
-use crate::raft::message::{Entry, HardState, HeartbeatReply, Message, VotingStatus};
+use crate::raft::message::{AppendOutcome, Entry, HardState, Message, VotingStatus};
+use crate::raft::priority::Priority;
 use crate::raft::progress::Progress;
 use crate::raft::quiescence::Quiescence;
-use crate::raft::reads::{Question, Reads};
-use crate::raft::ready::{Event, Fault, Ready, Role, SoftState, WriteMark};
-use crate::raft::reconfigure::{Leaving, Membership};
-use crate::raft::returning::Asking;
+use crate::raft::reads::{ReadRequests, Reads};
+use crate::raft::ready::{Base, Event, Fault, Ready, Role, SoftState, WriteMark};
+use crate::raft::recovery::Recovery;
 use crate::raft::run::{EntryRun, Envelope, Runs};
 use crate::raft::transfer::Transfer;
 use crate::{LogIndex, NodeId, Term};
@@ -60,10 +67,7 @@ pub struct Raft {
     /// The configuration version that `peers` reflects.
     pub(super) configured: u64,
     pub(super) reads: Reads,
-    /// The pending read index request to the leader.
-    pub(super) question: Option<Question>,
-    /// The id of the next read index request. Randomized at startup.
-    pub(super) question_id: u64,
+    pub(super) read_requests: ReadRequests,
     /// [`Entry::cost`] of all entries beyond the commit index. Kept by a leader only.
     pub(super) uncommitted: usize,
     /// Index of the leader's first entry of its term.
@@ -72,21 +76,12 @@ pub struct Raft {
     pub(super) snapshot: Option<(LogIndex, Term)>,
     /// Whether offers wait for a newer snapshot. See [`Raft::hold_offers`].
     pub(super) offers_held: bool,
-    /// Whether this replica votes and counts towards quorums. See [`may_vote`](Raft::may_vote) for
-    /// a replica whose status is still undetermined.
-    pub(super) voting_status: VotingStatus,
-    /// Present while a blank or damaged replica has not determined its voting status.
-    pub(super) asking: Option<Box<Asking>>,
-    /// The index of the entry that readmits this replica.
-    pub(super) readmission: Option<LogIndex>,
+    pub(super) recovery: Recovery,
     pub(super) lease: Lease,
     pub(super) quiescence: Quiescence,
-    /// The priority reported to peers. See `priority.rs`.
-    pub(super) priority: i8,
-    /// The configured priority, which applies unless the replica declines leadership.
-    pub(super) wanted_priority: i8,
+    pub(super) priority: Priority,
     /// The earliest time at which a leader looks for a replica of higher priority again.
-    pub(super) preferred_due: Duration,
+    pub(super) priority_transfer_due: Duration,
     /// The leadership transfer in progress, if any.
     pub(super) transfer: Option<Box<Transfer>>,
     /// The entries of the appends in [`Ready::messages`], by the position of their message.
@@ -99,9 +94,6 @@ impl Empty for Vec<(usize, Runs)> {
         &EMPTY
     }
 }
-
-/// The state before a step, to find out what the step has changed.
-type Before = (Term, Option<NodeId>, SoftState);
 
 /// This replica's view of another member.
 #[derive(Clone, Debug)]
@@ -121,6 +113,15 @@ impl Peer {
     }
 }
 
+/// A removed node that may be unaware of its removal.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Leaving {
+    /// The index of the entry that removed the node.
+    pub(super) index: LogIndex,
+    /// Periodic heartbeats since the removal was committed.
+    pub(super) beats: u32,
+}
+
 /// The status of a replica, for metrics and inspection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
@@ -136,33 +137,10 @@ pub struct Status {
     pub uncommitted_bytes: usize,
 }
 
-/// A leader's view of a follower.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FollowerStatus {
-    /// The follower.
-    pub id: NodeId,
-    /// The follower's role in the configuration.
-    pub membership: Membership,
-    /// The highest index that the follower has acknowledged.
-    pub matched: LogIndex,
-    /// The next index to send.
-    pub next: LogIndex,
-    /// Whether entries are pipelined without waiting for acknowledgements.
-    pub replicating: bool,
-    /// Whether the follower needs a snapshot before it can receive entries. See [`Raft::offered`].
-    pub snapshot: bool,
-    /// The follower's incarnation, if it has lost its data and does not count towards quorums.
-    pub returning: Option<u64>,
-    /// The number of unacknowledged append messages.
-    pub inflight_messages: usize,
-    /// The cost of the entries in the unacknowledged messages.
-    pub inflight_bytes: usize,
-    /// The time of the last message from the follower, on the tick clock.
-    pub contact: Duration,
-    /// The newest read round that the follower has confirmed, or 0 if there is none in this term.
-    pub round: u64,
-}
+/// The state before a step, to find out what the step has changed.
+type Before = (Term, Option<NodeId>, SoftState);
 
+/// Startup and inspection.
 impl Raft {
     /// Creates a replica from its recovered state, which must be durable. `now` is the current time
     /// on the tick clock.
@@ -193,9 +171,6 @@ impl Raft {
         let initial = initial.map_err(|flaw| StartError::Config(flaw.to_string()))?;
         let mut log = log;
         log.begin_with(initial);
-        // A damaged replica reports this status immediately, but stores it only when it discards
-        // its old log.
-        let voting_status = config.damaged.map_or(voting_status, VotingStatus::Returning);
         if log.last_term() > term {
             return Err(StartError::TermBehindLog { term, last: log.last_term() });
         }
@@ -226,25 +201,23 @@ impl Raft {
             own_vote: None,
             peers,
             reads: Reads::default(),
-            question: None,
-            question_id: crate::raft::reads::first_question(random),
+            read_requests: ReadRequests::new(random),
             uncommitted: 0,
             term_start: LogIndex(0),
             snapshot: None,
             offers_held: false,
-            voting_status,
-            asking: Asking::begin(&config, now).map(Box::new),
-            readmission: None,
+            recovery: Recovery::new(&config, voting_status, now),
             lease: Lease::new(&config, now),
             quiescence: Quiescence::default(),
-            priority: config.priority,
-            wanted_priority: config.priority,
-            preferred_due: now,
+            priority: Priority::new(config.priority),
+            priority_transfer_due: now,
             transfer: None,
             attached: OnDemand::new(),
             config: Arc::new(Config { blank: None, damaged: None, random_seed: 0, ..config }),
         };
-        raft.find_readmission();
+        for entry in raft.log.range(raft.log.first_in_memory(), raft.log.last_index()) {
+            raft.recovery.record_entry(raft.config.id, entry);
+        }
         raft.log.commit_to(commit);
         raft.restart_election_timer();
         if raft.is_only_voter() {
@@ -253,58 +226,112 @@ impl Raft {
         Ok(raft)
     }
 
-    /// Shares the settings and the configuration with `other` if they are equal. This saves memory
-    /// across the many replicas of a core.
-    pub fn share_with(&mut self, other: &Self) {
-        if self.config == other.config {
-            self.config = other.config.clone();
-        }
-        self.log.share_with(&other.log);
+    /// Returns the startup settings, except [`Config::blank`], [`Config::damaged`] and
+    /// [`Config::random_seed`], which are not kept.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
     }
 
-    /// Frees spare memory. Call this when the replica will be idle for a while.
-    pub fn rest(&mut self) {
-        self.log.rest();
-        self.reads.rest();
-        self.lease.rest();
-        self.peers.shrink_to_fit();
-        if self.attached.is_empty() {
-            self.attached.free();
-        }
-        for peer in &mut self.peers {
-            match self.role {
-                Role::Leader => peer.progress.rest(),
-                _ => peer.progress.free(),
-            }
+    /// Returns the current term.
+    #[must_use]
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    /// Returns the newest term that is known to be durable on this replica.
+    #[must_use]
+    pub fn durable_term(&self) -> Term {
+        self.durable_term
+    }
+
+    /// Returns true if the stored term is at least `term`.
+    ///
+    /// A snapshot must wait for this. Otherwise a crash could leave only the snapshot, and no
+    /// record of whether this replica may vote.
+    #[must_use]
+    pub fn is_term_durable(&self, term: Term) -> bool {
+        self.durable_term >= term
+    }
+
+    /// Returns the current role.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Returns the current leader, if known.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.leader
+    }
+
+    /// Returns the commit index.
+    #[must_use]
+    pub fn commit(&self) -> LogIndex {
+        self.log.committed()
+    }
+
+    /// Returns the index of the last entry.
+    #[must_use]
+    pub fn last_index(&self) -> LogIndex {
+        self.log.last_index()
+    }
+
+    /// See [`RaftLog::entry`].
+    #[must_use]
+    pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
+        self.log.entry(index)
+    }
+
+    /// See [`RaftLog::range`].
+    pub fn entries(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
+        self.log.range(first, last)
+    }
+
+    /// Returns the log.
+    #[must_use]
+    pub fn log(&self) -> &RaftLog {
+        &self.log
+    }
+
+    /// Returns the current hard state.
+    #[must_use]
+    pub fn hard_state(&self) -> HardState {
+        HardState {
+            term: self.term,
+            vote: self.vote,
+            commit: self.log.committed(),
+            standing: self.recovery.status(),
         }
     }
 
-    /// Requests the memory behind the pointers that most steps follow.
-    pub(crate) fn prefetch(&self, depth: Depth) {
-        match depth {
-            Depth::OnePointer => {
-                self.log.prefetch();
-                prefetch(&self.peers[..]);
-            }
-            Depth::TwoPointers if self.role == Role::Leader => {
-                self.peers.iter().for_each(|peer| prefetch(&*peer.progress));
-            }
-            _ => {}
+    /// Returns the role, leader and term.
+    #[must_use]
+    pub fn soft_state(&self) -> SoftState {
+        SoftState { role: self.role, leader: self.leader, term: self.term }
+    }
+
+    /// Returns the status of this replica.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        Status {
+            soft: self.soft_state(),
+            last_index: self.log.last_index(),
+            durable: self.log.durable(),
+            commit: self.log.committed(),
+            uncommitted_bytes: self.uncommitted,
         }
     }
 
-    /// Returns true if entries wait for [`Raft::take_unstored`].
-    pub(crate) fn has_unstored(&self) -> bool {
-        self.log.has_unstored()
+    /// Returns the index of a peer in `peers`. Other methods call this index a *slot*.
+    pub(super) fn peer(&self, id: NodeId) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.id == id)
     }
+}
 
-    /// Exchanges the memory for the runs of outgoing appends, if none wait, with an empty list.
-    pub(crate) fn swap_attached(&mut self, empty: &mut OnDemand<Vec<(usize, Runs)>>) {
-        if self.attached.is_empty() {
-            std::mem::swap(&mut self.attached, empty);
-        }
-    }
-
+/// Steps.
+impl Raft {
     /// Handles one event, and adds the resulting work to `ready`.
     pub fn step(&mut self, event: Event, ready: &mut Ready) {
         self.handle(event, ready);
@@ -337,26 +364,6 @@ impl Raft {
     /// Handles [`Event::Fetched`].
     pub(crate) fn fetched(&mut self, to: NodeId, first: LogIndex, runs: Runs, ready: &mut Ready) {
         self.handle_with(Event::Fetched { to, first, entries: Vec::new() }, runs, ready);
-    }
-
-    /// Hands out the entries to store, in place of [`Ready::entries`].
-    #[inline]
-    pub(crate) fn take_unstored(&mut self) -> Runs {
-        self.log.take_unstored().collect()
-    }
-
-    /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its
-    /// message.
-    #[inline]
-    pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
-        (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
-    }
-
-    /// Clears `ready`, and drops the entries that belong to it.
-    pub(crate) fn discard(&mut self, ready: &mut Ready) {
-        self.take_unstored();
-        self.attached.free();
-        ready.clear();
     }
 
     /// Handles an event whose entries are in `runs`.
@@ -399,12 +406,13 @@ impl Raft {
         (self.term, self.vote, self.soft_state())
     }
 
+    /// Acts on the state that the step has produced, and reports the changes in `ready`.
     pub(super) fn end_step(&mut self, before: Before, ready: &mut Ready) {
         self.rejoin_if_readmitted(ready);
-        self.settle_configuration(ready);
-        self.follow_configuration(ready);
+        self.finish_reconfiguration(ready);
+        self.update_peers(ready);
         self.drive_transfer(ready);
-        self.drop_lost_question(ready);
+        self.fail_stale_read_request(ready);
         if (self.term, self.vote) != (before.0, before.1) {
             self.store_hard_state(ready);
         }
@@ -420,135 +428,28 @@ impl Raft {
         }
     }
 
-    /// Returns the current term.
-    #[must_use]
-    pub fn term(&self) -> Term {
-        self.term
-    }
-
-    /// Returns the current role.
-    #[must_use]
-    pub fn role(&self) -> Role {
-        self.role
-    }
-
-    /// Returns the current leader, if known.
-    #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
-        self.leader
-    }
-
-    /// Returns the index of the first entry of this leader's term, or `None` on a non-leader.
-    #[must_use]
-    pub fn term_start(&self) -> Option<LogIndex> {
-        (self.role == Role::Leader).then_some(self.term_start)
-    }
-
-    /// Returns the commit index.
-    #[must_use]
-    pub fn commit(&self) -> LogIndex {
-        self.log.committed()
-    }
-
-    /// Returns the index of the last entry.
-    #[must_use]
-    pub fn last_index(&self) -> LogIndex {
-        self.log.last_index()
-    }
-
-    /// See [`RaftLog::entry`].
-    #[must_use]
-    pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        self.log.entry(index)
-    }
-
-    /// See [`RaftLog::range`].
-    pub fn entries(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
-        self.log.range(first, last)
-    }
-
-    /// Returns the log.
-    #[must_use]
-    pub fn log(&self) -> &RaftLog {
-        &self.log
-    }
-
-    /// Returns the current hard state.
-    #[must_use]
-    pub fn hard_state(&self) -> HardState {
-        HardState {
-            term: self.term,
-            vote: self.vote,
-            commit: self.log.committed(),
-            standing: self.voting_status,
+    pub(super) fn on_tick(&mut self, now: Duration, ready: &mut Ready) {
+        self.now = self.now.max(now);
+        self.lease.tick(&self.config, self.now);
+        if self.is_asleep() {
+            return;
+        }
+        if !self.recovery.may_vote() {
+            self.tick_without_vote(ready);
+        } else if self.role == Role::Leader {
+            self.tick_leader(ready);
+        } else {
+            self.tick_election(ready);
         }
     }
 
-    /// Returns the role, leader and term.
-    #[must_use]
-    pub fn soft_state(&self) -> SoftState {
-        SoftState { role: self.role, leader: self.leader, term: self.term }
-    }
-
-    /// Returns the status of this replica.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        Status {
-            soft: self.soft_state(),
-            last_index: self.log.last_index(),
-            durable: self.log.durable(),
-            commit: self.log.committed(),
-            uncommitted_bytes: self.uncommitted,
-        }
-    }
-
-    /// Returns the startup settings, except [`Config::blank`], [`Config::damaged`] and
-    /// [`Config::random_seed`], which are not kept.
-    #[must_use]
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
-    /// Returns the newest term that is known to be durable on this replica.
-    #[must_use]
-    pub fn durable_term(&self) -> Term {
-        self.durable_term
-    }
-
-    /// Returns the number of the owner's read batches that await confirmation.
-    #[must_use]
-    pub fn reads_pending(&self) -> usize {
-        self.reads.of_owner()
-    }
-
-    /// Returns the number of read index requests from peers that await confirmation. There are at
-    /// most two per peer.
-    #[must_use]
-    pub fn questions_pending(&self) -> usize {
-        self.reads.pending() - self.reads.of_owner()
-    }
-
-    /// Returns the newest read round of this leader's term that a majority has confirmed, or 0 if
-    /// there is none.
-    #[must_use]
-    pub fn confirmed_round(&self) -> u64 {
-        self.reads.confirmed_round()
-    }
-
-    /// Returns the status of each other member, including those being removed, in order of id.
-    /// Empty on a non-leader.
-    pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> {
-        let leads = self.role == Role::Leader;
-        let peers = self.peers.iter().filter(move |_| leads);
-        peers.map(|peer| peer.progress.status(peer.id, self.membership_of(peer.id)))
-    }
-
+    /// Filters a message by sender, voting status and term, and passes it to its handler.
     fn on_message(&mut self, from: NodeId, message: Message, runs: Runs, ready: &mut Ready) {
         let own_vote = from == self.config.id && matches!(message, Message::VoteReply(_));
-        if !own_vote && self.peer(from).is_none() && !self.hears_strangers(from, &message) {
+        if !own_vote && self.peer(from).is_none() && !self.accepts_from_non_member(from, &message) {
             return; // its votes and acks must not count
         }
-        if !self.listens_to(from, &message, ready) {
+        if !self.filter_by_voting_status(from, &message, ready) {
             return;
         }
         let term = message.term();
@@ -556,7 +457,7 @@ impl Raft {
             self.answer_outdated(from, &message, ready);
             return;
         }
-        if self.keeps_quiet_on(&message) {
+        if self.ignores_for_lease(&message) {
             return;
         }
         if term > self.term && !self.enter_term_of(from, &message, ready) {
@@ -575,16 +476,16 @@ impl Raft {
             Message::TimeoutNow(_) => self.on_timeout_now(from, ready),
             Message::Quiesce(m) => self.on_quiesce(from, m, ready),
             Message::Quiesced(m) => self.on_quiesced(from, m),
-            Message::ReadIndex(m) => self.on_question(from, m, ready),
-            Message::ReadIndexReply(m) => self.on_question_answered(m, ready),
+            Message::ReadIndex(m) => self.on_read_request(from, m, ready),
+            Message::ReadIndexReply(m) => self.on_read_reply(m, ready),
             Message::Census(_) | Message::CensusReply(_) => {} // belong to no term
         }
     }
 
     /// Returns true if a message from a non-member should be handled. Requests are handled, and
     /// replies are not. See `reconfigure.rs`.
-    fn hears_strangers(&self, from: NodeId, message: &Message) -> bool {
-        let asks = matches!(
+    fn accepts_from_non_member(&self, from: NodeId, message: &Message) -> bool {
+        let is_request = matches!(
             message,
             Message::PreVote(_)
                 | Message::Vote(_)
@@ -595,8 +496,8 @@ impl Raft {
                 | Message::TimeoutNow(_)
                 | Message::Census(_)
         );
-        sometimes!(stranger_answered, asks && from != self.config.id);
-        asks && from != self.config.id
+        sometimes!(stranger_answered, is_request && from != self.config.id);
+        is_request && from != self.config.id
     }
 
     /// Answers a message from an earlier term with the current term, so that a leader steps down or
@@ -615,36 +516,8 @@ impl Raft {
         | Message::Quiesced(_)
         | Message::ReadIndex(_) = message
         {
-            let (term, voting_status) = (self.term, self.voting_status);
-            let priority = self.priority;
-            let reply =
-                HeartbeatReply { term, round: 0, standing: voting_status, quiet_ms: 0, priority };
-            ready.send(from, Message::HeartbeatReply(reply));
+            ready.send(from, self.heartbeat_reply(0, 0));
         }
-    }
-
-    /// Enters the later term of a message, if the message proves that the term has begun. Returns
-    /// true if the message should be handled.
-    fn enter_term_of(&mut self, from: NodeId, message: &Message, ready: &mut Ready) -> bool {
-        let leader = match message {
-            // A pre-vote is for a term that may never begin.
-            Message::PreVote(_) => {
-                return !self.hears_leader();
-            }
-            Message::PreVoteReply(m) if m.granted => return true,
-            // A partitioned replica must not depose a leader that others are in contact with
-            // (thesis, 4.2.3).
-            Message::Vote(m) if self.hears_leader() && !m.transfer => {
-                return false;
-            }
-            Message::Append(_)
-            | Message::Heartbeat(_)
-            | Message::SnapshotOffer(_)
-            | Message::Quiesce(_) => Some(from),
-            _ => None,
-        };
-        self.become_follower(message.term(), leader, ready);
-        true
     }
 
     fn on_durable(&mut self, mark: WriteMark, ready: &mut Ready) {
@@ -654,30 +527,6 @@ impl Raft {
         self.durable_term = self.durable_term.max(mark.term);
         self.log.mark_durable(mark.index, mark.rewrites);
         self.advance_commit(ready);
-    }
-
-    /// Sends `message` once all writes handed out so far are durable.
-    ///
-    /// If this step has nothing to store, the hard state is stored again. The log is written in
-    /// order, so the message then also waits for earlier batches.
-    pub(super) fn send_after_durable(&self, to: NodeId, message: Message, ready: &mut Ready) {
-        if !self.stores_entries(ready) {
-            self.store_hard_state(ready);
-        }
-        ready.after_durable.push((to, message));
-    }
-
-    /// Returns true if the batch that `ready` describes has entries to store.
-    pub(super) fn stores_entries(&self, ready: &Ready) -> bool {
-        self.log.has_unstored() || !ready.entries.is_empty()
-    }
-
-    pub(super) fn store_hard_state(&self, ready: &mut Ready) {
-        ready.hard_state = Some(self.hard_state());
-    }
-
-    pub(super) fn peer(&self, id: NodeId) -> Option<usize> {
-        self.peers.iter().position(|peer| peer.id == id)
     }
 
     /// Advances the commit index, from a leader's quorum count or from a message to a follower.
@@ -695,8 +544,315 @@ impl Raft {
         self.log.commit_to(index);
         ready.committed = Some(index);
     }
+}
+
+/// The output of a step.
+impl Raft {
+    /// Returns true if entries wait for [`Raft::take_unstored`].
+    pub(crate) fn has_unstored(&self) -> bool {
+        self.log.has_unstored()
+    }
+
+    /// Hands out the entries to store, in place of [`Ready::entries`].
+    #[inline]
+    pub(crate) fn take_unstored(&mut self) -> Runs {
+        self.log.take_unstored().collect()
+    }
+
+    /// Hands out the entries of the appends in [`Ready::messages`], each with the position of its
+    /// message.
+    #[inline]
+    pub(crate) fn take_attached(&mut self) -> impl Iterator<Item = (usize, Runs)> {
+        (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
+    }
+
+    /// Exchanges the memory for the runs of outgoing appends, if none wait, with an empty list.
+    pub(crate) fn swap_attached(&mut self, empty: &mut OnDemand<Vec<(usize, Runs)>>) {
+        if self.attached.is_empty() {
+            std::mem::swap(&mut self.attached, empty);
+        }
+    }
+
+    /// Clears `ready`, and drops the entries that belong to it.
+    pub(crate) fn discard(&mut self, ready: &mut Ready) {
+        self.take_unstored();
+        self.attached.free();
+        ready.clear();
+    }
+
+    /// Sends `message` once all writes handed out so far are durable.
+    ///
+    /// If this step has nothing to store, the hard state is stored again. The log is written in
+    /// order, so the message then also waits for earlier batches.
+    pub(super) fn send_after_durable(&self, to: NodeId, message: Message, ready: &mut Ready) {
+        if !self.stores_entries(ready) {
+            self.store_hard_state(ready);
+        }
+        ready.after_durable.push((to, message));
+    }
+
+    /// Returns true if the term and the log up to `index` are durable, so both can be acknowledged
+    /// immediately.
+    pub(super) fn is_durable(&self, index: LogIndex) -> bool {
+        index <= self.log.durable()
+            && !self.log.is_being_replaced()
+            && self.durable_term == self.term
+    }
+
+    /// Returns true if the batch that `ready` describes has entries to store.
+    pub(super) fn stores_entries(&self, ready: &Ready) -> bool {
+        self.log.has_unstored() || !ready.entries.is_empty()
+    }
+
+    pub(super) fn store_hard_state(&self, ready: &mut Ready) {
+        ready.hard_state = Some(self.hard_state());
+    }
 
     pub(super) fn fault(ready: &mut Ready, fault: Fault) {
         ready.fault.get_or_insert(fault);
+    }
+}
+
+/// Waking from quiescence.
+impl Raft {
+    /// Returns true if this replica is quiescent, and so ignores ticks.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.quiescence.quiescent
+    }
+
+    /// Returns true if ticks must not be skipped: the replica is active, or its lease promise has
+    /// not ended.
+    #[must_use]
+    pub fn needs_ticks(&self) -> bool {
+        !self.quiescence.quiescent || self.lease.owes_quiet(&self.config, self.now)
+    }
+
+    /// Returns the nodes that this replica is quiescent with. Both ends of each pair should agree.
+    ///
+    /// For a quiescent follower this is its leader. For a leader, quiescent or not, it is the
+    /// members that reported being quiescent.
+    pub fn sleeps_with(&self) -> impl Iterator<Item = NodeId> {
+        let leader =
+            self.leader.filter(|_| self.role == Role::Follower && self.quiescence.quiescent);
+        let members = self.led_peers().iter().filter(|peer| peer.progress.quiescent);
+        leader.into_iter().chain(members.map(|peer| peer.id))
+    }
+
+    /// Returns true if events about `node` matter to this replica while it is quiescent.
+    #[must_use]
+    pub fn depends_on(&self, node: NodeId) -> bool {
+        match self.role {
+            Role::Leader => self.peer(node).is_some(),
+            _ => self.leader == Some(node),
+        }
+    }
+
+    /// Wakes this replica if the event requires it. Called before the event is handled.
+    fn wake_for(&mut self, event: &Event, ready: &mut Ready) {
+        let leads = self.role == Role::Leader;
+        let wakes = match event {
+            Event::Tick { .. } | Event::Durable(_) | Event::Snapshot { .. } | Event::Founding => {
+                false
+            }
+            Event::Message { from, message } => self.is_woken_by(*from, message),
+            Event::PeerReachable { node }
+            | Event::PeerUnreachable { node }
+            | Event::PeerSuspected { node, .. } => self.depends_on(*node),
+            Event::PeerDoubted { node } => match self.peer(*node).filter(|_| leads) {
+                Some(slot) => !self.peers[slot].progress.quiescent,
+                None => self.depends_on(*node),
+            },
+            Event::Propose { .. }
+            | Event::Reconfigure { .. }
+            | Event::ReadIndex { .. }
+            | Event::LeaseRead { .. }
+            | Event::TransferLeadership { .. } => leads,
+            // A follower must wake its leader, or detect that the leader is gone.
+            Event::AskReadIndex { .. }
+            | Event::Installed { .. }
+            | Event::Fetched { .. }
+            | Event::SnapshotPreferred { .. }
+            | Event::FetchFailed { .. } => true,
+        };
+        if !wakes {
+            return;
+        }
+        if leads {
+            self.wake_leader(ready);
+        } else if self.quiescence.wake() {
+            self.wake_follower(event, ready);
+        }
+    }
+
+    fn is_woken_by(&self, from: NodeId, message: &Message) -> bool {
+        match message {
+            // The quiesce handshake and late replies must not wake a leader.
+            Message::Quiesce(m) => m.term != self.term,
+            Message::ReadIndexReply(m) => m.term > self.term,
+            Message::Quiesced(m) => m.term != self.term || (self.role == Role::Leader && !m.asleep),
+            Message::HeartbeatReply(m) => m.term > self.term || m.standing != VotingStatus::Member,
+            Message::AppendReply(m) => {
+                let accepted = matches!(m.outcome, AppendOutcome::Accepted { .. });
+                m.term > self.term || m.standing != VotingStatus::Member || !accepted
+            }
+            _ => self.peer(from).is_some() || Some(from) == self.leader,
+        }
+    }
+
+    /// Wakes the replica so that heartbeats flow again: a follower has a change to report in its
+    /// replies, or a leader needs the replies for a decision.
+    pub(super) fn wake_for_heartbeats(&mut self, ready: &mut Ready) {
+        if self.role == Role::Leader {
+            self.wake_leader(ready);
+        } else if self.role == Role::Follower && self.quiescence.wake() {
+            self.wake_trusting_leader(ready);
+        }
+    }
+
+    /// Handles a node that has been silent since `heard`, by running the timeouts that depend on it
+    /// from that time.
+    fn on_suspected(&mut self, node: NodeId, heard: Duration) {
+        match self.role {
+            Role::Leader => {
+                if let Some(slot) = self.peer(node) {
+                    let progress = &mut self.peers[slot].progress;
+                    progress.contact = progress.contact.min(heard);
+                    progress.member_contact = progress.member_contact.min(heard);
+                }
+            }
+            Role::Follower if self.leader == Some(node) => {
+                let heard = heard.max(self.leader_contact);
+                self.election_due = self.election_due.min(heard + self.election_timeout);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a quiescence mismatch with `node` by reporting that this replica is active, with its
+    /// term.
+    fn on_doubted(&mut self, node: NodeId, ready: &mut Ready) {
+        if self.role != Role::Leader && self.peer(node).is_some() {
+            self.report_quiescence(node, false, ready);
+        }
+    }
+}
+
+/// Local snapshots, compaction and memory.
+impl Raft {
+    /// Returns the index and term of this replica's newest durable snapshot.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<(LogIndex, Term)> {
+        self.snapshot
+    }
+
+    /// Returns the index of the newest durable snapshot, or 0 if there is none.
+    pub(super) fn snapshot_index(&self) -> LogIndex {
+        self.snapshot.map_or(LogIndex(0), |(index, _)| index)
+    }
+
+    /// Handles a local snapshot that has become durable.
+    fn on_snapshot(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        configuration: Configuration,
+        ready: &mut Ready,
+    ) {
+        if index > self.log.committed() {
+            self.adopt(index, term, configuration, ready);
+        } else if self.snapshot.is_none_or(|(newest, _)| newest < index) {
+            self.snapshot = Some((index, term));
+            self.offers_held = false;
+            if self.role == Role::Leader {
+                (0..self.peers.len()).for_each(|slot| self.renew_offer(slot, ready));
+            }
+        }
+    }
+
+    /// Compacts the durable part of the log up to `index`, which a durable snapshot
+    /// ([`Event::Snapshot`]) must cover.
+    ///
+    /// Returns the new base to store, or `None` if the log already starts there. No message waits
+    /// for that write.
+    pub fn compact_to(&mut self, index: LogIndex) -> Option<Base> {
+        let snapshot = self.snapshot_index();
+        let committed = self.log.committed();
+        assert!(index <= snapshot, "compact {index}: the snapshot ends at {snapshot}");
+        assert!(index <= committed, "compact {index}: committed up to {committed}");
+        let index = index.min(self.log.durable());
+        if index <= self.log.base_index() {
+            return None;
+        }
+        self.log.compact_to(index);
+        Some(Base { index, term: self.log.base_term(), reset: false })
+    }
+
+    /// Returns the index up to which entries may be evicted: the durable index.
+    ///
+    /// A leader also keeps uncommitted entries, because their cost limits proposals when a majority
+    /// stalls. A new leader counts only entries in memory, so evicted entries of earlier terms do
+    /// not count towards that limit.
+    #[must_use]
+    pub fn evictable(&self) -> LogIndex {
+        let durable = self.log.durable();
+        if self.role == Role::Leader { durable.min(self.log.committed()) } else { durable }
+    }
+
+    /// Returns the index up to which entries are [evictable](Raft::evictable) and no follower needs
+    /// them.
+    pub(crate) fn replicated(&self) -> LogIndex {
+        let followers = self.led_peers().iter();
+        followers.map(|peer| peer.progress.matched).fold(self.evictable(), LogIndex::min)
+    }
+
+    /// Evicts the entries up to `index`, which must be durable. Entries beyond [`Raft::evictable`]
+    /// are kept.
+    ///
+    /// Evicted entries are requested through [`Ready::fetches`] for followers. The owner reads them
+    /// itself in order to apply them.
+    pub fn evict_to(&mut self, index: LogIndex) {
+        assert!(index <= self.log.durable(), "evict {index}: durable {}", self.log.durable());
+        self.log.evict_to(index.min(self.evictable()));
+    }
+
+    /// Shares the settings and the configuration with `other` if they are equal. This saves memory
+    /// across the many replicas of a core.
+    pub fn share_with(&mut self, other: &Self) {
+        if self.config == other.config {
+            self.config = other.config.clone();
+        }
+        self.log.share_with(&other.log);
+    }
+
+    /// Frees spare memory. Call this when the replica will be idle for a while.
+    pub fn rest(&mut self) {
+        self.log.rest();
+        self.reads.rest();
+        self.lease.rest();
+        self.peers.shrink_to_fit();
+        if self.attached.is_empty() {
+            self.attached.free();
+        }
+        for peer in &mut self.peers {
+            match self.role {
+                Role::Leader => peer.progress.rest(),
+                _ => peer.progress.free(),
+            }
+        }
+    }
+
+    /// Prefetches the heap memory that most steps read.
+    pub(crate) fn prefetch(&self, depth: Depth) {
+        match depth {
+            Depth::OnePointer => {
+                self.log.prefetch();
+                prefetch(&self.peers[..]);
+            }
+            Depth::TwoPointers if self.role == Role::Leader => {
+                self.peers.iter().for_each(|peer| prefetch(&*peer.progress));
+            }
+            _ => {}
+        }
     }
 }
