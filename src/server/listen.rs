@@ -1,4 +1,4 @@
-//! A core's listening socket, housekeeping and shutdown.
+//! A core's listening socket and shutdown.
 
 use std::io;
 use std::pin::pin;
@@ -6,22 +6,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::CoreId;
 use coracle_engine::core::CoreHandle;
 use coracle_engine::env::{Env, Listener, StreamWriter};
 use futures_util::future::{Either, select};
 use thiserror::Error;
 use tracing::{debug, info, warn};
 
-use super::acl::{self, Directory};
+use super::acl::Directory;
+use super::client::Client;
 use super::connection::{self, Registration};
-use super::expiry;
-use super::limits::{
-    ACCEPT_RETRY, ANONYMOUS_IDLE_MAX, CLIENTS_PER_CORE_MAX, DRAIN_MAX, HOUSEKEEPING_PERIOD,
-    LINGER_MAX, SLOW_READER_MAX, STALL_MIN,
-};
-use super::refusal;
-use super::state::{Client, Shared, add};
+use super::limits::{ACCEPT_RETRY, CLIENTS_PER_CORE_MAX, DRAIN_MAX};
+use super::state::{Shared, add};
+use super::{housekeeping, refusal};
 use crate::Config;
 
 /// Options for a core's server.
@@ -104,7 +100,10 @@ impl<E: Env> Server<E> {
         directory: Directory,
     ) -> Self {
         let address = own_address(&core, options).unwrap_or_default();
-        Self { shared: Rc::new(Shared::new(env, core, options, address, directory)), listener }
+        Self {
+            shared: Rc::new(Shared::new(env, core, options.clients_max, address, directory)),
+            listener,
+        }
     }
 
     /// Applies the client settings from a validated configuration.
@@ -122,7 +121,7 @@ impl<E: Env> Server<E> {
         let Self { shared, listener } = self;
         let mut stopping = pin!(stopping);
         info!(address = %shared.address, "serving clients");
-        shared.env.spawn(keep_house(shared.clone()));
+        shared.env.spawn(housekeeping::run(shared.clone()));
         loop {
             let accepting = pin!(listener.accept());
             let Either::Right((accepted, _)) = select(stopping.as_mut(), accepting).await else {
@@ -198,59 +197,4 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
     // This also ends tasks that are waiting for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();
     left.iter().for_each(|client| client.kill());
-}
-
-/// Removes expired keys and disconnects stalled clients until the server stops.
-async fn keep_house<E: Env>(shared: Rc<Shared<E>>) {
-    while !shared.stopping.get() {
-        shared.env.sleep(HOUSEKEEPING_PERIOD).await;
-        acl::apply_changes(&shared);
-        check_clients(&shared);
-        check_clock(&shared);
-        shared.leaderships.note(&shared.core.view(), shared.env.now());
-        expiry::remove_due(&shared).await;
-    }
-    // Draining continues, and its own deadline closes slow and lingering clients.
-}
-
-/// Warns about wall clock jumps. Only core 0 checks, because all cores share the clock.
-fn check_clock<E: Env>(shared: &Shared<E>) {
-    if shared.core.view().core != CoreId(0) {
-        return;
-    }
-    if let Some(jump_ms) = shared.clocks.jump_ms(shared.env.unix_ms(), shared.env.now()) {
-        warn!(jump_ms, "the clock of this machine has jumped; check what sets it");
-    }
-}
-
-fn check_clients<E: Env>(shared: &Shared<E>) {
-    let now = shared.env.now();
-    for client in shared.clients.borrow().values() {
-        if client.writing_since.get().is_some_and(|since| now.saturating_sub(since) >= STALL_MIN) {
-            client.room.notify(); // Read-ahead may need to start.
-        }
-    }
-    let overdue: Vec<_> = shared
-        .clients
-        .borrow()
-        .values()
-        .filter(|client| {
-            let since = |start: Option<_>| start.map(|start| now.saturating_sub(start));
-            let idle = now.saturating_sub(client.last_active.get());
-            let asks_nothing = client.is_idle() && client.reply_bytes() == 0;
-            let is_anonymous = client.login.is_missing() && idle >= ANONYMOUS_IDLE_MAX;
-            is_anonymous
-                || asks_nothing
-                    && shared.settings.idle_max().is_some_and(|idle_max| idle >= idle_max)
-                || since(client.writing_since.get()).is_some_and(|time| time >= SLOW_READER_MAX)
-                || client.reply_bytes() == 0
-                    && since(client.lingering_since.get()).is_some_and(|time| time >= LINGER_MAX)
-        })
-        .cloned()
-        .collect();
-    for client in overdue {
-        debug!(id = client.id, address = %client.address, "closing a client that is idle or does \
-            not read its replies");
-        client.kill();
-    }
 }

@@ -8,8 +8,12 @@
 //!       -> query or proposal of the shard -> kv::Kv -> reply, in the order of the requests
 //! ```
 //! [`Kv`] is the state machine of each shard and can be used on its own. The server wraps it in
-//! client sessions ([`KvSessions`]), which `SESSION` and `ONCE` use (`once.rs`). [`Server`] accepts
+//! client sessions ([`KvSessions`]), which `SESSION` and `ONCE` use. [`Server`] accepts
 //! connections, and [`start`] runs a node with both.
+//!
+//! # Layout
+//! Imports run one way: `listen` -> `connection`, `housekeeping` -> `fan_out` -> `state` (per core)
+//! -> `client` (per connection) -> `watch`, `acl` -> `commands` -> `kv` -> `resp`.
 //!
 //! # Error replies
 //! | reply | meaning | action |
@@ -29,10 +33,11 @@
 //! describes the rule that ensures this.
 
 mod acl;
-mod clients;
+mod client;
 mod clock;
 #[doc(hidden)]
 pub mod cluster;
+mod command_stats;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod commands;
@@ -40,30 +45,23 @@ mod connection;
 #[doc(hidden)]
 pub mod dump;
 mod expiry;
-mod fan;
+mod fan_out;
+mod housekeeping;
 #[doc(hidden)]
 pub mod kv;
 mod leadership;
 pub mod limits;
 mod listen;
-mod local;
 mod machine;
 mod node;
-mod once;
 mod order;
-mod output;
-mod record;
 mod refusal;
-mod replies;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod resp;
-mod scan;
-mod session;
 mod settings;
 mod signal;
 mod state;
-mod transaction;
 mod upgrade;
 mod watch;
 

@@ -3,8 +3,8 @@
 //! A request reaches its shard on one of several [paths](Path). The core serves each path first in,
 //! first out, but it does not order requests on different paths. Hence the rule:
 //!
-//! > **All unfinished requests of a connection to a shard are on the same path.** A request that needs another path
-//! > waits until they have finished.
+//! > **All unfinished requests of a connection to a shard are on the same path.** A request that
+//! > needs another path waits until they have finished.
 //!
 //! The unfinished requests to one shard form a *lane*. Two cases follow from the rule:
 //!

@@ -15,16 +15,13 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
-use coracle_engine::env::Env;
 use coracle_engine::{ShardId, Term};
 
 use super::commands::CommandError;
-use super::fan;
 use super::kv::FirstDeadline;
 use super::kv::op::{Fence, Op, Payload, Write};
 use super::limits::WATCHED_BYTES_PER_CORE_MAX;
 use super::refusal;
-use super::state::{Client, Shared};
 
 /// Memory that a watched key takes besides its bytes.
 const KEY_COST_BYTES: usize = 128;
@@ -97,25 +94,58 @@ impl Watches {
             || watch.keys.iter().any(|(key, since)| keys[key].written > *since)
     }
 
-    /// Adds `new` to the keys of `watch`. Returns `false` if the core's limit is reached first.
-    fn add(&self, watch: &mut Watch, new: &[Bytes]) -> bool {
+    /// Adds `new` to a connection's watched keys. Returns the current stamp or an error reply.
+    pub(super) fn register(
+        &self,
+        watching: &mut Watching,
+        (shard, slot): (ShardId, u16),
+        new: &[Bytes],
+    ) -> Result<Stamp, Bytes> {
+        if matches!(watching, Watching::Nothing) {
+            let (keys, fence) = (HashMap::new(), Fence::OPEN);
+            *watching =
+                Watching::Keys(Box::new(Watch { shard, slot, keys, present_since: None, fence }));
+        }
+        let Watching::Keys(watch) = watching else { return Ok(self.now.get()) };
+        if watch.shard != shard {
+            return Err(refusal::error(&CommandError::CrossSlot.to_string()));
+        }
         let mut keys = self.keys.borrow_mut();
         for key in new {
             let Entry::Vacant(vacant) = watch.keys.entry(key.clone()) else { continue };
             let bytes = self.bytes.get() + key.len() + KEY_COST_BYTES;
             if bytes > WATCHED_BYTES_PER_CORE_MAX {
-                return false;
+                return Err(refusal::overloaded("too many keys are watched on this core"));
             }
             self.bytes.set(bytes);
             vacant.insert(self.now.get());
             keys.entry(key.clone()).or_default().watchers += 1;
         }
-        true
+        Ok(self.now.get())
     }
 
-    /// Releases the keys that `client` watches and puts it into the state `next`.
-    pub(super) fn reset(&self, client: &Client, next: Watching) {
-        let Watching::Keys(watch) = client.watching.replace(next) else { return };
+    /// Records the leader's term and the state of the keys that were registered at `since`.
+    pub(super) fn confirm(
+        &self,
+        watching: &mut Watching,
+        since: Stamp,
+        term: Term,
+        found: &FirstDeadline,
+    ) {
+        let Watching::Keys(watch) = watching else { return };
+        // Keep the earliest term, because another node may have led the shard since then.
+        if watch.fence.term == Fence::OPEN.term {
+            watch.fence.term = term.0;
+        }
+        watch.fence.until_ms = watch.fence.until_ms.min(found.at_ms);
+        if found.any_present {
+            watch.present_since.get_or_insert(since);
+        }
+    }
+
+    /// Releases the keys that a connection watches and puts it into the state `next`.
+    pub(super) fn reset(&self, watching: &RefCell<Watching>, next: Watching) {
+        let Watching::Keys(watch) = watching.replace(next) else { return };
         let mut keys = self.keys.borrow_mut();
         for key in watch.keys.into_keys() {
             self.bytes.set(self.bytes.get() - key.len() - KEY_COST_BYTES);
@@ -130,68 +160,4 @@ impl Watches {
             keys.shrink_to(64);
         }
     }
-}
-
-/// Runs `WATCH`. When it succeeds, all earlier writes have been applied, and all later ones are
-/// tracked.
-pub(super) async fn run<E: Env>(
-    server: &Shared<E>,
-    client: &Client,
-    (shard, slot): (ShardId, u16),
-    keys: &[Bytes],
-) -> Result<(), Bytes> {
-    let watching = async {
-        let since = server.watches.now.get();
-        register(&server.watches, client, (shard, slot), keys)?;
-        let (term, found) = inspect(server, (shard, slot), keys).await?;
-        let Watching::Keys(watch) = &mut *client.watching.borrow_mut() else { return Ok(()) };
-        // Keep the earliest term, because another node may have led the shard since then.
-        if watch.fence.term == Fence::OPEN.term {
-            watch.fence.term = term.0;
-        }
-        watch.fence.until_ms = watch.fence.until_ms.min(found.at_ms);
-        if found.any_present {
-            watch.present_since.get_or_insert(since);
-        }
-        Ok(())
-    };
-    watching.await.inspect_err(|_| server.watches.reset(client, Watching::Failed))
-}
-
-fn register(
-    watches: &Watches,
-    client: &Client,
-    (shard, slot): (ShardId, u16),
-    keys: &[Bytes],
-) -> Result<(), Bytes> {
-    let watching = &mut *client.watching.borrow_mut();
-    if matches!(watching, Watching::Nothing) {
-        let (keys, fence) = (HashMap::new(), Fence::OPEN);
-        *watching =
-            Watching::Keys(Box::new(Watch { shard, slot, keys, present_since: None, fence }));
-    }
-    let Watching::Keys(watch) = watching else { return Ok(()) };
-    if watch.shard != shard {
-        return Err(refusal::error(&CommandError::CrossSlot.to_string()));
-    }
-    match watches.add(watch, keys) {
-        true => Ok(()),
-        false => Err(refusal::overloaded("too many keys are watched on this core")),
-    }
-}
-
-/// Waits until all earlier proposals are applied. Returns the leader's term and the state of the
-/// keys.
-async fn inspect<E: Env>(
-    server: &Shared<E>,
-    (shard, slot): (ShardId, u16),
-    keys: &[Bytes],
-) -> Result<(Term, FirstDeadline), Bytes> {
-    let barrier = server.core.propose(shard, server.tick(shard)).await;
-    let barrier = barrier.map_err(|why| refusal::of_proposal(&server.core.view(), slot, &why))?;
-    let question = server.encode(Default::default(), false, |out| {
-        out.first_deadline(keys.iter().map(|key| &key[..]))
-    });
-    let answer = fan::ask(server, (shard, slot), &question, server.consistency(false)).await?;
-    Ok((barrier.term, FirstDeadline::decode(&answer).ok_or(answer)?))
 }

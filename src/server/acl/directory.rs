@@ -13,9 +13,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use coracle_engine::layers::register::{Content, WRITTEN};
 use futures_channel::oneshot;
 
-use super::user::User;
-use super::{AclError, DEFAULT, Table};
+use super::table::Table;
+use super::user::{DEFAULT, User};
 use crate::credentials::{self, CredentialsError, Reloaded, read_text};
+use crate::server::commands::AclError;
 use crate::server::limits::{
     USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
 };
@@ -27,21 +28,17 @@ const SHARD: ShardId = ShardId(0);
 /// A point-in-time view of all users.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Users {
-    pub(super) configured: Arc<Table>,
+    pub(in crate::server) configured: Arc<Table>,
     /// Stored users, or `None` before the first read.
-    pub(super) stored: Option<Arc<Table>>,
+    pub(in crate::server) stored: Option<Arc<Table>>,
 }
 
 impl Users {
-    pub(super) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+    pub(in crate::server) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.configured.get(name).or_else(|| self.stored.as_ref()?.get(name))
     }
 
-    pub(in crate::server) fn has(&self, name: &[u8]) -> bool {
-        self.get(name).is_some()
-    }
-
-    pub(super) fn sorted(&self) -> Vec<&Arc<User>> {
+    pub(in crate::server) fn sorted(&self) -> Vec<&Arc<User>> {
         let mut all: Vec<_> = self
             .configured
             .iter()
@@ -61,7 +58,7 @@ impl Users {
         self.anonymous().is_none()
     }
 
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(in crate::server) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.configured, &other.configured)
             && self.stored.as_ref().map(Arc::as_ptr) == other.stored.as_ref().map(Arc::as_ptr)
     }
@@ -81,7 +78,7 @@ pub(in crate::server) enum Job {
 }
 
 /// Result of a job: the number of users changed.
-pub(super) type Outcome = Result<usize, AclError>;
+pub(in crate::server) type Outcome = Result<usize, AclError>;
 type Queued = (Job, oneshot::Sender<Outcome>);
 
 /// Handle to the directory thread. Each core has a clone, and the thread exits when the last clone
@@ -137,7 +134,7 @@ impl Directory {
         Users { configured: self.configured.load_full(), stored: self.stored.load_full() }
     }
 
-    pub(super) async fn run(&self, job: Job) -> Outcome {
+    pub(in crate::server) async fn run(&self, job: Job) -> Outcome {
         let jobs =
             self.jobs.as_ref().ok_or_else(|| unavailable("this server runs without a node"))?;
         let (answer, outcome) = oneshot::channel();

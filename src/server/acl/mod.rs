@@ -10,11 +10,10 @@
 //! written to the log.
 //!
 //! `user`, `rights` and `table` are pure. `directory` keeps a node's users up to date on a
-//! dedicated thread, and `commands` serves the connections.
+//! dedicated thread, and `login` holds the user of a connection.
 
-mod commands;
 mod directory;
-mod error;
+mod login;
 mod rights;
 mod table;
 mod user;
@@ -22,10 +21,8 @@ mod user;
 #[cfg(test)]
 mod tests;
 
-pub(super) use commands::{Login, apply_changes, consult};
 pub(super) use directory::{Directory, Job, Users};
-pub use error::AclError;
+pub(super) use login::Login;
+pub(super) use rights::{CATEGORIES, Operation};
 pub(super) use table::Table;
-
-/// The user of a connection that has not logged in.
-const DEFAULT: &str = "default";
+pub(super) use user::{DEFAULT, User};

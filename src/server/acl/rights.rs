@@ -6,7 +6,7 @@ use crate::server::resp::Args;
 
 /// All Redis ACL categories, so that Redis rules can be reused. Some contain no command that this
 /// server supports.
-pub(super) const CATEGORIES: [&str; 21] = [
+pub(in crate::server) const CATEGORIES: [&str; 21] = [
     "keyspace",
     "read",
     "write",
@@ -32,14 +32,14 @@ pub(super) const CATEGORIES: [&str; 21] = [
 
 /// A command or a subcommand.
 #[derive(Clone, Copy)]
-pub(super) struct Operation {
+pub(in crate::server) struct Operation {
     spec: &'static Spec,
     /// Index into the command's subcommands.
     sub: Option<usize>,
 }
 
 impl Operation {
-    pub(super) fn all() -> impl Iterator<Item = Self> {
+    pub(in crate::server) fn all() -> impl Iterator<Item = Self> {
         commands::all().iter().flat_map(|spec| {
             [None]
                 .into_iter()
@@ -55,7 +55,7 @@ impl Operation {
         Self { spec, sub: spec.subcommands().iter().position(|sub| is_named(sub.name)) }
     }
 
-    pub(super) fn name(self) -> String {
+    pub(in crate::server) fn name(self) -> String {
         let name = self.spec.name;
         self.sub.map_or_else(
             || name.to_owned(),
@@ -63,7 +63,7 @@ impl Operation {
         )
     }
 
-    pub(super) fn is_in(self, category: &str) -> bool {
+    pub(in crate::server) fn is_in(self, category: &str) -> bool {
         let own = self.sub.map_or(self.spec.categories, |at| {
             self.spec.categories_of(&self.spec.subcommands()[at])
         });

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::user::User;
-use super::{AclError, DEFAULT};
+use super::user::{DEFAULT, User};
 use crate::Secret;
+use crate::server::commands::AclError;
 use crate::server::limits::USERS_BYTES_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Table {
         str::from_utf8(name).is_ok_and(|name| self.0.remove(name).is_some())
     }
 
-    pub(super) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
+    pub(in crate::server) fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.0.get(str::from_utf8(name).ok()?)
     }
 

@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 
-use super::user::User;
 use super::*;
+use crate::server::commands::AclError;
 
 fn ann(rules: &str) -> Result<User, AclError> {
     User::new(b"ann", 1)?.with(rules.split(' '))

@@ -4,16 +4,18 @@ use std::fmt;
 
 use subtle::ConstantTimeEq as _;
 
-use super::AclError;
 use super::rights::{Commands, Keys, Operation, is_word, needed};
 use crate::credentials::sha256_hex;
-use crate::server::commands::{self, Handler, Spec, quoted};
+use crate::server::commands::{self, AclError, Handler, Spec, quoted};
 use crate::server::limits::USER_BYTES_MAX;
-use crate::server::resp::Args;
+use crate::server::resp::{Args, Writer};
+
+/// The user of a connection that has not logged in.
+pub(in crate::server) const DEFAULT: &str = "default";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct User {
-    pub(super) name: String,
+pub(in crate::server) struct User {
+    pub(in crate::server) name: String,
     /// Register version that created the user, or 0 for a configured user. Distinguishes the user
     /// from a deleted one with the same name.
     pub(super) created: u64,
@@ -91,7 +93,7 @@ impl User {
         Ok(())
     }
 
-    pub(super) fn accepts(&self, password: &[u8]) -> bool {
+    pub(in crate::server) fn accepts(&self, password: &[u8]) -> bool {
         let hash = sha256_hex(password);
         let matches = |known: &String| known.as_bytes().ct_eq(hash.as_bytes()).into();
         self.is_on && (self.takes_any_password || self.password_hashes.iter().any(matches))
@@ -102,7 +104,11 @@ impl User {
     }
 
     /// Checks the permissions for a request whose argument count is already validated.
-    pub(super) fn check(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), AclError> {
+    pub(in crate::server) fn check(
+        &self,
+        spec: &'static Spec,
+        args: Args<'_>,
+    ) -> Result<(), AclError> {
         let operation = Operation::of(spec, args);
         if !self.commands.allows(operation) && spec.needs_login() {
             return Err(AclError::Command { user: self.name.clone(), command: operation.name() });
@@ -128,6 +134,23 @@ impl User {
         [if self.is_on { "on" } else { "off" }]
             .into_iter()
             .chain(self.takes_any_password.then_some("nopass"))
+    }
+
+    /// Writes the reply to `ACL GETUSER`.
+    pub(in crate::server) fn describe(&self, out: &mut Writer<'_>) {
+        out.map(6);
+        out.text("flags");
+        out.set(self.flags().count());
+        self.flags().for_each(|flag| out.text(flag));
+        out.text("passwords");
+        out.array(self.password_hashes.len());
+        self.password_hashes.iter().for_each(|hash| out.text(hash));
+        let (commands, keys) =
+            (self.commands.rules.join(" "), Vec::from_iter(self.keys.rules()).join(" "));
+        ["commands", &commands, "keys", &keys, "channels", "", "selectors"]
+            .into_iter()
+            .for_each(|text| out.text(text));
+        out.array(0);
     }
 }
 

@@ -3,7 +3,7 @@
 use coracle_engine::NodeId;
 use thiserror::Error;
 
-use crate::server::acl::AclError;
+use super::acl_error::AclError;
 use crate::server::limits::BULK_BYTES_MAX;
 
 /// A command error. It displays as the error reply, including the error code.

@@ -3,6 +3,7 @@
 //! All checks that depend only on the arguments (arity, options, numbers, slots) happen here,
 //! before anything enters a log. The state machine only receives well-formed commands.
 
+mod acl_error;
 mod error;
 mod keys;
 mod spec;
@@ -17,9 +18,11 @@ pub mod introspect;
 #[cfg(test)]
 mod tests;
 
+pub(super) use acl_error::AclError;
 pub use error::CommandError;
 pub use keys::{ScanRequest, scan};
-pub use spec::{Fan, Handler, Local, ParseFn, Spec, Sub, Subcommand, all, find, place_of};
+pub use spec::{Fan, Handler, Local, ParseFn, Spec, Sub, Subcommand};
+pub use table::{all, find, place_of};
 
 use super::kv::longest_value;
 use super::kv::op::{Encoder, Expiry};
@@ -130,11 +133,12 @@ pub fn find_sub(
     Ok(found.sub)
 }
 
-fn integer(text: &[u8]) -> Result<i64, CommandError> {
+/// Parses an integer argument.
+pub(super) fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_i64(text).ok_or(CommandError::NotAnInteger)
 }
 
 /// Returns whether `option` equals `name`, ignoring case.
-fn is(option: &[u8], name: &str) -> bool {
+pub(super) fn is(option: &[u8], name: &str) -> bool {
     option.eq_ignore_ascii_case(name.as_bytes())
 }

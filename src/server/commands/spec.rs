@@ -1,10 +1,7 @@
-//! Command metadata and lookup by name.
-
-use std::sync::LazyLock;
+//! Command metadata.
 
 use bytes::Bytes;
 
-use super::table::COMMANDS;
 use super::{CommandError, Parse};
 use crate::server::cluster::slot_of;
 use crate::server::limits::BULK_BYTES_MAX;
@@ -289,61 +286,4 @@ impl Subcommand {
     pub fn takes(&self, count: usize) -> bool {
         arity_fits(self.arity, count)
     }
-}
-
-/// Maximum length of a command name.
-const NAME_BYTES_MAX: usize = 16;
-/// Size of the hash index. It is more than three times the number of commands, so most lookups need
-/// one probe.
-const INDEX_SIZE: usize = 256;
-
-static INDEX: LazyLock<[u8; INDEX_SIZE]> = LazyLock::new(|| {
-    let mut index = [0; INDEX_SIZE];
-    for (place, spec) in COMMANDS.iter().enumerate() {
-        let mut at = hash(spec.name.as_bytes());
-        while index[at] != 0 {
-            at = (at + 1) % INDEX_SIZE;
-        }
-        index[at] = u8::try_from(place + 1).expect("there are fewer than 255 commands");
-    }
-    index
-});
-
-fn hash(name: &[u8]) -> usize {
-    let hash = name
-        .iter()
-        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    (hash >> 8) as usize % INDEX_SIZE
-}
-
-/// Looks up a command by name, ignoring case.
-#[must_use]
-pub fn find(name: &[u8]) -> Option<&'static Spec> {
-    let mut lower = [0; NAME_BYTES_MAX];
-    let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    let index = &*INDEX;
-    let mut at = hash(lower);
-    while index[at] != 0 {
-        let spec = &COMMANDS[usize::from(index[at]) - 1];
-        if spec.name.as_bytes() == lower {
-            return Some(spec);
-        }
-        at = (at + 1) % INDEX_SIZE;
-    }
-    None
-}
-
-/// Returns the index of a command in [`all`].
-#[must_use]
-pub fn place_of(spec: &'static Spec) -> Option<u8> {
-    let offset = std::ptr::from_ref(spec).addr().checked_sub(COMMANDS.as_ptr().addr())?;
-    u8::try_from(offset / size_of::<Spec>()).ok()
-}
-
-/// Returns all commands.
-#[must_use]
-pub fn all() -> &'static [Spec] {
-    COMMANDS
 }

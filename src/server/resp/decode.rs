@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use thiserror::Error;
 
+use super::inline::{self, Span};
 use super::number::parse_i64;
-use super::{inline, whole};
+use super::whole;
 use crate::server::limits::{ARGS_MAX, BULK_BYTES_MAX, LINE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// The input is not valid RESP or exceeds a limit. The server sends the error and closes the
@@ -44,13 +45,6 @@ pub enum ProtocolError {
     /// The request as a whole exceeds the limit.
     #[error("Protocol error: too big request")]
     RequestTooLong,
-}
-
-/// Byte range of one argument within its source buffer.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Span {
-    pub(super) start: u32,
-    pub(super) end: u32,
 }
 
 /// The arguments of one request; the first is the command's name.

@@ -3,7 +3,12 @@
 //! `"..."` supports the escapes `\n \r \t \b \a \xHH`, and `\c` for any other character. `'...'`
 //! supports only `\'`. A closing quote must be followed by a space or the end of the line.
 
-use super::decode::Span;
+/// Byte range of one argument within its source buffer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Span {
+    pub(super) start: u32,
+    pub(super) end: u32,
+}
 
 /// Splits `line` into words and appends them to `words`. Returns `None` if the quotes are
 /// unbalanced.

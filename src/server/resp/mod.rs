@@ -19,4 +19,5 @@ pub use decode::{Args, Decoder, OwnedArgs, ProtocolError};
 pub use number::{parse_f64, parse_i64, parse_u64};
 pub(super) use reply::array_elements;
 pub(super) use whole::next_get;
+pub(super) use write::encode;
 pub use write::{Protocol, Writer};

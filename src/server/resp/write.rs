@@ -1,6 +1,6 @@
 //! The reply writer, which encodes values for the connection's protocol.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 /// The RESP version of a connection. It starts as 2 and can be changed with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -188,4 +188,11 @@ impl<'a> Writer<'a> {
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.put_slice(bytes);
     }
+}
+
+/// Returns the reply that `write` produces, in a buffer of its own.
+pub(in crate::server) fn encode(protocol: Protocol, write: impl FnOnce(&mut Writer<'_>)) -> Bytes {
+    let mut reply = BytesMut::new();
+    write(&mut Writer::new(&mut reply, protocol));
+    reply.freeze()
 }

@@ -16,22 +16,25 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use coracle_engine::env::Env;
 
-use super::acl::AclError;
-use super::commands::{self, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub};
-use super::kv::note_value;
-use super::kv::op::{Fence, Steps};
-use super::limits::{
+use super::context::{CommandResult, Context, Step};
+use super::router::{self, Kind, Router};
+use crate::server::client::RequestInfo;
+use crate::server::commands::{
+    self, AclError, CommandError, Handler, Local, Parse, ParseFn, Spec, Sub,
+};
+use crate::server::kv::note_value;
+use crate::server::kv::op::{Fence, Steps};
+use crate::server::limits::{
     QUEUED_BYTES_PER_CORE_MAX, REPLIES_WAITING_BYTES_MAX, REPLY_SHORT_BYTES_MAX,
     TRANSACTION_LISTINGS_MAX,
 };
-use super::record::Taken;
-use super::resp::{Args, OwnedArgs, Writer, array_elements};
-use super::session::{Kind, Session, Step};
-use super::upgrade::{encode_transaction, new_entries_allowed};
-use super::watch::Watching;
+use crate::server::refusal;
+use crate::server::resp::{Args, OwnedArgs, Protocol, Writer};
+use crate::server::upgrade::{encode_transaction, new_entries_allowed};
+use crate::server::watch::Watching;
 
 /// Memory overhead charged for each queued local command, in addition to its arguments.
 const LOCAL_COST_BYTES: usize = 64;
@@ -58,14 +61,35 @@ pub(super) struct Transaction {
 
 impl Transaction {
     /// Returns the number of queued commands.
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.steps.len() + self.locals.len()
     }
 
     /// Marks the transaction as aborted after a command was rejected, and frees its commands.
-    pub(super) fn refuse(&mut self) {
+    fn refuse(&mut self) {
         (self.refused, self.steps, self.locals) = (true, Steps::default(), Vec::new());
         self.release();
+    }
+
+    /// Builds the reply to `EXEC` from the shard's replies `of_steps`, and from the replies of the
+    /// locally answered commands, which `run` executes.
+    pub(super) fn reply(
+        &self,
+        protocol: Protocol,
+        of_steps: &[&[u8]],
+        mut run: impl FnMut(Args<'_>) -> Bytes,
+    ) -> Bytes {
+        let mut reply = BytesMut::new();
+        Writer::new(&mut reply, protocol).array(self.len());
+        let mut of_steps = of_steps.iter().enumerate().peekable();
+        for (steps_before, args) in &self.locals {
+            while let Some((_, step)) = of_steps.next_if(|(at, _)| at < steps_before) {
+                reply.extend_from_slice(step);
+            }
+            reply.extend_from_slice(&run(args.args()));
+        }
+        of_steps.for_each(|(_, step)| reply.extend_from_slice(step));
+        reply.freeze()
     }
 
     fn release(&mut self) {
@@ -121,50 +145,83 @@ pub(super) fn is_control(spec: &Spec) -> bool {
     }
 }
 
-impl<E: Env> Session<E> {
+/// The work that remains after `EXEC`.
+pub(super) enum Exec {
+    /// Only this step.
+    Step(Step),
+    /// The transaction needs no shard, so its local commands run now.
+    Local(Box<Transaction>),
+    /// The local commands run once the shard has replied. Its reply is held back until then.
+    Held(Box<Transaction>),
+}
+
+/// The `MULTI` state of a connection.
+#[derive(Default)]
+pub(super) struct Multi {
+    transaction: Option<Box<Transaction>>,
+}
+
+impl Multi {
+    pub(super) fn is_open(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Makes `EXEC` fail for the open transaction, if there is one.
+    pub(super) fn abort(&mut self) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.refuse();
+        }
+    }
+
     /// Handles `MULTI`.
-    pub(super) fn multi(&mut self) -> Result<Step, CommandError> {
+    pub(super) fn begin<E: Env>(&mut self, cx: &mut Context<E>) -> CommandResult {
         if self.transaction.is_some() {
             return Err(CommandError::NestedMulti);
         }
         let transaction = self.transaction.insert(Box::default());
-        transaction.bytes_of_core = self.server.queued_bytes.clone();
-        self.client.queued.set(Some(0));
-        self.client.login.has_changed.set(false);
-        self.reply(|out| out.ok());
+        transaction.bytes_of_core = cx.server.queued_bytes.clone();
+        cx.client.queued.set(Some(0));
+        cx.client.login.has_changed.set(false);
+        cx.reply(|out| out.ok());
         Ok(Step::Next)
     }
 
     /// Handles `DISCARD`.
-    pub(super) fn discard(&mut self) -> Result<Step, CommandError> {
+    pub(super) fn discard<E: Env>(&mut self, cx: &mut Context<E>) -> CommandResult {
         if self.transaction.is_none() {
             return Err(CommandError::DiscardWithoutMulti);
         }
-        self.end_transaction();
-        self.reply(|out| out.ok());
+        self.end(cx);
+        cx.reply(|out| out.ok());
         Ok(Step::Next)
     }
 
     /// Ends the transaction and unwatches all keys.
-    pub(super) fn end_transaction(&mut self) -> Option<Box<Transaction>> {
-        self.client.queued.set(None);
-        self.server.watches.reset(&self.client, Watching::Nothing);
+    pub(super) fn end<E: Env>(&mut self, cx: &Context<E>) -> Option<Box<Transaction>> {
+        cx.client.queued.set(None);
+        cx.server.watches.reset(&cx.client.watching, Watching::Nothing);
         self.transaction.take()
     }
 
     /// Queues a command.
-    pub(super) fn queue(&mut self, spec: &Spec, args: Args<'_>) -> Result<Step, CommandError> {
+    pub(super) fn queue<E: Env>(
+        &mut self,
+        cx: &mut Context<E>,
+        router: &mut Router,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> CommandResult {
         match spec.handler {
             Handler::Read(parse) | Handler::Write(parse) => {
-                let slot = self.slot_of(spec, args)?;
-                if self.awaits_leader(slot) {
+                let slot = router::command_slot(cx, spec, args)?;
+                if router::awaits_leader(cx, slot) {
                     return Ok(Step::AfterElection);
                 }
-                if !self.queue_keyed(spec, parse, args, slot)? {
+                if !self.queue_keyed(cx, router, spec, parse, args, slot)? {
                     return Ok(Step::Next);
                 }
             }
-            Handler::Local(_) => self.queue_local(args, false)?,
+            Handler::Local(_) => self.queue_local(cx, args, false)?,
             Handler::Container(subcommands) => match commands::find_sub(spec, subcommands, args)? {
                 Sub::AclUsers
                 | Sub::AclList
@@ -184,19 +241,24 @@ impl<E: Env> Session<E> {
                 | Sub::MemoryUsage => {
                     return Err(CommandError::NotInTransaction(spec.name));
                 }
-                sub => self.queue_local(args, is_listing(sub))?,
+                sub => self.queue_local(cx, args, is_listing(sub))?,
             },
             Handler::Once | Handler::Fan(_) => {
                 return Err(CommandError::NotInTransaction(spec.name));
             }
         }
         let Some(transaction) = &self.transaction else { return Ok(Step::Next) };
-        self.client.queued.set(Some(transaction.len()));
-        self.reply(|out| out.simple("QUEUED"));
+        cx.client.queued.set(Some(transaction.len()));
+        cx.reply(|out| out.simple("QUEUED"));
         Ok(Step::Next)
     }
 
-    fn queue_local(&mut self, args: Args<'_>, is_listing: bool) -> Result<(), CommandError> {
+    fn queue_local<E: Env>(
+        &mut self,
+        cx: &Context<E>,
+        args: Args<'_>,
+        is_listing: bool,
+    ) -> Result<(), CommandError> {
         let Some(transaction) = self.transaction.as_mut().filter(|open| !open.refused) else {
             return Ok(());
         };
@@ -205,7 +267,7 @@ impl<E: Env> Session<E> {
             return Err(CommandError::TooManyListings(TRANSACTION_LISTINGS_MAX));
         }
         let bytes: usize = args.iter().map(|arg| arg.len() + 8).sum();
-        let bytes_max = self.server.settings.transaction_bytes_max();
+        let bytes_max = cx.server.settings.transaction_bytes_max();
         transaction.grow(bytes + LOCAL_COST_BYTES, bytes_max)?;
         transaction.locals.push((transaction.steps.len(), args.into()));
         Ok(())
@@ -213,28 +275,27 @@ impl<E: Env> Session<E> {
 
     /// Queues a command on keys. Returns `false` if the client was redirected because the slot's
     /// leader is elsewhere.
-    fn queue_keyed(
+    fn queue_keyed<E: Env>(
         &mut self,
+        cx: &mut Context<E>,
+        router: &mut Router,
         spec: &Spec,
         parse: ParseFn,
         args: Args<'_>,
         slot: u16,
     ) -> Result<bool, CommandError> {
         let writes = matches!(spec.handler, Handler::Write(_));
-        if let Err(redirection) = self.place(slot, writes) {
-            self.push_refusal(redirection);
-            if let Some(transaction) = &mut self.transaction {
-                transaction.refuse();
-            }
+        if let Err(redirection) = router::place(cx, slot, writes) {
+            cx.push_refusal(redirection);
+            self.abort();
             return Ok(false);
         }
         if self.transaction.as_ref().is_some_and(|transaction| transaction.refused) {
             return Ok(true);
         }
-        let protocol = self.client.protocol.get();
         let (value_bytes_max, bytes_max) =
-            (self.value_bytes_max(), self.server.settings.transaction_bytes_max());
-        let mut parsing = Parse::new(&mut self.encoder, self.now_ms);
+            (router::value_bytes_max(cx), cx.server.settings.transaction_bytes_max());
+        let mut parsing = Parse::new(&mut router.encoder, cx.now_ms);
         parsing.value_bytes_max = value_bytes_max;
         let parsed = parse(args, &mut parsing);
         let (sets_expiry, values) = (parsing.sets_expiry, parsing.values);
@@ -251,60 +312,59 @@ impl<E: Env> Session<E> {
                 transaction.values += values;
             }
             Err(refused) => {
-                let mut reply = BytesMut::new();
-                Writer::new(&mut reply, protocol).error(&refused.to_string());
-                transaction.steps.push_reply(&reply);
+                transaction.steps.push_reply(&refusal::error(&refused.to_string()));
             }
         }
         transaction.grow(transaction.steps.bytes() - before, bytes_max).map(|()| true)
     }
 
     /// Handles `EXEC`.
-    pub(super) fn exec(&mut self) -> Result<Step, CommandError> {
+    pub(super) fn exec<E: Env>(
+        &mut self,
+        cx: &mut Context<E>,
+        router: &mut Router,
+    ) -> Result<Exec, CommandError> {
         let Some(transaction) = &self.transaction else {
             return Err(CommandError::ExecWithoutMulti);
         };
         let refused = match (transaction.refused, transaction.has_several_slots) {
             (true, _) => Some(CommandError::ExecAbort),
-            (_, true) if !self.has_one_shard() => Some(CommandError::CrossSlot),
-            _ if self.client.login.has_changed.get() => Some(AclError::ChangedInTransaction.into()),
+            (_, true) if !router::has_one_shard(cx) => Some(CommandError::CrossSlot),
+            _ if cx.client.login.has_changed.get() => Some(AclError::ChangedInTransaction.into()),
             _ => None,
         };
         if let Some(refused) = refused {
-            self.end_transaction();
+            self.end(cx);
             return Err(refused);
         }
-        let (watch, has_changed) = match &*self.client.watching.borrow() {
+        let (watch, has_changed) = match &*cx.client.watching.borrow() {
             Watching::Nothing => (None, false),
             Watching::Failed => (None, true),
-            Watching::Keys(watch) => (
-                Some((watch.shard, watch.slot, watch.fence)),
-                self.server.watches.has_changed(watch),
-            ),
+            Watching::Keys(watch) => {
+                (Some((watch.shard, watch.slot, watch.fence)), cx.server.watches.has_changed(watch))
+            }
         };
         if has_changed {
-            self.end_transaction();
-            return self.answer(|out| out.null_array());
+            self.end(cx);
+            return cx.answer(|out| out.null_array()).map(Exec::Step);
         }
         let writes = transaction.writes || watch.is_some();
         let Some(slot) = transaction.slot.or(watch.map(|(_, slot, _)| slot)) else {
-            let transaction = self.end_transaction().unwrap_or_default();
-            self.run_locals(&transaction, &[]);
-            return Ok(Step::Next);
+            return Ok(Exec::Local(self.end(cx).unwrap_or_default()));
         };
-        let place = match self.find_place(slot, writes) {
+        let place = match router.find_place(cx, slot, writes) {
             Ok(place) => place,
             Err(Step::Next) => {
-                self.end_transaction();
-                return Ok(Step::Next);
+                self.end(cx);
+                return Ok(Exec::Step(Step::Next));
             }
             // `EXEC` is retried after the wait.
-            Err(wait) => return Ok(wait),
+            Err(wait) => return Ok(Exec::Step(wait)),
         };
-        if !writes && !self.admits_query(place) {
-            return Ok(Step::AfterLane(place.shard));
+        if !writes && !router::admits_query(cx, place) {
+            return Ok(Exec::Step(Step::AfterLane(place.shard)));
         }
-        let Some(transaction) = self.end_transaction() else { return Ok(Step::Next) };
+        let Some(transaction) = self.end(cx) else { return Ok(Exec::Step(Step::Next)) };
         let fence = match watch {
             None => Fence::OPEN,
             // The watched keys and the transaction must be in the same shard's log.
@@ -312,54 +372,28 @@ impl<E: Env> Session<E> {
             Some((.., fence)) => fence,
         };
         if writes {
-            new_entries_allowed(&self.server.core.view())?;
+            new_entries_allowed(&cx.server.core.view())?;
         }
         let steps = &transaction.steps;
-        self.set_head(place);
-        self.encoder.set_short(!writes);
+        router.set_head(cx, place);
+        router.encoder.set_short(!writes);
         let (payload, kind) = match writes {
             true => {
                 let (view, limit) =
-                    (self.server.core.view(), self.server.settings.value_bytes_max.get());
-                let payload = encode_transaction(&mut self.encoder, &view, fence, steps, limit)?;
-                self.server.watches.touch(place.shard, &payload);
+                    (cx.server.core.view(), cx.server.settings.value_bytes_max.get());
+                let payload = encode_transaction(&mut router.encoder, &view, fence, steps, limit)?;
+                cx.server.watches.touch(place.shard, &payload);
                 (payload, Kind::Write { sets_expiry: transaction.sets_expiry })
             }
-            false => (self.encoder.each(steps), Kind::Read),
+            false => (router.encoder.each(steps), Kind::Read),
         };
-        let mut parsing = Parse::new(&mut self.encoder, self.now_ms);
+        let mut parsing = Parse::new(&mut router.encoder, cx.now_ms);
         parsing.values = transaction.values;
         let short = REPLY_SHORT_BYTES_MAX.max(payload.len() + 128 * steps.len());
         let reply_bytes_max = (parsing.reply_bytes_max() + short).min(REPLIES_WAITING_BYTES_MAX);
         let is_held = !transaction.locals.is_empty();
-        self.client.taken.set(Taken { is_held, ..self.client.taken.get() });
-        self.accept(payload, place, kind, reply_bytes_max);
-        Ok(if is_held { Step::FinishExec(transaction) } else { Step::Next })
-    }
-
-    /// Completes `EXEC` once the shard has replied to the commands on keys.
-    pub(super) fn finish_exec(&mut self, transaction: &Transaction) {
-        self.client.taken.set(Taken { is_held: false, ..self.client.taken.get() });
-        let reply = self.client.held_reply.take();
-        match array_elements(&reply) {
-            Some(of_steps) => self.run_locals(transaction, &of_steps),
-            None => self.push_reply(reply),
-        }
-    }
-
-    /// Runs the locally answered commands, and replies with their results interleaved with
-    /// `of_steps`.
-    fn run_locals(&mut self, transaction: &Transaction, of_steps: &[&[u8]]) {
-        let mut reply = BytesMut::new();
-        Writer::new(&mut reply, self.client.protocol.get()).array(transaction.len());
-        let mut of_steps = of_steps.iter().enumerate().peekable();
-        for (steps_before, args) in &transaction.locals {
-            while let Some((_, step)) = of_steps.next_if(|(at, _)| at < steps_before) {
-                reply.extend_from_slice(step);
-            }
-            reply.extend_from_slice(&self.capture(args.args()));
-        }
-        of_steps.for_each(|(_, step)| reply.extend_from_slice(step));
-        self.push_reply(reply.freeze());
+        cx.client.request.set(RequestInfo { is_held, ..cx.client.request.get() });
+        router.accept(cx, payload, place, kind, reply_bytes_max);
+        Ok(if is_held { Exec::Held(transaction) } else { Exec::Step(Step::Next) })
     }
 }

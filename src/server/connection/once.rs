@@ -2,8 +2,8 @@
 //! is sent.
 //!
 //! ```text
-//! SESSION OPEN key                         an id, and what holds for it, as names and values
-//! ONCE id request first command ...        [reply of the command, 0], or 1 if an earlier copy was applied
+//! SESSION OPEN key                         an id and its limits, as names and values
+//! ONCE id request first command ...        [reply, 0], or [reply, 1] for a duplicate request
 //! SESSION KEEPALIVE key id [first]         OK
 //! SESSION CLOSE key id                     OK
 //! ```
@@ -21,12 +21,10 @@ use coracle_engine::ShardId;
 use coracle_engine::env::Env;
 use coracle_engine::session::{Entry, Owner, RequestId, SessionId, SessionLimits, SessionReply};
 
-use super::cluster::slot_of;
-use super::commands::{self, CommandError, Handler, Sub, quoted};
-use super::limits::REPLY_SHORT_BYTES_MAX;
-use super::refusal;
-use super::resp::{Args, Protocol, Writer, parse_i64};
-use super::session::{Kind, Session, Step};
+use crate::server::commands::{self, CommandError, Handler, ParseFn, Spec, Sub, quoted};
+use crate::server::refusal;
+use crate::server::resp::{Args, Protocol, Writer, encode, parse_i64};
+use crate::server::state::Shared;
 
 /// Version of the peer protocol that introduced sessions with owners.
 const OWNERS_SINCE: u8 = 7;
@@ -70,6 +68,26 @@ pub(super) struct Once {
 }
 
 impl Once {
+    /// Parses `ONCE`. Also returns the wrapped write's specification, parser and arguments.
+    pub(super) fn parse(
+        args: Args<'_>,
+    ) -> Result<(Self, &'static Spec, ParseFn, Args<'_>), CommandError> {
+        let name = Name::parse(&args[1])?;
+        let (request, first) = (request_id(&args[2])?, request_id(&args[3])?);
+        if first > request {
+            return Err(CommandError::InvalidRequest);
+        }
+        let wrapped = args.from(4);
+        let spec = commands::find(&wrapped[0]).ok_or_else(|| commands::unknown(wrapped))?;
+        let Handler::Write(parse) = spec.handler else {
+            return Err(CommandError::NotOnce(quoted(&wrapped[0])));
+        };
+        if !spec.takes(wrapped.len()) {
+            return Err(CommandError::WrongArity(spec.name.to_owned()));
+        }
+        Ok((Self { name, request, first }, spec, parse, wrapped))
+    }
+
     /// Wraps the write's payload in the session entry to propose to `shard`.
     ///
     /// `in_turn` means that all members support the request type that is always admitted when it is
@@ -91,56 +109,43 @@ impl Once {
     }
 }
 
-impl<E: Env> Session<E> {
-    /// Handles `ONCE`.
-    pub(super) fn once(&mut self, args: Args<'_>) -> Result<Step, CommandError> {
-        let name = Name::parse(&args[1])?;
-        let (request, first) = (request_id(&args[2])?, request_id(&args[3])?);
-        if first > request {
-            return Err(CommandError::InvalidRequest);
-        }
-        let wrapped = args.from(4);
-        let spec = commands::find(&wrapped[0]).ok_or_else(|| commands::unknown(wrapped))?;
-        let Handler::Write(parse) = spec.handler else {
-            return Err(CommandError::NotOnce(quoted(&wrapped[0])));
-        };
-        if !spec.takes(wrapped.len()) {
-            return Err(CommandError::WrongArity(spec.name.to_owned()));
-        }
-        self.keyed(spec, parse, wrapped, Some(Once { name, request, first }))
-    }
+/// A `SESSION OPEN`, `KEEPALIVE` or `CLOSE` command.
+pub(super) struct SessionCommand {
+    sub: Sub,
+    name: Option<Name>,
+    first: RequestId,
+}
 
-    /// Handles `SESSION OPEN`, `KEEPALIVE` and `CLOSE`.
-    pub(super) fn client_session(
-        &mut self,
-        sub: Sub,
-        args: Args<'_>,
-    ) -> Result<Step, CommandError> {
+impl SessionCommand {
+    pub(super) fn parse(sub: Sub, args: Args<'_>) -> Result<Self, CommandError> {
         let name = args.get(3).map(Name::parse).transpose()?;
         let first = args.get(4).map(request_id).transpose()?.unwrap_or(RequestId(1));
         if args.len() > 5 {
             return Err(CommandError::Syntax);
         }
-        let place = match self.find_place(slot_of(&args[2]), true) {
-            Ok(place) => place,
-            Err(step) => return Ok(step),
-        };
-        let owner = self.client.login.owner();
-        let entry = match (sub, name.map(|name| name.of(place.shard)).transpose()?) {
+        Ok(Self { sub, name, first })
+    }
+
+    /// Returns the session entry to propose to `shard`.
+    pub(super) fn entry<E: Env>(
+        self,
+        server: &Shared<E>,
+        shard: ShardId,
+        owner: Owner,
+    ) -> Result<Bytes, CommandError> {
+        let Self { sub, name, first } = self;
+        Ok(match (sub, name.map(|name| name.of(shard)).transpose()?) {
             (Sub::SessionKeepalive, Some(session)) => {
                 Entry::KeepAlive { session, first }.encode_as(owner, session)
             }
             (Sub::SessionClose, Some(session)) => {
                 Entry::Close { session }.encode_as(owner, session)
             }
-            _ if self.server.core.view().all_support(OWNERS_SINCE) => {
-                Entry::Open.encode_as(owner, SessionId::owned(self.server.env.random()))
+            _ if server.core.view().all_support(OWNERS_SINCE) => {
+                Entry::Open.encode_as(owner, SessionId::owned(server.env.random()))
             }
             _ => Entry::Open.encode(),
-        };
-        let kind = Kind::InSession { sets_expiry: false };
-        self.accept(entry, place, kind, REPLY_SHORT_BYTES_MAX);
-        Ok(Step::Next)
+        })
     }
 }
 
@@ -183,20 +188,19 @@ pub(super) fn reply(shard: ShardId, applied: &Bytes) -> Bytes {
 }
 
 fn opened(shard: ShardId, session: SessionId, limits: SessionLimits) -> Bytes {
-    let mut out = BytesMut::new();
-    let mut writer = Writer::new(&mut out, Protocol::Resp2);
     let numbers = [
         ("window", limits.window),
         ("reply-bytes", limits.reply_bytes),
         ("session-bytes", limits.session_bytes),
         ("idle-timeout-ms", limits.idle_timeout_ms),
     ];
-    writer.array(2 + 2 * numbers.len());
-    writer.text("session");
-    writer.text(&format!("{shard}-{session}"));
-    for (name, number) in numbers {
-        writer.text(name);
-        writer.integer(i64::try_from(number).unwrap_or(i64::MAX));
-    }
-    out.freeze()
+    encode(Protocol::Resp2, |writer| {
+        writer.array(2 + 2 * numbers.len());
+        writer.text("session");
+        writer.text(&format!("{shard}-{session}"));
+        for (name, number) in numbers {
+            writer.text(name);
+            writer.integer(i64::try_from(number).unwrap_or(i64::MAX));
+        }
+    })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::limits::{
+use crate::server::limits::{
     REPLY_DELAY_MAX, REPLY_OWN_CHUNK_BYTES_MIN, WRITE_BYTES_MAX, WRITE_PIECE_BYTES_MAX,
 };
 

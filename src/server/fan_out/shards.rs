@@ -1,169 +1,37 @@
-//! Queries that the server itself sends to shards: read retries and fan-out commands over all keys.
+//! Queries to the shards of a core on behalf of a client, with a limit on the size of the answers.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use coracle_engine::core::{Consistency, Pending};
 use coracle_engine::env::Env;
 use coracle_engine::{QueryError, ShardId};
 
-use super::cluster::{shard_of_slot, slots_of_shard};
-use super::commands::{self, CommandError, Fan, ScanRequest};
-use super::kv::op::{Read, Write};
-use super::kv::{ExpiryReport, TIME_MUST_ADVANCE, long_reply_bytes};
-use super::limits::{
+use crate::server::client::Client;
+use crate::server::cluster::{shard_of_slot, slots_of_shard};
+use crate::server::kv::long_reply_bytes;
+use crate::server::kv::op::{Read, Write};
+use crate::server::limits::{
     COPIED_AT_ONCE_MAX, KEYS_AT_ONCE_MAX, LONG_ANSWER_PAUSE, REPLIES_PER_CORE_BYTES_MAX,
-    REPLY_BYTES_MAX, SHARDS_ASKED_MAX, TIME_ADVANCES_MAX,
+    REPLY_BYTES_MAX, SHARDS_ASKED_MAX,
 };
-use super::machine::COUNTS;
-use super::refusal;
-use super::resp::{Args, Writer, parse_i64};
-use super::state::{Client, Shared, add};
-use super::watch;
-
-/// Queries a shard. Returns the answer or the error reply.
-pub(super) async fn ask<E: Env>(
-    server: &Shared<E>,
-    (shard, slot): (ShardId, u16),
-    payload: &Bytes,
-    consistency: Consistency,
-) -> Result<Bytes, Bytes> {
-    let first = server.core.query(shard, payload.clone(), consistency).await;
-    settle(server, (shard, slot), payload, consistency, first).await
-}
-
-/// Like [`ask`], but takes the result of the first attempt. Advances the log time and repeats the
-/// query if the answer requires it.
-pub(super) async fn settle<E: Env>(
-    server: &Shared<E>,
-    (shard, slot): (ShardId, u16),
-    payload: &Bytes,
-    consistency: Consistency,
-    first: Result<Bytes, QueryError>,
-) -> Result<Bytes, Bytes> {
-    let mut result = first;
-    for _ in 0..TIME_ADVANCES_MAX {
-        match result {
-            Ok(answer) if answer == TIME_MUST_ADVANCE => {}
-            Ok(answer) => return Ok(answer),
-            Err(why) => {
-                add(&server.stats.errors, 1);
-                return Err(refusal::of_query(&server.core.view(), slot, &why));
-            }
-        }
-        let tick = server.tick(shard);
-        if let Err(why) = server.core.propose(shard, tick).await {
-            add(&server.stats.errors, 1);
-            return Err(refusal::of_proposal(&server.core.view(), slot, &why));
-        }
-        result = server.core.query(shard, payload.clone(), consistency).await;
-    }
-    Err(refusal::overloaded("keys expire faster than this shard can tell"))
-}
-
-/// A command about the keys of this core.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum FanRequest {
-    Info(Vec<String>),
-    DbSize,
-    Keys(Bytes),
-    Scan(ScanRequest),
-    RandomKey,
-    Flush,
-    CountInSlot(u16),
-    KeysInSlot(u16, u64),
-    Watch { shard: ShardId, slot: u16, keys: Vec<Bytes> },
-    Wait,
-}
-
-impl FanRequest {
-    pub(super) fn of(fan: Fan, args: Args<'_>) -> Result<Self, CommandError> {
-        Ok(match fan {
-            Fan::Info => {
-                let lower = |name: &[u8]| String::from_utf8_lossy(name).to_ascii_lowercase();
-                Self::Info(args.from(1).iter().map(lower).collect())
-            }
-            Fan::DbSize => Self::DbSize,
-            Fan::Keys => Self::Keys(Bytes::copy_from_slice(&args[1])),
-            Fan::Scan => Self::Scan(commands::scan(args)?),
-            Fan::RandomKey => Self::RandomKey,
-            Fan::Wait => {
-                let number = |text| parse_i64(text).ok_or(CommandError::NotAnInteger);
-                number(&args[1])?;
-                if number(&args[2])? < 0 {
-                    return Err(CommandError::NegativeTimeout);
-                }
-                Self::Wait
-            }
-            // `WATCH` targets a single slot, so its request is built during routing.
-            Fan::Watch => return Err(CommandError::WatchInMulti),
-            Fan::Flush => match args.get(1) {
-                None => Self::Flush,
-                Some(mode)
-                    if args.len() == 2
-                        && (mode.eq_ignore_ascii_case(b"sync")
-                            || mode.eq_ignore_ascii_case(b"async")) =>
-                {
-                    Self::Flush
-                }
-                Some(_) => return Err(CommandError::Syntax),
-            },
-        })
-    }
-}
-
-/// Runs a fan-out command and returns its reply, which may be an error.
-pub(super) async fn run<E: Env>(server: &Shared<E>, client: &Client, request: FanRequest) -> Bytes {
-    let asking = Asking { server, client, stale: client.readonly.get() };
-    let reply = match request {
-        FanRequest::Info(sections) => Ok(asking.info(&sections).await),
-        FanRequest::DbSize => asking.size().await,
-        FanRequest::Keys(pattern) => asking.keys(&pattern).await,
-        FanRequest::Scan(request) => asking.scan(&request).await,
-        FanRequest::RandomKey => asking.random_key().await,
-        FanRequest::Flush => asking.flush().await,
-        FanRequest::CountInSlot(slot) => asking.slot(slot, &Read::CountInSlot { slot }).await,
-        FanRequest::KeysInSlot(slot, count) => {
-            asking.slot(slot, &Read::KeysInSlot { slot, count }).await
-        }
-        FanRequest::Wait => Ok(asking.replicas_reached()),
-        FanRequest::Watch { shard, slot, keys } => {
-            let watched = watch::run(server, client, (shard, slot), &keys).await;
-            watched.map(|()| asking.reply(|out| out.ok()))
-        }
-    };
-    reply.unwrap_or_else(|refusal| refusal)
-}
-
-/// Statistics summed over the shards on this core.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Totals {
-    pub(super) replicas: u64,
-    pub(super) led: u64,
-    /// Summed over the shards that this core leads.
-    pub(super) keys: u64,
-    pub(super) expiring: u64,
-    pub(super) sessions: u64,
-    /// Summed over all replicas.
-    pub(super) bytes: u64,
-    pub(super) expired: u64,
-    pub(super) hits: u64,
-    pub(super) misses: u64,
-}
+use crate::server::refusal;
+use crate::server::resp::{Writer, encode, parse_i64};
+use crate::server::state::Shared;
 
 /// Memory reserved against the core's reply limit while a reply is assembled.
-struct Held<'a> {
+struct Reservation<'a> {
     of_core: &'a Cell<usize>,
     bytes: usize,
 }
 
-impl<'a> Held<'a> {
+impl<'a> Reservation<'a> {
     fn new(of_core: &'a Cell<usize>) -> Self {
         Self { of_core, bytes: 0 }
     }
 
-    fn take(&mut self, bytes: usize) -> Result<(), Bytes> {
+    fn grow(&mut self, bytes: usize) -> Result<(), Bytes> {
         if self.bytes + bytes > REPLY_BYTES_MAX {
             return Err(refusal::error("ERR the reply would be larger than 64 MiB, use SCAN"));
         }
@@ -176,20 +44,20 @@ impl<'a> Held<'a> {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.of_core.set(self.of_core.get() - self.bytes);
     }
 }
 
 /// Context for querying this core's shards on behalf of a client.
-pub(super) struct Asking<'a, E: Env> {
+pub(super) struct Shards<'a, E: Env> {
     pub(super) server: &'a Shared<E>,
     pub(super) client: &'a Client,
     pub(super) stale: bool,
 }
 
-impl<E: Env> Asking<'_, E> {
+impl<E: Env> Shards<'_, E> {
     fn payload(&self, read: &Read<'_>) -> Bytes {
         self.server.encode(self.client.protocol.get(), self.stale, |out| out.read(read))
     }
@@ -226,7 +94,7 @@ impl<E: Env> Asking<'_, E> {
     ) -> Result<Bytes, Bytes> {
         let slot = slots_of_shard(shard, self.server.core.view().shards).start;
         let first = pending.await;
-        settle(self.server, (shard, slot), payload, self.consistency(), first).await
+        self.server.settle((shard, slot), payload, self.stale, first).await
     }
 
     /// Queries all shards, many of them concurrently.
@@ -264,7 +132,7 @@ impl<E: Env> Asking<'_, E> {
     ) -> Result<Vec<Bytes>, Bytes> {
         let payload = self.short_payload(read);
         let mut answers = Vec::new();
-        let (mut held, mut long) = (Held::new(&self.server.reply_bytes), Vec::new());
+        let (mut reserved, mut long) = (Reservation::new(&self.server.reply_bytes), Vec::new());
         for (group, asked) in groups.enumerate() {
             if group > 0 && !pause.is_zero() {
                 self.server.env.sleep(pause).await;
@@ -278,7 +146,7 @@ impl<E: Env> Asking<'_, E> {
                     return Err(answer);
                 }
                 let bytes = long_reply_bytes(&answer);
-                held.take(bytes.unwrap_or(answer.len()))?;
+                reserved.grow(bytes.unwrap_or(answer.len()))?;
                 long.extend(bytes.map(|bytes| (answers.len(), shard, bytes)));
                 answers.push(answer);
             }
@@ -288,25 +156,25 @@ impl<E: Env> Asking<'_, E> {
                 self.server.env.sleep(pause).await;
             }
             let answer = self.one(shard, read).await?;
-            held.take(answer.len().saturating_sub(announced))?;
+            reserved.grow(answer.len().saturating_sub(announced))?;
             answers[at] = answer;
         }
         Ok(answers)
     }
 
     pub(super) fn reply(&self, write: impl FnOnce(&mut Writer<'_>)) -> Bytes {
-        let mut reply = BytesMut::new();
-        write(&mut Writer::new(&mut reply, self.client.protocol.get()));
-        reply.freeze()
+        encode(self.client.protocol.get(), write)
     }
 
-    async fn size(&self) -> Result<Bytes, Bytes> {
+    /// Handles `DBSIZE`.
+    pub(super) async fn size(&self) -> Result<Bytes, Bytes> {
         let answers = self.all(&Read::Size).await?;
         let sum = answers.iter().map(|answer| integer_reply(answer)).sum();
         Ok(self.reply(|out| out.integer(sum)))
     }
 
-    async fn keys(&self, pattern: &[u8]) -> Result<Bytes, Bytes> {
+    /// Handles `KEYS`.
+    pub(super) async fn keys(&self, pattern: &[u8]) -> Result<Bytes, Bytes> {
         let answers = self.all_slowly(&Read::Keys { pattern }).await?;
         let parts: Vec<_> = answers.iter().map(|answer| array_reply(answer)).collect();
         let mut reply = BytesMut::with_capacity(parts.iter().map(|(_, keys)| keys.len()).sum());
@@ -324,7 +192,8 @@ impl<E: Env> Asking<'_, E> {
         Ok(reply.freeze())
     }
 
-    async fn random_key(&self) -> Result<Bytes, Bytes> {
+    /// Handles `RANDOMKEY`.
+    pub(super) async fn random_key(&self) -> Result<Bytes, Bytes> {
         let mut shards = self.shards();
         while !shards.is_empty() {
             let random = self.server.env.random();
@@ -338,7 +207,8 @@ impl<E: Env> Asking<'_, E> {
         Ok(self.reply(|out| out.null()))
     }
 
-    async fn flush(&self) -> Result<Bytes, Bytes> {
+    /// Handles `FLUSHALL` and `FLUSHDB`.
+    pub(super) async fn flush(&self) -> Result<Bytes, Bytes> {
         let payload = self.server.encode(Default::default(), false, |out| out.write(&Write::Flush));
         let propose = |shard: ShardId| {
             self.server.watches.touch(shard, &payload);
@@ -358,7 +228,7 @@ impl<E: Env> Asking<'_, E> {
 
     /// Replies to `WAIT` with the number of other nodes that must hold all acknowledged writes to
     /// form a majority.
-    fn replicas_reached(&self) -> Bytes {
+    pub(super) fn replicas_reached(&self) -> Bytes {
         let view = self.server.core.view();
         let led =
             (0..view.shards).map(ShardId).filter(|shard| view.leader(*shard) == Some(view.node));
@@ -368,7 +238,7 @@ impl<E: Env> Asking<'_, E> {
     }
 
     /// Queries the shard of `slot`, or returns an empty result if this core does not host it.
-    async fn slot(&self, slot: u16, read: &Read<'_>) -> Result<Bytes, Bytes> {
+    pub(super) async fn slot(&self, slot: u16, read: &Read<'_>) -> Result<Bytes, Bytes> {
         let (shard, led) = {
             let view = self.server.core.view();
             let shard = shard_of_slot(slot, view.shards);
@@ -381,42 +251,8 @@ impl<E: Env> Asking<'_, E> {
                 _ => out.array(0),
             }));
         };
-        Asking { stale: self.stale || !led, ..*self }.one(shard, read).await
+        Shards { stale: self.stale || !led, ..*self }.one(shard, read).await
     }
-
-    async fn info(&self, sections: &[String]) -> Bytes {
-        let totals = totals(self.server).await;
-        let text = commands::info::text(self.server, &totals, sections);
-        self.reply(|out| out.verbatim(&text))
-    }
-}
-
-/// Sums the current statistics of the replicas on this core.
-pub(super) async fn totals<E: Env>(server: &Shared<E>) -> Totals {
-    let payload = server.encode(Default::default(), true, |out| out.read(&Read::Expiring));
-    let led = server.shards(false);
-    let mut totals = Totals { led: led.len() as u64, ..Totals::default() };
-    for shard in server.shards(true) {
-        let answer = server.core.query(shard, payload.clone(), Consistency::Stale).await;
-        let Some(report) = answer.ok().and_then(ExpiryReport::decode) else { continue };
-        totals.replicas += 1;
-        totals.bytes += report.bytes;
-        totals.expired += report.expired;
-        if led.binary_search(&shard).is_ok() {
-            totals.keys += report.keys;
-            totals.expiring += report.expiring;
-        }
-        let question = Bytes::from_static(COUNTS);
-        let Ok(mut counts) = server.core.query(shard, question, Consistency::Stale).await else {
-            continue;
-        };
-        let mut count = || counts.try_get_u64().unwrap_or(0);
-        let (sessions, hits, misses) = (count(), count(), count());
-        totals.sessions += if led.binary_search(&shard).is_ok() { sessions } else { 0 };
-        totals.hits += hits;
-        totals.misses += misses;
-    }
-    totals
 }
 
 /// Parses the number in `:number\r\n`.

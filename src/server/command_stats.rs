@@ -4,21 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::client::{Client, RequestInfo};
 use super::commands;
 use super::resp::Writer;
 use super::settings::Settings;
-
-/// Metadata of a command that a connection has accepted.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Taken {
-    /// Index in the command table, or `None` if the request is not a known command.
-    pub(super) command: Option<u8>,
-    pub(super) since: Duration,
-    /// Whether the client has suppressed the reply.
-    pub(super) is_silent: bool,
-    /// Whether the reply goes back to the reading half, which completes it.
-    pub(super) is_held: bool,
-}
 
 /// Call statistics of one command.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,37 +31,31 @@ struct Slow {
 }
 
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct CommandStats {
     by_command: Vec<Cell<Calls>>,
     slow: RefCell<VecDeque<Slow>>,
     next_id: Cell<u64>,
 }
 
-impl Default for Record {
+impl Default for CommandStats {
     fn default() -> Self {
         let by_command = vec![Cell::default(); commands::all().len()];
         Self { by_command, slow: RefCell::default(), next_id: Cell::new(0) }
     }
 }
 
-/// The client that sent a command.
-pub(super) struct Sender<'a> {
-    pub(super) address: &'a str,
-    pub(super) name: &'a RefCell<String>,
-}
-
-impl Record {
+impl CommandStats {
     /// Records a completed command.
-    pub(super) fn note(
+    pub(super) fn record(
         &self,
-        taken: Taken,
+        request: RequestInfo,
         (now, unix_ms): (Duration, impl Fn() -> u64),
         (is_error, asked_shard): (bool, bool),
-        sender: &Sender<'_>,
+        sender: &Client,
         settings: &Settings,
     ) {
-        let Some(place) = taken.command.map(usize::from) else { return };
-        let us = now.saturating_sub(taken.since).as_micros() as u64;
+        let Some(place) = request.command.map(usize::from) else { return };
+        let us = now.saturating_sub(request.since).as_micros() as u64;
         let mut calls = self.by_command[place].get();
         match (is_error, asked_shard) {
             (true, false) => calls.rejected += 1,
@@ -95,7 +78,7 @@ impl Record {
             unix_s: unix_ms() / 1000,
             us,
             command: commands::all()[place].name,
-            client: sender.address.to_owned(),
+            client: sender.address.clone(),
             client_name: sender.name.borrow().clone(),
         });
         slow.truncate(usize::try_from(settings.slow_entries_max.get()).unwrap_or(usize::MAX));

@@ -1,0 +1,105 @@
+//! The context in which a command runs and replies, and the step that follows a command.
+
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use coracle_engine::ShardId;
+use coracle_engine::env::Env;
+
+use crate::server::acl::Job;
+use crate::server::client::{Client, Reply};
+use crate::server::commands::CommandError;
+use crate::server::fan_out::FanOut;
+use crate::server::resp::Writer;
+use crate::server::state::{Shared, add};
+
+/// The reading half's next action after a request.
+pub(super) enum Step {
+    /// Processes the next request.
+    Next,
+    /// Stops reading, and closes the connection after the pending replies.
+    Close,
+    /// Waits until all earlier requests to the shard have finished, then retries the request.
+    AfterLane(ShardId),
+    /// Waits for all replies, then completes the held reply to `EXEC`.
+    FinishExec,
+    /// Waits briefly for the shard to get a leader, then retries the request.
+    AfterElection,
+    /// Waits for all replies, then queries the core's shards.
+    FanOut(FanOut),
+    /// Waits for a job on the stored users, then resumes the request.
+    Users(Job),
+}
+
+/// Result of running a command.
+pub(super) type CommandResult = Result<Step, CommandError>;
+
+/// The server, the client and the time, as seen by a command.
+pub(super) struct Context<E: Env> {
+    pub(super) server: Rc<Shared<E>>,
+    pub(super) client: Rc<Client>,
+    /// Wall-clock time at which the request was read, or at which it last stopped waiting.
+    pub(super) now_ms: u64,
+    scratch: BytesMut,
+    /// If set, replies are collected here instead of being sent to the client.
+    captured: Option<BytesMut>,
+}
+
+impl<E: Env> Context<E> {
+    pub(super) fn new(server: Rc<Shared<E>>, client: Rc<Client>) -> Self {
+        Self { server, client, now_ms: 0, scratch: BytesMut::new(), captured: None }
+    }
+
+    /// Reads the wall clock after a wait.
+    pub(super) fn update_time(&mut self) {
+        self.now_ms = self.server.env.unix_ms();
+    }
+
+    /// Starts to collect replies for `EXEC` instead of sending them.
+    pub(super) fn begin_capture(&mut self) {
+        self.captured = Some(BytesMut::new());
+    }
+
+    /// Returns the collected replies, and sends later ones again.
+    pub(super) fn end_capture(&mut self) -> Bytes {
+        self.captured.take().unwrap_or_default().freeze()
+    }
+
+    pub(super) fn is_in_exec(&self) -> bool {
+        self.captured.is_some()
+    }
+
+    /// Queues the reply that `write` produces, and completes the command.
+    pub(super) fn answer(&mut self, write: impl FnOnce(&mut Writer<'_>)) -> CommandResult {
+        self.reply(write);
+        Ok(Step::Next)
+    }
+
+    /// Queues the reply that `write` produces.
+    pub(super) fn reply(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
+        write(&mut Writer::new(&mut self.scratch, self.client.protocol.get()));
+        let reply = self.scratch.split().freeze();
+        self.push_reply(reply);
+    }
+
+    /// Queues a reply.
+    pub(super) fn push_reply(&mut self, reply: Bytes) {
+        match &mut self.captured {
+            Some(captured) => captured.extend_from_slice(&reply),
+            None => self.client.push(Reply::Ready(reply)),
+        }
+    }
+
+    /// Queues an error reply that is not a [`CommandError`].
+    pub(super) fn push_refusal(&mut self, refusal: Bytes) {
+        add(&self.server.stats.errors, 1);
+        self.push_reply(refusal);
+    }
+
+    /// Queues the error reply for a rejected command.
+    pub(super) fn refuse(&mut self, refused: &CommandError) {
+        add(&self.server.stats.errors, 1);
+        let text = refused.to_string();
+        self.reply(|out| out.error(&text));
+    }
+}
