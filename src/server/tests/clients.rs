@@ -24,8 +24,7 @@ fn idle_clients_are_closed_if_that_is_wanted() {
 
 #[test]
 fn a_client_that_wants_no_replies_gets_none() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = "SET k 1|CLIENT REPLY SKIP|INCR k|INCR k|CLIENT REPLY OFF|INCR k|NOSUCH|GET k|CLIENT REPLY ON|GET k";
     let sent: Vec<u8> = sent.split('|').flat_map(command).collect();
     assert_eq!(world.ask(&client, &sent), "+OK\r\n:3\r\n+OK\r\n$1\r\n4\r\n");
@@ -44,8 +43,7 @@ fn clients_end_others_and_themselves() {
 
 #[test]
 fn numbers_tell_what_was_done() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     for line in [
         "SET k v",
         "GET k",
@@ -79,8 +77,7 @@ fn numbers_tell_what_was_done() {
 /// Keys must not live an hour longer because an earlier leader's clock was an hour ahead.
 #[test]
 fn keys_expire_although_a_clock_was_ahead() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.clock.unix_ms.set(START_MS + 3_600_000);
     world.ask(&client, &command("SET k v"));
     world.clock.unix_ms.set(START_MS);
@@ -100,8 +97,7 @@ fn keys_expire_although_a_clock_was_ahead() {
 /// Clients see a planned leader change as a pause, not as an error.
 #[test]
 fn requests_wait_a_moment_for_a_leader() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     assert_eq!(world.ask(&client, &command("SET k v")), "+OK\r\n");
     let leave = |view: &mut ClusterView| view.leaders = vec![(Term(2), None); 2];
     let back = |view: &mut ClusterView| view.leaders = vec![(Term(3), Some(NodeId(1))); 2];

@@ -73,8 +73,7 @@ fn long_patterns_and_lists_of_names_are_refused() {
 
 #[test]
 fn a_scan_over_long_keys_takes_several_steps() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     for byte in b'A'..b'G' {
         assert_eq!(world.ask(&client, &request(&[b"SET", &vec![byte; 600_000], b"v"])), "+OK\r\n");
     }

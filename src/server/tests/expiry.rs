@@ -206,8 +206,7 @@ proptest! {
 
 #[test]
 fn a_read_of_a_due_key_moves_the_log_time_first() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &command("SET k v PX 50"));
     world.clock.unix_ms.set(START_MS + 49);
     assert_eq!(world.ask(&client, &command("GET k")), "$1\r\nv\r\n");
@@ -222,8 +221,7 @@ fn a_read_of_a_due_key_moves_the_log_time_first() {
 
 #[test]
 fn a_due_key_is_not_answered_while_time_cannot_move() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &command("SET k v PX 50"));
     world.clock.unix_ms.set(START_MS + 50);
     world.refuses_proposals = Some(ProposeError::NoSpace);
@@ -233,8 +231,7 @@ fn a_due_key_is_not_answered_while_time_cannot_move() {
 
 #[test]
 fn keys_that_nobody_reads_go_away() {
-    let mut world = World::new(view(4, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(4, 1));
     for n in 0..100 {
         world.ask(&client, &command(&format!("SET k{n} v PX 500")));
     }

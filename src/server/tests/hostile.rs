@@ -31,8 +31,7 @@ fn protocol_errors_are_answered_and_end_the_connection() {
         ("*1\r\n$4\r\nPINGxx", "expected CRLF"),
     ];
     for (sent, expected) in cases {
-        let mut world = World::new(view(1, 1));
-        let client = world.connect();
+        let (mut world, client) = World::with_client(view(1, 1));
         let before = command("PING");
         let reply = world.ask(&client, &[before.as_slice(), sent.as_bytes()].concat());
         assert_eq!(reply, format!("+PONG\r\n-ERR Protocol error: {expected}\r\n"));
@@ -46,8 +45,7 @@ fn protocol_errors_are_answered_and_end_the_connection() {
 
 #[test]
 fn a_client_that_never_stops_after_an_error_is_closed() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     assert!(world.ask(&client, b"*x\r\n").starts_with("-ERR Protocol error"));
     for _ in 0..LINGER_TIME_MAX.as_millis() / 200 + 2 {
         world.ask(&client, b"more");
@@ -58,8 +56,7 @@ fn a_client_that_never_stops_after_an_error_is_closed() {
 
 #[test]
 fn a_request_with_too_many_bytes_is_refused_before_they_arrive() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let part = vec![b'v'; BULK_BYTES_MAX];
     let parts = REQUEST_BYTES_MAX / BULK_BYTES_MAX + 1;
     client.send(format!("*{}\r\n$4\r\nMGET\r\n", parts + 1).as_bytes());
@@ -75,8 +72,7 @@ fn a_request_with_too_many_bytes_is_refused_before_they_arrive() {
 
 #[test]
 fn a_value_of_the_largest_size_arrives_in_pieces() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let value = vec![b'v'; BULK_BYTES_MAX - 100];
     let bytes = request(&[b"SET", b"k", &value]);
     for piece in bytes.chunks(10_000) {
@@ -123,8 +119,7 @@ fn too_many_clients_are_told_so() {
 
 #[test]
 fn quit_ends_the_connection_after_all_replies() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = [command("SET k v"), command("QUIT"), command("SET k w")].concat();
     assert_eq!(world.ask(&client, &sent), "+OK\r\n+OK\r\n");
     assert!(client.is_closed());
@@ -134,8 +129,7 @@ fn quit_ends_the_connection_after_all_replies() {
 
 #[test]
 fn a_client_that_sends_without_end_is_held_back() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.holds = true;
     client.send(&command("INCR n").repeat(PIPELINE_MAX * 4));
     world.run();
@@ -152,8 +146,7 @@ fn a_client_that_sends_without_end_is_held_back() {
 
 #[test]
 fn a_client_that_takes_no_replies_is_held_back_and_then_disconnected() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let value = vec![b'v'; 100_000];
     client.send(&request(&[b"SET", b"k", &value]));
     world.run();
@@ -172,8 +165,7 @@ fn a_client_that_takes_no_replies_is_held_back_and_then_disconnected() {
 
 #[test]
 fn a_client_that_leaves_frees_what_it_held() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.holds = true;
     client.send(&command("SET k v"));
     world.run();
@@ -277,8 +269,7 @@ fn long_replies_behind_writes_are_not_built_until_they_can_be_sent() {
 /// the one-minute timeout.
 #[test]
 fn a_client_that_sends_a_large_pipeline_before_it_reads_gets_all_replies() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &request(&[b"SET", b"k", &[b'v'; 10_000]]));
     let asked = 8_000;
     client.send(&command("GET k").repeat(asked));
@@ -296,8 +287,7 @@ fn a_client_that_sends_a_large_pipeline_before_it_reads_gets_all_replies() {
 
 #[test]
 fn a_pipeline_beyond_the_bound_ends_with_an_error_behind_its_replies() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let part = vec![b'v'; BULK_BYTES_MAX];
     let echo = request(&[b"ECHO", &part]);
     let sent = (REQUESTS_AHEAD_BYTES_MAX + REPLIES_WAITING_BYTES_MAX) / BULK_BYTES_MAX + 20;
@@ -331,8 +321,7 @@ fn what_comes_by_http_is_not_carried_out() {
         "PUT /x HTTP/1.1\r\nAccept: */*\r\n\r\n",
         "GET / HTTP/1.1\r\nAccept: */*\r\n\r\n",
     ] {
-        let mut world = World::new(view(1, 1));
-        let client = world.connect();
+        let (mut world, client) = World::with_client(view(1, 1));
         assert_eq!(world.ask(&client, format!("PING\r\n{head}{body}").as_bytes()), "+PONG\r\n");
         assert!(client.is_closed(), "{head}");
         assert!(world.log.is_empty());

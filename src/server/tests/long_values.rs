@@ -8,8 +8,7 @@ use super::world::{TestClient, World, command, request, view};
 use crate::server::limits::{BULK_BYTES_MAX, LONG_VALUE_BYTES_MAX};
 
 fn world_with(bytes: usize) -> World {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let set = command(&format!("CONFIG SET proto-max-bulk-len {bytes}"));
     assert_eq!(world.ask(&client, &set), "+OK\r\n");
     world

@@ -7,15 +7,11 @@ use bytes::Bytes;
 use coracle_engine::core::{Consistency, testing};
 use coracle_engine::{NodeId, ProposeError, QueryError, ShardId, Term};
 
-use super::world::{TestClient, World, command, view};
+use super::world::{TestClient, World, command, pipeline, view};
 use crate::server::commands;
 use crate::server::kv::op::{Op, Payload};
 use crate::server::limits::{LEADER_WAIT_MAX, REPLY_DELAY_MAX};
 use crate::server::slot_of;
-
-fn pipeline(lines: &[&str]) -> Vec<u8> {
-    lines.iter().flat_map(|line| command(line)).collect()
-}
 
 fn reads_in_log(log: &[(ShardId, Bytes)]) -> usize {
     let is_read = |payload: &Bytes| matches!(Payload::decode(payload).unwrap().op, Op::Read(_));
@@ -24,8 +20,7 @@ fn reads_in_log(log: &[(ShardId, Bytes)]) -> usize {
 
 #[test]
 fn a_read_sees_the_write_that_was_sent_before_it() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = pipeline(&["SET k a", "GET k", "SET k b", "GET k", "INCR n", "GET n"]);
     assert_eq!(world.ask(&client, &sent), "+OK\r\n$1\r\na\r\n+OK\r\n$1\r\nb\r\n:1\r\n$1\r\n1\r\n");
     assert_eq!(reads_in_log(&world.log), 3, "reads after unfinished writes go through the log");
@@ -34,8 +29,7 @@ fn a_read_sees_the_write_that_was_sent_before_it() {
 
 #[test]
 fn a_write_does_not_overtake_the_read_that_was_sent_before_it() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &command("SET k old"));
     world.holds = true;
     client.send(&pipeline(&["GET k", "GET k", "SET k new", "GET k"]));
@@ -86,8 +80,7 @@ fn reads_that_are_repeated_are_not_overtaken() {
 /// answer sooner.
 #[test]
 fn a_query_does_not_follow_a_read_that_is_still_in_the_log() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &pipeline(&["GET other", "SET other 1"]));
     world.holds = true;
     let queries = world.queries;
@@ -120,8 +113,7 @@ fn reads_after_one_that_the_log_refused_are_repeated_too() {
 
 #[test]
 fn writes_of_a_pipeline_are_all_proposed_at_once() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.holds = true;
     let lines: Vec<_> = (0..100).map(|n| format!("SET k{n} v")).collect();
     client.send(&pipeline(&lines.iter().map(String::as_str).collect::<Vec<_>>()));
@@ -137,8 +129,7 @@ fn writes_of_a_pipeline_are_all_proposed_at_once() {
 
 #[test]
 fn reads_of_other_shards_do_not_wait() {
-    let mut world = World::new(view(16, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(16, 1));
     world.holds = true;
     client.send(&pipeline(&["SET a 1", "GET b"]));
     world.run();
@@ -151,8 +142,7 @@ fn reads_of_other_shards_do_not_wait() {
 
 #[test]
 fn a_reply_that_is_ready_waits_for_the_one_before_it() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.holds = true;
     client.send(&pipeline(&["PING", "SET k v", "PING", "NOSUCH"]));
     world.run();
@@ -166,8 +156,7 @@ fn a_reply_that_is_ready_waits_for_the_one_before_it() {
 
 #[test]
 fn a_reply_waits_briefly_for_requests_that_came_with_it_and_not_for_later_ones() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.holds = true;
     client.send(&pipeline(&["PING", "SET k v"]));
     world.run();
@@ -182,8 +171,7 @@ fn a_reply_waits_briefly_for_requests_that_came_with_it_and_not_for_later_ones()
 
 #[test]
 fn commands_about_all_keys_wait_for_everything_before_them() {
-    let mut world = World::new(view(4, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(4, 1));
     let sent =
         pipeline(&["SET a 1", "SET b 2", "DBSIZE", "FLUSHALL", "DBSIZE", "SET c 3", "DBSIZE"]);
     assert_eq!(world.ask(&client, &sent), "+OK\r\n+OK\r\n:2\r\n+OK\r\n:0\r\n+OK\r\n:1\r\n");
@@ -191,8 +179,7 @@ fn commands_about_all_keys_wait_for_everything_before_them() {
 
 #[test]
 fn a_logged_read_that_is_refused_is_asked_again() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &command("SET k v"));
     world.refuses_proposals = Some(ProposeError::NoSpace);
     assert_eq!(
@@ -204,8 +191,7 @@ fn a_logged_read_that_is_refused_is_asked_again() {
 /// Such a read must not be retried forever while waiting for writes that do not exist.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_a_query_between_reads_and_writes_too() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &command(&format!("SET long {}", "x".repeat(1_000_000))));
     world.ask(&client, &pipeline(&["GET k", "SET k v"]));
     let keys = 17; // this many values of that length exceed a connection's reply limit
@@ -218,8 +204,7 @@ fn a_read_that_is_too_large_for_the_log_is_a_query_between_reads_and_writes_too(
 /// Matches the behavior of Redis.
 #[test]
 fn a_number_that_was_edited_is_text() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let told = |world: &mut World, lines: &[&str]| {
         world.ask(&client, &pipeline(lines));
         let encoding = world.ask(&client, &command("OBJECT ENCODING n"));
@@ -234,8 +219,7 @@ fn a_number_that_was_edited_is_text() {
 
 #[test]
 fn every_refusal_has_its_own_reply() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let shard = ShardId(0);
     let stopped =
         |in_log| ProposeError::Stopped { shard, reason: "a\r\nsecret".to_owned(), in_log };
@@ -269,8 +253,7 @@ fn a_key_of_another_leader_is_moved_and_of_none_is_down() {
     cluster.leaders[0] = (Term(3), Some(NodeId(2)));
     cluster.leaders[1] = (Term(3), None);
     // Shard 2 is led by this node, but hosted on its core 1.
-    let mut world = World::new(cluster);
-    let client = world.connect();
+    let (mut world, client) = World::with_client(cluster);
     assert_eq!(slot_of(b"{06S}"), 0, "the hash tag of slot 0");
     assert_eq!(world.ask(&client, &command("GET {06S}")), "-MOVED 0 10.0.0.2:7000\r\n");
     let key = (0..).map(|n| format!("key{n}")).find(|key| slot_of(key.as_bytes()) / 4096 == 1);
@@ -291,8 +274,7 @@ fn a_key_of_another_leader_is_moved_and_of_none_is_down() {
 fn slots_are_shown_when_all_leaders_are_known_or_after_a_while() {
     let mut cluster = view(4, 1);
     cluster.leaders[1] = (Term(3), None);
-    let mut world = World::new(cluster);
-    let client = world.connect();
+    let (mut world, client) = World::with_client(cluster);
     for line in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES"] {
         let reply = world.ask(&client, &command(line));
         assert!(reply.starts_with("-CLUSTERDOWN The node has just started"), "{reply}");
@@ -306,8 +288,7 @@ fn slots_are_shown_when_all_leaders_are_known_or_after_a_while() {
 fn readonly_serves_old_states_of_local_replicas_only() {
     let mut cluster = view(1, 1);
     cluster.leaders[0] = (Term(3), Some(NodeId(2)));
-    let mut world = World::new(cluster);
-    let client = world.connect();
+    let (mut world, client) = World::with_client(cluster);
     let moved = "-MOVED 12539 10.0.0.2:7000\r\n";
     assert_eq!(world.ask(&client, &command("GET key")), moved);
     assert_eq!(world.ask(&client, &command("READONLY")), "+OK\r\n");
@@ -321,8 +302,7 @@ fn readonly_serves_old_states_of_local_replicas_only() {
 fn readonly_keeps_to_the_bound_of_the_operator_or_sends_to_the_leader() {
     let mut cluster = view(1, 1);
     cluster.leaders[0] = (Term(3), Some(NodeId(2)));
-    let mut world = World::new(cluster);
-    let client = world.connect();
+    let (mut world, client) = World::with_client(cluster);
     assert_eq!(world.ask(&client, &command("READONLY")), "+OK\r\n");
     assert_eq!(world.ask(&client, &command("GET key")), "$-1\r\n");
     assert_eq!(world.consistency, Some(Consistency::Stale));
@@ -343,8 +323,7 @@ fn readonly_keeps_to_the_bound_of_the_operator_or_sends_to_the_leader() {
 
 #[test]
 fn every_command_of_the_table_answers_something() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     for spec in commands::all().iter().filter(|spec| spec.name != "quit") {
         for extra in 0..6 {
             let line = [spec.name].into_iter().chain(std::iter::repeat_n("1", extra));
@@ -357,8 +336,7 @@ fn every_command_of_the_table_answers_something() {
 /// If the log rejected such a read for its size, the retry would run after later commands.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_not_overtaken() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let keys: Vec<String> = (0..30_000).map(|n| format!("{{t}}{n:037}")).collect();
     world.ask(&client, &command(&format!("SET {} first", keys[0])));
     let many = format!("MGET {}", keys.join(" "));
@@ -371,8 +349,7 @@ fn a_read_that_is_too_large_for_the_log_is_not_overtaken() {
 
 #[test]
 fn a_logged_read_that_is_refused_does_not_see_the_write_behind_it() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     for (last, expected) in [
         ("SET k b", "+OK\r\n-TRYAGAIN nothing was read: "),
         ("GET k", "+OK\r\n$1\r\na\r\n$1\r\na\r\n"),
@@ -393,8 +370,7 @@ fn a_logged_read_that_is_refused_does_not_see_the_write_behind_it() {
 
 #[test]
 fn readonly_sees_the_writes_of_its_connection() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.ask(&client, &pipeline(&["READONLY", "SET k old"]));
     world.holds = true;
     client.send(&command("SET k new"));
@@ -414,8 +390,7 @@ fn readonly_sees_the_writes_of_its_connection() {
 /// error says "not done".
 #[test]
 fn very_many_keys_are_deleted_atomically() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let keys: Vec<String> = (0..20_000).map(|at| format!("{{k}}{at}")).collect();
     for pairs in keys.chunks(5000) {
         let pairs: String = pairs.iter().map(|key| format!(" {key} v")).collect();

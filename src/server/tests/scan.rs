@@ -13,8 +13,7 @@ use crate::server::limits::SCAN_MOVED_MAX;
 const KEYS: usize = 60;
 
 fn filled(shards: u32) -> (World, TestClient) {
-    let mut world = World::new(view(shards, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(shards, 1));
     for key in 0..KEYS {
         world.ask(&client, &command(&format!("SET key{key} v")));
     }

@@ -21,8 +21,7 @@ fn ask(world: &mut World, client: &TestClient, line: &str) -> String {
 
 #[test]
 fn a_write_that_is_sent_again_is_done_once() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let id = open(&mut world, &client, "n");
     assert_eq!(ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n")), "*2\r\n:1\r\n:0\r\n");
     assert_eq!(ask(&mut world, &client, &format!("ONCE {id} 1 1 INCR n")), "*2\r\n:1\r\n:1\r\n");
@@ -45,8 +44,7 @@ fn a_write_that_is_sent_again_is_done_once() {
 
 #[test]
 fn sessions_have_an_end_and_limits() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let (id, other) = (open(&mut world, &client, "k"), open(&mut world, &client, "k"));
     assert_ne!(id, other);
     let far = ask(&mut world, &client, &format!("ONCE {id} 65 1 SET k v"));
@@ -97,8 +95,7 @@ fn the_request_that_is_waited_for_longest_is_always_done() {
 
 #[test]
 fn what_makes_no_sense_is_refused_before_it_enters_a_log() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     let id = open(&mut world, &client, "k");
     let entries = world.log.len();
     for (line, error) in [
@@ -128,8 +125,7 @@ fn what_makes_no_sense_is_refused_before_it_enters_a_log() {
 
 #[test]
 fn clients_are_sent_to_the_leader_and_told_what_is_unknown() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let id = open(&mut world, &client, "k");
     world.refuses_proposals = Some(ProposeError::OutcomeUnknown { shard: ShardId(0) });
     let line = format!("ONCE {id} 1 1 INCR k");
@@ -148,8 +144,7 @@ fn a_shard_without_sessions_writes_what_it_wrote_before() {
     use crate::server::{Kv, KvSessions};
     use coracle_engine::{StateMachine, snapshot_chunks};
 
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     ask(&mut world, &client, "SET k v");
     let shard = ShardId(0);
     let image =
@@ -174,8 +169,7 @@ fn a_shard_without_sessions_writes_what_it_wrote_before() {
 
 #[test]
 fn the_keys_of_a_wrapped_command_are_found() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let keys = ask(&mut world, &client, "COMMAND GETKEYS ONCE 0-1 1 1 MSET {t}a 1 {t}b 2");
     assert_eq!(keys, "*2\r\n$4\r\n{t}a\r\n$4\r\n{t}b\r\n");
     let none = ask(&mut world, &client, "COMMAND GETKEYS ONCE 0-1 1 1 PING x");

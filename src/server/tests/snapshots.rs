@@ -7,8 +7,7 @@ use super::world::{World, command, view};
 
 #[test]
 fn a_background_save_asks_for_a_snapshot_of_every_shard_of_the_core() {
-    let mut world = World::new(view(4, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(4, 1));
     let started = "+Background saving started\r\n";
     assert_eq!(world.ask(&client, &command("BGSAVE")), started);
     assert_eq!(world.snapshots, [0, 1, 2, 3].map(ShardId), "led or not");
@@ -21,8 +20,7 @@ fn a_background_save_asks_for_a_snapshot_of_every_shard_of_the_core() {
 
 #[test]
 fn info_and_lastsave_tell_of_snapshots() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     assert_eq!(world.ask(&client, &command("LASTSAVE")), ":0\r\n");
     change_counters(&world.core, |counters| {
         counters.snapshots = 5;

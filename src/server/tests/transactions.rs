@@ -5,13 +5,9 @@ use std::time::Duration;
 use coracle_engine::core::testing::change_view;
 use coracle_engine::{NodeId, ProposeError, ShardId, Term};
 
-use super::world::{TestClient, World, command, view};
+use super::world::{TestClient, World, command, pipeline, view};
 use crate::server::kv::op::{Encoder, Fence, Head, Op, Payload, Steps, Write};
 use crate::server::limits::QUEUED_BYTES_PER_CORE_MAX;
-
-fn pipeline(lines: &[&str]) -> Vec<u8> {
-    lines.iter().flat_map(|line| command(line)).collect()
-}
 
 fn ask(world: &mut World, client: &TestClient, lines: &[&str]) -> String {
     world.ask(client, &pipeline(lines))
@@ -19,8 +15,7 @@ fn ask(world: &mut World, client: &TestClient, lines: &[&str]) -> String {
 
 #[test]
 fn a_transaction_is_one_entry_with_all_its_replies() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = [
         "MULTI",
         "SET k 1",
@@ -48,8 +43,7 @@ fn a_transaction_is_one_entry_with_all_its_replies() {
 
 #[test]
 fn a_transaction_that_only_reads_is_a_query() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = ["SET {t}a 1", "MULTI", "GET {t}a", "MGET {t}a {t}b", "EXEC"];
     let reply = ask(&mut world, &client, &sent);
     assert!(reply.ends_with("*2\r\n$1\r\n1\r\n*2\r\n$1\r\n1\r\n$-1\r\n"), "{reply}");
@@ -64,8 +58,7 @@ fn a_transaction_that_only_reads_is_a_query() {
 
 #[test]
 fn what_is_refused_before_exec_has_nothing_done() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     let abort = "-EXECABORT Transaction discarded because of previous errors.\r\n";
     for (line, error) in [
         ("NOSUCH a", "-ERR unknown command 'NOSUCH'"),
@@ -91,8 +84,7 @@ fn what_is_refused_before_exec_has_nothing_done() {
 
 #[test]
 fn commands_about_transactions_in_the_wrong_place_get_the_errors_of_redis() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     assert_eq!(ask(&mut world, &client, &["EXEC"]), "-ERR EXEC without MULTI\r\n");
     assert_eq!(ask(&mut world, &client, &["DISCARD"]), "-ERR DISCARD without MULTI\r\n");
     assert_eq!(
@@ -185,8 +177,7 @@ fn flushall_is_noticed_at_every_step_of_watch() {
 
 #[test]
 fn exec_fails_after_a_watch_that_failed() {
-    let mut world = World::new(view(2, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(2, 1));
     let transaction = ["MULTI", "SET a 1", "EXEC"];
     let check = |world: &mut World, why: &str| {
         assert_eq!(ask(world, &client, &["WATCH a"]), "+OK\r\n");
@@ -243,8 +234,7 @@ fn queued_commands_are_limited_per_core_and_freed_when_one_is_refused() {
 
 #[test]
 fn commands_of_the_connection_run_only_if_the_transaction_is_applied() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let transaction = ["MULTI", "CLIENT SETNAME new", "SET k v", "EXEC", "CLIENT GETNAME"];
     ask(&mut world, &client, &["WATCH k"]);
     world.term = Term(2);
@@ -258,8 +248,7 @@ fn commands_of_the_connection_run_only_if_the_transaction_is_applied() {
 
 #[test]
 fn with_one_shard_keys_may_have_different_slots() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     let sent = ["MSET a 1 b 2", "RENAME b c", "WATCH a c", "MULTI", "INCR a", "MGET a b c", "EXEC"];
     let reply = ask(&mut world, &client, &sent);
     assert!(reply.ends_with("*2\r\n:2\r\n*3\r\n$1\r\n2\r\n$-1\r\n$1\r\n2\r\n"), "{reply}");
@@ -272,8 +261,7 @@ fn with_one_shard_keys_may_have_different_slots() {
 
 #[test]
 fn a_watched_key_that_expires_has_nothing_done() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     for (key, expected) in [("k", "*-1\r\n"), ("{k}gone", "*1\r\n+OK\r\n")] {
         ask(&mut world, &client, &["SET k v PX 1000", &format!("WATCH {key}")]);
         world.advance(Duration::from_millis(1500));
@@ -284,8 +272,7 @@ fn a_watched_key_that_expires_has_nothing_done() {
 
 #[test]
 fn a_change_of_leaders_ends_what_was_watched() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     ask(&mut world, &client, &["WATCH k"]);
     change_view(&world.core, |view| view.leaders[0] = (Term(3), Some(NodeId(2))));
     let reply = ask(&mut world, &client, &["MULTI", "SET k v", "EXEC"]);
@@ -300,8 +287,7 @@ fn a_change_of_leaders_ends_what_was_watched() {
 
 #[test]
 fn no_transaction_is_written_while_a_member_could_not_apply_it() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     for (protocol, why) in [(Some(5), "runs a version without"), (None, "has not said yet")] {
         change_view(&world.core, |view| view.members[2].protocol = protocol);
         let reply = ask(&mut world, &client, &["MULTI", "SET k v", "EXEC", "GET k"]);
@@ -315,8 +301,7 @@ fn no_transaction_is_written_while_a_member_could_not_apply_it() {
 
 #[test]
 fn a_transaction_whose_outcome_is_unknown_says_so() {
-    let mut world = World::new(view(1, 1));
-    let client = world.connect();
+    let (mut world, client) = World::with_client(view(1, 1));
     world.refuses_proposals = Some(ProposeError::OutcomeUnknown { shard: ShardId(0) });
     let reply = ask(&mut world, &client, &["MULTI", "SET k v", "EXEC"]);
     assert!(reply.contains("+QUEUED\r\n-UNKNOWN "), "{reply}");

@@ -327,6 +327,13 @@ impl World {
         Self::with_options(view, ServerOptions::default())
     }
 
+    /// Creates a world with one connected client.
+    pub(super) fn with_client(view: ClusterView) -> (Self, TestClient) {
+        let mut world = Self::new(view);
+        let client = world.connect();
+        (world, client)
+    }
+
     pub(super) fn with_options(view: ClusterView, options: ServerOptions) -> Self {
         let pool = LocalPool::new();
         let clock = Rc::new(Clock::default());
@@ -487,4 +494,9 @@ pub(super) fn request(words: &[&[u8]]) -> Vec<u8> {
 /// Encodes space-separated words as a request.
 pub(super) fn command(line: &str) -> Vec<u8> {
     request(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
+}
+
+/// Encodes several commands.
+pub(super) fn pipeline(lines: &[&str]) -> Vec<u8> {
+    lines.iter().flat_map(|line| command(line)).collect()
 }
