@@ -21,7 +21,7 @@ use crate::tiers::TiersError;
 use crate::tiers::cluster::{Cluster, Spec, server_beside_us};
 use crate::tiers::guard::StopSignal;
 use crate::tiers::monitor::{Monitor, rss_bytes};
-use coracle_testkit::slots::SLOTS;
+use coracle_resp::slots::SLOTS;
 
 /// Interval between polls for the leaders. With thousands of shards, each poll costs the node and
 /// this program about ten milliseconds.

@@ -14,8 +14,8 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use coracle_testkit::connection::Connection;
-use coracle_testkit::resp::{Reply, encode, encode_command};
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::{Reply, encode, encode_command};
 use serde::Serialize;
 use thiserror::Error;
 

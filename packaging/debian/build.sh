@@ -11,8 +11,9 @@ cd "$here/../.."
 command -v dpkg-shlibdeps >/dev/null || { echo "dpkg-shlibdeps is missing: apt-get install dpkg-dev" >&2; exit 1; }
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-crates=(-p coracle -p coracle-tools -p coracle-bench)
-[ -n "${BIN:-}" ] || cargo build --locked --release "${crates[@]}" --bin 'coracle*'
+# Without its default features, coracle-tools has only coraclectl.
+crates=(-p coracle -p coracle-tools -p coracle-bench --no-default-features --features coracle/default)
+[ -n "${BIN:-}" ] || cargo build --locked --release "${crates[@]}"
 bin=${BIN:-$target/release}
 version=$("$bin/coracle" --version | cut -d' ' -f2)-${REVISION:-1}
 architecture=$(dpkg --print-architecture)

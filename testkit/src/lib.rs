@@ -1,8 +1,9 @@
-//! Utilities shared by the simulator, the load tester and the process-level tests. This crate does
-//! not depend on Coracle, and sees only what any client sees.
+//! Utilities shared by the simulator and the process-level tests. This crate does not depend on
+//! Coracle, and sees only what any client sees.
 
-pub mod connection;
 pub mod history;
-pub mod process;
-pub mod resp;
-pub mod slots;
+
+#[doc(inline)]
+pub use coracle_process as process;
+#[doc(inline)]
+pub use coracle_resp::{connection, resp, slots};

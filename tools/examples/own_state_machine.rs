@@ -19,7 +19,7 @@ use coracle_engine::{
     Apply, BufferedSnapshot, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
     StateMachine,
 };
-use coracle_tools::sim::{Ask, Campaign, Outcome, Plan, Request, Then, Workload, run};
+use coracle_sim::{Ask, Campaign, Outcome, Plan, Request, Then, Workload, run};
 
 const ACCOUNTS: u8 = 5;
 const BALANCE_AT_FIRST: u64 = 100;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use coracle::tls::{Connector, ConnectorArgs, Stream};
 use coracle::{CredentialsError, Secret};
-use coracle_testkit::connection::Connection;
-use coracle_testkit::resp::encode_auth;
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::encode_auth;
 
 /// Command-line flags for a server that requires TLS or a login.
 #[derive(clap::Args, Clone, Debug)]

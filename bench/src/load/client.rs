@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 
 use coracle::tls::Stream;
-use coracle_testkit::resp::{self, Reply, RespError};
+use coracle_resp::resp::{self, Reply, RespError};
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use thiserror::Error;

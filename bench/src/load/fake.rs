@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use coracle_testkit::resp::{Reply, parse};
+use coracle_resp::resp::{Reply, parse};
 
 /// The server's reaction to one command.
 pub enum Act {

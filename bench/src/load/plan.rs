@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_testkit::slots::SLOTS;
+use coracle_resp::slots::SLOTS;
 
 use super::topology::Topology;
 use super::workload::{Codec, KeySpace};

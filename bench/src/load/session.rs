@@ -19,8 +19,8 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use coracle_testkit::resp::Reply;
-use coracle_testkit::slots::parse_moved;
+use coracle_resp::resp::Reply;
+use coracle_resp::slots::parse_moved;
 use mio::event::Event;
 use mio::{Registry, Token};
 

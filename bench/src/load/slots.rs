@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-use coracle_testkit::slots::{SLOTS, SlotRange};
+use coracle_resp::slots::{SLOTS, SlotRange};
 
 /// A small integer that identifies a server address during a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

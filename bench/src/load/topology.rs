@@ -13,8 +13,8 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_testkit::resp::Reply;
-use coracle_testkit::slots::{SLOTS, SlotRange, SlotsError, named_ranges, parse_cluster_slots};
+use coracle_resp::resp::Reply;
+use coracle_resp::slots::{SLOTS, SlotRange, SlotsError, named_ranges, parse_cluster_slots};
 use thiserror::Error;
 
 use super::access::Access;

@@ -228,7 +228,7 @@ impl Random {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use coracle_testkit::resp::{Reply, parse};
+    use coracle_resp::resp::{Reply, parse};
 
     fn value_of(codec: &Codec, key: u32, sequence: u64) -> Vec<u8> {
         let mut out = Vec::new();

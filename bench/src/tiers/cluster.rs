@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use coracle_testkit::process::Process;
+use coracle_process::Process;
 
 use super::TiersError;
 use super::control::Control;

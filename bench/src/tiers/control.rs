@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use coracle::server::slot_of;
-use coracle_testkit::connection::Connection;
-use coracle_testkit::resp::Reply;
-use coracle_testkit::slots::{SLOTS, SlotRange, parse_moved};
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::Reply;
+use coracle_resp::slots::{SLOTS, SlotRange, parse_moved};
 
 use super::TiersError;
 use crate::load::access::Access;

@@ -4,7 +4,7 @@
 //! SIGINT, SIGTERM and SIGHUP are blocked in all threads. A dedicated thread receives them and sets
 //! a flag that every wait checks, so the program unwinds normally, stops its processes and removes
 //! its directory. A second signal exits immediately, and the child processes die with the program
-//! ([`coracle_testkit::process`]).
+//! ([`coracle_process`]).
 
 #![allow(unsafe_code, reason = "the signal mask")]
 

@@ -242,3 +242,21 @@ fn shard_of(node: NodeId, leads: bool, replica: &ReplicaInfo) -> Shard {
         halted: BTreeMap::new(),
     }
 }
+
+/// Returns the status of an idle node, which tests adapt to their needs.
+#[cfg(test)]
+pub(crate) fn blank_status() -> NodeStatus {
+    NodeStatus {
+        cluster_uuid: None,
+        waits_for: None,
+        cluster: "test".to_owned(),
+        node: 1,
+        version: String::new(),
+        shards: 1,
+        election_timeout_ms: 500,
+        drained: false,
+        stalled: false,
+        settings: BTreeMap::new(),
+        cores: Vec::new(),
+    }
+}

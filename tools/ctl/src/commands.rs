@@ -647,9 +647,9 @@ fn settings(session: &mut Session, nodes: &[NodeId]) -> Result<Done, CtlError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::super::cluster::Node;
+    use super::super::cluster::{Node, blank_status};
     use super::*;
-    use coracle::admin::protocol::{MemberInfo, NodeStatus};
+    use coracle::admin::protocol::MemberInfo;
 
     /// Returns a cluster with these members, none of which responds.
     fn cluster(members: &[u64]) -> Cluster {
@@ -666,22 +666,9 @@ mod tests {
                 up: false,
             }
         };
-        let status = NodeStatus {
-            cluster_uuid: None,
-            waits_for: None,
-            cluster: "test".to_owned(),
-            node: 1,
-            version: String::new(),
-            shards: 1,
-            election_timeout_ms: 500,
-            drained: false,
-            stalled: false,
-            settings: BTreeMap::new(),
-            cores: Vec::new(),
-        };
         let node =
             |id: &u64| (NodeId(*id), Node { member: member(*id), heard: Err(String::new()) });
-        Cluster::new(&status, members.iter().map(node).collect())
+        Cluster::new(&blank_status(), members.iter().map(node).collect())
     }
 
     /// `remove 9` must not report success if node 9 was never a member.

@@ -422,16 +422,8 @@ mod tests {
     fn only_a_node_that_names_another_cluster_is_foreign() {
         let status = |uuid: Option<&str>| NodeStatus {
             cluster_uuid: uuid.map(str::to_owned),
-            waits_for: None,
             cluster: "coracle".to_owned(),
-            node: 1,
-            version: String::new(),
-            shards: 1,
-            election_timeout_ms: 500,
-            drained: false,
-            stalled: false,
-            settings: BTreeMap::new(),
-            cores: Vec::new(),
+            ..crate::cluster::blank_status()
         };
         for (ours, theirs, expected) in [
             (Some("a"), Some("b"), true),

@@ -128,14 +128,12 @@ pub fn status(cluster: &Cluster) -> String {
         uuid_line(cluster)
     );
     text += &table(&heads, &[0, 2, 3, 4, 5, 6, 7], &rows);
-    let problems = problems(cluster);
-    if !problems.is_empty() {
-        text += "\n";
-    }
-    for problem in problems {
-        let _ = writeln!(text, "{problem}"); // writing to a `String` cannot fail
-    }
-    text
+    text + &paragraph(&problems(cluster))
+}
+
+/// Formats `lines` after an empty line. Returns an empty string if there are none.
+pub(crate) fn paragraph(lines: &[String]) -> String {
+    if lines.is_empty() { String::new() } else { format!("\n{}\n", lines.join("\n")) }
 }
 
 /// Formats the cluster UUID, which distinguishes clusters with the same name.

@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_program_is_heard_and_ends_with_its_owner() {
-        let log = std::env::temp_dir().join(format!("testkit-process-{}", std::process::id()));
+        let log = std::env::temp_dir().join(format!("coracle-process-{}", std::process::id()));
         fs::write(&log, "old\n").unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "echo new; exec sleep 600"]);

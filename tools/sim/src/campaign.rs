@@ -1,13 +1,10 @@
 //! Runs many seeds in parallel, sums up the results and shrinks failures.
 
-use std::any::Any;
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::plan::Plan;
@@ -17,24 +14,28 @@ use super::shrink::{Shrunk, shrink};
 use super::workload::Workload;
 use super::world::World;
 
+pub use super::runner::{Runner, run_caught};
+
+/// Name of the counter for runs of the connection layer.
+pub(crate) const CONNECTION_RUNS: &str = "connections.runs";
+
 /// One in this many seeds is run twice to check determinism.
 const REPEATED_ONE_IN: u64 = 100;
 
 /// Maximum number of runs that [`Campaign::check`] spends on shrinking.
 const SHRINK_RUNS_MAX: u32 = 300;
 
-/// A function that runs a plan. The second argument enables the readable event log.
-pub type Runner<'a> = dyn Fn(&Plan, bool) -> Report + Sync + 'a;
-
 /// A range of seeds to run. The default runs the first 1000 seeds on all cores, and continues after
 /// a failure.
 ///
 /// ```no_run
-/// # use coracle_tools::sim::{Campaign, kv::KvWorkload};
+/// # use coracle_sim::{Campaign, Settings, Workload, World};
 /// # use std::time::Duration;
+/// # fn test<W: Workload>(make_workload: fn(&Settings, &World) -> W) {
 /// let campaign = Campaign { time: Some(Duration::from_secs(60)), ..Campaign::of(10_000) };
-/// let total = campaign.check(KvWorkload::make).unwrap_or_else(|found| panic!("{found}"));
+/// let total = campaign.check(make_workload).unwrap_or_else(|found| panic!("{found}"));
 /// println!("{total}");
+/// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Campaign {
@@ -135,7 +136,7 @@ impl Total {
     /// Returns the number of seeds that ran the connection layer.
     #[must_use]
     pub fn connection_seeds(&self) -> u64 {
-        self.faults.get(super::connections::RUNS).copied().unwrap_or(0)
+        self.faults.get(CONNECTION_RUNS).copied().unwrap_or(0)
     }
 
     /// Returns the number of seeds that ran batches.
@@ -265,64 +266,4 @@ fn run_seed(plan: &Plan, runner: &Runner<'_>) -> (Report, bool) {
         }
     }
     (report, repeated)
-}
-
-/// Runs a plan, and reports a panic (a failed assertion in the product) as an ordinary failure.
-pub fn run_caught(plan: &Plan, runner: &Runner<'_>, story: bool) -> Report {
-    keep_panics();
-    PANIC.set(Panic::Kept(None));
-    let outcome = catch_unwind(AssertUnwindSafe(|| runner(plan, story)));
-    let kept = PANIC.replace(Panic::Printed);
-    match outcome {
-        Ok(report) => report,
-        Err(payload) => {
-            let message = match kept {
-                Panic::Kept(Some(message)) => message,
-                _ => text_of(&*payload),
-            };
-            let failure = Failure { invariant: "panic".to_owned(), message, at: Duration::ZERO };
-            Report { failure: Some(failure), ..Report::default() }
-        }
-    }
-}
-
-/// How panic messages are handled.
-enum Panic {
-    /// The message is printed immediately, as usual.
-    Printed,
-    /// The message is captured for the report. Holds the message and its location after a panic.
-    Kept(Option<String>),
-}
-
-thread_local! {
-    static PANIC: RefCell<Panic> = const { RefCell::new(Panic::Printed) };
-}
-
-/// Installs a panic hook that captures messages on threads that are running a plan.
-fn keep_panics() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |info: &PanicHookInfo<'_>| {
-            let kept = PANIC.with_borrow_mut(|panic| {
-                let Panic::Kept(message) = panic else { return false };
-                let place = info.location().map_or_else(String::new, |at| format!(" at {at}"));
-                *message = Some(format!("{}{place}", text_of(info.payload())));
-                true
-            });
-            if !kept {
-                usual(info);
-            }
-        }));
-    });
-}
-
-fn text_of(payload: &(dyn Any + Send)) -> String {
-    if let Some(text) = payload.downcast_ref::<&str>() {
-        (*text).to_owned()
-    } else if let Some(text) = payload.downcast_ref::<String>() {
-        text.clone()
-    } else {
-        "a panic without a message".to_owned()
-    }
 }

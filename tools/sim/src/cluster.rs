@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle::server::{Server, ServerOptions};
 use coracle_engine::core::{
     Core, CoreConfig, CoreHandle, Mailbox, MemberUpdate, MembershipEvents, MembershipQueue,
     OpenError, RemoteCore,
@@ -103,8 +102,8 @@ pub struct Cluster {
     checks: Checks,
     machines: Rc<dyn Fn(NodeId, ShardId) -> Box<dyn StateMachine>>,
     random: Rng,
-    /// Whether each core runs the RESP server.
-    serves: bool,
+    /// Spawns a server for clients on a core. If set, it is called for every core that starts.
+    pub start_server: Option<fn(&SimEnv, CoreHandle)>,
     /// The time before which no core learns that the upgrade is complete.
     upgrade_at: Duration,
 }
@@ -151,14 +150,9 @@ impl Cluster {
             checks: checks.clone(),
             machines,
             random: world.rng_for("cluster"),
-            serves: false,
+            start_server: None,
             upgrade_at: Duration::ZERO,
         }
-    }
-
-    /// Runs the RESP server on every core that starts from now on.
-    pub fn serve_clients(&mut self) {
-        self.serves = true;
     }
 
     /// Keeps all cores in the middle of an upgrade until `time`, so that they write records of the
@@ -320,7 +314,7 @@ impl Cluster {
         let env =
             SimEnv::new(self.world.clone(), self.net.clone(), place, node.clock.clone(), random);
         let memory_limit = MemoryLimit::default();
-        if self.serves && self.random.u8(..4) == 0 {
+        if self.start_server.is_some() && self.random.u8(..4) == 0 {
             self.world
                 .spawn(process, vary_limit(env.clone(), self.world.clone(), memory_limit.clone()));
         }
@@ -341,16 +335,16 @@ impl Cluster {
             let env = SimEnv::new(world, net, (host, process), node.clock.clone(), random);
             let disk = node.disks[core].clone();
             let (report, checks) = (node.report.clone(), self.checks.clone());
-            let (machines, id, serves) = (self.machines.clone(), node.id, self.serves);
+            let (machines, id, start_server) = (self.machines.clone(), node.id, self.start_server);
             let memory_limit = memory_limit.clone();
             self.world.spawn(process, async move {
                 match Core::open(env.clone(), disk, config, &|shard| machines(id, shard)).await {
                     Ok(mut opened) => {
                         opened.observe(checks.observer());
                         report.handles.borrow_mut()[core] = Some(opened.handle());
-                        if serves {
+                        if let Some(start_server) = start_server {
                             opened.limit_memory(memory_limit);
-                            env.spawn(serve(env.clone(), opened.handle()));
+                            start_server(&env, opened.handle());
                         }
                         opened.run().await;
                         report.ended.set(report.ended.get() + 1);
@@ -631,11 +625,6 @@ async fn vary_limit(env: SimEnv, world: World, limit: MemoryLimit) {
         env.sleep(Duration::from_millis(env.random() % 600)).await;
     }
     limit.set_bytes(0);
-}
-
-async fn serve(env: SimEnv, core: CoreHandle) {
-    let server = Server::bind(env, core.clone(), ServerOptions::default()).await;
-    server.expect("the client port of a core is free").run(core.stopping()).await;
 }
 
 fn refusal(error: &OpenError) -> Refusal {

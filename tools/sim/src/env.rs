@@ -4,10 +4,8 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::io;
 use std::rc::Rc;
-use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coracle::ClientEnv;
 use coracle_engine::env::Env;
 use fastrand::Rng;
 
@@ -44,18 +42,6 @@ impl SimEnv {
     ) -> Self {
         let random = RefCell::new(random);
         Self(Rc::new(Inner { world, net, host, process, clock, random }))
-    }
-}
-
-impl ClientEnv for SimEnv {
-    fn instant(&self) -> Instant {
-        // Only differences between instants matter, so any origin gives the same run.
-        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        *ORIGIN + self.now()
-    }
-
-    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
-        Ok(vec![format!("{host}:{port}")])
     }
 }
 

@@ -7,6 +7,9 @@
 //!
 //! The Raft core, the shard loop, the frame codec, the links between nodes and the log are the real
 //! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
+//!
+//! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
+//! `connections` and `scope`). Without it, this crate depends only on the engine and the log.
 
 pub mod batches;
 pub mod campaign;
@@ -14,16 +17,21 @@ pub mod checks;
 mod client;
 mod clock;
 mod cluster;
+#[cfg(feature = "server")]
 pub mod connections;
 pub mod disk;
 mod env;
+mod forward;
 pub mod full_log;
+#[cfg(feature = "server")]
 pub mod kv;
 mod members;
 pub mod net;
 pub mod plan;
 pub mod program;
 pub mod run;
+mod runner;
+#[cfg(feature = "server")]
 pub mod scope;
 pub mod sealed;
 pub mod sessions;
@@ -43,6 +51,7 @@ pub use campaign::{Campaign, Counterexample, Failed, Total};
 pub use client::Tally;
 pub use plan::Plan;
 pub use run::{Failure, Report, run};
+#[cfg(feature = "server")]
 pub use scope::Scope;
 pub use settings::Settings;
 pub use workload::{Ask, Outcome, Request, Then, Workload};

@@ -342,7 +342,7 @@ impl Plan {
         Self { seed, settings, faults }
     }
 
-    /// Draws a plan for a run of the [connection layer](super::connections): a small cluster, a
+    /// Draws a plan for a run of the connection layer: a small cluster, a
     /// short time, and busy clients.
     #[must_use]
     pub fn draw_for_connections(seed: u64) -> Self {

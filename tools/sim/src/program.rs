@@ -10,12 +10,14 @@ use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::{
     Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine,
 };
 use serde::{Deserialize, Serialize};
+
+use super::forward::forward;
 
 /// A bug in a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,25 +91,7 @@ impl StateMachine for Programmed {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.inner.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.inner.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.inner.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.inner.memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.inner.memory_growth(payload)
-    }
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.inner.snapshot()

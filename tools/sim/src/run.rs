@@ -38,7 +38,6 @@ use fastrand::Rng;
 use super::checks::decides;
 use super::client::{Clients, Tally};
 use super::cluster::{Cluster, Health, NodeEvent};
-use super::connections::Users;
 use super::disk::SimDevice;
 use super::full_log;
 use super::net::{FrameRates, HostId, Net, NetWeather};
@@ -126,7 +125,7 @@ fn run_alone(name: &str, scenario: Scenario, plan: &Plan, story: bool) -> Report
     report
 }
 
-/// Clients of a [scope](super::Scope) that work in place of those of the workload.
+/// Clients of a special kind of run, which work in place of those of the workload.
 pub(super) trait ScopeClients {
     /// Starts clients numbered from `first`, each for up to `rounds` rounds before `end`.
     fn start(&self, first: u32, rounds: u32, end: Duration);
@@ -136,24 +135,6 @@ pub(super) trait ScopeClients {
     fn take_wrong(&self) -> Option<(&'static str, String)>;
     /// Returns the outcome counts of the requests so far.
     fn tally(&self) -> Tally;
-}
-
-impl ScopeClients for Rc<Users> {
-    fn start(&self, first: u32, rounds: u32, end: Duration) {
-        Users::start(self, first, rounds, end);
-    }
-
-    fn are_done(&self) -> bool {
-        Users::are_done(self)
-    }
-
-    fn take_wrong(&self) -> Option<(&'static str, String)> {
-        Users::take_wrong(self).map(|wrong| (wrong.invariant, wrong.message))
-    }
-
-    fn tally(&self) -> Tally {
-        Users::tally(self)
-    }
 }
 
 /// Makes the clients of a scope, if it has its own, before any node starts.
@@ -195,7 +176,7 @@ pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, stor
         }
         alone.push(report);
     }
-    let mut report = run_cluster(plan, make, &|_, _| None, story);
+    let mut report = run_with_clients(plan, make, &|_, _, _| None, story);
     for other in alone {
         report.trace_hash ^= other.trace_hash;
         report.polls += other.polls;
@@ -204,21 +185,6 @@ pub fn run<W: Workload>(plan: &Plan, make: &dyn Fn(&Settings, &World) -> W, stor
         }
     }
     report
-}
-
-/// Runs the cluster of a plan. If `users` returns clients, the nodes run the RESP server for them.
-pub(super) fn run_cluster<W: Workload>(
-    plan: &Plan,
-    make: &dyn Fn(&Settings, &World) -> W,
-    users: &dyn Fn(&W, &Net) -> Option<Rc<Users>>,
-    story: bool,
-) -> Report {
-    let clients = |workload: &W, net: &Net, cluster: &Rc<RefCell<Cluster>>| {
-        let users = users(workload, net)?;
-        cluster.borrow_mut().serve_clients();
-        Some(Box::new(users) as Box<dyn ScopeClients>)
-    };
-    run_with_clients(plan, make, &clients, story)
 }
 
 /// Runs the cluster of a plan, without the log-only scenarios.

@@ -2,10 +2,12 @@
 //! many real formats. The files of two shards then often have the same length and checksum, so a
 //! node can detect a mix-up only by their labels.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use coracle_engine::hook::LeaderHook;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
+
+use super::forward::forward;
 
 const PAGE_BYTES: usize = 16 << 10;
 
@@ -21,25 +23,7 @@ impl StateMachine for Sealed {
         self.0.apply_run(run, scratch);
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.0.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.0.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.0.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.0.memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.0.memory_growth(payload)
-    }
+    forward!(0: query, read, frees_space, memory_bytes, memory_growth);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(Sealing(self.0.snapshot()?)))

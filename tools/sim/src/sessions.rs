@@ -25,9 +25,7 @@ use coracle_engine::session::{
 use coracle_engine::{ShardId, StateMachine};
 use fastrand::Rng;
 
-use super::kv::KvWorkload;
 use super::settings::{Settings, log_uniform, one_of};
-use super::timers::WithTimers;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
@@ -124,14 +122,6 @@ enum Aside {
     Copy { reply: Option<Bytes> },
     /// A resumed request whose outcome was already reported to the workload as unknown.
     Resumed(RequestId),
-}
-
-impl WithSessions<WithTimers<KvWorkload>> {
-    /// Creates clients of the key-value server, some of which set timers.
-    pub fn make(settings: &Settings, world: &World) -> Self {
-        let inner = WithTimers::over(KvWorkload::make(settings, world), settings, world);
-        Self::over(inner, settings, world)
-    }
 }
 
 impl<W: Workload> WithSessions<W> {

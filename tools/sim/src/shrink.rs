@@ -1,8 +1,8 @@
 //! Shrinks a failing plan to the parts that its failure needs.
 
-use super::campaign::{Runner, run_caught};
 use super::plan::{Plan, Timed};
 use super::run::{Failure, Report};
+use super::runner::{Runner, run_caught};
 
 /// A shrunk plan and its failure.
 #[derive(Clone, Debug)]

@@ -30,6 +30,7 @@ use coracle_engine::{
 use fastrand::Rng;
 
 use super::clock::UNIX_START_MS;
+use super::forward::forward;
 use super::settings::{Settings, log_uniform, one_of};
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
@@ -390,17 +391,7 @@ impl StateMachine for Receiver {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.inner.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.inner.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.inner.frees_space(payload)
-    }
+    forward!(inner: query, read, frees_space);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.inner.snapshot()
@@ -443,17 +434,7 @@ impl StateMachine for Caller {
         self.timers.apply_run(run, scratch);
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.timers.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.timers.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.timers.frees_space(payload)
-    }
+    forward!(timers: query, read, frees_space);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.timers.snapshot()

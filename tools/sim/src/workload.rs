@@ -14,7 +14,7 @@
 //!
 //! use bytes::{BufMut, Bytes, BytesMut};
 //! use coracle_engine::{Apply, ShardId, StateMachine};
-//! use coracle_tools::sim::{Ask, Campaign, Outcome, Request, Then, Workload};
+//! use coracle_sim::{Ask, Campaign, Outcome, Request, Then, Workload};
 //!
 //! #[derive(Default)]
 //! struct Counter(u64);

@@ -230,7 +230,7 @@ impl Trials<'_> {
     /// Returns the cargo arguments that select the tests for a mutant in `part`.
     fn selection(&self, part: Part) -> &'static [&'static str] {
         match self.options.with {
-            With::WalOnly => &["-p", "coracle-tools", "--lib", "wal_only::tests::the_log"],
+            With::WalOnly => &["-p", "coracle-sim", "--lib", "wal_only::tests::the_log"],
             _ => test_selection(part),
         }
     }

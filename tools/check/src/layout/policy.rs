@@ -17,8 +17,14 @@ pub struct Crate {
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
     Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
-    // Used by tests, the load tester and the simulator. It is independent of Coracle.
-    Crate { dir: "testkit", package: "coracle-testkit", may_use: &[] },
+    // These three are independent of Coracle. No installed program may depend on the test kit.
+    Crate { dir: "resp", package: "coracle-resp", may_use: &[] },
+    Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
+    Crate {
+        dir: "testkit",
+        package: "coracle-testkit",
+        may_use: &["coracle-resp", "coracle-process"],
+    },
     Crate {
         dir: ".",
         package: "coracle",
@@ -26,16 +32,34 @@ pub const CRATES: &[Crate] = &[
     },
     Crate { dir: "python", package: "coracle-python", may_use: &["coracle"] },
     Crate { dir: "tools/check", package: "coracle-check", may_use: &[] },
-    // Simulated clients use the server's real state machine.
+    Crate {
+        dir: "tools/ctl",
+        package: "coracle-ctl",
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp"],
+    },
+    // With the feature `server`, simulated clients use the server's real state machine.
+    Crate {
+        dir: "tools/sim",
+        package: "coracle-sim",
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-testkit"],
+    },
+    // Only the tests of this package use the test kit.
     Crate {
         dir: "tools",
         package: "coracle-tools",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-testkit"],
+        may_use: &[
+            "coracle-wal",
+            "coracle-engine",
+            "coracle",
+            "coracle-ctl",
+            "coracle-sim",
+            "coracle-testkit",
+        ],
     },
     Crate {
         dir: "bench",
         package: "coracle-bench",
-        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-testkit"],
+        may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-process"],
     },
     // A separate crate, so that the reference implementation and its dependencies are built only
     // for this comparison.

@@ -11,11 +11,11 @@ use coracle::{NodeId, ShardId};
 use indicatif::ProgressBar;
 
 use super::{FORMAT, Manifest, checksum_of, unix_ms};
-use crate::ctl::client::{AdminClient, CallError, unexpected};
-use crate::ctl::cluster::Cluster;
-use crate::ctl::new_file::NewFile;
-use crate::ctl::session::Session;
-use crate::ctl::{CtlError, rdb};
+use crate::client::{AdminClient, CallError, unexpected};
+use crate::cluster::Cluster;
+use crate::new_file::NewFile;
+use crate::session::Session;
+use crate::{CtlError, rdb};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 

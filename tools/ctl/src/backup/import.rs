@@ -11,10 +11,10 @@ use serde_json::json;
 use super::redis::{Server, Url};
 use super::target::{Target, TargetArgs};
 use super::{note_on, unix_ms};
-use crate::ctl::rdb::{Key, Reader, Record};
-use crate::ctl::session::Session;
-use crate::ctl::show::count_of;
-use crate::ctl::{CtlError, Done};
+use crate::rdb::{Key, Reader, Record};
+use crate::session::Session;
+use crate::show::count_of;
+use crate::{CtlError, Done};
 
 /// The arguments of `import`.
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub struct ImportArgs {
     target: TargetArgs,
 }
 
-pub(in crate::ctl) fn import(session: &mut Session, args: &ImportArgs) -> Result<Done, CtlError> {
+pub(crate) fn import(session: &mut Session, args: &ImportArgs) -> Result<Done, CtlError> {
     let mut target = Target::open(session, &args.target)?;
     let (mut sources, mut unsupported) = (Vec::new(), BTreeMap::<_, usize>::new());
     for name in &args.sources {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use coracle::Secret;
 use coracle::config::host_port;
 use coracle::tls::Connector;
-use coracle_testkit::connection::Connection;
+use coracle_resp::connection::Connection;
 
-use crate::ctl::CtlError;
-use crate::ctl::client::open_stream;
-use crate::ctl::session::Session;
+use crate::CtlError;
+use crate::client::open_stream;
+use crate::session::Session;
 
 /// Maximum length of a line that precedes the `SYNC` payload.
 const LINE_BYTES_MAX: u64 = 4096;

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coracle::server::slot_of;
-use coracle_testkit::connection::Connection;
-use coracle_testkit::resp::{Reply, encode};
-use coracle_testkit::slots::{SLOTS, named_ranges};
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::{Reply, encode};
+use coracle_resp::slots::{SLOTS, named_ranges};
 
 use super::redis::{Server, Url};
-use crate::ctl::CtlError;
-use crate::ctl::rdb::Key;
-use crate::ctl::session::Session;
+use crate::CtlError;
+use crate::rdb::Key;
+use crate::session::Session;
 
 /// Maximum commands and bytes sent before replies are read. The replies fit in a connection's
 /// buffers.

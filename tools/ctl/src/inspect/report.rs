@@ -1,7 +1,5 @@
 //! The `coraclectl inspect` report on a whole data directory, as tables or as a JSON document.
 
-use std::fmt::Write as _;
-
 use coracle::membership::Configuration;
 use coracle::{ClusterUuid, CoreId, LogIndex, NodeId, ShardId};
 use coracle_engine::raft::VotingStatus;
@@ -9,7 +7,7 @@ use coracle_engine::stored::{StoredError, StoredShard};
 use coracle_wal::recovery::{Extent, Label};
 use serde_json::{Value, json};
 
-use super::super::show::{count_of, or_dash, shard_list, table};
+use super::super::show::{count_of, or_dash, paragraph, shard_list, table};
 use super::super::stored::{Stored, StoredLogs};
 
 /// Formats the reason why a core's directory cannot be read.
@@ -54,14 +52,7 @@ pub fn text(stored: &Stored) -> String {
         stored.shards().map(|(shard, core, found)| row(stored, shard, core, found)).collect();
     text += "\n";
     text += &table(&heads, &[0, 1, 2, 3, 4, 9], &rows);
-    let problems = problems(stored);
-    if !problems.is_empty() {
-        text += "\n";
-    }
-    for problem in problems {
-        let _ = writeln!(text, "{problem}"); // writing to a `String` cannot fail
-    }
-    text
+    text + &paragraph(&problems(stored))
 }
 
 fn row(stored: &Stored, shard: ShardId, core: CoreId, found: &StoredShard) -> Vec<String> {

@@ -5,7 +5,7 @@ use coracle::admin::protocol::MemberChange::{AddLearner, AddVoter, Remove};
 use coracle::admin::protocol::{FollowerState, MemberInfo, NodeStatus};
 
 use super::*;
-use crate::ctl::cluster::{Follower, Heard, Node};
+use crate::cluster::{Follower, Heard, Node};
 
 fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
@@ -207,17 +207,12 @@ fn after(now: &Shard, leader: NodeId, step: &Step) -> Shard {
 
 fn node(id: u64, priority: &str, drained: bool) -> Node {
     let status = NodeStatus {
-        cluster_uuid: None,
-        waits_for: None,
-        cluster: "test".to_owned(),
         node: id,
         version: "1".to_owned(),
         shards: 6,
-        election_timeout_ms: 500,
         drained,
-        stalled: false,
         settings: [("priority".to_owned(), priority.to_owned())].into(),
-        cores: Vec::new(),
+        ..crate::cluster::blank_status()
     };
     let (client, peer) = (format!("h:{id}"), format!("h:{id}"));
     let (version, removed, admin) = (0, false, None);

@@ -20,7 +20,7 @@ const TABLE_SIZES: u8 = 0xfb;
 const EXPIRY_S: u8 = 0xfd;
 
 #[derive(Debug, Error)]
-pub(in crate::ctl) enum RdbError {
+pub(crate) enum RdbError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("not an RDB file; decompress it if it is compressed, or create one in Redis with SAVE")]
@@ -41,14 +41,14 @@ pub(in crate::ctl) enum RdbError {
 type Result<T> = std::result::Result<T, RdbError>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::ctl) struct Key {
-    pub(in crate::ctl) name: Vec<u8>,
-    pub(in crate::ctl) value: Vec<u8>,
-    pub(in crate::ctl) deadline_ms: Option<u64>,
+pub(crate) struct Key {
+    pub(crate) name: Vec<u8>,
+    pub(crate) value: Vec<u8>,
+    pub(crate) deadline_ms: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::ctl) enum Record {
+pub(crate) enum Record {
     Key(Key),
     /// A key that Coracle cannot store, with the plural name of its kind.
     Unsupported(&'static str),
@@ -62,7 +62,7 @@ enum Length {
     Encoding(u8),
 }
 
-pub(in crate::ctl) struct Reader<R> {
+pub(crate) struct Reader<R> {
     input: R,
     position: u64,
     digest: Digest,
@@ -71,7 +71,7 @@ pub(in crate::ctl) struct Reader<R> {
 }
 
 impl<R: BufRead> Reader<R> {
-    pub(in crate::ctl) fn new(input: R) -> Result<Self> {
+    pub(crate) fn new(input: R) -> Result<Self> {
         let mut reader = Self { input, position: 0, digest: CRC.digest(), version: 0, database: 0 };
         let head: [u8; 9] = match reader.array() {
             Err(RdbError::CutOff(_)) => return Err(RdbError::NotRdb),
@@ -88,7 +88,7 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    pub(in crate::ctl) fn next(&mut self) -> Result<Record> {
+    pub(crate) fn next(&mut self) -> Result<Record> {
         let mut deadline_ms = None;
         loop {
             match self.byte()? {

@@ -5,20 +5,20 @@ use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
 
 use super::{CRC, DATABASE, Digest, END, EXPIRY_MS, STRING};
 
-pub(in crate::ctl) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     out: BufWriter<&'a File>,
     end: Mark,
 }
 
 /// A position that a writer can rewind to.
 #[derive(Clone)]
-pub(in crate::ctl) struct Mark {
+pub(crate) struct Mark {
     bytes: u64,
     digest: Digest,
 }
 
 impl<'a> Writer<'a> {
-    pub(in crate::ctl) fn new(empty: &'a File) -> io::Result<Self> {
+    pub(crate) fn new(empty: &'a File) -> io::Result<Self> {
         let mut writer = Self {
             out: BufWriter::with_capacity(1 << 20, empty),
             end: Mark { bytes: 0, digest: CRC.digest() },
@@ -28,7 +28,7 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    pub(in crate::ctl) fn key(
+    pub(crate) fn key(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -43,11 +43,11 @@ impl<'a> Writer<'a> {
         self.string(value)
     }
 
-    pub(in crate::ctl) fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> Mark {
         self.end.clone()
     }
 
-    pub(in crate::ctl) fn rewind(&mut self, mark: Mark) -> io::Result<()> {
+    pub(crate) fn rewind(&mut self, mark: Mark) -> io::Result<()> {
         self.out.seek(SeekFrom::Start(mark.bytes))?;
         self.out.get_ref().set_len(mark.bytes)?;
         self.end = mark;
@@ -55,7 +55,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Ends the file and returns its checksum.
-    pub(in crate::ctl) fn finish(mut self) -> io::Result<u64> {
+    pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.put(&[END])?;
         let checksum = self.end.digest.finalize();
         self.out.write_all(&checksum.to_le_bytes())?;

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::plan::ShardPlan;
 use super::{Recovery, Survivor};
-use crate::ctl::inspect::report::problems;
-use crate::ctl::show::{or_dash, shard_list, table};
+use crate::inspect::report::problems;
+use crate::show::{or_dash, shard_list, table};
 
 fn nodes(ids: impl IntoIterator<Item = NodeId>) -> String {
     ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(" ")

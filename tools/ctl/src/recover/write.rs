@@ -16,7 +16,7 @@ use futures_util::future::{Either, select};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{CtlError, Recovery, unfit};
-use crate::ctl::disk::FileDisk;
+use crate::disk::FileDisk;
 
 /// Range of segment sizes for a new log. The node creates later segments with its configured size.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;

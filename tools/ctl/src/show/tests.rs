@@ -1,4 +1,4 @@
-//! Compares the output for a sample cluster with the golden files in `testdata/ctl/`. Set
+//! Compares the output for a sample cluster with the golden files in `testdata/`. Set
 //! `UPDATE_GOLDEN=1` to regenerate them.
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +9,7 @@ use coracle::admin::protocol::{
 };
 
 use super::*;
-use crate::ctl::cluster::Heard;
+use crate::cluster::Heard;
 
 fn status_of(node: u64) -> NodeStatus {
     let core = CoreInfo {
@@ -103,7 +103,7 @@ fn cluster() -> Cluster {
 
 #[track_caller]
 fn is_golden(name: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/ctl").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         return std::fs::write(&path, text).unwrap();

@@ -15,12 +15,12 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, join_all, select};
 
 use super::ledger::{Ledger, Wrong, show};
-use crate::sim::checks::hash_bytes;
-use crate::sim::client::Tally;
-use crate::sim::cluster::{CLIENTS, Cluster};
-use crate::sim::run::ScopeClients;
-use crate::sim::settings::{Settings, log_uniform, one_of};
-use crate::sim::world::World;
+use crate::checks::hash_bytes;
+use crate::client::Tally;
+use crate::cluster::{CLIENTS, Cluster};
+use crate::run::ScopeClients;
+use crate::settings::{Settings, log_uniform, one_of};
+use crate::world::World;
 
 /// Number of commands after which a run sends only small batches. This bounds the run time of a
 /// seed.

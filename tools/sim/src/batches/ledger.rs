@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use coracle_engine::{BatchError, CommittedBatch, LogIndex, ProposeError, Replies, ShardId, Term};
 
-use crate::sim::checks::hash_bytes;
+use crate::checks::hash_bytes;
 
 /// The name of an invariant, and how it was violated.
 pub(super) type Wrong = (&'static str, String);

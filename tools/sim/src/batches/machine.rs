@@ -11,8 +11,8 @@ use coracle_engine::{
 use fastrand::Rng;
 
 use super::ledger::{Ledger, State};
-use crate::sim::settings::one_of;
-use crate::sim::world::World;
+use crate::settings::one_of;
+use crate::world::World;
 
 /// How much of a run a machine takes in one call.
 #[derive(Clone, Copy)]

@@ -2,10 +2,10 @@
 
 use fastrand::Rng;
 
-use crate::sim::plan::{Bits, Fault, Plan, Timed, Who, draw_faults};
-use crate::sim::program::Flaw;
-use crate::sim::settings::{Settings, TierSettings, log_uniform, one_of};
-use crate::sim::world::derive;
+use crate::plan::{Bits, Fault, Plan, Timed, Who, draw_faults};
+use crate::program::Flaw;
+use crate::settings::{Settings, TierSettings, log_uniform, one_of};
+use crate::world::derive;
 
 /// Maximum number of general faults in a plan, in addition to the faults that target batches.
 const OTHER_FAULTS_MAX: usize = 3;

@@ -27,7 +27,7 @@
 //! errors. It then starts over as if its disk had been wiped, but keeps its term, its vote and its
 //! applied state.
 //!
-//! Client-visible behavior is checked separately, by [`coracle_testkit::history`].
+//! Client-visible behavior is checked separately, by `coracle_testkit::history`.
 
 mod chain;
 mod contact;

@@ -17,7 +17,8 @@ use coracle_engine::{
 use coracle_wal::AlignedBuf;
 
 use super::{Checked, Checker, Violation, hash_bytes};
-use crate::sim::program::apply_each;
+use crate::forward::forward;
+use crate::program::apply_each;
 
 #[derive(Debug)]
 struct Inner {
@@ -216,25 +217,7 @@ impl StateMachine for Watched {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.inner.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.inner.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.inner.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.inner.memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.inner.memory_growth(payload)
-    }
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if let Some(index) = self.applied {

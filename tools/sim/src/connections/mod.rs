@@ -16,23 +16,23 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle::server::{Server, ServerOptions};
+use coracle_engine::core::CoreHandle;
+use coracle_engine::env::Env;
 use fastrand::Rng;
 
-use self::history::{History, Wrong};
+use self::history::History;
 use self::script::Mix;
 use self::witness::Witnessed;
-use super::campaign::run_caught;
+use super::campaign::{CONNECTION_RUNS, run_caught};
 use super::client::Tally;
-use super::cluster::CLIENTS;
+use super::cluster::{CLIENTS, Cluster};
 use super::env::SimEnv;
 use super::net::{HostId, Net};
 use super::plan::Plan;
-use super::run::{Report, run_cluster};
+use super::run::{Report, ScopeClients, run_with_clients};
 use super::settings::Settings;
 use super::world::World;
-
-/// Name of the counter for connection runs.
-pub(super) const RUNS: &str = "connections.runs";
 
 /// The host of the first client. Nodes have lower host numbers.
 const FIRST_HOST: u16 = 100;
@@ -42,10 +42,12 @@ const FIRST_HOST: u16 = 100;
 #[must_use]
 pub fn run(plan: &Plan, story: bool) -> Report {
     let runner = |plan: &Plan, story| {
-        let users = |workload: &Witnessed, net: &Net| {
-            Some(Users::new(net, &plan.settings, workload.history()))
+        let users = |workload: &Witnessed, net: &Net, cluster: &Rc<RefCell<Cluster>>| {
+            cluster.borrow_mut().start_server = Some(start_server);
+            let users = Users::new(net, &plan.settings, workload.history());
+            Some(Box::new(users) as Box<dyn ScopeClients>)
         };
-        run_cluster(plan, &Witnessed::make, &users, story)
+        run_with_clients(plan, &Witnessed::make, &users, story)
     };
     // The server keeps state per thread, such as the length of its longest value. No run may
     // inherit it from another.
@@ -53,8 +55,17 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Spawns the RESP server of a core.
+fn start_server(env: &SimEnv, core: CoreHandle) {
+    let server_env = env.clone();
+    env.spawn(async move {
+        let server = Server::bind(server_env, core.clone(), ServerOptions::default()).await;
+        server.expect("the client port of a core is free").run(core.stopping()).await;
+    });
+}
+
 /// The state that all clients of a run share.
-pub(super) struct Users {
+struct Users {
     world: World,
     net: Net,
     settings: Settings,
@@ -70,7 +81,7 @@ pub(super) struct Users {
 impl Users {
     fn new(net: &Net, settings: &Settings, history: Rc<RefCell<History>>) -> Rc<Self> {
         let world = net.world().clone();
-        world.count(RUNS);
+        world.count(CONNECTION_RUNS);
         Rc::new(Self {
             mix: Mix::draw(&mut world.rng_for("mix"), settings),
             world,
@@ -83,9 +94,25 @@ impl Users {
         })
     }
 
+    /// Waits for the next round, which all clients start within a few disk flushes of each other.
+    /// Returns false after `end`.
+    async fn next_round(&self, rng: &mut Rng, end: Duration) -> bool {
+        let period_ms = self.mix.period_ms;
+        let next_ms = (self.world.now().as_millis() as u64 / period_ms + 1) * period_ms;
+        self.world.sleep_until(Duration::from_millis(next_ms) + self.mix.pause(rng)).await;
+        self.world.now() <= end
+    }
+
+    /// Returns how long a client waits for a reply.
+    fn timeout(&self) -> Duration {
+        3 * self.settings.election_timeout()
+    }
+}
+
+impl ScopeClients for Rc<Users> {
     /// Starts the RESP clients and one user of the library, numbered from `first`. Each begins up
     /// to `rounds` rounds before `end`, and then keeps trying until one more request succeeds.
-    pub(super) fn start(self: &Rc<Self>, first: u32, rounds: u32, end: Duration) {
+    fn start(&self, first: u32, rounds: u32, end: Duration) {
         for nth in 0..=self.settings.clients {
             let (users, number) = (self.clone(), first + nth);
             let mut rng = self.world.rng_for(&format!("user/{number}"));
@@ -103,32 +130,16 @@ impl Users {
         }
     }
 
-    /// Returns true if all clients have finished.
-    pub(super) fn are_done(&self) -> bool {
+    fn are_done(&self) -> bool {
         self.running.get() == 0
     }
 
-    /// Takes the first violation.
-    pub(super) fn take_wrong(&self) -> Option<Wrong> {
-        self.history.borrow_mut().take_wrong()
+    fn take_wrong(&self) -> Option<(&'static str, String)> {
+        self.history.borrow_mut().take_wrong().map(|wrong| (wrong.invariant, wrong.message))
     }
 
     /// Returns the outcome counts of commands on keys.
-    pub(super) fn tally(&self) -> Tally {
+    fn tally(&self) -> Tally {
         *self.tally.borrow()
-    }
-
-    /// Waits for the next round, which all clients start within a few disk flushes of each other.
-    /// Returns false after `end`.
-    async fn next_round(&self, rng: &mut Rng, end: Duration) -> bool {
-        let period_ms = self.mix.period_ms;
-        let next_ms = (self.world.now().as_millis() as u64 / period_ms + 1) * period_ms;
-        self.world.sleep_until(Duration::from_millis(next_ms) + self.mix.pause(rng)).await;
-        self.world.now() <= end
-    }
-
-    /// Returns how long a client waits for a reply.
-    fn timeout(&self) -> Duration {
-        3 * self.settings.election_timeout()
     }
 }

@@ -8,7 +8,7 @@ use coracle::server::{shard_of_slot, slot_of};
 use coracle_engine::ShardId;
 
 /// A reply in RESP2.
-pub type Reply = coracle_testkit::resp::Reply<'static>;
+pub type Reply = coracle_resp::resp::Reply<'static>;
 
 /// The keys that each shard has. They are all in one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,7 +199,7 @@ pub fn show(replies: &[Reply]) -> String {
 
 /// Decodes a reply. Returns an error reply if the bytes are not valid RESP.
 pub fn decode(bytes: &[u8]) -> Reply {
-    match coracle_testkit::resp::parse(bytes) {
+    match coracle_resp::resp::parse(bytes) {
         Ok(Some((reply, length))) if length == bytes.len() => reply.into_owned(),
         _ => Reply::Error(format!("not a reply: {}", bytes.escape_ascii()).into()),
     }

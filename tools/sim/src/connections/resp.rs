@@ -11,7 +11,7 @@ use bytes::{Buf, BytesMut};
 use coracle::server::limits::REPLY_SHORT_BYTES_MAX;
 use coracle_engine::ShardId;
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
-use coracle_testkit::resp::{encode_command, parse};
+use coracle_resp::resp::{encode_command, parse};
 use fastrand::Rng;
 use futures_util::future::{Either, select, try_join};
 
@@ -19,10 +19,10 @@ use super::Users;
 use super::history::{Call, Origin, Watched};
 use super::model::{Reply, brief, show};
 use super::script::{Command, Kind, Operation, Script, Session};
-use crate::sim::checks::hash_bytes;
-use crate::sim::env::SimEnv;
-use crate::sim::members::CLIENT_PORT;
-use crate::sim::net::{SimReader, SimWriter};
+use crate::checks::hash_bytes;
+use crate::env::SimEnv;
+use crate::members::CLIENT_PORT;
+use crate::net::{SimReader, SimWriter};
 
 /// Errors after which a write may or may not take effect.
 const UNKNOWN: [&str; 2] = ["UNKNOWN", "IOERR"];

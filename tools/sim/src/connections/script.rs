@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use super::history::History;
 use super::model::{Key, Names, Step, WriteId};
-use crate::sim::settings::{Settings, one_of};
+use crate::settings::{Settings, one_of};
 
 /// The command mix of a run. A run with few kinds of commands finds more races between them than a
 /// run with all kinds.

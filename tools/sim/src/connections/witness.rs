@@ -15,9 +15,10 @@ use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, Sta
 
 use super::history::{Call, History};
 use super::model::{Key, Names, Reply, State, Step, Value, WriteId, decode};
-use crate::sim::settings::Settings;
-use crate::sim::workload::{Ask, Outcome, Request, Then, Workload};
-use crate::sim::world::World;
+use crate::forward::forward;
+use crate::settings::Settings;
+use crate::workload::{Ask, Outcome, Request, Then, Workload};
+use crate::world::World;
 
 /// Returns an encoder whose payloads have no timestamp. They use the log time and do not advance
 /// it.
@@ -138,25 +139,7 @@ impl StateMachine for Witness {
         }
     }
 
-    fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.inner.query(request, reply);
-    }
-
-    fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        self.inner.read(payload, reply);
-    }
-
-    fn frees_space(&self, payload: &Bytes) -> bool {
-        self.inner.frees_space(payload)
-    }
-
-    fn memory_bytes(&self) -> u64 {
-        self.inner.memory_bytes()
-    }
-
-    fn memory_growth(&self, payload: &Bytes) -> u64 {
-        self.inner.memory_growth(payload)
-    }
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         self.inner.snapshot()

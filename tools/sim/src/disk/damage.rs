@@ -7,7 +7,7 @@ use coracle_wal::limits::BLOCK_BYTES;
 use super::device::{Device, Directory};
 use super::image::{Page, pages};
 use super::ops::SimDisk;
-use crate::sim::world::World;
+use crate::world::World;
 
 /// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

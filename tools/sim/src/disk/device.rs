@@ -18,7 +18,7 @@ use super::node::Node;
 use super::ops::SimDisk;
 use super::watch::Watch;
 use super::weather::{DiskWeather, happens};
-use crate::sim::world::World;
+use crate::world::World;
 
 /// Maximum jitter of the operations that complete when a device stall ends.
 const AFTER_STALL_MOST: Duration = Duration::from_millis(1);

@@ -9,7 +9,7 @@ use super::crash::Fates;
 use super::device::{Device, Directory, DiskError, Done, Flight, OpKind, Request};
 use super::image::SECTOR_BYTES;
 use super::weather::{FailedSync, happens};
-use crate::sim::world::World;
+use crate::world::World;
 
 impl Device {
     /// Returns the injected failure for this operation, if any.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
 
 use super::*;
-use crate::sim::world::{ProcessId, Step, World};
+use crate::world::{ProcessId, Step, World};
 
 const BLOCK: usize = 4096;
 const P: ProcessId = ProcessId(1);

@@ -12,8 +12,8 @@ use coracle_wal::{OpenError, Options, Recovery, Wal};
 use fastrand::Rng;
 
 use super::{DiskError, DiskWeather, OpKind, SimDevice, SimDisk};
-use crate::sim::wal_model::Model;
-use crate::sim::world::{ProcessId, Step, World};
+use crate::wal_model::Model;
+use crate::world::{ProcessId, Step, World};
 
 const P: ProcessId = ProcessId(1);
 

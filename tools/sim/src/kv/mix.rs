@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::sim::settings::{Settings, log_uniform, one_of};
+use crate::settings::{Settings, log_uniform, one_of};
 
 /// How a key is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,7 +26,9 @@ use fastrand::Rng;
 
 use self::mix::{Action, Kind, Mix};
 use self::values::Values;
+use super::sessions::WithSessions;
 use super::settings::Settings;
+use super::timers::WithTimers;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
@@ -359,6 +361,14 @@ fn key_name(key: u32) -> Bytes {
 fn unfit(pending: &Pending, reply: &Bytes) -> String {
     let reply = values::excerpt(reply);
     format!("{:?} of {} is answered {reply}", pending.action, key_text(pending.key))
+}
+
+impl WithSessions<WithTimers<KvWorkload>> {
+    /// Creates clients of the key-value server, some of which set timers.
+    pub fn make(settings: &Settings, world: &World) -> Self {
+        let inner = WithTimers::over(KvWorkload::make(settings, world), settings, world);
+        Self::over(inner, settings, world)
+    }
 }
 
 impl Workload for KvWorkload {

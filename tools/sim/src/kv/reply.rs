@@ -1,7 +1,7 @@
 //! Decodes the server replies that these clients expect.
 
+use coracle_resp::resp;
 use coracle_testkit::history::Reply;
-use coracle_testkit::resp;
 
 use super::values::excerpt;
 

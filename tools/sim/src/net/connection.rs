@@ -14,7 +14,7 @@ use super::frames::{self, Fate, SentFrame, Unit};
 use super::path::{By, Incident, Path};
 use super::pipe::{Item, Late, Packet, Pipe};
 use super::{HostId, Net};
-use crate::sim::world::ProcessId;
+use crate::world::ProcessId;
 
 /// Maximum time until a sender retransmits after a path is unblocked.
 const RETRANSMIT_MAX: Duration = Duration::from_millis(400);

@@ -7,7 +7,7 @@ use coracle_engine::raft::{AppendOutcome, Message};
 use coracle_engine::wire::{AnyFrame, Frame, FrameDecoder, HEADER_BYTES, HelloReply, WireError};
 
 use super::HostId;
-use crate::sim::world::ProcessId;
+use crate::world::ProcessId;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
 /// Offset of the frame type in a header, followed by the range of Raft types. See

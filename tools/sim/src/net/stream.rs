@@ -13,7 +13,7 @@ use coracle_engine::env::{Listener, StreamReader, StreamWriter};
 use super::Net;
 use super::connection::Connection;
 use super::frames::{Cutter, Unit};
-use crate::sim::world::ProcessId;
+use crate::world::ProcessId;
 
 /// The receiving half of a simulated stream.
 pub struct SimReader {

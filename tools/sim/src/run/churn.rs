@@ -15,12 +15,12 @@ use coracle_engine::core::{Pending, Position};
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::{NodeId, ReconfigureError, ShardId};
 
-use crate::sim::checks::decides;
-use crate::sim::cluster::{CLIENTS, Cluster};
-use crate::sim::plan::{Bits, How};
-use crate::sim::settings::Settings;
-use crate::sim::watch::Checks;
-use crate::sim::world::World;
+use crate::checks::decides;
+use crate::cluster::{CLIENTS, Cluster};
+use crate::plan::{Bits, How};
+use crate::settings::Settings;
+use crate::watch::Checks;
+use crate::world::World;
 
 /// Maximum number of possible configurations to track. Beyond it, no change is requested and no
 /// damage is injected.

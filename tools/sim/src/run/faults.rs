@@ -7,10 +7,10 @@ use coracle_engine::{NodeId, ShardId};
 
 use super::churn::change;
 use super::{Driver, Due, host};
-use crate::sim::cluster::{CLIENTS, Health};
-use crate::sim::disk::{DiskError, OpKind, SimDisk};
-use crate::sim::plan::{Damage, DiskOp, Fault, Lack, Tampering, Who};
-use crate::sim::workload::Workload;
+use crate::cluster::{CLIENTS, Health};
+use crate::disk::{DiskError, OpKind, SimDisk};
+use crate::plan::{Damage, DiskOp, Fault, Lack, Tampering, Who};
+use crate::workload::Workload;
 
 impl<W: Workload> Driver<W> {
     /// Returns the node that a fault targets, unless that node is permanently lost.

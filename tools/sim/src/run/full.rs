@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_engine::limits::DISK_LOOK_INTERVAL;
 
 use super::{Driver, Failure};
-use crate::sim::workload::Workload;
+use crate::workload::Workload;
 
 /// Free space left for each core, in segments.
 const ROOM_SEGMENTS: Range<u64> = 6..12;

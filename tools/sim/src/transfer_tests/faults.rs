@@ -8,8 +8,8 @@ use coracle_engine::transfer::pull::{PullError, PullLimits};
 use coracle_engine::transfer::serve::ServeLimits;
 
 use super::rig::{Pulling, RECEIVER, Rig, SENDER, chunks_of, id};
-use crate::sim::disk::DiskWeather;
-use crate::sim::net::NetWeather;
+use crate::disk::DiskWeather;
+use crate::net::NetWeather;
 
 const MIB: u64 = 1 << 20;
 /// Size of an answer's header.

@@ -20,11 +20,11 @@ use coracle_engine::wire::Hello;
 use coracle_engine::{LogIndex, NodeId, ShardId, Term};
 use coracle_wal::AlignedBuf;
 
-use crate::sim::clock::HostClock;
-use crate::sim::disk::{DiskWeather, SimDevice, SimDisk};
-use crate::sim::env::SimEnv;
-use crate::sim::net::{HostId, Net, NetWeather, SimReader, SimWriter};
-use crate::sim::world::{ProcessId, Step, World};
+use crate::clock::HostClock;
+use crate::disk::{DiskWeather, SimDevice, SimDisk};
+use crate::env::SimEnv;
+use crate::net::{HostId, Net, NetWeather, SimReader, SimWriter};
+use crate::world::{ProcessId, Step, World};
 
 pub(super) const SENDER: HostId = HostId(1);
 pub(super) const RECEIVER: HostId = HostId(2);

@@ -10,7 +10,7 @@ use coracle_engine::{ShardId, Term};
 use fastrand::Rng;
 
 use super::*;
-use crate::sim::world::Step;
+use crate::world::Step;
 
 const A: HostId = HostId(1);
 const B: HostId = HostId(2);

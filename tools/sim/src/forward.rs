@@ -1,0 +1,36 @@
+//! A macro for state machines that wrap another one.
+
+/// Implements the listed methods of `StateMachine` by calling them on a field, as in
+/// `forward!(inner: query, read)`.
+macro_rules! forward {
+    ($field:tt: $($method:ident),+) => {
+        $(forward!(@$method $field);)+
+    };
+    (@query $field:tt) => {
+        fn query(&self, request: &bytes::Bytes, reply: &mut bytes::BytesMut) {
+            self.$field.query(request, reply);
+        }
+    };
+    (@read $field:tt) => {
+        fn read(&self, payload: &bytes::Bytes, reply: &mut bytes::BytesMut) {
+            self.$field.read(payload, reply);
+        }
+    };
+    (@frees_space $field:tt) => {
+        fn frees_space(&self, payload: &bytes::Bytes) -> bool {
+            self.$field.frees_space(payload)
+        }
+    };
+    (@memory_bytes $field:tt) => {
+        fn memory_bytes(&self) -> u64 {
+            self.$field.memory_bytes()
+        }
+    };
+    (@memory_growth $field:tt) => {
+        fn memory_growth(&self, payload: &bytes::Bytes) -> u64 {
+            self.$field.memory_growth(payload)
+        }
+    };
+}
+
+pub(crate) use forward;
