@@ -8,7 +8,6 @@
 //! Proposals may only be redirected. Any other failure ends the run with an error.
 
 use std::future::Future;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
@@ -20,16 +19,16 @@ use clap::Args;
 use coracle::{Committed, NodeHandle, NodeId, Pending, ProposeError, ShardId, TransferError};
 use hdrhistogram::Histogram;
 use serde::Serialize;
-use thiserror::Error;
 
-use crate::embedded::baseline::{Baseline, BaselineError, BaselineSummary};
+use crate::embedded::baseline::{Baseline, BaselineSummary};
 use crate::embedded::cluster::Cluster;
 use crate::embedded::drive::{Demand, DriveError, Target, block_on, drive};
+use crate::embedded::error::{RunError, check_no_failures};
 use crate::embedded::meter::Driven;
 use crate::load::{LatencySummary, latency_histogram};
 use crate::page;
-use crate::report::{JsonError, Progress, Table, grouped, micros, write_json};
-use crate::scratch::{ScratchError, scratch};
+use crate::report::{Progress, Table, grouped, micros, write_json};
+use crate::scratch::{FileArgs, scratch};
 
 /// How long to keep watching for a gap after a transfer completes.
 const WINDOW: Duration = Duration::from_millis(5);
@@ -53,48 +52,8 @@ pub struct HandoverArgs {
     /// Number of transfers
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     transfers: u32,
-    /// Parent of the nodes' temporary data directory
-    #[arg(long, default_value = ".")]
-    dir: PathBuf,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-}
-
-/// The reason that a run has no valid result.
-#[derive(Debug, Error)]
-pub enum HandoverError {
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// The baseline cannot be measured.
-    #[error(transparent)]
-    Baseline(#[from] BaselineError),
-    /// The cluster does not start.
-    #[error("cannot start the cluster: {0}")]
-    Start(Box<dyn std::error::Error + Send + Sync>),
-    /// The load ended early.
-    #[error(transparent)]
-    Drive(#[from] DriveError),
-    /// Proposals failed with an error other than a redirect.
-    #[error("{count} proposals failed: {kind}")]
-    Failed {
-        /// The number of failed proposals.
-        count: u64,
-        /// The kind of error.
-        kind: String,
-    },
-    /// Leadership did not move.
-    #[error("transfer {number} failed: {reason}")]
-    Transfer {
-        /// The number of the transfer.
-        number: u32,
-        /// The cause of the failure.
-        reason: String,
-    },
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
+    #[command(flatten)]
+    files: FileArgs,
 }
 
 /// Tracks the time of the last commit and the longest gap since the last reset.
@@ -201,26 +160,22 @@ struct Outcome {
 /// Runs the command: measures, prints the table, writes the JSON.
 ///
 /// # Errors
-/// [`HandoverError`].
-pub fn run(args: &HandoverArgs) -> Result<(), HandoverError> {
-    let dir = scratch(&args.dir)?;
+/// [`RunError`].
+pub fn run(args: &HandoverArgs) -> Result<(), RunError> {
+    let dir = scratch(&args.files.dir)?;
     let mut raw = Baseline::measure(dir.path())?;
-    let cluster =
-        Cluster::start(dir.path(), args.nodes, 1, 1, |_| {}).map_err(HandoverError::Start)?;
+    let cluster = Cluster::start(dir.path(), args.nodes, 1, 1, |_| {}).map_err(RunError::Start)?;
     let watch = Watch::new();
     let (driven, moves) = load(args, &cluster, &watch);
     cluster.stop();
     raw.add(&Baseline::measure(dir.path())?);
     let (driven, moves) = (driven?, moves?);
-    if let Some((kind, &count)) = driven.errors.iter().next() {
-        return Err(HandoverError::Failed { count, kind: kind.clone() });
-    }
+    check_no_failures(&driven, "proposals")?;
     let outcome = Outcome::new(args, &driven, &moves, &raw);
     page::distribution(page::DISTRIBUTION, "gap with a transfer", &moves.with);
     page::distribution(page::DISTRIBUTION, "gap without", &moves.without);
     outcome.print();
-    args.json.as_deref().map_or(Ok(()), |path| write_json(path, &outcome))?;
-    Ok(())
+    Ok(write_json(args.files.json.as_deref(), &outcome)?)
 }
 
 /// Loads the cluster from this thread while another one moves leadership.
@@ -228,7 +183,7 @@ fn load(
     args: &HandoverArgs,
     cluster: &Cluster,
     watch: &Watch,
-) -> (Result<Driven, DriveError>, Result<Moves, HandoverError>) {
+) -> (Result<Driven, DriveError>, Result<Moves, RunError>) {
     // Allow extra time for the first election and for slow transfers.
     let time = Duration::from_secs(2) + 2 * PAUSE * args.transfers;
     let demand = Demand {
@@ -254,7 +209,7 @@ fn move_leadership(
     nodes: &[NodeHandle],
     watch: &Watch,
     over: &AtomicBool,
-) -> Result<Moves, HandoverError> {
+) -> Result<Moves, RunError> {
     let mut moves = Moves {
         with: latency_histogram(),
         without: latency_histogram(),
@@ -271,8 +226,7 @@ fn move_leadership(
         moves.without.saturating_record(watch.longest_ns());
         watch.begin();
         let begun = Instant::now();
-        let leader =
-            transfer(nodes).map_err(|reason| HandoverError::Transfer { number, reason })?;
+        let leader = transfer(nodes).map_err(|reason| RunError::Transfer { number, reason })?;
         moves.took.saturating_record(begun.elapsed().as_nanos() as u64);
         thread::sleep(WINDOW);
         let gap_ns = watch.longest_ns();
@@ -347,26 +301,12 @@ impl Outcome {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: HandoverArgs,
-    }
+    use crate::testing::run_to_json;
 
     #[test]
     fn leadership_moves_under_load_and_nobody_fails() {
-        let dir = tempfile::tempdir().unwrap();
-        let json = dir.path().join("out.json");
-        let paths = ["--dir", dir.path().to_str().unwrap(), "--json", json.to_str().unwrap()];
-        let few = ["--transfers", "3", "--in-flight", "8"];
-        run(&Line::parse_from(["handover"].into_iter().chain(paths).chain(few)).args).unwrap();
-        let file = std::fs::File::open(&json).unwrap();
-        let found: serde_json::Value = serde_json::from_reader(file).unwrap();
+        let found = run_to_json(run, "--transfers 3 --in-flight 8");
         assert_eq!(found["gap"]["count"], 3, "{found}");
         assert!(found["committed"].as_u64() > Some(0) && found["redirected"].as_u64() > Some(0));
     }

@@ -12,6 +12,8 @@ mod reads;
 mod recovery;
 mod report;
 mod scratch;
+#[cfg(test)]
+mod testing;
 mod tiers;
 mod transfer;
 mod wal;

@@ -121,7 +121,7 @@ pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
     }
     table.print();
     let summary = Summary { keys: args.keys, deleted: args.deleted, pauses };
-    args.json.as_ref().map_or(Ok(()), |file| write_json(file, &summary)).map_err(Into::into)
+    Ok(write_json(args.json.as_deref(), &summary)?)
 }
 
 enum Failure {

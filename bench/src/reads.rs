@@ -7,21 +7,21 @@
 //! case. With no staleness allowed, a follower must contact the leader for each batch of reads;
 //! with some staleness it does so only occasionally.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use coracle::Consistency;
 use hdrhistogram::Histogram;
 use serde::Serialize;
-use thiserror::Error;
 
 use crate::embedded::cluster::{Cluster, Reads};
-use crate::embedded::drive::{Demand, DriveError, drive};
+use crate::embedded::drive::{Demand, drive};
+use crate::embedded::error::{RunError, check_no_failures};
 use crate::load::{LatencySummary, latency_histogram};
 use crate::page;
-use crate::report::{JsonError, Progress, Table, grouped, write_json};
-use crate::scratch::{ScratchError, scratch};
+use crate::report::{Progress, Table, grouped, write_json};
+use crate::scratch::{FileArgs, scratch};
 
 /// Maximum number of reads in flight. A shard refuses more.
 const IN_FLIGHT_MAX: i64 = 4096;
@@ -47,39 +47,8 @@ pub struct ReadsArgs {
     /// Bound on clock drift for the cluster with leases
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     drift_ppm: u32,
-    /// Parent of the nodes' temporary data directory
-    #[arg(long, default_value = ".")]
-    dir: PathBuf,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-}
-
-/// The reason that a run has no result.
-#[derive(Debug, Error)]
-pub enum ReadsError {
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// A cluster does not start.
-    #[error("cannot start a cluster: {0}")]
-    Start(Box<dyn std::error::Error + Send + Sync>),
-    /// A measurement ended early.
-    #[error(transparent)]
-    Drive(#[from] DriveError),
-    /// Reads failed unexpectedly.
-    #[error("{count} reads {way} failed: {kind}")]
-    Failed {
-        /// The read mode.
-        way: &'static str,
-        /// The number of failed reads.
-        count: u64,
-        /// The kind of error.
-        kind: String,
-    },
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
+    #[command(flatten)]
+    files: FileArgs,
 }
 
 /// A read mode.
@@ -132,9 +101,9 @@ struct Sum {
 /// Runs the command: measures, prints the table, writes the JSON.
 ///
 /// # Errors
-/// [`ReadsError`].
-pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
-    let dir = scratch(&args.dir)?;
+/// [`RunError`].
+pub fn run(args: &ReadsArgs) -> Result<(), RunError> {
+    let dir = scratch(&args.files.dir)?;
     let with = start(args, &dir.path().join("with"), Some(args.drift_ppm))?;
     let without = start(args, &dir.path().join("without"), None)?;
     let in_flights = if args.in_flight == 1 { vec![1] } else { vec![1, args.in_flight] };
@@ -169,18 +138,17 @@ pub fn run(args: &ReadsArgs) -> Result<(), ReadsError> {
         );
     }
     print(args, &figures);
-    args.json.as_deref().map_or(Ok(()), |path| write_json(path, &figures))?;
-    Ok(())
+    Ok(write_json(args.files.json.as_deref(), &figures)?)
 }
 
-fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster, ReadsError> {
+fn start(args: &ReadsArgs, dir: &Path, drift_ppm: Option<u32>) -> Result<Cluster, RunError> {
     let adjust = |config: &mut coracle::Config| config.lease_drift_ppm = drift_ppm;
-    Cluster::start(dir, args.nodes, 1, args.shards, adjust).map_err(ReadsError::Start)
+    Cluster::start(dir, args.nodes, 1, args.shards, adjust).map_err(RunError::StartOne)
 }
 
 impl Sum {
     /// Adds one measurement and returns its reads per second.
-    fn add(&mut self, cluster: &Cluster, args: &ReadsArgs) -> Result<u64, ReadsError> {
+    fn add(&mut self, cluster: &Cluster, args: &ReadsArgs) -> Result<u64, RunError> {
         let demand = Demand {
             shards: args.shards,
             value_bytes: 0,
@@ -192,10 +160,7 @@ impl Sum {
             if self.way.on_follower { cluster.followers(args.shards) } else { Vec::new() };
         let target = Reads { cluster, consistency: self.way.consistency, instead };
         let driven = drive(&target, demand, |_, _| {})?;
-        if let Some((kind, &count)) = driven.errors.iter().next() {
-            let (way, kind) = (self.way.name, kind.clone());
-            return Err(ReadsError::Failed { way, count, kind });
-        }
+        check_no_failures(&driven, &format!("reads {}", self.way.name))?;
         self.reads += driven.committed;
         self.elapsed += driven.elapsed;
         let added = self.latency.add(&driven.latency);
@@ -232,26 +197,13 @@ fn print(args: &ReadsArgs, figures: &[Figure]) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: ReadsArgs,
-    }
+    use crate::testing::run_to_json;
 
     #[test]
     fn every_way_answers() {
-        let dir = tempfile::tempdir().unwrap();
-        let json = dir.path().join("out.json");
-        let paths = ["--dir", dir.path().to_str().unwrap(), "--json", json.to_str().unwrap()];
-        let few = ["--seconds", "1", "--rounds", "1", "--in-flight", "8"];
-        run(&Line::parse_from(["reads"].into_iter().chain(paths).chain(few)).args).unwrap();
-        let file = std::fs::File::open(&json).unwrap();
-        let found: Vec<serde_json::Value> = serde_json::from_reader(file).unwrap();
+        let found = run_to_json(run, "--seconds 1 --rounds 1 --in-flight 8");
+        let found = found.as_array().expect("a list of figures");
         assert_eq!(found.len(), 2 * WAYS.len());
         assert!(found.iter().all(|figure| figure["latency"]["count"].as_u64() > Some(0)));
     }

@@ -17,11 +17,10 @@ use coracle::uring::{UringDisk, UringOptions};
 use coracle_engine::env::Env;
 use coracle_wal::{AppendError, Options, Record, RecordView, Recovery, Replay, SegmentInfo, Wal};
 use serde::Serialize;
-use thiserror::Error;
 
 use crate::report::{self, Progress, Table};
-use crate::scratch::{ScratchError, scratch};
-use crate::wal::raw;
+use crate::scratch::scratch;
+use crate::wal::{WalBenchError, raw};
 
 /// Measures how fast a log is opened and read.
 #[derive(Args, Clone, Debug)]
@@ -46,35 +45,6 @@ pub struct RecoveryArgs {
     json: Option<PathBuf>,
 }
 
-/// Why the measurement ended early.
-#[derive(Debug, Error)]
-pub enum RecoveryBenchError {
-    /// The core did not start or panicked.
-    #[error(transparent)]
-    Runtime(#[from] RuntimeError),
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// The disk failed.
-    #[error("{0}")]
-    Io(#[from] io::Error),
-    /// The log did not open.
-    #[error("{0}")]
-    Open(#[from] coracle_wal::OpenError),
-    /// The log refused records.
-    #[error("{0}")]
-    Append(#[from] AppendError),
-    /// The log failed.
-    #[error("{0}")]
-    Log(#[from] coracle_wal::WalFailure),
-    /// The log could not be read.
-    #[error("{0}")]
-    Read(#[from] coracle_wal::ReadError),
-    /// The results could not be written.
-    #[error(transparent)]
-    Json(#[from] report::JsonError),
-}
-
 /// The measurements of one method of reading the log.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Layer {
@@ -91,9 +61,7 @@ impl Layer {
     }
 
     fn median(&self) -> f64 {
-        let mut sorted = self.seconds.clone();
-        sorted.sort_by(f64::total_cmp);
-        sorted.get(sorted.len() / 2).copied().unwrap_or_default().max(1e-9)
+        report::median(self.seconds.iter().copied()).unwrap_or_default().max(1e-9)
     }
 
     fn mib_per_s(&self) -> f64 {
@@ -120,8 +88,8 @@ impl Replay for Visitor {
 /// Runs the command.
 ///
 /// # Errors
-/// See [`RecoveryBenchError`].
-pub fn run(args: &RecoveryArgs) -> Result<(), RecoveryBenchError> {
+/// See [`WalBenchError`].
+pub fn run(args: &RecoveryArgs) -> Result<(), WalBenchError> {
     preflight::prepare(1, coracle::runtime::IO_MEMORY_BYTES).map_err(RuntimeError::from)?;
     let scratch = scratch(&args.dir)?;
     let spec = || CoreSpec::new("bench").pinned_to(args.cpu);
@@ -131,14 +99,11 @@ pub fn run(args: &RecoveryArgs) -> Result<(), RecoveryBenchError> {
     let core = spawn_core(spec(), move |_| async move { measure(&path, &arguments).await })?;
     let layers = core.join()??;
     print(&layers);
-    if let Some(path) = &args.json {
-        report::write_json(path, &layers)?;
-    }
-    Ok(())
+    Ok(report::write_json(args.json.as_deref(), &layers)?)
 }
 
 /// Writes the log and leaves it as a killed process would.
-async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), RecoveryBenchError> {
+async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), WalBenchError> {
     let disk = UringDisk::open_with(dir, UringOptions::default()).await?;
     let mut visitor = Visitor { summaries: false, payload_bytes: 0 };
     let (wal, driver, _) = Wal::open(disk, Options::default(), &mut visitor).await?;
@@ -175,7 +140,7 @@ fn summarize(wal: &Wal<UringDisk>) {
     }
 }
 
-async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, RecoveryBenchError> {
+async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, WalBenchError> {
     let disk = UringDisk::open_with(dir, UringOptions::default()).await?;
     let names = ["raw", "open", "summaries", "reader"];
     let mut layers = names.map(|name| Layer { name, ..Layer::default() });
@@ -207,7 +172,7 @@ async fn measure(dir: &Path, args: &RecoveryArgs) -> Result<Vec<Layer>, Recovery
 async fn open(
     disk: &UringDisk,
     summaries: bool,
-) -> Result<(Wal<UringDisk>, Recovery), RecoveryBenchError> {
+) -> Result<(Wal<UringDisk>, Recovery), WalBenchError> {
     let mut visitor = Visitor { summaries, payload_bytes: 0 };
     let (wal, _, recovery) = Wal::open(disk.clone(), Options::default(), &mut visitor).await?;
     Ok((wal, recovery))

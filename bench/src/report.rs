@@ -125,6 +125,13 @@ pub fn print(text: &str) {
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
+/// Returns the median, or `None` if there are no figures.
+pub fn median(figures: impl IntoIterator<Item = f64>) -> Option<f64> {
+    let mut sorted = Vec::from_iter(figures);
+    sorted.sort_by(f64::total_cmp);
+    sorted.get(sorted.len() / 2).copied()
+}
+
 /// Formats a number with thousands separators: `1234567` gives `1,234,567`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
@@ -166,11 +173,12 @@ pub enum JsonError {
     },
 }
 
-/// Writes `value` as JSON, with a line feed at the end.
+/// Writes `value` as JSON, with a line feed at the end. Does nothing without a `path`.
 ///
 /// # Errors
 /// [`JsonError::Write`].
-pub fn write_json(path: &Path, value: &impl Serialize) -> Result<(), JsonError> {
+pub fn write_json(path: Option<&Path>, value: &impl Serialize) -> Result<(), JsonError> {
+    let Some(path) = path else { return Ok(()) };
     let write = || -> io::Result<()> {
         let mut file = BufWriter::new(File::create(path)?);
         serde_json::to_writer_pretty(&mut file, value).map_err(io::Error::from)?;
@@ -211,10 +219,10 @@ mod tests {
     fn json_that_cannot_be_written_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out.json");
-        write_json(&path, &vec![1, 2]).unwrap();
+        write_json(Some(&path), &vec![1, 2]).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "[\n  1,\n  2\n]\n");
         let missing = dir.path().join("no/such/dir.json");
-        let error = write_json(&missing, &1).unwrap_err().to_string();
+        let error = write_json(Some(&missing), &1).unwrap_err().to_string();
         assert!(error.contains("no/such/dir.json"), "{error}");
     }
 }

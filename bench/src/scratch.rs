@@ -1,10 +1,22 @@
 //! A temporary directory for a benchmark's files, on the disk to be measured.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use tempfile::TempDir;
 use thiserror::Error;
+
+/// The options that say where a benchmark of a cluster puts its files.
+#[derive(Args, Clone, Debug)]
+pub struct FileArgs {
+    /// Parent of the nodes' temporary data directory
+    #[arg(long, default_value = ".")]
+    pub dir: PathBuf,
+    /// Also write the results to this file
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+}
 
 /// The directory cannot be created.
 #[derive(Debug, Error)]

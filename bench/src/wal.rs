@@ -60,7 +60,7 @@ pub struct WalArgs {
     json: Option<PathBuf>,
 }
 
-/// Why the measurement ended early.
+/// Why a measurement of the log ended early.
 #[derive(Debug, Error)]
 pub enum WalBenchError {
     /// The core did not start or panicked.
@@ -81,6 +81,9 @@ pub enum WalBenchError {
     /// The log failed.
     #[error("{0}")]
     Log(#[from] coracle_wal::WalFailure),
+    /// The log could not be read.
+    #[error("{0}")]
+    Read(#[from] coracle_wal::ReadError),
     /// The results could not be written.
     #[error(transparent)]
     Json(#[from] report::JsonError),
@@ -242,10 +245,7 @@ pub fn run(args: &WalArgs) -> Result<(), WalBenchError> {
     let core = spawn_core(spec, move |env| async move { measure(env, &path, &arguments).await })?;
     let report = core.join()??;
     print(&report);
-    if let Some(path) = &args.json {
-        report::write_json(path, &report)?;
-    }
-    Ok(())
+    Ok(report::write_json(args.json.as_deref(), &report)?)
 }
 
 async fn measure(env: GlommioEnv, dir: &Path, args: &WalArgs) -> Result<Report, WalBenchError> {

@@ -7,6 +7,7 @@
 pub mod baseline;
 pub mod cluster;
 pub mod drive;
+pub mod error;
 mod failure;
 mod floor;
 mod machine;
@@ -21,18 +22,18 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
 use serde::Serialize;
-use thiserror::Error;
 
-use crate::flame::{FlameError, Profile};
+use crate::flame::Profile;
 use crate::page;
-use crate::report::{JsonError, Progress, grouped, write_json};
-use crate::scratch::{ScratchError, scratch};
-use baseline::{Baseline, BaselineError};
+use crate::report::{Progress, grouped, write_json};
+use crate::scratch::scratch;
+use baseline::Baseline;
 use cluster::{Batches, Cluster, fill_batch};
-use drive::{Demand, DriveError, drive};
+use drive::{Demand, drive};
+use error::RunError;
 use machine::{SEQUENCE_BYTES, Tally};
 use meter::{Driven, Rate};
-use outcome::{Mismatch, Outcome};
+use outcome::Outcome;
 
 /// Warm-up time for measuring the floor.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
@@ -151,44 +152,12 @@ fn parse_bytes(text: &str) -> Result<usize, String> {
     }
 }
 
-/// The reason that a run has no valid result.
-#[derive(Debug, Error)]
-pub enum EmbeddedError {
-    /// The options are incompatible.
-    #[error("{0}")]
-    Options(String),
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// The baseline cannot be measured.
-    #[error(transparent)]
-    Baseline(#[from] BaselineError),
-    /// The cluster does not start.
-    #[error("cannot start the cluster: {0}")]
-    Start(Box<dyn std::error::Error + Send + Sync>),
-    /// The run ended early.
-    #[error(transparent)]
-    Drive(#[from] DriveError),
-    /// The client process that generates the load failed.
-    #[error("the client process failed: {0}")]
-    Client(std::io::Error),
-    /// The flame graph cannot be produced.
-    #[error(transparent)]
-    FlameGraph(#[from] FlameError),
-    /// The applied commands do not match the acknowledged commands.
-    #[error(transparent)]
-    Mismatch(#[from] Mismatch),
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
-}
-
 /// Runs the command: measures, prints the table, writes the JSON.
 ///
 /// # Errors
-/// [`EmbeddedError`].
-pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
-    args.check().map_err(EmbeddedError::Options)?;
+/// [`RunError`].
+pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
+    args.check().map_err(RunError::Options)?;
     let dir = scratch(&args.dir)?;
     let progress = Progress::new("embedded", u64::from(args.seconds));
     progress.note("measuring the disk and the loopback interface");
@@ -200,9 +169,7 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
     let outcome = Outcome::new(args, &driven, tallies.as_deref(), &raw, floor);
     page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
     outcome.print();
-    if let Some(path) = &args.json {
-        write_json(path, &outcome)?;
-    }
+    write_json(args.json.as_deref(), &outcome)?;
     Ok(outcome.check()?)
 }
 
@@ -211,14 +178,14 @@ fn run_cluster(
     args: &EmbeddedArgs,
     dir: &Path,
     progress: &Progress,
-) -> Result<(Driven, Option<Vec<Tally>>), EmbeddedError> {
+) -> Result<(Driven, Option<Vec<Tally>>), RunError> {
     progress.note("starting the cluster");
     let cluster = if args.uses_producers() {
         Cluster::start_ordered(dir, args.nodes, args.cores, args.shards)
     } else {
         Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
     };
-    let cluster = cluster.map_err(EmbeddedError::Start)?;
+    let cluster = cluster.map_err(RunError::Start)?;
     let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
     let driven = load(args, &cluster, |second, commits| {
         page::rate("commits", second, commits);
@@ -235,12 +202,12 @@ fn load(
     args: &EmbeddedArgs,
     cluster: &Cluster,
     each_second: impl FnMut(u64, u64),
-) -> Result<Driven, EmbeddedError> {
+) -> Result<Driven, RunError> {
     let demand = args.demand();
     if args.via == Via::Client {
         let job =
             remote::Job { addresses: cluster.addresses().to_vec(), demand, batch: args.batch };
-        return remote::run_in_child(&job, each_second).map_err(EmbeddedError::Client);
+        return remote::run_in_child(&job, each_second).map_err(RunError::Client);
     }
     Ok(match args.batch {
         Some(batch) => drive(&Batches { cluster, commands: batch as usize }, demand, each_second)?,
@@ -263,20 +230,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs::File;
 
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: EmbeddedArgs,
-    }
+    use crate::testing::parse;
 
     fn arguments(dir: &Path, options: &str) -> EmbeddedArgs {
         let dir = dir.to_str().unwrap();
         let start = ["embedded", "--dir", dir].into_iter();
-        Line::parse_from(start.chain(options.split_whitespace())).args
+        parse(start.chain(options.split_whitespace()))
     }
 
     #[test]

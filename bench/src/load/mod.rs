@@ -241,9 +241,7 @@ pub fn run(args: &LoadArgs) -> Result<(), LoadError> {
         }
     };
     outcome.print();
-    if let Some(path) = &args.json {
-        report::write_json(path, &outcome)?;
-    }
+    report::write_json(args.json.as_deref(), &outcome)?;
     outcome.verdict()
 }
 

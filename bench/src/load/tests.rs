@@ -6,26 +6,20 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use clap::Parser;
 use coracle::server::slot_of;
 
 use super::fake::{Act, Fake};
 use super::*;
+use crate::testing::parse;
 
 /// Long enough for any machine; runs end after `--requests`.
 const SECONDS_MAX: &str = "120";
-
-#[derive(Parser)]
-struct Line {
-    #[command(flatten)]
-    args: LoadArgs,
-}
 
 fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let start = ["load", "--addr", &addresses.join(","), "--seconds", SECONDS_MAX];
     let options = options.split_whitespace();
-    Line::parse_from(start.into_iter().chain(options)).args
+    parse(start.into_iter().chain(options))
 }
 
 fn measure(addresses: &[SocketAddr], options: &str) -> Outcome {
@@ -323,7 +317,7 @@ fn the_table_shows_what_went_wrong() {
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("out.json");
-    report::write_json(&path, &outcome).unwrap();
+    report::write_json(Some(&path), &outcome).unwrap();
     let json: serde_json::Value =
         serde_json::from_reader(std::fs::File::open(&path).unwrap()).unwrap();
     assert_eq!(json["ok"], 8);
@@ -337,7 +331,7 @@ fn a_server_in_this_process_is_loaded_and_drawn() {
     let svg = tempfile::NamedTempFile::new().unwrap();
     let path = svg.path().to_str().unwrap();
     let options = ["load", "--seconds", SECONDS_MAX, "--requests", "20000", "--flamegraph", path];
-    run(&Line::parse_from(options).args).unwrap();
+    run(&parse(options)).unwrap();
     let drawn = std::fs::read_to_string(path).unwrap();
     assert!(drawn.contains("<svg") && drawn.contains("coracle::server"), "{}", drawn.len());
 }
@@ -363,7 +357,7 @@ fn a_server_with_tls_and_a_password_is_measured() {
             "load --single --addr localhost:{} --seconds {SECONDS_MAX} {options}",
             config.port
         );
-        prepare(&Line::parse_from(line.split_whitespace()).args).map_err(|error| error.to_string())
+        prepare(&parse(line.split_whitespace())).map_err(|error| error.to_string())
     };
     // Retry, because the first request to a server has a short timeout.
     let attempts = |options: String| (0..100).map(move |_| plan(&options));

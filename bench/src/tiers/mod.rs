@@ -218,9 +218,7 @@ fn play(
     scenario(&mut stage, &mut report)?;
     drop(stage);
     report.print();
-    if let Some(path) = &common.json {
-        report::write_json(path, &report)?;
-    }
+    report::write_json(common.json.as_deref(), &report)?;
     let missed = report.targets.iter().filter(|target| !target.met).count();
     if common.strict && !report.all_met() { Err(TiersError::Missed(missed)) } else { Ok(()) }
 }

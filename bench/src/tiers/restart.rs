@@ -13,7 +13,7 @@ use super::cluster::{READY_BOUND, SERVES};
 use super::monitor::files_below;
 use super::raw;
 use super::settings::{Common, NEVER_MIB, NEVER_S, Tier};
-use super::stage::{Stage, complete, median, span_figures, spans_table};
+use super::stage::{Stage, complete, span_figures, spans_table};
 use super::targets::{Report, Target, mib};
 use super::{Needs, TiersError};
 use crate::load::background::{Background, Settings};
@@ -129,6 +129,7 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     times.row(["first accepted write, all nodes restarted".to_owned(), shown(first - started)]);
     times.row(["a write accepted in every shard".to_owned(), shown(last - started)]);
     report.tables.extend([spans_table("writing the log", &[("all", &span)]), table, times]);
+    let median = |figures: Vec<f64>| crate::report::median(figures).unwrap_or(f64::NAN);
     let what = "recovery (less the start with an empty log) to raw reads, median";
     report.targets.push(Target::at_least(what, median(ratios), OF_RAW, ""));
     report.figure("values_mib", values_mib);

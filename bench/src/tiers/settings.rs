@@ -127,22 +127,15 @@ impl Common {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
 
     use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        common: Common,
-    }
+    use crate::testing::parse;
 
     #[test]
     fn what_is_asked_goes_before_the_scenarios_defaults() {
         let defaults = Tier { log_memory_mib: Some(1), keep_log_mib: Some(2), ..Tier::default() };
-        let settings = |line: &str| {
-            Line::parse_from(line.split(' ')).common.node_settings(&defaults).join(" ")
-        };
+        let settings =
+            |line: &str| parse::<Common>(line.split(' ')).node_settings(&defaults).join(" ");
         assert_eq!(settings("x --keep-log-mib 7"), "--log-memory-mib 1 --keep-log-mib 7");
         assert_eq!(settings("x --bare --server-arg=--pin=never"), "--pin=never");
         assert_eq!(

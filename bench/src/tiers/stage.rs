@@ -270,9 +270,3 @@ pub fn span_figures(span: &Span) -> BTreeMap<&'static str, f64> {
         ("max_us", span.latency.max() as f64 / 1e3),
     ])
 }
-
-/// Returns the median, or NaN if `figures` is empty.
-pub fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
-}

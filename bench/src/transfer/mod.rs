@@ -162,18 +162,11 @@ pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
     drop(sender);
     let report = summary(args.mib, rounds);
     show(&report);
-    if let Some(path) = &args.json {
-        report::write_json(path, &report)?;
-    }
-    Ok(())
+    Ok(report::write_json(args.json.as_deref(), &report)?)
 }
 
 fn summary(mib: u64, rounds: Vec<Round>) -> Report {
-    let median = |part: fn(&Round) -> f64| {
-        let mut values: Vec<f64> = rounds.iter().map(part).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied().unwrap_or(0.0)
-    };
+    let median = |part: fn(&Round) -> f64| report::median(rounds.iter().map(part)).unwrap_or(0.0);
     let median = Round {
         read: median(|round| round.read),
         write: median(|round| round.write),

@@ -1,0 +1,73 @@
+//! The errors of the benchmarks that run an in-process cluster.
+
+use thiserror::Error;
+
+use super::baseline::BaselineError;
+use super::drive::DriveError;
+use super::meter::Driven;
+use super::outcome::Mismatch;
+use crate::flame::FlameError;
+use crate::report::JsonError;
+use crate::scratch::ScratchError;
+
+/// The reason that a run has no valid result.
+#[derive(Debug, Error)]
+pub enum RunError {
+    /// The options are incompatible.
+    #[error("{0}")]
+    Options(String),
+    /// The data directory cannot be created.
+    #[error(transparent)]
+    Dir(#[from] ScratchError),
+    /// The baseline cannot be measured.
+    #[error(transparent)]
+    Baseline(#[from] BaselineError),
+    /// The cluster does not start.
+    #[error("cannot start the cluster: {0}")]
+    Start(Box<dyn std::error::Error + Send + Sync>),
+    /// One of several clusters does not start.
+    #[error("cannot start a cluster: {0}")]
+    StartOne(Box<dyn std::error::Error + Send + Sync>),
+    /// Requests failed with an error other than a redirect.
+    #[error("{count} {requests} failed: {kind}")]
+    Failed {
+        /// The number of failed requests.
+        count: u64,
+        /// A description of the requests, such as "proposals".
+        requests: String,
+        /// The kind of error.
+        kind: String,
+    },
+    /// Leadership did not move.
+    #[error("transfer {number} failed: {reason}")]
+    Transfer {
+        /// The number of the transfer.
+        number: u32,
+        /// The cause of the failure.
+        reason: String,
+    },
+    /// The run ended early.
+    #[error(transparent)]
+    Drive(#[from] DriveError),
+    /// The client process that generates the load failed.
+    #[error("the client process failed: {0}")]
+    Client(std::io::Error),
+    /// The flame graph cannot be produced.
+    #[error(transparent)]
+    FlameGraph(#[from] FlameError),
+    /// The applied commands do not match the acknowledged commands.
+    #[error(transparent)]
+    Mismatch(#[from] Mismatch),
+    /// The results cannot be written.
+    #[error(transparent)]
+    Json(#[from] JsonError),
+}
+
+/// Checks that no request of a run failed.
+///
+/// # Errors
+/// [`RunError::Failed`], which describes the requests as `requests`.
+pub fn check_no_failures(driven: &Driven, requests: &str) -> Result<(), RunError> {
+    let Some((kind, &count)) = driven.errors.iter().next() else { return Ok(()) };
+    Err(RunError::Failed { count, requests: requests.to_owned(), kind: kind.clone() })
+}
