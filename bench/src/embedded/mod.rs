@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
+use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
 
 use crate::flame::Profile;
@@ -41,6 +41,8 @@ const FLOOR_WARMUP: Duration = Duration::from_millis(500);
 const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
+/// The largest command that a producer accepts. Its session needs the rest of an entry.
+const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
@@ -109,6 +111,12 @@ impl EmbeddedArgs {
                 "a producer's commands carry a sequence number: use --value-bytes {SEQUENCE_BYTES} or more"
             ));
         }
+        if self.uses_producers() && value_bytes > PRODUCER_COMMAND_BYTES_MAX {
+            return Err(format!(
+                "a producer's commands carry a session header: use --value-bytes \
+                 {PRODUCER_COMMAND_BYTES_MAX} or less"
+            ));
+        }
         if self.uses_producers() && in_flight < shards {
             return Err(format!(
                 "each shard has its own producer: use --in-flight {shards} or more"
@@ -145,7 +153,7 @@ impl EmbeddedArgs {
 }
 
 fn parse_bytes(text: &str) -> Result<usize, String> {
-    let max = coracle_engine::limits::PAYLOAD_BYTES_MAX;
+    let max = PAYLOAD_BYTES_MAX;
     match text.parse::<usize>() {
         Ok(bytes) if bytes <= max => Ok(bytes),
         _ => Err(format!("expected a number of bytes from 0 to {max}")),
@@ -275,6 +283,17 @@ mod tests {
             let error = check(options).unwrap_err();
             assert!(error.contains(advice), "{error}");
         }
+    }
+
+    #[test]
+    fn commands_that_are_too_large_for_a_producer_are_refused() {
+        let check = |via: &str, bytes: usize| {
+            arguments(Path::new("."), &format!("--via {via} --value-bytes {bytes}")).check()
+        };
+        assert_eq!(check("handle", PAYLOAD_BYTES_MAX), Ok(()));
+        assert_eq!(check("client", PRODUCER_COMMAND_BYTES_MAX), Ok(()));
+        let error = check("client", PRODUCER_COMMAND_BYTES_MAX + 1).unwrap_err();
+        assert!(error.contains(&format!("{PRODUCER_COMMAND_BYTES_MAX} or less")), "{error}");
     }
 
     #[test]
