@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use coracle::server::KvSessions;
 use coracle::server::kv::ExpiryReport;
 use coracle::server::kv::op::{Encoder, Head, Read, TtlForm};
