@@ -14,8 +14,8 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use coracle_testkit::connection::Connection;
-use coracle_testkit::resp::{Reply, encode, encode_command};
+use coracle_resp::connection::Connection;
+use coracle_resp::resp::{Reply, encode, encode_command};
 use serde::Serialize;
 use thiserror::Error;
 
@@ -121,7 +121,7 @@ pub fn run(args: &PausesArgs) -> Result<(), PausesError> {
     }
     table.print();
     let summary = Summary { keys: args.keys, deleted: args.deleted, pauses };
-    args.json.as_ref().map_or(Ok(()), |file| write_json(file, &summary)).map_err(Into::into)
+    Ok(write_json(args.json.as_deref(), &summary)?)
 }
 
 enum Failure {

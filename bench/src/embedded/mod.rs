@@ -7,6 +7,7 @@
 pub mod baseline;
 pub mod cluster;
 pub mod drive;
+pub mod error;
 mod failure;
 mod floor;
 mod machine;
@@ -19,20 +20,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX};
+use coracle::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, PAYLOAD_BYTES_MAX};
 use serde::Serialize;
-use thiserror::Error;
 
-use crate::flame::{FlameError, Profile};
+use crate::flame::Profile;
 use crate::page;
-use crate::report::{JsonError, Progress, grouped, write_json};
-use crate::scratch::{ScratchError, scratch};
-use baseline::{Baseline, BaselineError};
+use crate::report::{Progress, grouped, write_json};
+use crate::scratch::scratch;
+use baseline::Baseline;
 use cluster::{Batches, Cluster, fill_batch};
-use drive::{Demand, DriveError, drive};
+use drive::{Demand, drive};
+use error::RunError;
 use machine::{SEQUENCE_BYTES, Tally};
 use meter::{Driven, Rate};
-use outcome::{Mismatch, Outcome};
+use outcome::Outcome;
 
 /// Warm-up time for measuring the floor.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
@@ -40,6 +41,8 @@ const FLOOR_WARMUP: Duration = Duration::from_millis(500);
 const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
+/// The largest command that a producer accepts. Its session needs the rest of an entry.
+const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Options of `coracle-bench embedded`.
 #[derive(Args, Clone, Debug)]
@@ -108,6 +111,12 @@ impl EmbeddedArgs {
                 "a producer's commands carry a sequence number: use --value-bytes {SEQUENCE_BYTES} or more"
             ));
         }
+        if self.uses_producers() && value_bytes > PRODUCER_COMMAND_BYTES_MAX {
+            return Err(format!(
+                "a producer's commands carry a session header: use --value-bytes \
+                 {PRODUCER_COMMAND_BYTES_MAX} or less"
+            ));
+        }
         if self.uses_producers() && in_flight < shards {
             return Err(format!(
                 "each shard has its own producer: use --in-flight {shards} or more"
@@ -144,51 +153,19 @@ impl EmbeddedArgs {
 }
 
 fn parse_bytes(text: &str) -> Result<usize, String> {
-    let max = coracle_engine::limits::PAYLOAD_BYTES_MAX;
+    let max = PAYLOAD_BYTES_MAX;
     match text.parse::<usize>() {
         Ok(bytes) if bytes <= max => Ok(bytes),
         _ => Err(format!("expected a number of bytes from 0 to {max}")),
     }
 }
 
-/// The reason that a run has no valid result.
-#[derive(Debug, Error)]
-pub enum EmbeddedError {
-    /// The options are incompatible.
-    #[error("{0}")]
-    Options(String),
-    /// The data directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] ScratchError),
-    /// The baseline cannot be measured.
-    #[error(transparent)]
-    Baseline(#[from] BaselineError),
-    /// The cluster does not start.
-    #[error("cannot start the cluster: {0}")]
-    Start(Box<dyn std::error::Error + Send + Sync>),
-    /// The run ended early.
-    #[error(transparent)]
-    Drive(#[from] DriveError),
-    /// The client process that generates the load failed.
-    #[error("the client process failed: {0}")]
-    Client(std::io::Error),
-    /// The flame graph cannot be produced.
-    #[error(transparent)]
-    FlameGraph(#[from] FlameError),
-    /// The applied commands do not match the acknowledged commands.
-    #[error(transparent)]
-    Mismatch(#[from] Mismatch),
-    /// The results cannot be written.
-    #[error(transparent)]
-    Json(#[from] JsonError),
-}
-
 /// Runs the command: measures, prints the table, writes the JSON.
 ///
 /// # Errors
-/// [`EmbeddedError`].
-pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
-    args.check().map_err(EmbeddedError::Options)?;
+/// [`RunError`].
+pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
+    args.check().map_err(RunError::Options)?;
     let dir = scratch(&args.dir)?;
     let progress = Progress::new("embedded", u64::from(args.seconds));
     progress.note("measuring the disk and the loopback interface");
@@ -200,9 +177,7 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), EmbeddedError> {
     let outcome = Outcome::new(args, &driven, tallies.as_deref(), &raw, floor);
     page::distribution(page::DISTRIBUTION, "commit", &driven.latency);
     outcome.print();
-    if let Some(path) = &args.json {
-        write_json(path, &outcome)?;
-    }
+    write_json(args.json.as_deref(), &outcome)?;
     Ok(outcome.check()?)
 }
 
@@ -211,14 +186,14 @@ fn run_cluster(
     args: &EmbeddedArgs,
     dir: &Path,
     progress: &Progress,
-) -> Result<(Driven, Option<Vec<Tally>>), EmbeddedError> {
+) -> Result<(Driven, Option<Vec<Tally>>), RunError> {
     progress.note("starting the cluster");
     let cluster = if args.uses_producers() {
         Cluster::start_ordered(dir, args.nodes, args.cores, args.shards)
     } else {
         Cluster::start(dir, args.nodes, args.cores, args.shards, |_| {})
     };
-    let cluster = cluster.map_err(EmbeddedError::Start)?;
+    let cluster = cluster.map_err(RunError::Start)?;
     let profile = args.flamegraph.as_deref().map(Profile::start).transpose()?;
     let driven = load(args, &cluster, |second, commits| {
         page::rate("commits", second, commits);
@@ -235,12 +210,12 @@ fn load(
     args: &EmbeddedArgs,
     cluster: &Cluster,
     each_second: impl FnMut(u64, u64),
-) -> Result<Driven, EmbeddedError> {
+) -> Result<Driven, RunError> {
     let demand = args.demand();
     if args.via == Via::Client {
         let job =
             remote::Job { addresses: cluster.addresses().to_vec(), demand, batch: args.batch };
-        return remote::run_in_child(&job, each_second).map_err(EmbeddedError::Client);
+        return remote::run_in_child(&job, each_second).map_err(RunError::Client);
     }
     Ok(match args.batch {
         Some(batch) => drive(&Batches { cluster, commands: batch as usize }, demand, each_second)?,
@@ -263,20 +238,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs::File;
 
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: EmbeddedArgs,
-    }
+    use crate::testing::parse;
 
     fn arguments(dir: &Path, options: &str) -> EmbeddedArgs {
         let dir = dir.to_str().unwrap();
         let start = ["embedded", "--dir", dir].into_iter();
-        Line::parse_from(start.chain(options.split_whitespace())).args
+        parse(start.chain(options.split_whitespace()))
     }
 
     #[test]
@@ -315,6 +283,17 @@ mod tests {
             let error = check(options).unwrap_err();
             assert!(error.contains(advice), "{error}");
         }
+    }
+
+    #[test]
+    fn commands_that_are_too_large_for_a_producer_are_refused() {
+        let check = |via: &str, bytes: usize| {
+            arguments(Path::new("."), &format!("--via {via} --value-bytes {bytes}")).check()
+        };
+        assert_eq!(check("handle", PAYLOAD_BYTES_MAX), Ok(()));
+        assert_eq!(check("client", PRODUCER_COMMAND_BYTES_MAX), Ok(()));
+        let error = check("client", PRODUCER_COMMAND_BYTES_MAX + 1).unwrap_err();
+        assert!(error.contains(&format!("{PRODUCER_COMMAND_BYTES_MAX} or less")), "{error}");
     }
 
     #[test]

@@ -1,0 +1,699 @@
+//! Implementations of the `coraclectl` commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use coracle::admin::SETTINGS;
+use coracle::admin::protocol::{Answer, FailureKind, Request};
+use coracle::{NodeId, Secret, ShardId};
+use serde_json::{Value, json};
+
+use super::args::{Args, Command, Newcomer, OnNodes, Shards};
+use super::client::{CallError, Credentials, unexpected};
+use super::cluster::{Cluster, Shard};
+use super::drive::{Goals, Progress, carry_out, reach};
+use super::plan::{self, Goal, Step, Want};
+use super::session::Session;
+use super::show::{self, count_of, shard_list};
+use super::{CtlError, Done, backup, inspect, recover, top, trace};
+
+/// Pause before a retry.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Runs a command and prints its result.
+#[must_use]
+pub fn run(args: Args) -> ExitCode {
+    let mut stdout = std::io::stdout().lock();
+    let printed = match &args.command {
+        Command::Inspect(what) => Some(inspect::run(what, args.json, &mut stdout)),
+        Command::Recover(what) => Some(recover::run(what, args.json, &mut stdout)),
+        Command::Generate(what) => {
+            Some(what.run::<Args>().map_err(|error| CtlError::Unfit(error.to_string())))
+        }
+        Command::Top(what) => {
+            Some(open(&args).and_then(|mut session| top::run(&mut session, what, args.json)))
+        }
+        _ => None,
+    };
+    drop(stdout);
+    if let Some(done) = printed {
+        return done.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
+    }
+    match open(&args).and_then(|mut session| carry_out_command(&mut session, args.command)) {
+        Ok(done) => {
+            say(&if args.json { format!("{:#}\n", done.json) } else { done.text });
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            if args.json {
+                say(&error.json());
+            }
+            fail(&error)
+        }
+    }
+}
+
+fn open(args: &Args) -> Result<Session, CtlError> {
+    let mut session = Session::new(args.admin.clone(), Duration::from_secs(args.timeout_s));
+    session.credentials = Credentials {
+        tls: args.tls.connector()?,
+        token: args.token_file.as_deref().map(Secret::read).transpose()?,
+    };
+    Ok(session)
+}
+
+fn fail(error: &CtlError) -> ExitCode {
+    eprintln!("coraclectl: {error}");
+    ExitCode::FAILURE
+}
+
+/// Writes to stdout. Errors such as a closed pipe (`| head`) are ignored, because the command has
+/// already completed.
+fn say(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+fn carry_out_command(session: &mut Session, command: Command) -> Result<Done, CtlError> {
+    let mut progress = Progress::default();
+    match command {
+        Command::Status => {
+            let cluster = session.look_once()?;
+            Ok(Done { text: show::status(&cluster), json: show::status_json(&cluster) })
+        }
+        Command::Members => {
+            let cluster = session.look_once()?;
+            Ok(Done { text: show::members(&cluster), json: show::members_json(&cluster) })
+        }
+        Command::Shards { shards } => {
+            let cluster = session.look_once()?;
+            check_shards(&cluster, shards.as_ref())?;
+            let wanted = |id: ShardId| shards.as_ref().is_none_or(|shards| shards.0.contains(&id));
+            let text = show::shards(&cluster, &wanted);
+            Ok(Done { text, json: show::shards_json(&cluster, &wanted) })
+        }
+        Command::Add { members, shards, promote } => {
+            add(session, &mut progress, &members, shards.as_ref(), promote)
+        }
+        Command::Promote(on) => turn(session, &mut progress, &on, Want::Voter, "voting in"),
+        Command::Demote(on) => turn(session, &mut progress, &on, Want::Learner, "only learning in"),
+        Command::Remove(on) => remove(session, &mut progress, &on),
+        Command::Replace { old, new } => replace(session, &mut progress, NodeId(old), &new),
+        Command::Transfer { shard: Some(shard), to, .. } => {
+            transfer(session, &mut progress, ShardId(shard), to.map(NodeId))
+        }
+        Command::Transfer { shard: None, .. } => spread(session, &mut progress),
+        Command::Move { shards, from, to } => {
+            relocate(session, &mut progress, &shards, NodeId(from), NodeId(to))
+        }
+        Command::Drain { node } => drain(session, NodeId(node)),
+        Command::Snapshot { shard, node } => {
+            snapshot(session, &mut progress, shard.map(ShardId), node.map(NodeId))
+        }
+        Command::Set { name, value, node, all } => {
+            let nodes = nodes_to_set(session, node.map(NodeId), all)?;
+            match name.zip(value) {
+                Some((name, value)) => set(session, &nodes, &name, &value),
+                None => settings(session, &nodes),
+            }
+        }
+        Command::Backup { dir } => backup::backup(session, &dir),
+        Command::Restore(what) => backup::restore(session, &what),
+        Command::Export { file } => backup::export(session, &file),
+        Command::Import(what) => backup::import(session, &what),
+        Command::Trace(what) => trace::run(session, &what),
+        Command::Inspect(_) | Command::Recover(_) | Command::Generate(_) | Command::Top(_) => {
+            unreachable!("these commands print their own output")
+        }
+    }
+}
+
+/// Returns the given shards, or all shards if none are given.
+fn chosen(cluster: &Cluster, shards: Option<&Shards>) -> Vec<ShardId> {
+    match shards {
+        Some(shards) => shards.0.iter().copied().collect(),
+        None => cluster.shard_ids().collect(),
+    }
+}
+
+fn check_shards(cluster: &Cluster, shards: Option<&Shards>) -> Result<(), CtlError> {
+    match shards.and_then(|shards| shards.0.iter().find(|shard| shard.0 >= cluster.shard_count)) {
+        Some(shard) => Err(CtlError::Unfit(format!(
+            "there is no shard {shard}: the cluster has {}, numbered from 0",
+            count_of(cluster.shard_count as usize, "shard")
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
+    if cluster.nodes.contains_key(&node) {
+        return Ok(());
+    }
+    Err(CtlError::Unfit(format!(
+        "node {node} is not a member of the cluster; add it with its addresses: coraclectl add \
+         {node}=CLIENT_HOST:PORT,PEER_HOST:PORT"
+    )))
+}
+
+/// Assigns the same goal to each of `shards`.
+fn same_goal(shards: &[ShardId], goal: &Goal) -> BTreeMap<ShardId, Goal> {
+    shards.iter().map(|shard| (*shard, goal.clone())).collect()
+}
+
+fn goal_of(nodes: impl IntoIterator<Item = NodeId>, want: Want) -> Goal {
+    nodes.into_iter().map(|node| (node, want)).collect()
+}
+
+fn nodes_text(nodes: &[NodeId]) -> String {
+    let all: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    format!("node{} {}", if all.len() == 1 { "" } else { "s" }, all.join(", "))
+}
+
+fn facts(nodes: &[NodeId], shards: &[ShardId]) -> Value {
+    let (nodes, shards): (Vec<u64>, Vec<u32>) =
+        (nodes.iter().map(|node| node.0).collect(), shards.iter().map(|shard| shard.0).collect());
+    json!({"nodes": nodes, "shards": shards})
+}
+
+/// Adds `newcomers` to the member table, unless they are already listed with the same addresses.
+fn introduce(
+    session: &mut Session,
+    progress: &mut Progress,
+    newcomers: &[Newcomer],
+) -> Result<Cluster, CtlError> {
+    let cluster = session.look()?;
+    for newcomer in newcomers {
+        let Newcomer::Member(member) = newcomer else {
+            check_member(&cluster, NodeId(newcomer.id()))?;
+            continue;
+        };
+        let client = format!("{}:{}", member.client_host, member.client_port);
+        let peer = format!("{}:{}", member.peer_host, member.peer_port);
+        let known = cluster.nodes.get(&member.id).map(|node| &node.member);
+        if known.is_some_and(|known| known.client == client && known.peer == peer) {
+            continue;
+        }
+        progress.say(format!("adding node {} as a member", member.id));
+        while let Some(error) =
+            change_members(session, &[], &Request::AddMember { member: member.to_string() })?
+        {
+            progress.say(error.to_string());
+        }
+    }
+    let ids: Vec<NodeId> = newcomers.iter().map(|newcomer| NodeId(newcomer.id())).collect();
+    loop {
+        let cluster = session.look()?;
+        // A leader whose member table lacks the new node would reject it or remove it again.
+        let unaware = |id: &NodeId| Some((*id, cluster.unaware_leader(*id)?));
+        let Some((id, leader)) = ids.iter().find_map(unaware) else { return Ok(cluster) };
+        let missing = format!("node {leader} does not know yet that node {id} is a member");
+        if session.left().is_zero() {
+            return Err(session.timed_out(missing));
+        }
+        progress.say(missing);
+        session.pause(RETRY_PAUSE);
+    }
+}
+
+/// Asks a responding node that is not in `except` to change the member table. Returns `Some` with
+/// the error if the request failed and can be retried.
+fn change_members(
+    session: &mut Session,
+    except: &[NodeId],
+    request: &Request,
+) -> Result<Option<CallError>, CtlError> {
+    loop {
+        let cluster = session.look()?;
+        let answers = |node: &&NodeId| !except.contains(node) && cluster.silence(**node).is_none();
+        let contact = Some(&cluster.contact).filter(answers);
+        let Some(node) = contact.or_else(|| cluster.nodes.keys().find(answers)) else {
+            if session.left().is_zero() {
+                return Err(CtlError::NoContact("all other nodes are unreachable".to_owned()));
+            }
+            session.pause(RETRY_PAUSE);
+            continue;
+        };
+        let error = match session.call(*node, request.clone(), session.left()) {
+            Ok(_) => return Ok(None),
+            Err(error) => error,
+        };
+        retry(session, &error)?;
+        return Ok(Some(error));
+    }
+}
+
+/// Returns a function that yields `goals` as long as `nodes` are members. Another command may
+/// remove them concurrently.
+fn while_members(
+    nodes: &[NodeId],
+    goals: &BTreeMap<ShardId, Goal>,
+) -> impl Fn(&Cluster) -> Result<BTreeMap<ShardId, Goal>, CtlError> {
+    move |cluster| match nodes.iter().find(|node| !cluster.nodes.contains_key(node)) {
+        Some(node) => Err(CtlError::Unfit(format!(
+            "node {node} was removed from the cluster by a concurrent command; add it again if \
+             you still need it"
+        ))),
+        None => Ok(goals.clone()),
+    }
+}
+
+/// Pauses before a retry, or returns an error if the failure is permanent or the session has timed
+/// out.
+fn retry(session: &Session, error: &CallError) -> Result<(), CtlError> {
+    match error.kind() {
+        FailureKind::Refused | FailureKind::Invalid => Err(CtlError::Refused(error.to_string())),
+        _ if session.left().is_zero() => Err(session.timed_out(error.to_string())),
+        FailureKind::NotLeader | FailureKind::NotYet | FailureKind::Unknown => {
+            session.pause(RETRY_PAUSE);
+            Ok(())
+        }
+    }
+}
+
+fn add(
+    session: &mut Session,
+    progress: &mut Progress,
+    newcomers: &[Newcomer],
+    shards: Option<&Shards>,
+    promote: bool,
+) -> Result<Done, CtlError> {
+    let cluster = introduce(session, progress, newcomers)?;
+    check_shards(&cluster, shards)?;
+    let shards = chosen(&cluster, shards);
+    let nodes: Vec<NodeId> = newcomers.iter().map(|newcomer| NodeId(newcomer.id())).collect();
+    let want = if promote { Want::Voter } else { Want::Member };
+    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), want));
+    reach(session, progress, &while_members(&nodes, &goals))?;
+    let of = count_of(shards.len(), "shard");
+    let text = match promote {
+        true => format!("{}: voting in {of}", nodes_text(&nodes)),
+        false => {
+            let ids: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+            let next = format!("to make it a voter, run: coraclectl promote {}", ids.join(" "));
+            format!("{}: replicating {of}; {next}", nodes_text(&nodes))
+        }
+    };
+    Ok(Done::new(text, facts(&nodes, &shards)))
+}
+
+fn turn(
+    session: &mut Session,
+    progress: &mut Progress,
+    on: &OnNodes,
+    want: Want,
+    what: &str,
+) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    check_shards(&cluster, on.shards.as_ref())?;
+    let nodes: Vec<NodeId> = on.nodes.iter().copied().map(NodeId).collect();
+    nodes.iter().try_for_each(|node| check_member(&cluster, *node))?;
+    let shards = chosen(&cluster, on.shards.as_ref());
+    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), want));
+    reach(session, progress, &while_members(&nodes, &goals))?;
+    let text = format!("{}: {what} {}", nodes_text(&nodes), count_of(shards.len(), "shard"));
+    Ok(Done::new(text, facts(&nodes, &shards)))
+}
+
+fn remove(session: &mut Session, progress: &mut Progress, on: &OnNodes) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    check_shards(&cluster, on.shards.as_ref())?;
+    let nodes: Vec<NodeId> = on.nodes.iter().copied().map(NodeId).collect();
+    check_known(session, &cluster, &nodes)?;
+    let shards = chosen(&cluster, on.shards.as_ref());
+    if on.shards.is_none() && nodes.iter().all(|node| is_gone(&cluster, *node)) {
+        let text = format!("{}: removed already", nodes_text(&nodes));
+        return Ok(Done::new(text, facts(&nodes, &shards)));
+    }
+    let goals = same_goal(&shards, &goal_of(nodes.iter().copied(), Want::Gone));
+    let goals = |_: &Cluster| Ok(goals.clone());
+    reach(session, progress, &goals)?;
+    let text = match &on.shards {
+        Some(_) => format!("{}: out of {}", nodes_text(&nodes), count_of(shards.len(), "shard")),
+        None => {
+            take_out(session, progress, &nodes, &goals)?;
+            format!("{}: removed; the process can be stopped", nodes_text(&nodes))
+        }
+    };
+    Ok(Done::new(text, facts(&nodes, &shards)))
+}
+
+/// Returns whether `node` is absent from both the member table and all shards.
+fn is_gone(cluster: &Cluster, node: NodeId) -> bool {
+    !cluster.nodes.contains_key(&node) && !cluster.shards.values().any(|shard| shard.has(node))
+}
+
+/// Checks that the nodes to remove are or were members. Any other id is probably a typo.
+fn check_known(session: &Session, cluster: &Cluster, nodes: &[NodeId]) -> Result<(), CtlError> {
+    let is_unknown = |node: &&NodeId| !session.knows(**node) && is_gone(cluster, **node);
+    let Some(node) = nodes.iter().find(is_unknown) else { return Ok(()) };
+    let members: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+    Err(CtlError::Unfit(format!(
+        "there is no node {node} to remove: it has never been a member of the cluster; members: {}",
+        nodes_text(&members)
+    )))
+}
+
+/// Removes nodes from the member table after they have left all shards. The request goes to a
+/// different node, because the departing nodes may not have seen their own removal yet. If they
+/// were added back to a shard in the meantime, `goals` are applied again.
+fn take_out(
+    session: &mut Session,
+    progress: &mut Progress,
+    nodes: &[NodeId],
+    goals: &Goals<'_>,
+) -> Result<(), CtlError> {
+    for node in nodes {
+        progress.say(format!("node {node} is no longer a member"));
+        while let Some(error) =
+            change_members(session, nodes, &Request::RemoveMember { id: node.0 })?
+        {
+            progress.say(error.to_string());
+            reach(session, progress, goals)?;
+        }
+    }
+    Ok(())
+}
+
+fn replace(
+    session: &mut Session,
+    progress: &mut Progress,
+    old: NodeId,
+    newcomer: &Newcomer,
+) -> Result<Done, CtlError> {
+    let new = NodeId(newcomer.id());
+    if old == new {
+        return Err(CtlError::Unfit(format!("node {old} cannot replace itself")));
+    }
+    let cluster = introduce(session, progress, std::slice::from_ref(newcomer))?;
+    check_places(&cluster, cluster.shards.keys(), old, new)?;
+    let goals = |cluster: &Cluster| {
+        let place = |id| Ok((id, place_goal(cluster, id, old, new)));
+        cluster.shard_ids().map(place).collect()
+    };
+    let cluster = reach(session, progress, &goals)?;
+    take_out(session, progress, &[old], &goals)?;
+    let shards: Vec<ShardId> = cluster.shard_ids().collect();
+    let text = format!("node {new} has replaced node {old}, whose process can be stopped");
+    Ok(Done::new(text, facts(&[old, new], &shards)))
+}
+
+/// Rejects a shard in which both nodes vote, because it would end up with one voter fewer. During a
+/// replacement, only one of the two is an incoming voter.
+fn check_places<'a>(
+    cluster: &Cluster,
+    shards: impl Iterator<Item = &'a ShardId>,
+    old: NodeId,
+    new: NodeId,
+) -> Result<(), CtlError> {
+    let both = |shard: &&Shard| shard.voters.contains(&old) && shard.voters.contains(&new);
+    match shards.filter_map(|id| cluster.shards.get(id)).find(both) {
+        Some(shard) => Err(CtlError::Unfit(format!(
+            "node {new} votes in shard {0} already, as does node {old}; to reduce the number of \
+             voters, run: coraclectl remove {old} --shards {0}",
+            shard.id
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the goal of removing `old` and giving its role to `new`. If `old` is not in the shard,
+/// the goal does not mention `new`.
+fn place_goal(cluster: &Cluster, id: ShardId, old: NodeId, new: NodeId) -> Goal {
+    let mut goal = goal_of([old], Want::Gone);
+    if let Some(shard) = cluster.shards.get(&id).filter(|shard| shard.has(old)) {
+        let votes = shard.voters.contains(&old) || shard.outgoing.contains(&old);
+        goal.insert(new, if votes { Want::Voter } else { Want::Member });
+    }
+    goal
+}
+
+fn relocate(
+    session: &mut Session,
+    progress: &mut Progress,
+    shards: &Shards,
+    from: NodeId,
+    to: NodeId,
+) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    check_shards(&cluster, Some(shards))?;
+    check_member(&cluster, to)?;
+    if from == to {
+        return Err(CtlError::Unfit(format!("--from and --to are both node {from}")));
+    }
+    check_places(&cluster, shards.0.iter(), from, to)?;
+    for id in &shards.0 {
+        let shard = cluster.shards.get(id);
+        if shard.is_some_and(|shard| !shard.has(from) && !shard.has(to)) {
+            return Err(CtlError::Unfit(format!("node {from} does not have shard {id}")));
+        }
+    }
+    let goals = |cluster: &Cluster| {
+        Ok(shards.0.iter().map(|id| (*id, place_goal(cluster, *id, from, to))).collect())
+    };
+    reach(session, progress, &goals)?;
+    let shards: Vec<ShardId> = shards.0.iter().copied().collect();
+    let text = format!("moved {} from node {from} to node {to}", count_of(shards.len(), "shard"));
+    Ok(Done::new(text, facts(&[from, to], &shards)))
+}
+
+fn transfer(
+    session: &mut Session,
+    progress: &mut Progress,
+    shard: ShardId,
+    to: Option<NodeId>,
+) -> Result<Done, CtlError> {
+    loop {
+        let cluster = session.look()?;
+        check_shards(&cluster, Some(&Shards([shard].into())))?;
+        let leader = cluster.shards.get(&shard).and_then(|shard| shard.leader);
+        if let (Some(leader), Some(to)) = (leader, to)
+            && leader == to
+        {
+            return Ok(led_by(shard, to));
+        }
+        let Some(leader) = leader else {
+            progress.say(format!("shard {shard} has no leader that responds"));
+            if session.left().is_zero() {
+                return Err(session.timed_out(format!("shard {shard} has no leader that responds")));
+            }
+            session.pause(RETRY_PAUSE);
+            continue;
+        };
+        if let Some((to, why)) = to.and_then(|to| Some((to, cluster.unwillingness(to)?))) {
+            return Err(CtlError::Unfit(format!("node {to} cannot lead shard {shard}: {why}")));
+        }
+        let request = Request::Transfer { shard: shard.0, to: to.map(|to| to.0) };
+        let error = match session.call(leader, request, session.left()) {
+            Ok(Answer::Transferred { leader }) => return Ok(led_by(shard, NodeId(leader))),
+            Ok(_) => unexpected("the leader"),
+            Err(error) => error,
+        };
+        progress.say(error.to_string());
+        retry(session, &error)?;
+    }
+}
+
+fn led_by(shard: ShardId, leader: NodeId) -> Done {
+    let text = format!("node {leader} leads shard {shard}");
+    Done::new(text, json!({"shard": shard.0, "leader": leader.0}))
+}
+
+fn spread(session: &mut Session, progress: &mut Progress) -> Result<Done, CtlError> {
+    loop {
+        let cluster = session.look()?;
+        let transfers = plan::spread(&cluster);
+        if transfers.is_empty() {
+            let mut led: BTreeMap<String, usize> = BTreeMap::new();
+            for leader in cluster.shards.values().filter_map(|shard| shard.leader) {
+                *led.entry(leader.to_string()).or_default() += 1;
+            }
+            let each = led.iter().map(|(node, count)| format!("node {node} leads {count}"));
+            let text = format!("leaders are balanced: {}", each.collect::<Vec<_>>().join(", "));
+            return Ok(Done::new(text, json!({"led": led})));
+        }
+        let count = transfers.len();
+        progress.say(format!("{} to be handed over", count_of(count, "shard")));
+        let mut steps: BTreeMap<NodeId, Vec<(ShardId, Step)>> = BTreeMap::new();
+        for (shard, from, to) in transfers {
+            steps.entry(from).or_default().push((shard, Step::Transfer(to)));
+        }
+        let hindered = carry_out(session, &cluster, steps)?;
+        if session.left().is_zero() {
+            let first = hindered.first().map(|(shard, reason)| format!("shard {shard}: {reason}"));
+            let missing = format!("{} to be handed over", count_of(count, "shard"));
+            return Err(session.timed_out(first.unwrap_or(missing)));
+        }
+        if !hindered.is_empty() {
+            session.pause(RETRY_PAUSE);
+        }
+    }
+}
+
+fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    check_member(&cluster, node)?;
+    if let Some(reason) = cluster.silence(node) {
+        return Err(CtlError::NoAnswer { node, reason: reason.to_owned() });
+    }
+    match session.call(node, Request::Drain, session.left()) {
+        Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
+            let count = usize::try_from(handed_over).unwrap_or(usize::MAX);
+            let text = format!(
+                "node {node} has handed over {} and will not lead again until it restarts",
+                count_of(count, "shard")
+            );
+            Ok(Done::new(text, json!({"node": node.0, "handed_over": handed_over})))
+        }
+        Ok(Answer::Drained { kept, .. }) => {
+            let kept = shard_list(kept.into_iter().map(ShardId));
+            Err(session.timed_out(format!("no other node could take over shards {kept} yet")))
+        }
+        Ok(_) => Err(CtlError::Refused(unexpected("the node").to_string())),
+        Err(error) => Err(CtlError::Refused(error.to_string())),
+    }
+}
+
+fn snapshot(
+    session: &mut Session,
+    progress: &mut Progress,
+    shard: Option<ShardId>,
+    node: Option<NodeId>,
+) -> Result<Done, CtlError> {
+    let cluster = session.look()?;
+    let node = node.unwrap_or(cluster.contact);
+    check_member(&cluster, node)?;
+    let heard = match &cluster.nodes[&node].heard {
+        Ok(heard) => heard,
+        Err(reason) => return Err(CtlError::NoAnswer { node, reason: reason.clone() }),
+    };
+    let shards = match shard {
+        Some(shard) => vec![shard],
+        None => heard.replicas.iter().map(|replica| ShardId(replica.shard)).collect(),
+    };
+    let mut taken = BTreeMap::new();
+    progress.say(format!("taking {}", count_of(shards.len(), "snapshot")));
+    for shard in &shards {
+        loop {
+            let request = Request::Snapshot { shard: shard.0 };
+            match session.call(node, request, session.left()) {
+                Ok(Answer::Snapshot { index }) => {
+                    taken.insert(shard.to_string(), index);
+                    break;
+                }
+                Ok(_) => return Err(CtlError::Refused(unexpected("the node").to_string())),
+                Err(error) => retry(session, &error)?,
+            }
+        }
+    }
+    let text = format!("node {node} has {}", count_of(taken.len(), "new snapshot"));
+    Ok(Done::new(text, json!({"node": node.0, "last_index": taken})))
+}
+
+/// Returns the nodes whose settings the command applies to.
+fn nodes_to_set(
+    session: &mut Session,
+    node: Option<NodeId>,
+    all: bool,
+) -> Result<Vec<NodeId>, CtlError> {
+    let cluster = session.look()?;
+    let nodes: BTreeSet<NodeId> = match all {
+        true => cluster.nodes.keys().copied().collect(),
+        false => [node.unwrap_or(cluster.contact)].into(),
+    };
+    for &node in &nodes {
+        check_member(&cluster, node)?;
+        if let Some(reason) = cluster.silence(node) {
+            return Err(CtlError::NoAnswer { node, reason: reason.to_owned() });
+        }
+    }
+    Ok(nodes.into_iter().collect())
+}
+
+fn set(session: &mut Session, nodes: &[NodeId], name: &str, value: &str) -> Result<Done, CtlError> {
+    for node in nodes {
+        let request = Request::Set { name: name.to_owned(), value: value.to_owned() };
+        while let Err(error) = session.call(*node, request.clone(), session.left()) {
+            retry(session, &error)?;
+        }
+    }
+    let text = format!("{name} is {value} on {} until a restart", nodes_text(nodes));
+    let ids: Vec<u64> = nodes.iter().map(|node| node.0).collect();
+    Ok(Done::new(text, json!({"name": name, "value": value, "nodes": ids})))
+}
+
+fn settings(session: &mut Session, nodes: &[NodeId]) -> Result<Done, CtlError> {
+    let mut rows = Vec::new();
+    let mut all = BTreeMap::new();
+    for node in nodes {
+        let values = match session.call(*node, Request::Settings, session.left()) {
+            Ok(Answer::Settings(values)) => values,
+            Ok(_) => return Err(CtlError::Refused(unexpected("the node").to_string())),
+            Err(error) => return Err(CtlError::Refused(error.to_string())),
+        };
+        for (name, value) in &values {
+            let what =
+                SETTINGS.iter().find(|(known, _)| known == name).map_or("", |(_, what)| what);
+            rows.push(vec![node.to_string(), name.clone(), value.clone(), what.to_owned()]);
+        }
+        all.insert(node.to_string(), values);
+    }
+    let text = show::table(&["node", "setting", "value", "what it is"], &[0, 2], &rows);
+    Ok(Done { text, json: json!({"nodes": all}) })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::super::cluster::{Node, blank_status};
+    use super::*;
+    use coracle::admin::protocol::MemberInfo;
+
+    /// Returns a cluster with these members, none of which responds.
+    fn cluster(members: &[u64]) -> Cluster {
+        let member = |id: u64| {
+            let (client, peer) = (format!("h:{id}"), format!("h:{id}"));
+            MemberInfo {
+                id,
+                version: 0,
+                removed: false,
+                client,
+                peer,
+                admin: None,
+                cores: None,
+                up: false,
+            }
+        };
+        let node =
+            |id: &u64| (NodeId(*id), Node { member: member(*id), heard: Err(String::new()) });
+        Cluster::new(&blank_status(), members.iter().map(node).collect())
+    }
+
+    /// `remove 9` must not report success if node 9 was never a member.
+    #[test]
+    fn a_node_that_never_was_is_not_removed() {
+        let session = Session::new(Vec::new(), Duration::ZERO);
+        let check = |nodes: &[u64]| {
+            let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
+            check_known(&session, &cluster(&[1, 2]), &nodes)
+        };
+        assert_eq!(check(&[2]), Ok(()));
+        let refused = check(&[2, 9]).unwrap_err().to_string();
+        assert!(refused.contains("no node 9") && refused.contains("nodes 1, 2"), "{refused}");
+    }
+
+    #[test]
+    fn a_command_for_a_node_ends_when_others_remove_it() {
+        let goals = same_goal(&[ShardId(0)], &goal_of([NodeId(2)], Want::Voter));
+        let nodes = [NodeId(2)];
+        let goals_of = while_members(&nodes, &goals);
+        assert_eq!(goals_of(&cluster(&[1, 2])), Ok(goals.clone()));
+        let ended = goals_of(&cluster(&[1])).unwrap_err().to_string();
+        assert!(
+            ended.contains("node 2 was removed from the cluster by a concurrent command"),
+            "{ended}"
+        );
+    }
+}

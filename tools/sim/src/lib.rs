@@ -1,0 +1,58 @@
+//! The simulator, which runs whole clusters on one thread from one seed.
+//!
+//! A seed generates a [`Plan`]: a cluster, its environment and a list of faults. [`run()`] runs the
+//! plan with the clients of a [`Workload`] and reports any violation. A [`Campaign`] runs many
+//! seeds and shrinks a failure. To test your own state machine, start with [`workload`]. See
+//! `docs/simulation.md` for details.
+//!
+//! The Raft core, the shard loop, the frame codec, the links between nodes and the log are the real
+//! code. [Disks](disk), the [network](net), clocks and the scheduler ([`world`]) are simulated.
+//!
+//! The feature `server` adds the workloads of Coracle's key-value server (the modules `kv`,
+//! `connections` and `scope`). Without it, this crate depends only on the engine and the log.
+
+pub mod batches;
+pub mod campaign;
+pub mod checks;
+mod client;
+mod clock;
+mod cluster;
+#[cfg(feature = "server")]
+pub mod connections;
+pub mod disk;
+mod env;
+mod forward;
+pub mod full_log;
+#[cfg(feature = "server")]
+pub mod kv;
+mod members;
+pub mod net;
+pub mod plan;
+pub mod program;
+pub mod run;
+mod runner;
+#[cfg(feature = "server")]
+pub mod scope;
+pub mod sealed;
+pub mod sessions;
+pub mod settings;
+pub mod shrink;
+mod story;
+pub mod timers;
+#[cfg(test)]
+mod transfer_tests;
+mod wal_model;
+pub mod wal_only;
+mod watch;
+pub mod workload;
+pub mod world;
+
+pub use campaign::{Campaign, Counterexample, Failed, Total};
+pub use client::Tally;
+pub use plan::Plan;
+pub use run::{Failure, Report, run};
+#[cfg(feature = "server")]
+pub use scope::Scope;
+pub use settings::Settings;
+pub use workload::{Ask, Outcome, Request, Then, Workload};
+pub use world::World;

@@ -1,0 +1,114 @@
+//! Simulates an embedding application whose state machine has a bug that is later fixed.
+//!
+//! A flawed machine panics at certain entries, or rejects every snapshot that it should restore.
+//! All nodes with the flaw panic at the same entries, whenever they apply them, while other nodes
+//! apply those entries normally. Operators keep restarting the halted replicas. After the fix,
+//! those replicas must participate again with all their data.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use coracle_engine::hook::LeaderHook;
+use coracle_engine::{
+    Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine,
+};
+use serde::{Deserialize, Serialize};
+
+use super::forward::forward;
+
+/// A bug in a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Flaw {
+    /// State machines reject a snapshot after reading all of it.
+    Refuses,
+    /// State machines panic at entries whose index is a multiple of this number.
+    Panics(u64),
+}
+
+/// The flaw of each node that runs a flawed program. Clones share the same state.
+#[derive(Clone, Default)]
+pub struct Programs(Rc<RefCell<BTreeMap<NodeId, Flaw>>>);
+
+impl Programs {
+    /// Sets a node's flaw, or fixes its program with `None`.
+    pub fn set(&self, node: NodeId, flaw: Option<Flaw>) {
+        let mut flaws = self.0.borrow_mut();
+        match flaw {
+            Some(flaw) => drop(flaws.insert(node, flaw)),
+            None => drop(flaws.remove(&node)),
+        }
+    }
+
+    fn flaw(&self, node: NodeId) -> Option<Flaw> {
+        self.0.borrow().get(&node).copied()
+    }
+
+    /// Wraps `inner` so that it has the current flaw of `node`.
+    #[must_use]
+    pub fn machine(&self, node: NodeId, inner: Box<dyn StateMachine>) -> Box<dyn StateMachine> {
+        Box::new(Programmed { programs: self.clone(), node, inner })
+    }
+}
+
+/// Passes the entries of a run to [`StateMachine::apply`], one by one.
+pub(super) fn apply_each(
+    machine: &mut impl StateMachine,
+    run: &mut ApplyRun<'_>,
+    scratch: &mut BytesMut,
+) {
+    let (shard, term) = (run.shard(), run.term());
+    while let Some((index, payload)) = run.next() {
+        machine.apply(Apply { shard, index, term, payload: &run.share(payload) }, scratch);
+        scratch.clear();
+    }
+}
+
+struct Programmed {
+    programs: Programs,
+    node: NodeId,
+    inner: Box<dyn StateMachine>,
+}
+
+impl StateMachine for Programmed {
+    fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
+        if let Some(Flaw::Panics(every)) = self.programs.flaw(self.node)
+            && entry.index.0.is_multiple_of(every)
+        {
+            reply.extend_from_slice(b"half an answer");
+            resume_unwind(Box::new("a flaw of the program")); // skips the panic hook
+        }
+        self.inner.apply(entry, reply);
+    }
+
+    fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
+        match self.programs.flaw(self.node) {
+            Some(Flaw::Panics(_)) => apply_each(self, run, scratch),
+            _ => self.inner.apply_run(run, scratch),
+        }
+    }
+
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        self.inner.snapshot()
+    }
+
+    fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
+        let ends = matches!(part, Restore::End);
+        self.inner.restore(part)?;
+        match self.programs.flaw(self.node) {
+            Some(Flaw::Refuses) if ends => {
+                Err(SnapshotError::Damaged("the program has a flaw".to_owned()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn hook(&self) -> Option<&dyn LeaderHook> {
+        self.inner.hook()
+    }
+}
