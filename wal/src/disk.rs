@@ -16,13 +16,12 @@
 //! * Dropping a future does not cancel its operation. The implementation keeps the buffer alive
 //!   until the operation completes.
 
-use std::cell::RefCell;
-use std::future::{Future, poll_fn};
+use std::cell::{Cell, RefCell};
+use std::future::Future;
 use std::io;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 
-use crate::AlignedBuf;
+use crate::{AlignedBuf, Notifier};
 
 /// Whether [`Disk::open`] opens an existing file or creates a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +81,7 @@ pub trait Disk: Clone + 'static {
 /// without error. A log shares its directory with other users, so one user's failure also affects
 /// the others' renames.
 #[derive(Clone, Debug, Default)]
-pub struct SyncLatch(Rc<RefCell<Syncs>>);
+pub struct SyncLatch(Rc<Syncs>);
 
 /// The former name of [`SyncLatch`].
 #[deprecated(note = "use `SyncLatch`")]
@@ -90,23 +89,20 @@ pub type NamesLatch = SyncLatch;
 
 #[derive(Debug, Default)]
 struct Syncs {
-    failed: bool,
-    begun: u64,
+    failed: Cell<bool>,
+    begun: Cell<u64>,
     /// Numbers of the syncs in flight.
-    under_way: Vec<u64>,
-    waiting: Vec<Waker>,
+    in_flight: RefCell<Vec<u64>>,
+    finished: Notifier,
 }
 
 /// A guard for a sync in flight. Dropping it marks the sync as finished.
-struct UnderWay<'l>(&'l SyncLatch, u64);
+struct InFlight<'s>(&'s Syncs, u64);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        let mut syncs = self.0.0.borrow_mut();
-        syncs.under_way.retain(|number| *number != self.1);
-        let waiting = std::mem::take(&mut syncs.waiting);
-        drop(syncs);
-        waiting.into_iter().for_each(Waker::wake);
+        self.0.in_flight.borrow_mut().retain(|number| *number != self.1);
+        self.0.finished.notify();
     }
 }
 
@@ -117,32 +113,21 @@ impl SyncLatch {
     /// Fails if `sync` fails, or if an earlier or concurrent sync has failed.
     pub async fn sync<T>(&self, sync: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let lost = || io::Error::other("an earlier sync of this file failed: reopen it");
-        let under_way = {
-            let mut syncs = self.0.borrow_mut();
-            if syncs.failed {
-                return Err(lost());
-            }
-            syncs.begun += 1;
-            let number = syncs.begun;
-            syncs.under_way.push(number);
-            UnderWay(self, number)
-        };
+        let Syncs { failed, begun, in_flight, finished } = &*self.0;
+        if failed.get() {
+            return Err(lost());
+        }
+        begun.set(begun.get() + 1);
+        in_flight.borrow_mut().push(begun.get());
+        let guard = InFlight(&self.0, begun.get());
         let result = sync.await;
-        self.0.borrow_mut().failed |= result.is_err();
-        drop(under_way);
+        failed.set(failed.get() || result.is_err());
+        drop(guard);
         let done = result?;
-        let last = self.0.borrow().begun;
-        poll_fn(|cx| {
-            let mut syncs = self.0.borrow_mut();
-            if syncs.failed || syncs.under_way.iter().all(|number| *number > last) {
-                return Poll::Ready(());
-            }
-            syncs.waiting.push(cx.waker().clone());
-            Poll::Pending
-        })
-        .await;
+        let last = begun.get();
+        finished.until(|| failed.get() || in_flight.borrow().iter().all(|it| *it > last)).await;
         // A concurrent sync may have received the error for this sync's change.
-        if self.0.borrow().failed { Err(lost()) } else { Ok(done) }
+        if failed.get() { Err(lost()) } else { Ok(done) }
     }
 }
 
@@ -187,9 +172,9 @@ pub trait DiskFile: Clone + 'static {
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
+    use std::future::{pending, poll_fn, ready};
     use std::pin::pin;
-    use std::task::Context;
+    use std::task::{Context, Poll, Waker};
 
     use super::*;
 

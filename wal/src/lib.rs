@@ -68,6 +68,7 @@ pub mod fuzzing;
 pub mod limits;
 mod log_reader;
 pub mod mem;
+mod notifier;
 mod read_only;
 mod reader;
 pub mod recovery;
@@ -91,6 +92,8 @@ pub use driver::Driver;
 pub use error::{AppendError, OpenError, WalFailure};
 pub use format::log_id_of;
 pub use log_reader::{DurableBatch, DurableRecord, LogReader, ReadError};
+#[doc(hidden)]
+pub use notifier::Notifier;
 pub use probe::probes;
 pub use read_only::ReadOnly;
 pub use recovery::Recovery;

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Waker};
 
-use crate::Lsn;
+use crate::{Lsn, notifier};
 
 enum Slot {
     Free,
@@ -22,9 +22,7 @@ pub(crate) struct Waiters {
 impl Waiters {
     /// Wakes the task once, at the next change.
     pub(crate) fn once(&mut self, cx: &Context<'_>) {
-        if !self.every_time.iter().any(|waker| waker.will_wake(cx.waker())) {
-            self.every_time.push(cx.waker().clone());
-        }
+        notifier::register(&mut self.every_time, cx);
     }
 
     /// Wakes the task when the log is durable beyond `lsn`. The caller keeps `slot` and must

@@ -40,7 +40,6 @@
 mod dialling;
 mod fencing;
 mod joining;
-mod notifier;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -50,6 +49,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use coracle_wal::Notifier;
 use futures_util::future::{join, select};
 
 use crate::cancel::Cancel;
@@ -62,7 +62,6 @@ use crate::limits::{
 use crate::transport::connection::{self, Endpoint, PeerConnection, PeerCore};
 use crate::transport::handshake::{DialError, read_frame, read_frame_within, write};
 use crate::transport::manager::fencing::Acceptance;
-use crate::transport::manager::notifier::Notifier;
 use crate::transport::members::UpgradeStage;
 use crate::transport::snapshot_dial::{self, ConnectError};
 use crate::transport::wire::{

@@ -7,9 +7,9 @@
 //! the owner's tick requests a retry. Later writes are not acknowledged until it is durable.
 
 use std::cell::Cell;
-use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+
+use crate::Notifier;
 
 /// The set of rejected writes; see the module documentation. Clones share their state.
 #[derive(Clone, Default)]
@@ -17,10 +17,8 @@ pub(crate) struct Refused(Rc<Waiting>);
 
 #[derive(Default)]
 struct Waiting {
-    /// Number of retries requested so far.
-    round: Cell<u64>,
     writes: Cell<usize>,
-    wakers: Cell<Vec<Waker>>,
+    retry: Notifier,
 }
 
 impl Refused {
@@ -30,30 +28,14 @@ impl Refused {
 
     /// Waits until the next [`Refused::repeat`].
     pub(crate) async fn wait(&self) {
-        let Waiting { round, writes, wakers } = &*self.0;
-        let before = round.get();
+        let Waiting { writes, retry } = &*self.0;
         writes.set(writes.get() + 1);
-        poll_fn(|cx| {
-            if round.get() != before {
-                return Poll::Ready(());
-            }
-            let mut waiting = wakers.take();
-            if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
-                waiting.push(cx.waker().clone());
-            }
-            wakers.set(waiting);
-            Poll::Pending
-        })
-        .await;
+        retry.wait(&mut retry.count()).await;
         writes.set(writes.get() - 1);
     }
 
     /// Wakes all waiting writes so that they are resubmitted.
     pub(crate) fn repeat(&self) {
-        let Waiting { round, wakers, .. } = &*self.0;
-        round.set(round.get() + 1);
-        for waker in wakers.take() {
-            waker.wake();
-        }
+        self.0.retry.notify();
     }
 }

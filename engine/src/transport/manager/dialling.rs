@@ -8,12 +8,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use coracle_wal::Notifier;
 use futures_util::future::{Either, select};
 
 use crate::env::Env;
 use crate::limits::{DIAL_PAUSE_LOCAL_MAX, DIAL_PAUSE_MAX, DIAL_PAUSE_MIN};
 use crate::transport::connection::PeerCore;
-use crate::transport::manager::notifier::{Heard, Notifier};
 use crate::transport::manager::{
     ConnectionManager, DialError, Peer, Purpose, read_member_table, say_hello,
 };
@@ -155,12 +155,13 @@ pub(crate) fn report(peer: &impl fmt::Display, error: &DialError, reported: &mut
 pub(crate) struct Pause {
     longest: Duration,
     attempts: u32,
-    heard: Heard,
+    /// The number of notifications that this task has seen.
+    seen: u64,
 }
 
 impl Default for Pause {
     fn default() -> Self {
-        Self { longest: DIAL_PAUSE_MAX, attempts: 0, heard: Heard::default() }
+        Self { longest: DIAL_PAUSE_MAX, attempts: 0, seen: 0 }
     }
 }
 
@@ -187,13 +188,13 @@ impl Pause {
     pub(crate) async fn wait<E: Env>(&mut self, env: &E, notifier: &Notifier, content: bool) {
         if content {
             self.attempts = 0;
-            return notifier.wait(&mut self.heard).await;
+            return notifier.wait(&mut self.seen).await;
         }
         let base = DIAL_PAUSE_MIN.saturating_mul(1 << self.attempts.min(10)).min(self.longest);
         self.attempts += 1;
         let jitter = base.mul_f64((env.random() % 1000) as f64 / 2000.0);
         let sleep = pin!(env.sleep(base / 2 + jitter));
-        let notified = pin!(notifier.wait(&mut self.heard));
+        let notified = pin!(notifier.wait(&mut self.seen));
         if let Either::Right(_) = select(sleep, notified).await {
             sometimes!(dial_poked);
             self.attempts = 0;

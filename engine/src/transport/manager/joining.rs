@@ -9,9 +9,10 @@
 
 use std::rc::Rc;
 
+use coracle_wal::Notifier;
+
 use crate::env::Env;
 use crate::transport::manager::dialling::{Pause, report};
-use crate::transport::manager::notifier::Notifier;
 use crate::transport::manager::{
     ConnectionManager, DialError, Purpose, exchange_hellos, read_member_table,
 };
