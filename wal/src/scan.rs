@@ -22,7 +22,7 @@ use crate::format::{
 };
 use crate::limits::{BLOCK_BYTES, SURVEYED_AT_ONCE};
 use crate::reader::{Holes, Range, Reader};
-use crate::recovery::{Evidence, Extent, Files, Label, Later, Names, Stop, label};
+use crate::recovery::{Evidence, Extent, Files, Label, Later, Names, Recovery, Stop, label};
 use crate::retry::{is_unreadable, while_opening};
 use crate::segment::{self, FileName, Tail};
 use crate::summary::Last;
@@ -392,6 +392,24 @@ impl<'s, D: Disk> Scan<'s, D> {
             self.damage.iter().all(|lost| lost.to <= first)
         };
         self.newest.filter(before)
+    }
+
+    /// Returns the report of the finished scan, and its segments with records.
+    pub(crate) fn finish(self, label: Label) -> (Recovery, Vec<Live>) {
+        let recovery = Recovery {
+            label,
+            end: self.chain().end,
+            known_durable: self.known_durable,
+            records: self.records,
+            batches: self.batches,
+            bytes: self.bytes,
+            segments: self.live.len() as u64,
+            summarized: self.summarized,
+            cut: self.cut,
+            damage: self.damage,
+            generation: self.survey.generation,
+        };
+        (recovery, self.live)
     }
 
     /// Walks the whole log and passes its records to `replay`. Returns the label of the log's end,

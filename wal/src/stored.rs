@@ -41,21 +41,8 @@ impl<D: Disk> StoredLog<D> {
         let mut scan = Scan::new(&disk, &survey);
         scan.in_use = true;
         let label = scan.run(replay).await?;
-        let end = scan.chain().end;
-        let recovery = Recovery {
-            label,
-            end,
-            known_durable: scan.known_durable.min(end),
-            records: scan.records,
-            batches: scan.batches,
-            bytes: scan.bytes,
-            segments: scan.live.len() as u64,
-            summarized: scan.summarized,
-            cut: scan.cut,
-            damage: scan.damage,
-            generation: survey.generation,
-        };
-        let live = scan.live;
+        let (mut recovery, live) = scan.finish(label);
+        recovery.known_durable = recovery.known_durable.min(recovery.end);
         Ok(Self { disk, survey, live, recovery })
     }
 

@@ -61,20 +61,8 @@ impl<D: Disk> Wal<D> {
         }
         let (chain, trimmed) = (scan.chain(), scan.trimmed());
         let (newest, lost_to) = (scan.newest(), scan.lost_to());
-        let mut recovery = Recovery {
-            label,
-            end: chain.end,
-            known_durable: scan.known_durable,
-            records: scan.records,
-            batches: scan.batches,
-            bytes: scan.bytes,
-            segments: scan.live.len() as u64,
-            summarized: scan.summarized,
-            cut: scan.cut,
-            damage: scan.damage,
-            generation: survey.generation + 1,
-        };
-        let live = scan.live;
+        let (mut recovery, live) = scan.finish(label);
+        recovery.generation += 1;
         let found = Found { survey, live, chain, trimmed, newest, lost_to };
         recovery.end = found.end();
         recovery.known_durable = recovery.known_durable.min(recovery.end);
