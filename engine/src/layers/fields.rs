@@ -1,9 +1,10 @@
-//! Field parsing for entries and replies: a first byte that identifies the layer and the kind,
+//! The fields of entries and replies: a first byte that identifies the layer and the kind,
 //! followed by numbers.
 
+use bytes::{BufMut, BytesMut};
 use thiserror::Error;
 
-use crate::layers::varint::{self, Taken};
+use crate::layers::varint::{self, Taken, VARINT_BYTES_MAX};
 
 /// Error for bytes that are not a valid entry or reply of the state machine that received them.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -11,8 +12,21 @@ use crate::layers::varint::{self, Taken};
 pub struct Malformed(pub &'static str);
 
 /// Returns `true` if the high nibble of the first byte matches `version`.
-pub(crate) fn is_of(version: u8, bytes: &[u8]) -> bool {
+pub(crate) fn has_version(version: u8, bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|byte| byte & 0xf0 == version)
+}
+
+/// Appends an entry: its first byte, its numbers and its payload.
+pub(crate) fn put<const N: usize>(
+    out: &mut BytesMut,
+    first: u8,
+    numbers: [u64; N],
+    payload: &[u8],
+) {
+    out.reserve(1 + N * VARINT_BYTES_MAX + payload.len());
+    out.put_u8(first);
+    varint::put_all(out, numbers);
+    out.put_slice(payload);
 }
 
 /// Consumes the first byte and returns its low nibble.
@@ -22,8 +36,8 @@ pub(crate) fn head(
     otherwise: &'static str,
 ) -> Result<u8, Malformed> {
     match rest.split_first() {
-        Some((byte, behind)) if byte & 0xf0 == version => {
-            *rest = behind;
+        Some((byte, after)) if byte & 0xf0 == version => {
+            *rest = after;
             Ok(byte & 0x0f)
         }
         _ => Err(Malformed(otherwise)),
@@ -34,8 +48,8 @@ pub(crate) fn head(
 pub(crate) fn number(rest: &mut &[u8]) -> Result<u64, Malformed> {
     match varint::take(rest) {
         Taken::Number(number) => Ok(number),
-        Taken::CutOff => Err(Malformed("a field is truncated")),
-        Taken::Wrong => Err(Malformed("a number is not in its shortest form")),
+        Taken::Truncated => Err(Malformed("a field is truncated")),
+        Taken::Invalid => Err(Malformed("a number is not in its shortest form")),
     }
 }
 

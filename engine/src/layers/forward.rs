@@ -1,9 +1,91 @@
-//! Passes runs of entries through a layer to the state machine inside it.
+//! Passes entries and calls through a layer to the state machine inside it.
 
-use bytes::BytesMut;
+use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::hook::HookCall;
+use crate::layers::fields;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
-use crate::{ApplyRun, StateMachine};
+use crate::{Apply, ApplyRun, StateMachine};
+
+/// The framing that the session and timer layers share.
+///
+/// The high nibble of the first byte of an entry or reply is `VERSION`. If the low nibble is zero,
+/// the entry is *plain*: the remaining bytes are a payload or a reply of the inner machine.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Framing<const VERSION: u8> {
+    /// Whether payloads that are not in the layer's format go to the inner machine unchanged.
+    pub(super) passes_through: bool,
+}
+
+impl<const VERSION: u8> Framing<VERSION> {
+    /// Returns `true` if `payload` goes to the inner machine unchanged.
+    pub(super) fn bypasses(self, payload: &[u8]) -> bool {
+        self.passes_through && !fields::has_version(VERSION, payload)
+    }
+
+    /// Returns the length of the layer's header if `entry` only concerns the inner machine.
+    pub(super) fn header_bytes(self, entry: &[u8]) -> Option<usize> {
+        if entry.first() == Some(&VERSION) { Some(1) } else { self.bypasses(entry).then_some(0) }
+    }
+
+    /// Forwards a read. Returns `false` for the layer's other entries, which are never read-only,
+    /// and for malformed ones.
+    pub(super) fn read(
+        self,
+        inner: &impl StateMachine,
+        payload: &Bytes,
+        reply: &mut BytesMut,
+    ) -> bool {
+        match self.header_bytes(payload) {
+            None => return false,
+            Some(0) => inner.read(payload, reply),
+            Some(bytes) => {
+                reply.put_u8(VERSION);
+                inner.read(&payload.slice(bytes..), reply);
+            }
+        }
+        true
+    }
+
+    /// Prefetches the payloads that bypass the layer.
+    pub(super) fn prefetch(
+        self,
+        inner: &impl StateMachine,
+        payloads: &mut dyn Iterator<Item = &Bytes>,
+    ) {
+        if self.passes_through {
+            inner.prefetch(&mut payloads.filter(|payload| self.bypasses(payload)));
+        }
+    }
+
+    /// Calls the inner machine's hook if it is due, and frames its proposals as plain entries
+    /// unless they bypass the layer.
+    pub(super) fn call_hook(self, inner: &impl StateMachine, call: HookCall) -> Vec<Bytes> {
+        let frame = |payload: Bytes| match self.bypasses(&payload) {
+            true => payload,
+            false => [&[VERSION], &payload[..]].concat().into(),
+        };
+        call.pass(inner.hook()).into_iter().map(frame).collect()
+    }
+}
+
+/// Applies `payload` to the inner machine, and appends the `status` byte and the machine's reply to
+/// `reply`. Returns the machine's reply.
+pub(super) fn apply_inner<'r>(
+    inner: &mut impl StateMachine,
+    entry: Apply<'_>,
+    payload: &Bytes,
+    status: u8,
+    reply: &'r mut BytesMut,
+) -> &'r [u8] {
+    reply.put_u8(status);
+    let start = reply.len();
+    // The machine expects an empty buffer. Give it the spare capacity to avoid a copy.
+    let mut own = reply.split_off(start);
+    inner.apply(Apply { payload, ..entry }, &mut own);
+    reply.unsplit(own);
+    &reply[start..]
+}
 
 /// Implements [`StateMachine::apply_run`] for a layer.
 ///
@@ -38,8 +120,6 @@ mod tests {
     use std::cell::RefCell;
     use std::rc::Rc;
 
-    use bytes::Bytes;
-
     use super::*;
     use crate::layers::long::{LongEntries, parts};
     use crate::layers::register::{Content, Register};
@@ -47,16 +127,16 @@ mod tests {
     use crate::layers::timers::{Entry, TimerId, Timers};
     use crate::limits::LONG_PART_BYTES_MAX;
     use crate::{
-        Apply, BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
+        BufferedSnapshot, LogIndex, Payloads, ShardId, SnapshotError, SnapshotStream, Term,
         snapshot_chunks,
     };
 
-    /// Keeps its entries as its state, and notes what each call of `apply_run` took.
+    /// Stores its entries as its state, and records the entries of each `apply_run` call.
     struct Journal {
         state: Vec<u8>,
         runs: Rc<RefCell<Vec<String>>>,
         /// The most entries that it takes in one call.
-        appetite: usize,
+        take_max: usize,
     }
 
     impl Journal {
@@ -73,7 +153,7 @@ mod tests {
         fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
             assert!(scratch.is_empty());
             scratch.extend_from_slice(b"left over");
-            let taken = run.take(self.appetite).inspect(|(index, it)| self.keep(*index, it));
+            let taken = run.take(self.take_max).inspect(|(index, it)| self.keep(*index, it));
             let text = taken.map(|(_, payload)| String::from_utf8_lossy(payload)).collect();
             self.runs.borrow_mut().push(text);
         }
@@ -90,9 +170,9 @@ mod tests {
     fn runs<L: StateMachine>(wrap: fn(Journal) -> L, terms: &[&[Bytes]]) -> Vec<String> {
         let state = |layer: &mut L| snapshot_chunks(layer.snapshot().unwrap()).unwrap().concat();
         let runs = Rc::<RefCell<Vec<String>>>::default();
-        for appetite in [0, 1, usize::MAX] {
+        for take_max in [0, 1, usize::MAX] {
             runs.take();
-            let make = || wrap(Journal { state: Vec::new(), runs: runs.clone(), appetite });
+            let make = || wrap(Journal { state: Vec::new(), runs: runs.clone(), take_max });
             let (mut layer, mut model, mut index) = (make(), make(), LogIndex(1));
             for (entries, term) in terms.iter().zip((1..).map(Term)) {
                 let payloads: Payloads = entries.iter().collect();

@@ -27,7 +27,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::hook::LeaderHook;
 use crate::layers::forward::forward_run;
-use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
+use crate::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
+use crate::layers::snapshots::Snapshots;
+use crate::layers::varint;
 use crate::limits::{LONG_ENTRY_BYTES_MAX, LONG_PART_BYTES_MAX};
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine, Term};
 
@@ -66,7 +68,7 @@ pub fn parts(payload: &Bytes, id: u64) -> impl Iterator<Item = Bytes> {
 /// `entry` is not a part.
 #[must_use]
 pub fn place_of(entry: &[u8]) -> Option<(u64, usize, usize)> {
-    if !Part::is_one(entry) {
+    if !Part::has_prefix(entry) {
         return None;
     }
     let part = Part::decode(&Bytes::copy_from_slice(entry))?;
@@ -90,7 +92,7 @@ struct Part {
 }
 
 impl Part {
-    fn is_one(payload: &[u8]) -> bool {
+    fn has_prefix(payload: &[u8]) -> bool {
         payload.first() == Some(&MARK)
     }
 
@@ -159,13 +161,13 @@ struct Missing;
 pub struct LongEntries<M> {
     machine: M,
     gathered: Gathered,
-    layers: Layers<GatheredParse>,
+    snapshots: Snapshots<Gathered>,
 }
 
 impl<M: StateMachine> LongEntries<M> {
     /// Wraps `machine` with support for long entries.
     pub fn new(machine: M) -> Self {
-        Self { machine, gathered: Gathered::default(), layers: Layers::new(true) }
+        Self { machine, gathered: Gathered::default(), snapshots: Snapshots::new(true) }
     }
 
     /// Returns the inner state machine.
@@ -184,7 +186,7 @@ impl<M: StateMachine> LongEntries<M> {
 impl<M: StateMachine> StateMachine for LongEntries<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.drop_parts_before(entry.term);
-        if !Part::is_one(entry.payload) {
+        if !Part::has_prefix(entry.payload) {
             return self.machine.apply(entry, reply);
         }
         let Some(part) = Part::decode(entry.payload) else { return reply.put_slice(INCOMPLETE) };
@@ -200,7 +202,7 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         let first = run.next_index();
-        let header_bytes = |entry: &[u8]| (!Part::is_one(entry)).then_some(0);
+        let header_bytes = |entry: &[u8]| (!Part::has_prefix(entry)).then_some(0);
         forward_run(self, |this| &mut this.machine, header_bytes, run, scratch);
         if run.next_index() > first {
             self.drop_parts_before(run.term());
@@ -216,11 +218,11 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
     }
 
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        self.machine.prefetch(&mut payloads.filter(|payload| !Part::is_one(payload)));
+        self.machine.prefetch(&mut payloads.filter(|payload| !Part::has_prefix(payload)));
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        !Part::is_one(payload) && self.machine.frees_space(payload)
+        !Part::has_prefix(payload) && self.machine.frees_space(payload)
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -229,18 +231,18 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
 
     /// Counts each part as the whole payload, so that all parts get the same admission decision.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
-        if !Part::is_one(payload) {
+        if !Part::has_prefix(payload) {
             return self.machine.memory_growth(payload);
         }
         Part::decode(payload).map_or(0, |part| part.length as u64)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.layers.snapshot(&self.gathered, GatheredRecords::new, &mut self.machine)
+        self.snapshots.snapshot(&self.gathered, &mut self.machine)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.layers.restore(part, &mut self.gathered, &mut self.machine)
+        self.snapshots.restore(part, &mut self.gathered, &mut self.machine)
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
@@ -248,86 +250,42 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
     }
 }
 
-/// Encodes a partially reassembled payload, if there is one, for a snapshot.
-///
 /// ```text
-/// image = "CLE1" | term | id | length of the whole | parts | part ... | crc32 u32 LE          numbers are LEB128
-/// part  = length | bytes
+/// section = "CLE1" | term | id | length of the whole | parts | part ... | crc
+/// part    = length | bytes
 /// ```
-struct GatheredRecords {
-    head: Option<Vec<u8>>,
-    parts: std::vec::IntoIter<Bytes>,
-}
-
-impl GatheredRecords {
-    fn new(gathered: &Gathered) -> Self {
-        let mut head = GatheredParse::MAGIC.to_vec();
-        let Gathered { term, id, length, parts } = gathered.clone();
-        for number in [term.0, id, length as u64, parts.len() as u64] {
-            varint::put(&mut head, number);
-        }
-        Self { head: Some(head), parts: parts.into_iter() }
-    }
-}
-
-impl Records for GatheredRecords {
-    fn next(&mut self, out: &mut Vec<u8>) -> bool {
-        if let Some(head) = self.head.take() {
-            *out = head;
-        } else if let Some(part) = self.parts.next() {
-            varint::put(out, part.len() as u64);
-            out.put_slice(&part);
-        } else {
-            return false;
-        }
-        true
-    }
-}
-
-/// Decodes a partially reassembled payload from a snapshot.
-#[derive(Debug, Default)]
-struct GatheredParse {
-    gathered: Gathered,
-    /// Number of parts still to read, or `None` before the header.
-    missing: Option<u64>,
-}
-
-impl Parse for GatheredParse {
+impl Section for Gathered {
     const MAGIC: &'static [u8; 4] = b"CLE1";
     const NAME: &'static str = "long entry section";
-    type State = Gathered;
+    type Cursor = ();
 
-    fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
-        let Some(missing) = &mut self.missing else {
-            if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
-                return Err(Self::damaged("it does not start with CLE1"));
-            }
-            let (term, id, length, parts) = (take!(rest), take!(rest), take!(rest), take!(rest));
-            if length > LONG_ENTRY_BYTES_MAX as u64 || parts > length {
-                return Err(Self::damaged("it is too long"));
-            }
-            let length = length as usize;
-            self.gathered = Gathered { term: Term(term), id, length, parts: Vec::new() };
-            self.missing = Some(parts);
-            return Ok(Ok(()));
-        };
-        let bytes = take!(rest);
-        let room = self.gathered.length - self.gathered.bytes();
-        if bytes == 0 || bytes >= room as u64 {
-            return Err(Self::damaged("a part has an invalid length"));
+    fn encode(&self, header: &mut Vec<u8>) -> Records {
+        let Self { term, id, length, parts } = self.clone();
+        varint::put_all(header, [term.0, id, length as u64, parts.len() as u64]);
+        let mut parts = parts.into_iter();
+        Box::new(move |out| {
+            let Some(part) = parts.next() else { return false };
+            varint::put(out, part.len() as u64);
+            out.put_slice(&part);
+            true
+        })
+    }
+
+    fn decode_header(rest: &mut &[u8]) -> Result<(Self, u64), DecodeError> {
+        let [term, id, length, parts] = take_numbers(rest)?;
+        if length > LONG_ENTRY_BYTES_MAX as u64 || parts > length {
+            return Err("it is too long".into());
         }
-        let Some(part) = rest.split_off(..bytes as usize) else { return Ok(Err(CutOff)) };
-        self.gathered.parts.push(Bytes::copy_from_slice(part));
-        *missing -= 1;
-        Ok(Ok(()))
+        Ok((Self { term: Term(term), id, length: length as usize, parts: Vec::new() }, parts))
     }
 
-    fn is_whole(&self) -> bool {
-        self.missing == Some(0)
-    }
-
-    fn finish(&mut self) -> Gathered {
-        std::mem::take(&mut self.gathered)
+    fn decode_record(&mut self, (): &mut (), rest: &mut &[u8]) -> Result<u64, DecodeError> {
+        let [length] = take_numbers(rest)?;
+        if length == 0 || length >= (self.length - self.bytes()) as u64 {
+            return Err("a part has an invalid length".into());
+        }
+        self.parts.push(take_bytes(rest, length)?);
+        Ok(0)
     }
 }
 
@@ -336,7 +294,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::layers::testing::{assert_changes_are_noticed, chunks, come_back};
+    use crate::layers::testing::{assert_damage_is_detected, round_trip};
     use crate::{BufferedSnapshot, LogIndex, ShardId, SnapshotBuffer};
     use crate::{restore_chunks, snapshot_chunks};
 
@@ -358,13 +316,13 @@ mod tests {
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
 
         fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-            let image = [&[self.count], &self.payload[..]].concat();
-            Ok(Box::new(BufferedSnapshot::new(image)))
+            let state = [&[self.count], &self.payload[..]].concat();
+            Ok(Box::new(BufferedSnapshot::new(state)))
         }
 
         fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-            if let Some(image) = self.buffer.take(part)? {
-                (self.count, self.payload) = (image[0], image[1..].to_vec().into());
+            if let Some(state) = self.buffer.take(part)? {
+                (self.count, self.payload) = (state[0], state[1..].to_vec().into());
             }
             Ok(())
         }
@@ -462,14 +420,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gathered_is_in_snapshots() {
+    fn snapshots_include_the_parts_received_so_far() {
         let parts = parts_of(3 * LONG_PART_BYTES_MAX, 7);
         for taken in 0..=3 {
             let mut machine = LongEntries::new(Last::default());
             apply(&mut machine, 1, &payload(5));
             parts[..taken].iter().for_each(|part| drop(apply(&mut machine, 1, part)));
             let chunks = snapshot_chunks(machine.snapshot().unwrap()).unwrap();
-            let is_bare = !chunks[0].starts_with(GatheredParse::MAGIC);
+            let is_bare = !chunks[0].starts_with(Gathered::MAGIC);
             assert_eq!(is_bare, taken % 3 == 0, "others can read it if nothing is gathered");
             let mut other = LongEntries::new(Last::default());
             apply(&mut other, 1, &parts_of(2 * LONG_PART_BYTES_MAX, 9)[0]);
@@ -484,11 +442,10 @@ mod tests {
     }
 
     #[test]
-    fn images_come_back_from_chunks_of_any_size_and_changes_are_noticed() {
+    fn the_section_round_trips_and_damage_is_detected() {
         let parts = vec![payload(3), payload(200)];
         let gathered = Gathered { term: Term(3), id: 1 << 40, length: 204, parts };
-        come_back::<GatheredParse, _>(&gathered, GatheredRecords::new);
-        let image = chunks(GatheredRecords::new(&gathered), 4096).concat();
-        assert_changes_are_noticed::<GatheredParse>(&image);
+        round_trip(&gathered);
+        assert_damage_is_detected(&gathered);
     }
 }

@@ -2,9 +2,11 @@
 //! The server stores its users in it.
 //!
 //! ```text
-//! entry = 0xC1 | expected version u64 LE | value          reply  = 1 if it was written, else 0
-//! query = 0xC1 | known version u64 LE                     answer = version u64 LE | value, unless that is known
-//! image = "CRG1" | version | length | value | crc32 u32 LE                      its numbers are LEB128
+//! entry    = 0xC1 | expected version u64 LE | value
+//! reply    = 1 if the value was written, else 0
+//! query    = 0xC1 | known version u64 LE
+//! response = version u64 LE | value, if the version is newer than the known one
+//! snapshot = "CRG1" | version LEB128 | length LEB128 | value | crc32 u32 LE
 //! ```
 //!
 //! The version counts the writes. A register that was never written is omitted from snapshots.
@@ -13,7 +15,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::hook::LeaderHook;
 use crate::layers::forward::forward_run;
-use crate::layers::{CutOff, Layers, Parse, Records, take, varint};
+use crate::layers::section::{DecodeError, Records, Section, take_bytes, take_numbers};
+use crate::layers::snapshots::Snapshots;
+use crate::layers::varint;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -70,13 +74,13 @@ impl Content {
 pub struct Register<M> {
     machine: M,
     content: Content,
-    layers: Layers<ContentParse>,
+    snapshots: Snapshots<Content>,
 }
 
 impl<M: StateMachine> Register<M> {
     /// Wraps `machine` with an empty register.
     pub fn new(machine: M) -> Self {
-        Self { machine, content: Content::default(), layers: Layers::new(true) }
+        Self { machine, content: Content::default(), snapshots: Snapshots::new(true) }
     }
 
     /// Returns the inner state machine.
@@ -143,11 +147,11 @@ impl<M: StateMachine> StateMachine for Register<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.layers.snapshot(&self.content, ContentRecords::new, &mut self.machine)
+        self.snapshots.snapshot(&self.content, &mut self.machine)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.layers.restore(part, &mut self.content, &mut self.machine)
+        self.snapshots.restore(part, &mut self.content, &mut self.machine)
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
@@ -155,70 +159,43 @@ impl<M: StateMachine> StateMachine for Register<M> {
     }
 }
 
-struct ContentRecords(std::array::IntoIter<Bytes, 2>);
-
-impl ContentRecords {
-    fn new(content: &Content) -> Self {
-        let mut head = ContentParse::MAGIC.to_vec();
-        varint::put(&mut head, content.version);
-        varint::put(&mut head, content.value.len() as u64);
-        Self([head.into(), content.value.clone()].into_iter())
-    }
-}
-
-impl Records for ContentRecords {
-    fn next(&mut self, out: &mut Vec<u8>) -> bool {
-        self.0.next().map(|record| out.put(record)).is_some()
-    }
-}
-
-#[derive(Debug, Default)]
-struct ContentParse(Option<Content>);
-
-impl Parse for ContentParse {
+impl Section for Content {
     const MAGIC: &'static [u8; 4] = b"CRG1";
     const NAME: &'static str = "register section";
-    type State = Content;
+    type Cursor = ();
 
-    fn record(&mut self, rest: &mut &[u8]) -> Result<Result<(), CutOff>, SnapshotError> {
-        if rest.split_off(..4).unwrap_or_default() != Self::MAGIC {
-            return Err(Self::damaged("it does not start with CRG1"));
-        }
-        let (version, length) = (take!(rest), take!(rest));
+    fn encode(&self, header: &mut Vec<u8>) -> Records {
+        varint::put_all(header, [self.version, self.value.len() as u64]);
+        let mut value = Some(self.value.clone());
+        Box::new(move |out| value.take().map(|value| out.put(value)).is_some())
+    }
+
+    fn decode_header(rest: &mut &[u8]) -> Result<(Self, u64), DecodeError> {
+        let [version] = take_numbers(rest)?;
+        Ok((Self { version, value: Bytes::new() }, 1))
+    }
+
+    fn decode_record(&mut self, (): &mut (), rest: &mut &[u8]) -> Result<u64, DecodeError> {
+        let [length] = take_numbers(rest)?;
         if length > PAYLOAD_BYTES_MAX as u64 {
-            return Err(Self::damaged("it is too long"));
+            return Err("it is too long".into());
         }
-        let Some(value) = rest.split_off(..length as usize) else { return Ok(Err(CutOff)) };
-        self.0 = Some(Content { version, value: Bytes::copy_from_slice(value) });
-        Ok(Ok(()))
-    }
-
-    fn is_whole(&self) -> bool {
-        self.0.is_some()
-    }
-
-    fn finish(&mut self) -> Content {
-        self.0.take().unwrap_or_default()
+        self.value = take_bytes(rest, length)?;
+        Ok(0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layers::testing::{assert_changes_are_noticed, chunks, come_back};
+    use crate::layers::testing::{assert_damage_is_detected, round_trip};
 
     #[test]
-    fn an_image_comes_back_from_any_chunks_and_damage_is_noticed() {
+    fn the_section_round_trips_and_damage_is_detected() {
         for value in [Bytes::new(), vec![7; 300].into()] {
             let content = Content { version: 200, value };
-            assert!(
-                come_back::<ContentParse, _>(&content, ContentRecords::new)
-                    .iter()
-                    .all(|back| *back == content)
-            );
-            assert_changes_are_noticed::<ContentParse>(
-                &chunks(ContentRecords::new(&content), 1024).concat(),
-            );
+            round_trip(&content);
+            assert_damage_is_detected(&content);
         }
     }
 }

@@ -51,14 +51,14 @@ fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option
         let is_outermost = reply.len() == whole.len();
         let frames = |is_own: bool| layer.is_strict() || (is_outermost && is_own);
         match layer.kind() {
-            Layer::Sessions if frames(session::Entry::is_one(payload)) => {
+            Layer::Sessions if frames(session::Entry::has_prefix(payload)) => {
                 match SessionReply::decode(&reply).ok()? {
                     SessionReply::Malformed => return Some(layer),
                     SessionReply::Applied(inner) | SessionReply::Duplicate(inner) => reply = inner,
                     _ => return None,
                 }
             }
-            Layer::Timers if frames(timers::Entry::is_one(payload)) => {
+            Layer::Timers if frames(timers::Entry::has_prefix(payload)) => {
                 match TimerReply::decode(&reply).ok()? {
                     TimerReply::Malformed => return Some(layer),
                     TimerReply::Applied(inner) => reply = inner,
@@ -98,10 +98,10 @@ thread_local! {
 }
 
 /// Registers a new layer, which owns `alive`.
-pub(super) fn register(magic: &[u8], passes_on: bool, alive: &Rc<Cell<u64>>) {
+pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Rc<Cell<u64>>) {
     let layer = match Layer::of_magic(magic) {
-        Some(Layer::Sessions) if passes_on => Layer::SessionsOverOldLog,
-        Some(Layer::Timers) if passes_on => Layer::TimersOverOldLog,
+        Some(Layer::Sessions) if passes_through => Layer::SessionsOverOldLog,
+        Some(Layer::Timers) if passes_through => Layer::TimersOverOldLog,
         Some(layer) => layer,
         None => return,
     };
@@ -131,8 +131,9 @@ mod tests {
     use crate::layers::long::LongEntries;
     use crate::layers::register::Register;
     use crate::layers::session::Sessions;
+    use crate::layers::testing::apply;
     use crate::layers::timers::Timers;
-    use crate::{Apply, LogIndex, ShardId, StateMachine, Term};
+    use crate::{Apply, StateMachine};
 
     /// Replies with the payload minus its first byte.
     struct Tail;
@@ -180,10 +181,7 @@ mod tests {
 
     fn dropped<M: StateMachine>(make: fn() -> M, payload: &'static [u8]) -> Option<Layer> {
         let (mut machine, stack) = observe(make);
-        let (payload, mut reply) = (&Bytes::from_static(payload), BytesMut::new());
-        let entry = Apply { shard: ShardId(0), index: LogIndex(1), term: Term(1), payload };
-        machine.apply(entry, &mut reply);
-        dropped_by(&stack, payload, &reply)
+        dropped_by(&stack, payload, &apply(&mut machine, 1, &Bytes::from_static(payload)))
     }
 
     #[test]

@@ -5,6 +5,7 @@
 use futures_util::FutureExt;
 
 use super::*;
+use crate::layers::testing::Nothing;
 use crate::limits::ENTRY_COST_BYTES;
 use crate::raft::EntryKind;
 use crate::raft::membership::{Change, Transition};
@@ -14,13 +15,6 @@ use crate::raft::{
     VotingStatus,
 };
 use crate::{Apply, StateMachine};
-
-struct Nothing;
-
-impl StateMachine for Nothing {
-    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
-    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
-}
 
 /// A state machine in which every entry takes memory.
 struct Growing;
@@ -55,24 +49,11 @@ fn apply(shard: &mut Replica, counters: &mut CoreCounters) -> bool {
 fn elect(shard: &mut Replica, now: Duration) -> Term {
     shard.step(Event::Tick { now });
     let term = Term(shard.raft.term().0 + 1);
-    shard.message(
-        FRIEND,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    let (granted, committed) = (true, CommitMark::default());
+    shard.message(FRIEND, Message::PreVoteReply(PreVoteReply { term, granted, committed }));
     for from in [OWN, FRIEND] {
-        shard.message(
-            from,
-            Message::VoteReply(VoteReply {
-                term,
-                granted: true,
-                committed: CommitMark::default(),
-                candidacy: None,
-            }),
-        );
+        let vote = VoteReply { term, granted, committed, candidacy: None };
+        shard.message(from, Message::VoteReply(vote));
     }
     assert_eq!((shard.raft.role(), shard.raft.term()), (Role::Leader, term));
     term

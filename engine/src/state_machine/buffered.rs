@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_cut_near_the_target_and_put_together_again() {
+    fn a_snapshot_is_split_near_the_target_size_and_reassembled() {
         let image: Vec<u8> = (0..3_000_000_u32).map(|n| (n % 251) as u8).collect();
         let cut = chunks(&image);
         assert_eq!(cut.len(), 3);

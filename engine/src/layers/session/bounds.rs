@@ -75,8 +75,10 @@ impl SessionLimits {
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
         let Self { sessions, window, reply_bytes, session_bytes, shard_bytes, idle_timeout_ms } =
             *self;
-        let fields = [sessions, window, reply_bytes, session_bytes, shard_bytes, idle_timeout_ms];
-        fields.into_iter().for_each(|field| varint::put(out, field));
+        varint::put_all(
+            out,
+            [sessions, window, reply_bytes, session_bytes, shard_bytes, idle_timeout_ms],
+        );
     }
 
     /// Decodes limits without validating them.
@@ -98,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_beyond_reason_are_told() {
+    fn invalid_limits_are_reported() {
         let usual = SessionLimits::default();
         assert_eq!(usual.flaw(), None);
         let flawed = [

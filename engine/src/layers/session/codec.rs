@@ -38,7 +38,7 @@ use crate::layers::varint;
 pub use crate::layers::fields::Malformed;
 
 /// The format version, stored in the high nibble of the first byte.
-const VERSION: u8 = 0xe0;
+pub(super) const VERSION: u8 = 0xe0;
 
 mod kind {
     pub const PLAIN: u8 = 0;
@@ -54,7 +54,6 @@ mod kind {
     pub const ORDERED: u8 = 10;
 }
 
-pub(super) const PLAIN_BYTE: u8 = VERSION | kind::PLAIN;
 pub(super) const OPEN_BYTE: u8 = VERSION | kind::OPEN;
 pub(super) const OWNED_BYTE: u8 = VERSION | kind::OWNED;
 pub(super) const COMMAND_BYTE: u8 = VERSION | kind::COMMAND;
@@ -134,8 +133,8 @@ impl Entry {
     /// Returns `true` if the first byte marks `bytes` as a session entry. The rest is not
     /// validated.
     #[must_use]
-    pub(crate) fn is_one(bytes: &[u8]) -> bool {
-        fields::is_of(VERSION, bytes)
+    pub(crate) fn has_prefix(bytes: &[u8]) -> bool {
+        fields::has_version(VERSION, bytes)
     }
 
     /// Encodes the entry as a payload to propose.
@@ -148,12 +147,8 @@ impl Entry {
 
     pub(super) fn put(&self, out: &mut BytesMut) {
         match self {
-            Self::Plain(payload) => {
-                out.reserve(1 + payload.len());
-                out.put_u8(VERSION | kind::PLAIN);
-                out.put_slice(payload);
-            }
-            Self::Open => out.put_u8(VERSION | kind::OPEN),
+            Self::Plain(payload) => fields::put(out, VERSION | kind::PLAIN, [], payload),
+            Self::Open => out.put_u8(OPEN_BYTE),
             Self::Request { session, request, first, payload } => {
                 put_request(out, kind::REQUEST, *session, *request, *first, payload);
             }
@@ -161,18 +156,10 @@ impl Entry {
                 put_request(out, kind::REQUEST_IN_TURN, *session, *request, *first, payload);
             }
             Self::KeepAlive { session, first } => {
-                out.put_u8(VERSION | kind::KEEP_ALIVE);
-                varint::put(out, session.0);
-                varint::put(out, first.0);
+                fields::put(out, VERSION | kind::KEEP_ALIVE, [session.0, first.0], &[]);
             }
-            Self::Close { session } => {
-                out.put_u8(VERSION | kind::CLOSE);
-                varint::put(out, session.0);
-            }
-            Self::Tick { now_ms } => {
-                out.put_u8(VERSION | kind::TICK);
-                varint::put(out, *now_ms);
-            }
+            Self::Close { session } => fields::put(out, VERSION | kind::CLOSE, [session.0], &[]),
+            Self::Tick { now_ms } => fields::put(out, VERSION | kind::TICK, [*now_ms], &[]),
             Self::Configure(limits) => {
                 out.put_u8(VERSION | kind::CONFIGURE);
                 limits.encode(out);
@@ -251,12 +238,7 @@ pub(super) fn put_request(
     payload: &[u8],
 ) {
     assert!(0 < first.0 && first <= request, "request {request} is below the first, {first}");
-    out.reserve(1 + 3 * varint::VARINT_BYTES_MAX + payload.len());
-    out.put_u8(VERSION | kind);
-    for number in [session.0, request.0, request.0 - first.0] {
-        varint::put(out, number);
-    }
-    out.put_slice(payload);
+    fields::put(out, VERSION | kind, [session.0, request.0, request.0 - first.0], payload);
 }
 
 /// The reply to a session entry.
@@ -349,59 +331,43 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::layers::testing::{assert_canonical, bytes_starting_with};
+
+    const LIMITS: SessionLimits = SessionLimits {
+        sessions: 1,
+        window: 2,
+        reply_bytes: 3,
+        session_bytes: 4,
+        shard_bytes: 5,
+        idle_timeout_ms: 6,
+    };
 
     fn entries() -> Vec<(Entry, &'static [u8])> {
         let (session, first) = (SessionId(300), RequestId(7));
-        let payload = Bytes::from_static(b"x");
+        let (request, payload) = (RequestId(9), Bytes::from_static(b"x"));
         vec![
             (Entry::Plain(Bytes::from_static(b"ab")), b"\xe0ab"),
             (Entry::Plain(Bytes::new()), b"\xe0"),
             (Entry::Open, b"\xe1"),
             (
-                Entry::Request { session, request: RequestId(9), first, payload },
+                Entry::Request { session, request, first, payload: payload.clone() },
                 b"\xe2\xac\x02\x09\x02x",
             ),
-            (
-                Entry::RequestInTurn {
-                    session,
-                    request: RequestId(9),
-                    first,
-                    payload: Bytes::from_static(b"x"),
-                },
-                b"\xe7\xac\x02\x09\x02x",
-            ),
+            (Entry::RequestInTurn { session, request, first, payload }, b"\xe7\xac\x02\x09\x02x"),
             (Entry::KeepAlive { session, first }, b"\xe3\xac\x02\x07"),
             (Entry::Close { session }, b"\xe4\xac\x02"),
             (Entry::Tick { now_ms: 129 }, b"\xe5\x81\x01"),
-            (
-                Entry::Configure(SessionLimits {
-                    sessions: 1,
-                    window: 2,
-                    reply_bytes: 3,
-                    session_bytes: 4,
-                    shard_bytes: 5,
-                    idle_timeout_ms: 6,
-                }),
-                b"\xe6\x01\x02\x03\x04\x05\x06",
-            ),
+            (Entry::Configure(LIMITS), b"\xe6\x01\x02\x03\x04\x05\x06"),
         ]
     }
 
     fn replies() -> Vec<(SessionReply, &'static [u8])> {
-        let limits = SessionLimits {
-            sessions: 1,
-            window: 2,
-            reply_bytes: 3,
-            session_bytes: 4,
-            shard_bytes: 5,
-            idle_timeout_ms: 6,
-        };
         vec![
             (SessionReply::Applied(Bytes::from_static(b"ab")), b"\xe0ab"),
             (SessionReply::Duplicate(Bytes::from_static(b"ab")), b"\xe1ab"),
             (SessionReply::ReplyGone, b"\xe2"),
             (
-                SessionReply::Opened { session: SessionId(300), limits },
+                SessionReply::Opened { session: SessionId(300), limits: LIMITS },
                 b"\xe3\xac\x02\x01\x02\x03\x04\x05\x06",
             ),
             (SessionReply::Done, b"\xe4"),
@@ -432,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_entry_is_refused() {
+    fn malformed_entries_are_rejected() {
         let wrong: [&[u8]; 16] = [
             b"",
             b"\x00",
@@ -458,21 +424,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..40), head in 0xe0..=0xe9_u8) {
-            let mut bytes = bytes;
-            for _ in 0..2 {
-                let given = Bytes::from(bytes.clone());
-                if let Ok(entry) = Entry::decode(&given) {
-                    prop_assert_eq!(entry.encode(), &given);
-                }
-                if let Ok(reply) = SessionReply::decode(&given) {
-                    let mut out = BytesMut::new();
-                    reply.encode(&mut out);
-                    prop_assert_eq!(out, &given);
-                }
-                if let Some(first) = bytes.first_mut() {
-                    *first = head;
-                }
+        fn any_bytes_round_trip_or_are_rejected(bytes in bytes_starting_with(0xe0..=0xe9)) {
+            for bytes in bytes {
+                assert_canonical(&bytes, Entry::decode, |entry, out| out.put(entry.encode()));
+                assert_canonical(&bytes, SessionReply::decode, SessionReply::encode);
             }
         }
     }

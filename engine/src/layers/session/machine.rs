@@ -2,15 +2,15 @@
 
 use std::cell::Cell;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::session::codec::{APPLIED_BYTE, Entry, PLAIN_BYTE, SessionReply};
-use crate::layers::session::image::{SessionParse, SessionRecords};
+use crate::layers::forward::{Framing, apply_inner};
+use crate::layers::session::codec::{APPLIED_BYTE, Entry, SessionReply, VERSION};
 use crate::layers::session::ordered::{CommandHeader, OrderedEntry};
 use crate::layers::session::table::{Admission, Table};
 use crate::layers::session::{Owner, RequestId, SessionId, SessionLimits};
-use crate::layers::{Layers, pass};
+use crate::layers::snapshots::Snapshots;
 use crate::limits::SESSION_RUN_ENTRIES_MAX;
 use crate::{
     Apply, ApplyRun, LogIndex, Restore, SnapshotError, SnapshotStream, StateMachine, Term,
@@ -24,18 +24,19 @@ use crate::{
 pub struct Sessions<M> {
     machine: M,
     table: Table,
-    layers: Layers<SessionParse>,
-    behind: Behind,
+    framing: Framing<VERSION>,
+    snapshots: Snapshots<Table>,
+    lag: ClockLag,
 }
 
 /// Local state of a leader whose wall clock lags behind the latest tick. It is not replicated.
 #[derive(Debug, Default)]
-struct Behind {
+struct ClockLag {
     /// The term and the leader's wall clock at its last tick, or when the lag was first noticed.
     since: Cell<Option<(Term, u64)>>,
 }
 
-impl Behind {
+impl ClockLag {
     /// Returns the time for the next tick, if one is due.
     fn tick(&self, call: HookCall, table: &Table) -> Option<u64> {
         let latest_ms = table.clocks().0;
@@ -67,7 +68,7 @@ impl<M: StateMachine> Sessions<M> {
     /// Wraps `machine`, which must be empty. Every entry of the shard, from the first one on, must
     /// be an [`Entry`]. Other payloads are rejected as malformed.
     pub fn new(machine: M) -> Self {
-        Self::around(machine, false)
+        Self::wrap(machine, false)
     }
 
     /// Wraps a state machine that has already been used without sessions. Payloads and snapshots
@@ -78,12 +79,12 @@ impl<M: StateMachine> Sessions<M> {
     /// snapshots must not begin with `CSE1`. All nodes must have this layer before the first
     /// session entry is proposed.
     pub fn over_old_log(machine: M) -> Self {
-        Self::around(machine, true)
+        Self::wrap(machine, true)
     }
 
-    fn around(machine: M, takes_bare: bool) -> Self {
-        let (table, behind) = (Table::default(), Behind::default());
-        Self { machine, table, layers: Layers::new(takes_bare), behind }
+    fn wrap(machine: M, passes_through: bool) -> Self {
+        let (framing, snapshots) = (Framing { passes_through }, Snapshots::new(passes_through));
+        Self { machine, table: Table::default(), framing, snapshots, lag: ClockLag::default() }
     }
 
     /// Returns the inner state machine.
@@ -119,17 +120,16 @@ impl<M: StateMachine> Sessions<M> {
         };
         let answer = match decoded {
             Entry::Plain(payload) => {
-                reply.put_u8(APPLIED_BYTE);
-                pass(&mut self.machine, entry, &payload, reply);
+                apply_inner(&mut self.machine, entry, &payload, APPLIED_BYTE, reply);
                 return;
             }
             Entry::Request { session, request, first, payload }
             | Entry::RequestInTurn { session, request, first, payload } => {
                 match self.table.admit(index, session, (request, in_turn), first) {
                     Admission::Apply => {
-                        reply.put_u8(APPLIED_BYTE);
-                        let start = pass(&mut self.machine, entry, &payload, reply);
-                        self.table.applied(session, request, &reply[start..]);
+                        let inner =
+                            apply_inner(&mut self.machine, entry, &payload, APPLIED_BYTE, reply);
+                        self.table.applied(session, request, inner);
                         return;
                     }
                     refused => refusal(refused),
@@ -181,31 +181,22 @@ impl<M: StateMachine> Sessions<M> {
         if admission != Admission::Apply {
             return refusal(admission).encode(reply);
         }
-        reply.put_u8(APPLIED_BYTE);
-        let start = pass(&mut self.machine, entry, ordered.payload(), reply);
+        let inner = apply_inner(&mut self.machine, entry, ordered.payload(), APPLIED_BYTE, reply);
         if let OrderedEntry::Request { request, .. } = *ordered {
-            self.table.applied_in_order(session, request, &reply[start..]);
+            self.table.applied_in_order(session, request, inner);
         }
-    }
-
-    /// Returns the length of the header if `entry` goes to the machine without using a session.
-    fn plain_header_bytes(&self, entry: &[u8]) -> Option<usize> {
-        if entry.first() == Some(&PLAIN_BYTE) {
-            return Some(1);
-        }
-        (self.layers.takes_bare() && !Entry::is_one(entry)).then_some(0)
     }
 
     /// Applies the leading entries of `run` that can be handled as a group. `head` is the first of
     /// them. Returns `true` if the whole group was consumed.
-    fn apply_alike(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
+    fn apply_group(&mut self, head: &[u8], run: &mut ApplyRun<'_>, scratch: &mut BytesMut) -> bool {
         let entries = run.peek().take(SESSION_RUN_ENTRIES_MAX);
         let command = CommandHeader::decode(head)
             .filter(|it| self.table.check_command(it.session, it.sequence) == Admission::Apply);
         let (count, header_bytes) = if let Some(command) = command {
             (command.count_consecutive(entries), command.bytes)
-        } else if let header @ Some(bytes) = self.plain_header_bytes(head) {
-            (entries.take_while(|entry| self.plain_header_bytes(entry) == header).count(), bytes)
+        } else if let header @ Some(bytes) = self.framing.header_bytes(head) {
+            (entries.take_while(|entry| self.framing.header_bytes(entry) == header).count(), bytes)
         } else {
             return run.narrow(1, 0, |run| run.apply_each(self, scratch)) == 1;
         };
@@ -235,9 +226,9 @@ fn refusal(admission: Admission) -> SessionReply {
 
 impl<M: StateMachine> StateMachine for Sessions<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        if self.layers.takes_bare() && !Entry::is_one(entry.payload) {
+        if self.framing.bypasses(entry.payload) {
             self.machine.apply(entry, reply);
-        } else if OrderedEntry::is_one(entry.payload)
+        } else if OrderedEntry::has_prefix(entry.payload)
             && let Ok(ordered) = OrderedEntry::decode(entry.payload)
         {
             self.apply_ordered(entry, &ordered, reply);
@@ -257,7 +248,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     /// lookup. Consecutive plain entries also form a run.
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
         while let Some(head) = run.peek().next()
-            && self.apply_alike(head, run, scratch)
+            && self.apply_group(head, run, scratch)
         {}
     }
 
@@ -265,30 +256,18 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.query(request, reply);
     }
 
-    /// Forwards a read to the inner machine. Only its payloads can be read-only, because all
-    /// session entries modify state.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
-            return self.machine.read(payload, reply);
-        }
-        match Entry::decode(payload) {
-            Ok(Entry::Plain(payload)) => {
-                reply.put_u8(APPLIED_BYTE);
-                self.machine.read(&payload, reply);
-            }
-            _ => SessionReply::Malformed.encode(reply),
+        if !self.framing.read(&self.machine, payload, reply) {
+            SessionReply::Malformed.encode(reply);
         }
     }
 
-    /// Prefetches only unwrapped payloads. Session entries are processed one at a time.
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        if self.layers.takes_bare() {
-            self.machine.prefetch(&mut payloads.filter(|payload| !Entry::is_one(payload)));
-        }
+        self.framing.prefetch(&self.machine, payloads);
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
+        if self.framing.bypasses(payload) {
             return self.machine.frees_space(payload);
         }
         if let Ok(ordered) = OrderedEntry::decode(payload) {
@@ -314,7 +293,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     /// session to delete data. A retry of an applied request counts as zero, so that it gets its
     /// reply.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
+        if self.framing.bypasses(payload) {
             return self.machine.memory_growth(payload);
         }
         if let Ok(ordered) = OrderedEntry::decode(payload) {
@@ -336,11 +315,11 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.layers.snapshot(&self.table, SessionRecords::new, &mut self.machine)
+        self.snapshots.snapshot(&self.table, &mut self.machine)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.layers.restore(part, &mut self.table, &mut self.machine)
+        self.snapshots.restore(part, &mut self.table, &mut self.machine)
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
@@ -355,19 +334,14 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 /// case, the leader proposes the latest tick plus the time elapsed since its last call.
 impl<M: StateMachine> LeaderHook for Sessions<M> {
     fn times(&self) -> HookTimes {
-        let within = HookTimes::of(self.machine.hook());
-        let own = self.table.tick_period().filter(|_| within.every.is_none());
-        HookTimes { every: within.every.or(own), ..within }.or_at(self.table.tick_due_ms())
+        let inner = HookTimes::of(self.machine.hook());
+        let own = self.table.tick_period().filter(|_| inner.every.is_none());
+        HookTimes { every: inner.every.or(own), ..inner }.or_at(self.table.tick_due_ms())
     }
 
     fn call(&self, call: HookCall) -> Vec<Bytes> {
-        let plain = |payload: Bytes| match self.layers.takes_bare() && !Entry::is_one(&payload) {
-            true => payload,
-            false => Entry::Plain(payload).encode(),
-        };
-        let mut payloads: Vec<Bytes> =
-            call.pass(self.machine.hook()).into_iter().map(plain).collect();
-        if let Some(now_ms) = self.behind.tick(call, &self.table) {
+        let mut payloads = self.framing.call_hook(&self.machine, call);
+        if let Some(now_ms) = self.lag.tick(call, &self.table) {
             payloads.push(Entry::Tick { now_ms }.encode());
         } else if self.table.tick_due_ms().is_some_and(|due| due <= call.unix_ms) {
             payloads.push(Entry::Tick { now_ms: call.unix_ms }.encode());
@@ -379,14 +353,8 @@ impl<M: StateMachine> LeaderHook for Sessions<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LogIndex, ShardId};
-
-    struct Nothing;
-
-    impl StateMachine for Nothing {
-        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
-        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
-    }
+    use crate::ShardId;
+    use crate::layers::testing::{self, Nothing};
 
     /// Sessions must expire without waiting for all clocks to catch up with a previous leader whose
     /// clock was ahead.
@@ -396,13 +364,7 @@ mod tests {
         let mut index = 0;
         let mut apply = |machine: &mut Sessions<Nothing>, payload: Bytes| {
             index += 1;
-            let entry = Apply {
-                shard: ShardId(0),
-                index: LogIndex(index),
-                term: Term(1),
-                payload: &payload,
-            };
-            machine.apply(entry, &mut BytesMut::new());
+            testing::apply(machine, index, &payload);
         };
         let limits = SessionLimits { idle_timeout_ms: 1000, ..SessionLimits::default() };
         for entry in [Entry::Configure(limits), Entry::Tick { now_ms: 1 << 50 }, Entry::Open] {

@@ -131,7 +131,6 @@
 mod bounds;
 mod client;
 mod codec;
-mod image;
 mod machine;
 #[cfg(test)]
 mod model_tests;
@@ -139,6 +138,7 @@ mod ordered;
 #[cfg(test)]
 mod ordered_tests;
 mod owner;
+mod snapshot;
 mod table;
 
 use std::fmt;

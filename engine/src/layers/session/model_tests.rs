@@ -14,11 +14,12 @@ use coracle_wal::AlignedBuf;
 use proptest::prelude::*;
 
 use crate::layers::session::{Entry, RequestId, SessionId, SessionLimits, SessionReply, Sessions};
+use crate::layers::testing::{Nothing, apply};
 use crate::limits::SESSION_REPLY_COST_BYTES;
 use crate::state_machine::ChunkSink;
 use crate::{
-    Apply, BufferedSnapshot, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine, Term, restore_chunks,
+    Apply, BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    restore_chunks,
 };
 
 /// Records every payload, and replies with the journal's length followed by the payload.
@@ -53,18 +54,11 @@ impl StateMachine for Journal {
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        if let Some(image) = self.restoring.take(part)? {
-            self.entries = image;
+        if let Some(snapshot) = self.restoring.take(part)? {
+            self.entries = snapshot;
         }
         Ok(())
     }
-}
-
-fn apply(machine: &mut impl StateMachine, index: u64, payload: &Bytes) -> Bytes {
-    let mut reply = BytesMut::new();
-    let entry = Apply { shard: ShardId(0), index: LogIndex(index), term: Term(1), payload };
-    machine.apply(entry, &mut reply);
-    reply.freeze()
 }
 
 /// Returns all chunks of a snapshot, each about `target` bytes long.
@@ -350,7 +344,7 @@ impl Clients {
 }
 
 /// A snapshot in progress, with its expected output and its output so far.
-struct UnderWay {
+struct InProgress {
     stream: Box<dyn SnapshotStream>,
     expected: Vec<u8>,
     shown: Vec<u8>,
@@ -373,13 +367,13 @@ proptest! {
         let mut index = 0;
         for step in std::iter::once(None).chain(steps.iter().map(Some)) {
             if let Some(Step::Restore(target)) = step {
-                let image = chunks(full.snapshot().unwrap(), *target);
-                prop_assert_eq!(&image, &chunks(other.snapshot().unwrap(), *target));
+                let snapshot = chunks(full.snapshot().unwrap(), *target);
+                prop_assert_eq!(&snapshot, &chunks(other.snapshot().unwrap(), *target));
                 // An earlier partial restore must leave no trace.
                 other.restore(Restore::Begin).unwrap();
-                other.restore(Restore::Chunk(&image[0])).unwrap();
-                restore_chunks(&mut other, &image).unwrap();
-                prop_assert_eq!(&image, &chunks(other.snapshot().unwrap(), *target));
+                other.restore(Restore::Chunk(&snapshot[0])).unwrap();
+                restore_chunks(&mut other, &snapshot).unwrap();
+                prop_assert_eq!(&snapshot, &chunks(other.snapshot().unwrap(), *target));
                 continue;
             }
             let payload = match step {
@@ -403,10 +397,10 @@ proptest! {
     }
 
     #[test]
-    fn a_stream_shows_its_moment_while_entries_are_applied(steps in steps(), target in 1..100_usize) {
+    fn later_entries_do_not_affect_a_snapshot_stream(steps in steps(), target in 1..100_usize) {
         let mut clients = Clients::default();
         let mut machine = Sessions::new(Journal::default());
-        let mut under_way: Option<UnderWay> = None;
+        let mut in_progress: Option<InProgress> = None;
         let mut buf = AlignedBuf::zeroed(1 << 16);
         for (step, index) in steps.iter().zip(1..) {
             let Some(payload) = clients.entry(step) else { continue };
@@ -414,16 +408,16 @@ proptest! {
             if let Ok(SessionReply::Opened { session, .. }) = SessionReply::decode(&reply) {
                 clients.sessions.push((session, 0));
             }
-            let UnderWay { stream, expected, shown } = under_way.get_or_insert_with(|| {
+            let InProgress { stream, expected, shown } = in_progress.get_or_insert_with(|| {
                 let expected = chunks(machine.snapshot().unwrap(), target).concat();
-                UnderWay { stream: machine.snapshot().unwrap(), expected, shown: Vec::new() }
+                InProgress { stream: machine.snapshot().unwrap(), expected, shown: Vec::new() }
             });
             let mut chunk = ChunkSink::with_target(&mut buf, target);
             let more = stream.fill(&mut chunk).unwrap();
             shown.extend_from_slice(chunk.bytes());
             if !more {
                 prop_assert_eq!(expected, shown);
-                under_way = None;
+                in_progress = None;
             }
         }
     }
@@ -433,33 +427,28 @@ proptest! {
 fn a_stream_fails_when_another_state_is_restored() {
     let mut machine = Sessions::new(Journal::default());
     let mut stream = machine.snapshot().expect("a stream");
-    let image = chunks(machine.snapshot().expect("a stream"), 10);
-    restore_chunks(&mut machine, &image).expect("its own image");
+    let snapshot = chunks(machine.snapshot().expect("a stream"), 10);
+    restore_chunks(&mut machine, &snapshot).expect("its own snapshot");
     let mut buf = AlignedBuf::zeroed(4096);
     let failed = stream.fill(&mut ChunkSink::new(&mut buf));
     assert!(matches!(failed, Err(SnapshotError::Abandoned(_))), "{failed:?}");
 }
 
 #[test]
-fn images_that_are_not_whole_are_refused() {
+fn incomplete_snapshots_are_rejected() {
     let mut machine = Sessions::new(Journal::default());
     assert!(machine.restore(Restore::Chunk(b"x")).is_err());
     assert!(machine.restore(Restore::End).is_err());
     assert!(restore_chunks(&mut machine, [b"x"]).is_err());
-    assert!(restore_chunks(&mut machine, [b""; 0]).is_err(), "no image at all");
-    let image = chunks(machine.snapshot().expect("a stream"), 1);
-    restore_chunks(&mut machine, &image[..image.len() - 1]).expect_err("cut off");
-    restore_chunks(&mut machine, &image).expect("whole");
+    assert!(restore_chunks(&mut machine, [b""; 0]).is_err(), "no snapshot at all");
+    let snapshot = chunks(machine.snapshot().expect("a stream"), 1);
+    restore_chunks(&mut machine, &snapshot[..snapshot.len() - 1]).expect_err("cut off");
+    restore_chunks(&mut machine, &snapshot).expect("whole");
 }
 
 #[test]
 fn a_machine_without_snapshots_has_none_under_sessions() {
-    struct Mute;
-    impl StateMachine for Mute {
-        fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
-        fn query(&self, _: &Bytes, _: &mut BytesMut) {}
-    }
-    let mut machine = Sessions::new(Mute);
+    let mut machine = Sessions::new(Nothing);
     assert!(matches!(machine.snapshot(), Err(SnapshotError::Unsupported)));
 }
 
@@ -473,17 +462,17 @@ fn an_old_log_goes_on_as_it_was() {
     }
     assert_eq!(machine.machine().entries, before.entries);
     // Snapshots taken before sessions were added are accepted, including an empty one.
-    let image = chunks(before.snapshot().expect("a stream"), 2);
-    restore_chunks(&mut machine, &image).expect("an old image");
+    let snapshot = chunks(before.snapshot().expect("a stream"), 2);
+    restore_chunks(&mut machine, &snapshot).expect("an old snapshot");
     assert_eq!(machine.machine().entries, before.entries);
-    restore_chunks(&mut machine, [b""; 0]).expect("an old image of nothing");
+    restore_chunks(&mut machine, [b""; 0]).expect("an old snapshot of nothing");
     assert_eq!(machine.machine().entries, b"");
     // Start using sessions.
     let opened = SessionReply::decode(&apply(&mut machine, 9, &Entry::Open.encode()));
     assert!(matches!(opened, Ok(SessionReply::Opened { session: SessionId(9), .. })));
-    let image = chunks(machine.snapshot().expect("a stream"), 2);
+    let snapshot = chunks(machine.snapshot().expect("a stream"), 2);
     let mut other = Sessions::over_old_log(Journal::default());
-    restore_chunks(&mut other, &image).expect("a new image");
+    restore_chunks(&mut other, &snapshot).expect("a new snapshot");
     let close = Entry::Close { session: SessionId(9) }.encode();
     assert_eq!(SessionReply::decode(&apply(&mut other, 10, &close)), Ok(SessionReply::Done));
     // A payload with a session prefix is not passed to the inner machine.
@@ -508,8 +497,8 @@ fn idle_sessions_are_freed_a_few_at_a_time_and_gone_at_once() {
         put(&mut machine, Entry::Tick { now_ms });
     }
     let left = |machine: &mut Sessions<Journal>| {
-        let image = chunks(machine.snapshot().expect("a stream"), 1 << 15);
-        image.concat().len()
+        let snapshot = chunks(machine.snapshot().expect("a stream"), 1 << 15);
+        snapshot.concat().len()
     };
     let before = left(&mut machine);
     let keep = Entry::KeepAlive { session: SessionId(150), first: RequestId(1) };

@@ -51,7 +51,7 @@ pub enum OrderedEntry {
 
 impl OrderedEntry {
     /// Returns true if `bytes` start like an ordered entry.
-    pub(super) fn is_one(bytes: &[u8]) -> bool {
+    pub(super) fn has_prefix(bytes: &[u8]) -> bool {
         matches!(bytes.first(), Some(&(COMMAND_BYTE | ORDERED_BYTE)))
     }
 

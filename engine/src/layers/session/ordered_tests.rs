@@ -10,10 +10,11 @@ use super::SessionReply::{
 use super::{
     Entry, OrderedEntry, Owner, RequestId, SessionId, SessionLimits, SessionReply, Sessions,
 };
+use crate::layers::testing;
 use crate::limits::{SESSION_REPLY_COST_BYTES, SESSION_WINDOW_MAX, SESSIONS_SWEPT_MAX};
 use crate::{
     Apply, ApplyRun, LogIndex, Payloads, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine, Term, restore_chunks, snapshot_chunks,
+    SnapshotStream, StateMachine, Term, restore_chunks,
 };
 
 /// Records what it applies, and replies with the payload.
@@ -72,10 +73,7 @@ impl Shard {
 
     fn apply_raw(&mut self, payload: &Bytes) -> Bytes {
         self.index += 1;
-        let (shard, index, term) = (ShardId(0), LogIndex(self.index), Term(1));
-        let mut reply = BytesMut::new();
-        self.machine.apply(Apply { shard, index, term, payload }, &mut reply);
-        reply.freeze()
+        testing::apply(&mut self.machine, self.index, payload)
     }
 
     fn apply(&mut self, payload: Bytes) -> SessionReply {
@@ -91,12 +89,11 @@ impl Shard {
     }
 
     fn snapshot(&mut self) -> Vec<Bytes> {
-        let chunks = snapshot_chunks(self.machine.snapshot().unwrap()).unwrap();
-        chunks.into_iter().map(Bytes::from).collect()
+        testing::snapshot(&mut self.machine).into_iter().map(Bytes::from).collect()
     }
 
     fn restart(&mut self) {
-        let chunks = snapshot_chunks(self.machine.snapshot().unwrap()).unwrap();
+        let chunks = self.snapshot();
         self.machine = Sessions::new(Journal::default());
         restore_chunks(&mut self.machine, chunks).unwrap();
     }

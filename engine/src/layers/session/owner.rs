@@ -107,7 +107,8 @@ mod tests {
 
     use super::*;
     use crate::layers::session::{RequestId, SessionReply, Sessions};
-    use crate::{Apply, LogIndex, ShardId, StateMachine, Term, restore_chunks, snapshot_chunks};
+    use crate::layers::testing;
+    use crate::{Apply, StateMachine, restore_chunks, snapshot_chunks};
 
     const ALICE: Owner = Owner(1);
     const BOB: Owner = Owner(2);
@@ -163,10 +164,7 @@ mod tests {
         let mut index = 0;
         let mut apply = |machine: &mut Sessions<Echo>, payload: Bytes| {
             index += 1;
-            let (shard, index, term) = (ShardId(0), LogIndex(index), Term(1));
-            let mut reply = BytesMut::new();
-            machine.apply(Apply { shard, index, term, payload: &payload }, &mut reply);
-            SessionReply::decode(&reply.freeze()).unwrap()
+            SessionReply::decode(&testing::apply(machine, index, &payload)).unwrap()
         };
         let (mut before, session) = (Sessions::new(Echo), SessionId::owned(u64::MAX));
         apply(&mut before, Entry::Open.encode());

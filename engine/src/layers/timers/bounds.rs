@@ -41,8 +41,7 @@ impl TimerLimits {
     }
 
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        let Self { timers, payload_bytes, bytes } = *self;
-        [timers, payload_bytes, bytes].into_iter().for_each(|field| varint::put(out, field));
+        varint::put_all(out, [self.timers, self.payload_bytes, self.bytes]);
     }
 
     /// Decodes limits without validating them.
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_beyond_reason_are_told() {
+    fn invalid_limits_are_reported() {
         let usual = TimerLimits::default();
         assert_eq!(usual.flaw(), None);
         assert_eq!(TimerLimits { timers: 0, payload_bytes: 0, bytes: 0 }.flaw(), None);

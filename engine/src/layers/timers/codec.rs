@@ -27,12 +27,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::layers::fields::{self, ended, head, number, positive};
 use crate::layers::timers::TimerId;
 use crate::layers::timers::bounds::TimerLimits;
-use crate::layers::varint::{self, VARINT_BYTES_MAX};
+use crate::layers::varint;
 
 pub use crate::layers::fields::Malformed;
 
 /// The format version, stored in the high nibble of the first byte.
-const VERSION: u8 = 0xd0;
+pub(super) const VERSION: u8 = 0xd0;
 
 mod kind {
     pub const PLAIN: u8 = 0;
@@ -60,9 +60,6 @@ pub(crate) const APPLIED_BYTE: u8 = VERSION | status::APPLIED;
 
 /// The first byte of the reply for a timer that fired. The machine's reply follows it.
 pub(crate) const FIRED_BYTE: u8 = VERSION | status::FIRED;
-
-/// The first byte of a plain entry.
-pub(crate) const PLAIN_BYTE: u8 = VERSION | kind::PLAIN;
 
 /// A log entry in the format of [`Timers`](super::Timers).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,41 +93,30 @@ pub enum Entry {
 impl Entry {
     /// Returns `true` if the first byte marks `bytes` as a timer entry. The rest is not validated.
     #[must_use]
-    pub(crate) fn is_one(bytes: &[u8]) -> bool {
-        fields::is_of(VERSION, bytes)
+    pub(crate) fn has_prefix(bytes: &[u8]) -> bool {
+        fields::has_version(VERSION, bytes)
     }
 
     /// Encodes the entry as a payload to propose.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
+        let mut bytes = BytesMut::new();
+        let out = &mut bytes;
         match self {
-            Self::Plain(payload) => {
-                out.reserve(1 + payload.len());
-                out.put_u8(PLAIN_BYTE);
-                out.put_slice(payload);
-            }
+            Self::Plain(payload) => fields::put(out, VERSION | kind::PLAIN, [], payload),
             Self::Set { at_ms, payload } => {
-                out.reserve(1 + VARINT_BYTES_MAX + payload.len());
-                out.put_u8(VERSION | kind::SET);
-                varint::put(&mut out, *at_ms);
-                out.put_slice(payload);
+                fields::put(out, VERSION | kind::SET, [*at_ms], payload)
             }
-            Self::Cancel { timer } => {
-                out.put_u8(VERSION | kind::CANCEL);
-                varint::put(&mut out, timer.0);
-            }
+            Self::Cancel { timer } => fields::put(out, VERSION | kind::CANCEL, [timer.0], &[]),
             Self::Fire { timer, now_ms } => {
-                out.put_u8(VERSION | kind::FIRE);
-                varint::put(&mut out, timer.0);
-                varint::put(&mut out, *now_ms);
+                fields::put(out, VERSION | kind::FIRE, [timer.0, *now_ms], &[]);
             }
             Self::Configure(limits) => {
                 out.put_u8(VERSION | kind::CONFIGURE);
-                limits.encode(&mut out);
+                limits.encode(out);
             }
         }
-        out.freeze()
+        bytes.freeze()
     }
 
     /// Decodes an entry. Payloads are slices of `bytes`.
@@ -241,6 +227,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::layers::testing::{assert_canonical, bytes_starting_with};
 
     #[test]
     fn entries_are_these_bytes() {
@@ -283,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_entry_is_refused() {
+    fn malformed_entries_are_rejected() {
         let wrong: [&[u8]; 12] = [
             b"",
             b"\x00",
@@ -305,21 +292,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..40), head in 0xd0..=0xd8_u8) {
-            let mut bytes = bytes;
-            for _ in 0..2 {
-                let given = Bytes::from(bytes.clone());
-                if let Ok(entry) = Entry::decode(&given) {
-                    prop_assert_eq!(entry.encode(), &given);
-                }
-                if let Ok(reply) = TimerReply::decode(&given) {
-                    let mut out = BytesMut::new();
-                    reply.encode(&mut out);
-                    prop_assert_eq!(out, &given);
-                }
-                if let Some(first) = bytes.first_mut() {
-                    *first = head;
-                }
+        fn any_bytes_round_trip_or_are_rejected(bytes in bytes_starting_with(0xd0..=0xd8)) {
+            for bytes in bytes {
+                assert_canonical(&bytes, Entry::decode, |entry, out| out.put(entry.encode()));
+                assert_canonical(&bytes, TimerReply::decode, TimerReply::encode);
             }
         }
     }

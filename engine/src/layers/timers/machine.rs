@@ -1,14 +1,13 @@
 //! [`Timers`]: a wrapper that adds timers to a state machine.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
-use crate::layers::forward::forward_run;
-use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, PLAIN_BYTE, TimerReply};
-use crate::layers::timers::image::{TimerParse, TimerRecords};
+use crate::layers::forward::{Framing, apply_inner, forward_run};
+use crate::layers::snapshots::Snapshots;
+use crate::layers::timers::codec::{APPLIED_BYTE, Entry, FIRED_BYTE, TimerReply, VERSION};
 use crate::layers::timers::table::{Refused, Table, Unfired};
 use crate::layers::timers::{TimerId, TimerLimits};
-use crate::layers::{Layers, pass};
 use crate::limits::TIMERS_FIRED_PER_CALL;
 use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -20,14 +19,15 @@ use crate::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachin
 pub struct Timers<M> {
     machine: M,
     table: Table,
-    layers: Layers<TimerParse>,
+    framing: Framing<VERSION>,
+    snapshots: Snapshots<Table>,
 }
 
 impl<M: StateMachine> Timers<M> {
     /// Wraps `machine`, which must be empty. Every entry of the shard, from the first one on, must
     /// be an [`Entry`]. Other payloads are rejected as malformed.
     pub fn new(machine: M) -> Self {
-        Self::around(machine, false)
+        Self::wrap(machine, false)
     }
 
     /// Wraps a state machine that has already been used without timers. Payloads and snapshots that
@@ -38,11 +38,12 @@ impl<M: StateMachine> Timers<M> {
     /// snapshots must not begin with `CTI1`. All nodes must have this layer before the first timer
     /// is set.
     pub fn over_old_log(machine: M) -> Self {
-        Self::around(machine, true)
+        Self::wrap(machine, true)
     }
 
-    fn around(machine: M, takes_bare: bool) -> Self {
-        Self { machine, table: Table::default(), layers: Layers::new(takes_bare) }
+    fn wrap(machine: M, passes_through: bool) -> Self {
+        let (framing, snapshots) = (Framing { passes_through }, Snapshots::new(passes_through));
+        Self { machine, table: Table::default(), framing, snapshots }
     }
 
     /// Returns the inner state machine.
@@ -63,8 +64,7 @@ impl<M: StateMachine> Timers<M> {
     fn apply_entry(&mut self, entry: Apply<'_>, decoded: Entry, reply: &mut BytesMut) {
         let answer = match decoded {
             Entry::Plain(payload) => {
-                reply.put_u8(APPLIED_BYTE);
-                pass(&mut self.machine, entry, &payload, reply);
+                apply_inner(&mut self.machine, entry, &payload, APPLIED_BYTE, reply);
                 return;
             }
             Entry::Set { at_ms, payload } => {
@@ -83,8 +83,7 @@ impl<M: StateMachine> Timers<M> {
             },
             Entry::Fire { timer, now_ms } => match self.table.fire(timer, now_ms) {
                 Ok(payload) => {
-                    reply.put_u8(FIRED_BYTE);
-                    pass(&mut self.machine, entry, &payload, reply);
+                    apply_inner(&mut self.machine, entry, &payload, FIRED_BYTE, reply);
                     return;
                 }
                 Err(Unfired::Unknown) => {
@@ -107,7 +106,7 @@ impl<M: StateMachine> Timers<M> {
 
 impl<M: StateMachine> StateMachine for Timers<M> {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        if self.layers.takes_bare() && !Entry::is_one(entry.payload) {
+        if self.framing.bypasses(entry.payload) {
             return self.machine.apply(entry, reply);
         }
         match Entry::decode(entry.payload) {
@@ -120,42 +119,26 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     }
 
     fn apply_run(&mut self, run: &mut ApplyRun<'_>, scratch: &mut BytesMut) {
-        let takes_bare = self.layers.takes_bare();
-        let header_bytes = |entry: &[u8]| match entry.first() {
-            Some(&PLAIN_BYTE) => Some(1),
-            _ => (takes_bare && !Entry::is_one(entry)).then_some(0),
-        };
-        forward_run(self, |this| &mut this.machine, header_bytes, run, scratch);
+        let framing = self.framing;
+        forward_run(self, |this| &mut this.machine, |it| framing.header_bytes(it), run, scratch);
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
         self.machine.query(request, reply);
     }
 
-    /// Forwards a read to the inner machine. Only its payloads can be read-only, because all timer
-    /// entries modify state.
     fn read(&self, payload: &Bytes, reply: &mut BytesMut) {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
-            return self.machine.read(payload, reply);
-        }
-        match Entry::decode(payload) {
-            Ok(Entry::Plain(payload)) => {
-                reply.put_u8(APPLIED_BYTE);
-                self.machine.read(&payload, reply);
-            }
-            _ => TimerReply::Malformed.encode(reply),
+        if !self.framing.read(&self.machine, payload, reply) {
+            TimerReply::Malformed.encode(reply);
         }
     }
 
-    /// Prefetches only unwrapped payloads. Timer entries are processed one at a time.
     fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        if self.layers.takes_bare() {
-            self.machine.prefetch(&mut payloads.filter(|payload| !Entry::is_one(payload)));
-        }
+        self.framing.prefetch(&self.machine, payloads);
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
+        if self.framing.bypasses(payload) {
             return self.machine.frees_space(payload);
         }
         match Entry::decode(payload) {
@@ -172,7 +155,7 @@ impl<M: StateMachine> StateMachine for Timers<M> {
 
     /// Counts fire entries as zero, so that accepted timers fire even above the memory limit.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
-        if self.layers.takes_bare() && !Entry::is_one(payload) {
+        if self.framing.bypasses(payload) {
             return self.machine.memory_growth(payload);
         }
         match Entry::decode(payload) {
@@ -183,11 +166,11 @@ impl<M: StateMachine> StateMachine for Timers<M> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.layers.snapshot(&self.table, TimerRecords::new, &mut self.machine)
+        self.snapshots.snapshot(&self.table, &mut self.machine)
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        self.layers.restore(part, &mut self.table, &mut self.machine)
+        self.snapshots.restore(part, &mut self.table, &mut self.machine)
     }
 
     fn hook(&self) -> Option<&dyn LeaderHook> {
@@ -202,12 +185,7 @@ impl<M: StateMachine> LeaderHook for Timers<M> {
     }
 
     fn call(&self, call: HookCall) -> Vec<Bytes> {
-        let plain = |payload: Bytes| match self.layers.takes_bare() && !Entry::is_one(&payload) {
-            true => payload,
-            false => Entry::Plain(payload).encode(),
-        };
-        let mut payloads: Vec<Bytes> =
-            call.pass(self.machine.hook()).into_iter().map(plain).collect();
+        let mut payloads = self.framing.call_hook(&self.machine, call);
         let now_ms = call.unix_ms;
         let fire = |timer| Entry::Fire { timer, now_ms }.encode();
         payloads.extend(self.table.due(now_ms).take(TIMERS_FIRED_PER_CALL).map(fire));

@@ -114,10 +114,10 @@
 
 mod bounds;
 mod codec;
-mod image;
 mod machine;
 #[cfg(test)]
 mod model_tests;
+mod snapshot;
 mod table;
 
 use std::fmt;

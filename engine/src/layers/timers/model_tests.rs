@@ -10,11 +10,12 @@ use proptest::prelude::*;
 
 use crate::hook::{HookCall, HookTimes, LeaderHook};
 use crate::layers::session::{Entry as SessionEntry, RequestId, SessionReply, Sessions};
+use crate::layers::testing::{apply, snapshot};
 use crate::layers::timers::{Entry, TimerId, TimerLimits, TimerReply, Timers};
 use crate::limits::{TIMER_COST_BYTES, TIMERS_FIRED_PER_CALL};
 use crate::{
-    Apply, BufferedSnapshot, LogIndex, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotStream, StateMachine, Term, restore_chunks, snapshot_chunks,
+    Apply, BufferedSnapshot, Restore, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream,
+    StateMachine, Term, restore_chunks, snapshot_chunks,
 };
 
 /// Records every payload with its index, and replies with the payload. Its hook is due every second
@@ -43,8 +44,8 @@ impl StateMachine for Journal {
     }
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
-        if let Some(image) = self.restoring.take(part)? {
-            self.entries = image;
+        if let Some(entries) = self.restoring.take(part)? {
+            self.entries = entries;
         }
         Ok(())
     }
@@ -62,17 +63,6 @@ impl LeaderHook for Journal {
     fn call(&self, _: HookCall) -> Vec<Bytes> {
         vec![Bytes::from_static(b"hook")]
     }
-}
-
-fn apply(machine: &mut impl StateMachine, index: u64, payload: &Bytes) -> Bytes {
-    let mut reply = BytesMut::new();
-    let entry = Apply { shard: ShardId(0), index: LogIndex(index), term: Term(1), payload };
-    machine.apply(entry, &mut reply);
-    reply.freeze()
-}
-
-fn image(machine: &mut impl StateMachine) -> Vec<Vec<u8>> {
-    snapshot_chunks(machine.snapshot().unwrap()).unwrap()
 }
 
 fn call(unix_ms: u64) -> HookCall {
@@ -189,13 +179,13 @@ proptest! {
             let newest = |back: &u64| TimerId(last.saturating_sub(*back).max(1));
             let entries = match step {
                 Step::Restore => {
-                    let chunks = image(&mut full);
-                    prop_assert_eq!(&chunks, &image(&mut other));
+                    let chunks = snapshot(&mut full);
+                    prop_assert_eq!(&chunks, &snapshot(&mut other));
                     // An earlier partial restore must leave no trace.
                     other.restore(Restore::Begin).unwrap();
                     other.restore(Restore::Chunk(&chunks[0])).unwrap();
                     restore_chunks(&mut other, &chunks).unwrap();
-                    prop_assert_eq!(&chunks, &image(&mut other));
+                    prop_assert_eq!(&chunks, &snapshot(&mut other));
                     vec![]
                 }
                 Step::Hook { now_ms, twice } => {
@@ -250,20 +240,20 @@ proptest! {
 }
 
 #[test]
-fn a_stream_shows_its_moment_while_timers_fire() {
+fn firing_timers_does_not_affect_a_snapshot_stream() {
     let mut machine = Timers::new(Journal::default());
     for index in 1..=20 {
         let set = Entry::Set { at_ms: index, payload: Bytes::from_static(b"x") };
         apply(&mut machine, index, &set.encode());
     }
-    let before = image(&mut machine);
+    let before = snapshot(&mut machine);
     let stream = machine.snapshot().unwrap();
     for (payload, index) in machine.call(call(15)).into_iter().zip(21..) {
         apply(&mut machine, index, &payload);
     }
     assert_eq!(machine.count(), 5);
     assert_eq!(snapshot_chunks(stream).unwrap(), before);
-    assert_ne!(image(&mut machine), before);
+    assert_ne!(snapshot(&mut machine), before);
     // A restore aborts earlier snapshot streams.
     let stream = machine.snapshot().unwrap();
     restore_chunks(&mut machine, &before).unwrap();
@@ -304,10 +294,10 @@ fn an_old_log_goes_to_the_machine_as_it_is() {
     let mut machine = Timers::over_old_log(Journal::default());
     let bare = Bytes::from_static(b"bare");
     assert_eq!(apply(&mut machine, 1, &bare), bare);
-    let old = image(&mut Journal { entries: b"old".to_vec(), ..Journal::default() });
+    let old = snapshot(&mut Journal { entries: b"old".to_vec(), ..Journal::default() });
     restore_chunks(&mut machine, &old).unwrap();
     assert_eq!(machine.machine().entries, b"old");
-    assert_eq!(image(&mut machine), old, "nodes without timers can read it, too");
+    assert_eq!(snapshot(&mut machine), old, "nodes without timers can read it, too");
     assert_eq!(machine.call(HookCall { interval: true, ..call(5) }), [Bytes::from_static(b"hook")]);
     let set = Entry::Set { at_ms: 9, payload: Bytes::new() }.encode();
     assert_eq!(TimerReply::decode(&apply(&mut machine, 2, &set)), Ok(TimerReply::Set(TimerId(2))));
