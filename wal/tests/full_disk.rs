@@ -7,15 +7,9 @@ use std::cell::Cell;
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, Task};
+use common::{Rig, SEGMENT_BYTES, payload};
 use coracle_wal::mem::{Fate, MemDisk, Operation};
 use coracle_wal::{AppendError, Lsn, OpenError, WalFailure};
-
-fn payload(number: usize, len: usize) -> Vec<u8> {
-    let mut bytes = format!("{number:08}").into_bytes();
-    bytes.resize(len.max(8), (number % 251) as u8);
-    bytes
-}
 
 #[test]
 fn a_full_disk_refuses_appends_and_recovers_when_space_returns() {
@@ -98,14 +92,7 @@ fn closing_on_a_full_disk_ends() {
     while rig.append(&payload(0, 3000)).is_ok() {}
     rig.driver.pump();
     assert!(rig.wal.stats().backlog_bytes > 0);
-    let wal = rig.wal.clone();
-    let mut close = Task::new(async move { wal.close().await });
-    for _ in 0..4 {
-        close.pump();
-        rig.driver.pump();
-    }
-    assert!(close.pump(), "closing waits for something: {:?}", rig.wal.stats());
-    assert!(matches!(rig.driver.result, Some(Err(WalFailure::Io { .. }))));
+    assert!(matches!(rig.try_close(), Some(Err(WalFailure::Io { .. }))));
 }
 
 #[test]
@@ -180,14 +167,7 @@ fn a_log_that_waits_for_room_to_write_can_be_closed() {
     });
     rig.append(b"refused").unwrap();
     rig.driver.pump();
-    let wal = rig.wal.clone();
-    let mut close = Task::new(async move { wal.close().await });
-    for _ in 0..4 {
-        close.pump();
-        rig.driver.pump();
-    }
-    assert!(close.pump(), "closing waits for something: {:?}", rig.wal.stats());
-    assert!(matches!(rig.driver.result, Some(Err(WalFailure::Io { .. }))));
+    assert!(matches!(rig.try_close(), Some(Err(WalFailure::Io { .. }))));
 }
 
 /// The disk is full and no segment is ready. The log must still open, so that it can be read and

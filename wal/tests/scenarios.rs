@@ -7,16 +7,10 @@ use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 
-use common::{Rig, SEGMENT_BYTES, Task, batches, open, options, segments};
+use common::{Rig, SEGMENT_BYTES, Task, batches, open, options, payload, segments};
 use coracle_wal::mem::{Fate, MemDisk, Operation};
 use coracle_wal::recovery::Label;
 use coracle_wal::{AppendError, Lsn, OpenError, Record, WalFailure};
-
-fn payload(number: usize, len: usize) -> Vec<u8> {
-    let mut bytes = format!("{number:08}").into_bytes();
-    bytes.resize(len.max(8), (number % 251) as u8);
-    bytes
-}
 
 #[test]
 fn an_empty_directory_becomes_a_log() {
@@ -320,10 +314,7 @@ fn short_and_refused_writes_are_submitted_again() {
             _ => Fate::Succeed,
         }
     });
-    let expected: Vec<_> = (0..30).map(|number| payload(number, 13_000)).collect();
-    for bytes in &expected {
-        rig.commit(bytes);
-    }
+    let expected = rig.commit_many(30, 13_000);
     let stats = rig.wal.stats();
     assert!(stats.short_writes > 0 && stats.resubmitted_writes > 0, "{stats:?}");
     // Everything acknowledged is durable although the first parts were written without a flush.
@@ -427,9 +418,7 @@ fn a_missing_segment_is_damage() {
     for missing in 0..6 {
         let disk = MemDisk::new();
         let mut rig = Rig::open(&disk).unwrap();
-        for number in 0..60 {
-            rig.commit(&payload(number, 5000));
-        }
+        rig.commit_many(60, 5000);
         assert!(rig.wal.stats().segments > 6);
         drop(rig);
         let name = segments(&disk)[missing].clone();
@@ -451,9 +440,7 @@ fn a_missing_segment_is_damage() {
 fn a_log_starts_behind_damage_and_tells_of_it_at_every_start() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    for number in 0..60 {
-        rig.commit(&payload(number, 5000));
-    }
+    rig.commit_many(60, 5000);
     let used = rig.wal.segments();
     drop(rig);
     let mut gaps = options();
@@ -500,9 +487,7 @@ fn a_damaged_segment_header_is_damage() {
     for victim in 0..7 {
         let disk = MemDisk::new();
         let mut rig = Rig::open(&disk).unwrap();
-        for number in 0..60 {
-            rig.commit(&payload(number, 5000));
-        }
+        rig.commit_many(60, 5000);
         drop(rig);
         let name = segments(&disk)[victim].clone();
         disk.corrupt(&name, 40, 1);
@@ -525,9 +510,7 @@ fn a_damaged_segment_header_is_damage() {
 fn rot_in_any_acknowledged_batch_is_reported_with_its_place() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    for number in 0..25 {
-        rig.commit(&payload(number, 5000));
-    }
+    rig.commit_many(25, 5000);
     rig.close();
     for (index, name) in segments(&disk).into_iter().enumerate() {
         for batch in batches(&disk, &name) {
@@ -560,9 +543,7 @@ fn rot_in_any_acknowledged_batch_is_reported_with_its_place() {
 fn with_leave_the_log_starts_on_damage_and_gives_what_is_left() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    for number in 0..25 {
-        rig.commit(&payload(number, 5000));
-    }
+    rig.commit_many(25, 5000);
     drop(rig);
     let name = segments(&disk)[1].clone();
     let places = batches(&disk, &name);
@@ -681,10 +662,7 @@ fn an_error_while_reading_refuses_the_start_and_loses_nothing() {
 fn short_reads_are_completed() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    let expected: Vec<_> = (0..30).map(|number| payload(number, 13_000)).collect();
-    for bytes in &expected {
-        rig.commit(bytes);
-    }
+    let expected = rig.commit_many(30, 13_000);
     drop(rig);
     let mut turn = 0;
     disk.on_operation(move |operation| {
@@ -702,10 +680,7 @@ fn short_reads_are_completed() {
 fn opening_can_be_cut_short_anywhere() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    let expected: Vec<_> = (0..30).map(|number| payload(number, 5000)).collect();
-    for bytes in &expected {
-        rig.commit(bytes);
-    }
+    let expected = rig.commit_many(30, 5000);
     drop(rig);
     for steps in 0..40 {
         let started = disk.crash(&mut |_| 0);

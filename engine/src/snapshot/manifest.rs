@@ -375,14 +375,14 @@ fn whole_checksum(id: &SnapshotId, chunks: &[Chunk]) -> u32 {
 }
 
 /// Reads the number at offset `at`, which must be within `bytes`.
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
 /// Reads the number at offset `at`, which must be within `bytes`.
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(number)

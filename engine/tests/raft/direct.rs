@@ -5,51 +5,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_engine::limits::READ_BATCHES_MAX;
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Base, BootstrapProbe, BootstrapProbeReply, CommitMark,
-    Config, Entry, EntryKind, Event, Fault, HardState, Heartbeat, HeartbeatReply, Message, PreVote,
-    PreVoteReply, Raft, RaftLog, Ready, Refusal, Role, StartError, Vote, VoteReply, VotingStatus,
-    WriteMark,
+    AppendOutcome, AppendReply, Base, BootstrapProbe, BootstrapProbeReply, CommitMark, Config,
+    Event, Fault, HardState, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Raft,
+    RaftLog, Ready, Refusal, Role, StartError, Vote, VoteReply, VotingStatus, WriteMark,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-fn entry(term: u64, index: u64) -> Entry {
-    let payload = Bytes::from_static(b"x");
-    Entry { term: Term(term), index: LogIndex(index), kind: EntryKind::Normal, payload }
-}
+use crate::single::{
+    accepted, append, config, configuration, entry, pre_vote_granted, step, tell, vote_granted,
+};
 
 fn hard_state(term: u64, commit: u64) -> HardState {
     HardState { term: Term(term), commit: LogIndex(commit), ..HardState::default() }
-}
-
-/// Returns the shard configuration used in these tests.
-fn configuration() -> Configuration {
-    Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
 /// Starts node 1 of three, with one log entry for each element of `terms`.
 fn start(state: HardState, terms: &[u64]) -> Result<Raft, StartError> {
     let entries = terms.iter().zip(1..).map(|(term, index)| entry(*term, index)).collect();
     let log = RaftLog::in_memory(LogIndex(0), Term(0), entries)?;
-    let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)], 7);
-    Raft::new(config, state, log, Duration::ZERO)
-}
-
-fn tell(raft: &mut Raft, from: u64, message: Message) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(Event::Message { from: NodeId(from), message }, &mut ready);
-    ready
-}
-
-fn append(term: u64, prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> Message {
-    Message::Append(Append {
-        term: Term(term),
-        prev_term: Term(prev.0),
-        prev_index: LogIndex(prev.1),
-        commit: LogIndex(commit),
-        entries,
-    })
+    Raft::new(config(), state, log, Duration::ZERO)
 }
 
 fn vote(term: u64, last: (u64, u64)) -> Message {
@@ -65,49 +40,17 @@ fn vote(term: u64, last: (u64, u64)) -> Message {
     })
 }
 
-fn accepted(term: u64, matched: u64) -> Message {
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: VotingStatus::Member })
-}
-
 /// Elects node 1 with the vote of node 2; its own first entry is not durable yet.
 fn leader(terms: &[u64]) -> Raft {
     let term = terms.last().copied().unwrap_or(0);
     let mut raft = start(hard_state(term, 0), terms).unwrap();
-    let mut ready = Ready::default();
-    raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut ready);
+    step(&mut raft, Event::Tick { now: Duration::from_secs(10) });
     let term = Term(term + 1);
-    tell(
-        &mut raft,
-        2,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    tell(&mut raft, 2, pre_vote_granted(term));
     assert_eq!(raft.role(), Role::Candidate);
-    tell(
-        &mut raft,
-        2,
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
-    );
+    tell(&mut raft, 2, vote_granted(term));
     assert_eq!(raft.role(), Role::Candidate, "two votes are not enough without the own one");
-    tell(
-        &mut raft,
-        1,
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
-    );
+    tell(&mut raft, 1, vote_granted(term));
     assert_eq!(raft.role(), Role::Leader);
     raft
 }
@@ -199,19 +142,8 @@ fn strangers_and_repeated_votes_do_not_count() {
     let mut raft =
         Raft::new(config, HardState::default(), RaftLog::empty(), Duration::ZERO).unwrap();
     raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut Ready::default());
-    let yes = |term| {
-        Message::VoteReply(VoteReply {
-            term: Term(term),
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        })
-    };
-    let pre = Message::PreVoteReply(PreVoteReply {
-        term: Term(1),
-        granted: true,
-        committed: CommitMark::default(),
-    });
+    let yes = |term| vote_granted(Term(term));
+    let pre = pre_vote_granted(Term(1));
     for from in [2, 2, 9, 2] {
         tell(&mut raft, from, pre.clone());
         assert_eq!(raft.role(), Role::PreCandidate);
@@ -245,12 +177,7 @@ fn strangers_are_answered_but_do_not_count() {
     let (term, status) = (Term(9), VotingStatus::Member);
     let outcome = AppendOutcome::Accepted { matched: LogIndex(1) };
     for message in [
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        }),
+        vote_granted(term),
         Message::PreVoteReply(PreVoteReply {
             term,
             granted: false,
@@ -310,12 +237,7 @@ fn nobody_leads_before_the_own_vote_is_durable() {
     raft.step(Event::Tick { now: Duration::from_secs(10) }, &mut Ready::default());
     let pre = PreVoteReply { term: Term(2), granted: true, committed: CommitMark::default() };
     tell(&mut raft, 2, Message::PreVoteReply(pre));
-    let yes = Message::VoteReply(VoteReply {
-        term: Term(2),
-        granted: true,
-        committed: CommitMark::default(),
-        candidacy: None,
-    });
+    let yes = vote_granted(Term(2));
     for from in [2, 3] {
         tell(&mut raft, from, yes.clone());
         assert_eq!(raft.role(), Role::Candidate);

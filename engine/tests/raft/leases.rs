@@ -7,10 +7,12 @@ use bytes::Bytes;
 use coracle_engine::raft::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle_engine::raft::{
     AppendOutcome, AppendReply, CommitMark, Config, Entry, EntryKind, Event, HardState, Heartbeat,
-    HeartbeatReply, LeaseConfig, Message, PreVote, PreVoteReply, Raft, RaftLog, Ready, Role,
-    StartError, Vote, VoteReply, VotingStatus,
+    HeartbeatReply, LeaseConfig, Message, PreVote, Raft, RaftLog, Ready, Role, StartError, Vote,
+    VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
+
+use crate::single::{pre_vote_granted, step, vote_granted};
 
 const OWN: NodeId = NodeId(1);
 const FRIEND: NodeId = NodeId(2);
@@ -36,12 +38,6 @@ fn start(config: Config, now: Duration) -> Raft {
     Raft::new(config, HardState::default(), RaftLog::empty(), now).unwrap()
 }
 
-fn step(raft: &mut Raft, event: Event) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(event, &mut ready);
-    ready
-}
-
 fn tell(raft: &mut Raft, from: NodeId, message: Message) -> Ready {
     step(raft, Event::Message { from, message })
 }
@@ -55,26 +51,9 @@ fn elected(config: Config) -> Raft {
     let mut raft = start(config, Duration::ZERO);
     tick(&mut raft, ms(10_000));
     let term = Term(1);
-    tell(
-        &mut raft,
-        FRIEND,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
+    tell(&mut raft, FRIEND, pre_vote_granted(term));
     for from in [OWN, FRIEND] {
-        tell(
-            &mut raft,
-            from,
-            Message::VoteReply(VoteReply {
-                term,
-                granted: true,
-                committed: CommitMark::default(),
-                candidacy: None,
-            }),
-        );
+        tell(&mut raft, from, vote_granted(term));
     }
     assert_eq!(raft.role(), Role::Leader);
     raft

@@ -15,4 +15,5 @@ mod reconfigure;
 mod render;
 mod scenarios;
 mod simulation;
+mod single;
 mod snapshots;

@@ -2,31 +2,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use coracle_engine::raft::membership::Configuration;
 use coracle_engine::raft::{
-    Append, AppendOutcome, AppendReply, Base, CommitMark, Config, Entry, EntryKind, Event, Fault,
-    HardState, Heartbeat, Message, PreVoteReply, Raft, RaftLog, Ready, Role, SnapshotOffer,
-    StartError, VoteReply, VotingStatus,
+    AppendOutcome, AppendReply, Base, Entry, Event, Fault, HardState, Heartbeat, Message, Raft,
+    RaftLog, Ready, Role, SnapshotOffer, StartError, VotingStatus,
 };
 use coracle_engine::{LogIndex, NodeId, Term};
 
-fn entry(term: u64, index: u64) -> Entry {
-    let payload = Bytes::from_static(b"x");
-    Entry { term: Term(term), index: LogIndex(index), kind: EntryKind::Normal, payload }
-}
+use crate::single::{
+    accepted, config, configuration, entry, pre_vote_granted, step, tell, vote_granted,
+};
 
 fn entries(list: &[(u64, u64)]) -> Vec<Entry> {
     list.iter().map(|(term, index)| entry(*term, *index)).collect()
-}
-
-fn config() -> Config {
-    Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)], 7)
-}
-
-/// Returns the shard configuration used in these tests.
-fn configuration() -> Configuration {
-    Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)]).unwrap()
 }
 
 /// Starts node 1 of three in `term`, with these entries.
@@ -36,24 +23,8 @@ fn start(term: u64, list: &[(u64, u64)]) -> Raft {
     Raft::new(config(), state, log, Duration::ZERO).unwrap()
 }
 
-fn step(raft: &mut Raft, event: Event) -> Ready {
-    let mut ready = Ready::default();
-    raft.step(event, &mut ready);
-    ready
-}
-
-fn tell(raft: &mut Raft, from: u64, message: Message) -> Ready {
-    step(raft, Event::Message { from: NodeId(from), message })
-}
-
 fn append(term: u64, prev: (u64, u64), commit: u64, list: &[(u64, u64)]) -> Message {
-    Message::Append(Append {
-        term: Term(term),
-        prev_term: Term(prev.0),
-        prev_index: LogIndex(prev.1),
-        commit: LogIndex(commit),
-        entries: entries(list),
-    })
+    crate::single::append(term, prev, commit, entries(list))
 }
 
 fn offer(term: u64, snapshot: (u64, u64)) -> Message {
@@ -65,35 +36,13 @@ fn installed(term: u64, index: u64) -> Event {
     Event::Installed { index: LogIndex(index), term: Term(term), configuration: configuration() }
 }
 
-fn accepted(term: u64, matched: u64) -> Message {
-    let outcome = AppendOutcome::Accepted { matched: LogIndex(matched) };
-    let status = VotingStatus::Member;
-    Message::AppendReply(AppendReply { term: Term(term), outcome, standing: status })
-}
-
 /// Elects a replica with the vote of node 2 and makes its log durable.
 fn elect(raft: &mut Raft) -> Ready {
     step(raft, Event::Tick { now: Duration::from_secs(10) });
     let term = Term(raft.term().0 + 1);
-    tell(
-        raft,
-        2,
-        Message::PreVoteReply(PreVoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-        }),
-    );
-    let vote = || {
-        Message::VoteReply(VoteReply {
-            term,
-            granted: true,
-            committed: CommitMark::default(),
-            candidacy: None,
-        })
-    };
-    tell(raft, 2, vote());
-    let ready = tell(raft, 1, vote());
+    tell(raft, 2, pre_vote_granted(term));
+    tell(raft, 2, vote_granted(term));
+    let ready = tell(raft, 1, vote_granted(term));
     assert_eq!(raft.role(), Role::Leader);
     step(raft, Event::Durable(ready.write_mark.unwrap()));
     ready

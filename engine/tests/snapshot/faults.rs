@@ -82,6 +82,14 @@ fn each_operation_fails(
     errors
 }
 
+/// Checks that the snapshot is intact after each of several crashes.
+#[track_caller]
+fn assert_survives_crashes(disk: &MemDisk, id: SnapshotId) {
+    for seed in 0..20 {
+        assert_whole(&open(&disk.crash(&mut chooser(seed))).0, id, COUNT);
+    }
+}
+
 #[test]
 fn a_broken_disk_while_writing() {
     let errors = each_operation_fails(
@@ -243,10 +251,7 @@ fn a_write_that_failed_unseen_is_not_believed() {
     disk.hold(false);
     disk.on_operation(|_| Fate::Succeed);
     run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_survives_crashes(&disk, new);
 }
 
 /// Like the previous test, but the process has restarted while the page cache survived.
@@ -269,10 +274,7 @@ fn a_write_that_failed_in_an_earlier_process_is_not_believed() {
     assert_eq!(receiver.missing_count(), COUNT - 2, "it reads well");
     drop(receiver);
     run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_survives_crashes(&disk, new);
 }
 
 /// The process dies while writing the offer, and the write fails unnoticed.
@@ -287,10 +289,7 @@ fn an_offer_that_failed_in_an_earlier_process_is_not_believed() {
     let (store, inventory) = open(&disk);
     assert_eq!(inventory.unfinished.len(), 1, "it reads well");
     run_to_end(receive(&store, new, COUNT)).unwrap();
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, new, COUNT);
-    }
+    assert_survives_crashes(&disk, new);
 }
 
 #[test]
@@ -317,10 +316,7 @@ fn short_writes_and_reads_are_completed() {
         receive(&store, later, COUNT).await.unwrap();
         assert_whole(&store, later, COUNT);
     });
-    for seed in 0..20 {
-        let (store, _) = open(&disk.crash(&mut chooser(seed)));
-        assert_whole(&store, later, COUNT);
-    }
+    assert_survives_crashes(&disk, later);
 }
 
 #[test]

@@ -115,6 +115,13 @@ pub fn numbered(number: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
+/// Like [`numbered`], but starts with `number` as text.
+pub fn payload(number: usize, len: usize) -> Vec<u8> {
+    let mut bytes = format!("{number:08}").into_bytes();
+    bytes.resize(len.max(8), (number % 251) as u8);
+    bytes
+}
+
 const SUMMARY_RECORD_BYTES: usize = 24;
 
 /// Builds a summary of segment `sequence`, whose records have stream 3, kind 1 and [`numbered`]
@@ -175,15 +182,29 @@ impl Rig {
         lsn
     }
 
-    pub fn close(mut self) {
+    /// Commits `count` payloads of `len` bytes one by one, and returns them.
+    pub fn commit_many(&mut self, count: usize, len: usize) -> Vec<Vec<u8>> {
+        let payloads: Vec<_> = (0..count).map(|number| payload(number, len)).collect();
+        for bytes in &payloads {
+            self.commit(bytes);
+        }
+        payloads
+    }
+
+    pub fn close(self) {
+        assert_eq!(self.try_close(), Some(Ok(())));
+    }
+
+    /// Closes the log, and returns the driver's result if the driver has finished.
+    pub fn try_close(mut self) -> Option<Result<(), WalFailure>> {
         let wal = self.wal.clone();
         let mut close = Task::new(async move { wal.close().await });
         for _ in 0..4 {
             close.pump();
             self.driver.pump();
         }
-        assert!(close.pump(), "closing waits for something");
-        assert_eq!(self.driver.result, Some(Ok(())));
+        assert!(close.pump(), "closing waits for something: {:?}", self.wal.stats());
+        self.driver.result
     }
 
     pub fn payloads(&self) -> Vec<Vec<u8>> {

@@ -22,6 +22,7 @@ use thiserror::Error;
 
 use crate::limits::{SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_MANIFEST_BYTES_MAX, TERM_MAX};
 use crate::snapshot::SnapshotId;
+use crate::snapshot::manifest::{u32_at, u64_at};
 use crate::{LogIndex, ShardId, Term};
 
 /// Length of a request.
@@ -270,14 +271,6 @@ fn check<const N: usize>(bytes: &[u8; N], expected: [u8; 2]) -> Result<(), Messa
         return Err(MessageError::Checksum { found, computed });
     }
     Ok(())
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
 #[cfg(test)]
