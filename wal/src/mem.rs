@@ -106,7 +106,9 @@ impl Image {
             let part = &bytes[at..at + step];
             at += step;
             let number = place / BLOCK_BYTES as u64;
-            if !self.pages.contains_key(&number) && part.iter().all(|byte| *byte == 0) {
+            // Comparing slices is fast even in unoptimised builds, unlike a loop over the bytes.
+            static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+            if !self.pages.contains_key(&number) && part == &ZEROS[..step] {
                 continue;
             }
             let page = self.pages.entry(number).or_insert_with(|| Box::new([0; BLOCK_BYTES]));
