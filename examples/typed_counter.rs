@@ -3,7 +3,7 @@
 use coracle::{LocalCluster, LocalClusterConfig, ShardId, typed};
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Counter(u64);
+pub(crate) struct Counter(u64);
 
 impl typed::Machine for Counter {
     type Command = u64;

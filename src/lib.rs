@@ -86,6 +86,7 @@ mod slots;
 #[doc(hidden)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
 pub mod stored_node;
+pub mod testing;
 pub mod tls;
 mod tuning;
 pub mod typed;

@@ -110,6 +110,14 @@ pub const CLIENT_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Maximum backoff between client retries, which is short compared to an election.
 pub const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
+/// Maximum unread bytes in one direction of a [`MemoryCluster`](crate::testing::MemoryCluster)'s
+/// connection before the sender waits.
+pub(crate) const MEMORY_STREAM_BYTES_MAX: usize = 1 << 20;
+
+/// Real time after which a call to a [`MemoryCluster`](crate::testing::MemoryCluster) fails. Only a
+/// state machine that blocks should take this long.
+pub(crate) const MEMORY_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Sampling interval of the live page.
 pub const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 

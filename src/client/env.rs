@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_engine::env::Env;
 use futures_util::FutureExt;
@@ -14,11 +14,17 @@ use crate::runtime::{self, GlommioEnv};
 /// An [`Env`] that also has a clock for deadlines and resolves names.
 #[allow(async_fn_in_trait)] // the futures stay on the thread of the client
 pub trait ClientEnv: Env {
-    /// Returns the current time, which advances at the rate of [`Env::now`].
+    /// Returns the current time on the clock that deadlines refer to.
     fn instant(&self) -> Instant;
 
     /// Resolves a host to addresses in the form that [`Env::connect`] takes.
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>>;
+
+    /// Waits for a deadline that is `left` away. An environment overrides this if [`Env::sleep`]
+    /// and [`instant`](Self::instant) use different clocks.
+    fn sleep_to_deadline(&self, left: Duration) -> impl Future<Output = ()> {
+        self.sleep(left)
+    }
 }
 
 impl ClientEnv for GlommioEnv {
@@ -41,7 +47,7 @@ pub(super) async fn before<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let left = deadline.checked_duration_since(env.instant()).filter(|left| !left.is_zero())?;
-    match select(pin!(work), pin!(env.sleep(left))).await {
+    match select(pin!(work), pin!(env.sleep_to_deadline(left))).await {
         Either::Left((result, _)) => Some(result),
         Either::Right(_) => None,
     }

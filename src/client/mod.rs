@@ -123,7 +123,7 @@ impl ClientBuilder {
 }
 
 /// Connects, sends the handle to `answer`, and serves it until all its clones are dropped.
-async fn run(
+pub(crate) async fn run(
     env: impl ClientEnv,
     seeds: Vec<(String, u16)>,
     timeout: Duration,
@@ -159,6 +159,12 @@ impl Client {
     pub fn builder(addresses: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
         let addresses = addresses.into_iter().map(|address| address.to_string()).collect();
         ClientBuilder { addresses, tls: None, timeout: CLIENT_TIMEOUT }
+    }
+
+    /// Returns a clone whose requests have another [timeout](ClientBuilder::timeout).
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: timeout.min(CLIENT_TIMEOUT_MAX), ..self.clone() }
     }
 
     /// Returns the number of shards in the cluster.

@@ -27,6 +27,7 @@ mod leader_kills;
 mod machines;
 mod member_races;
 mod members;
+mod memory_cluster;
 mod memory_limit;
 mod mistakes;
 mod producer;

@@ -1,0 +1,66 @@
+//! [`Error`], the error type of a cluster in memory.
+
+use crate::{ClientError, NodeId, ShardId, SnapshotRequestError};
+
+/// An error from a [`MemoryCluster`](super::MemoryCluster).
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// A setting of the builder is invalid.
+    #[error("`{setting}` is {value}; it must be 1 to {max}")]
+    OutOfRange {
+        /// The name of the setting.
+        setting: &'static str,
+        /// The given value.
+        value: u32,
+        /// The largest valid value.
+        max: u32,
+    },
+    /// The cluster's thread could not be started.
+    #[error("cannot start the cluster's thread: {0}")]
+    Thread(String),
+    /// There is no such node.
+    #[error("there is no node {0}: nodes are numbered from 1")]
+    UnknownNode(NodeId),
+    /// There is no such shard.
+    #[error("there is no shard {0}: shards are numbered from 0")]
+    UnknownShard(ShardId),
+    /// The call needs a running node.
+    #[error("node {0} is stopped: restart it first")]
+    Stopped(NodeId),
+    /// A node could not start, for example because the state machine factory panicked.
+    #[error("cannot start node {node}: {reason}")]
+    Start {
+        /// The node.
+        node: NodeId,
+        /// A description of the failure.
+        reason: String,
+    },
+    /// The shard did not elect a leader.
+    #[error("shard {0} has no leader: restart nodes or heal partitions to connect a majority")]
+    NoLeader(ShardId),
+    /// A replica has halted, because its state machine panicked or rejected a snapshot.
+    #[error("the replica of shard {shard} on node {node} has halted: {reason}")]
+    Halted {
+        /// The node.
+        node: NodeId,
+        /// The shard.
+        shard: ShardId,
+        /// The cause, including the message of a panic.
+        reason: String,
+    },
+    /// A replica could not take a snapshot.
+    #[error("node {node} cannot take a snapshot: {source}")]
+    Snapshot {
+        /// The node.
+        node: NodeId,
+        /// The underlying error.
+        source: SnapshotRequestError,
+    },
+    /// A client could not connect.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The cluster did not complete the call in time, or its thread has panicked.
+    #[error("the cluster does not respond: check that no state machine blocks or loops forever")]
+    Unresponsive,
+}

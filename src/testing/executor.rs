@@ -1,0 +1,166 @@
+//! Tasks that can be killed as a group, and the clock that drives their timers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+
+/// Maximum time that one round of polling adds to the clock, however long it really takes. An
+/// election needs a few dozen rounds, which must fit well into an election timeout.
+const ROUND_MAX: Duration = Duration::from_micros(200);
+
+/// Maximum time that an idle thread waits, or skips, at once.
+const IDLE_MAX: Duration = Duration::from_millis(100);
+
+type Task = LocalBoxFuture<'static, ()>;
+
+/// The tasks of one node, or of all clients. Dropping it kills them.
+#[derive(Default)]
+pub(super) struct Tasks {
+    running: FuturesUnordered<Task>,
+    spawned: Rc<RefCell<Vec<Task>>>,
+}
+
+impl Tasks {
+    pub(super) fn spawner(&self) -> Spawner {
+        Spawner(Rc::downgrade(&self.spawned))
+    }
+
+    /// Polls the woken tasks. Wakes `cx` if work remains.
+    fn poll(&mut self, cx: &mut Context<'_>) {
+        self.running.extend(self.spawned.take());
+        let has_finished_one = self.running.poll_next_unpin(cx) == Poll::Ready(Some(()));
+        if has_finished_one || !self.spawned.borrow().is_empty() {
+            cx.waker().wake_by_ref();
+        }
+    }
+}
+
+/// Adds tasks to a [`Tasks`], unless that has been dropped.
+#[derive(Clone)]
+pub(super) struct Spawner(Weak<RefCell<Vec<Task>>>);
+
+impl Spawner {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        if let Some(spawned) = self.0.upgrade() {
+            spawned.borrow_mut().push(Box::pin(task));
+        }
+    }
+}
+
+/// A clock that only the [`Executor`] advances.
+#[derive(Default)]
+pub(super) struct Clock {
+    now: Cell<Duration>,
+    /// Sleeping tasks, by deadline and a sequence number.
+    timers: RefCell<BTreeMap<(Duration, u64), Waker>>,
+    last_timer: Cell<u64>,
+}
+
+impl Clock {
+    pub(super) fn now(&self) -> Duration {
+        self.now.get()
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        /// Removes the timer when its future is dropped.
+        struct Timer<'a>(&'a Clock, (Duration, u64));
+        impl Drop for Timer<'_> {
+            fn drop(&mut self) {
+                self.0.timers.borrow_mut().remove(&self.1);
+            }
+        }
+        let deadline = self.now().saturating_add(duration);
+        self.last_timer.set(self.last_timer.get() + 1);
+        let timer = Timer(self, (deadline, self.last_timer.get()));
+        poll_fn(|cx| {
+            if self.now() >= deadline {
+                return Poll::Ready(());
+            }
+            self.timers.borrow_mut().insert(timer.1, cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn until_next_timer(&self) -> Duration {
+        let next = self.timers.borrow().first_key_value().map(|((deadline, _), _)| *deadline);
+        next.map_or(IDLE_MAX, |deadline| (deadline - self.now()).min(IDLE_MAX))
+    }
+
+    fn advance(&self, duration: Duration) {
+        self.now.set(self.now() + duration);
+        let mut timers = self.timers.borrow_mut();
+        while let Some(due) = timers.first_entry().filter(|first| first.key().0 <= self.now()) {
+            due.remove().wake();
+        }
+    }
+}
+
+/// What the executor does when no task can run.
+#[derive(Clone, Copy)]
+pub(super) enum Idle {
+    /// Parks the thread until the next timer is due or the thread is unparked.
+    Wait,
+    /// Moves the clock to the next timer at once.
+    Skip,
+}
+
+/// Runs tasks on the thread that created it.
+pub(super) struct Executor {
+    pub(super) clock: Rc<Clock>,
+    signal: Arc<Signal>,
+}
+
+impl Executor {
+    pub(super) fn new() -> Self {
+        let signal = Signal { is_woken: AtomicBool::new(false), thread: thread::current() };
+        Self { clock: Rc::default(), signal: Arc::new(signal) }
+    }
+
+    pub(super) fn waker(&self) -> Waker {
+        self.signal.clone().into()
+    }
+
+    /// Polls the woken tasks of all `groups`, and advances the clock.
+    pub(super) fn round<'a>(&self, groups: impl Iterator<Item = &'a mut Tasks>, idle: Idle) {
+        let (began, waker) = (Instant::now(), self.waker());
+        groups.for_each(|tasks| tasks.poll(&mut Context::from_waker(&waker)));
+        let elapsed = if self.signal.is_woken.swap(false, Ordering::SeqCst) {
+            began.elapsed().min(ROUND_MAX)
+        } else {
+            let wait = self.clock.until_next_timer();
+            match idle {
+                Idle::Skip => wait,
+                Idle::Wait => {
+                    let parked = Instant::now();
+                    thread::park_timeout(wait);
+                    parked.elapsed().min(wait)
+                }
+            }
+        };
+        self.clock.advance(elapsed);
+    }
+}
+
+/// The waker of the executor's thread.
+struct Signal {
+    is_woken: AtomicBool,
+    thread: Thread,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::SeqCst);
+        self.thread.unpark();
+    }
+}

@@ -1,0 +1,294 @@
+//! [`MemoryCluster`], a whole cluster in memory for unit tests.
+//!
+//! The cluster runs the real engine and the real [`Client`], but needs no sockets, files or
+//! io_uring. Clusters share nothing, so tests can run in parallel.
+//!
+//! ```
+//! use coracle::testing::MemoryCluster;
+//! use coracle::{ShardId, typed};
+//! # #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! # struct Counter(u64);
+//! # impl typed::Machine for Counter {
+//! #     type Command = u64;
+//! #     type Query = ();
+//! #     type Reply = u64;
+//! #     type Error = String;
+//! #     fn apply(&mut self, amount: u64) -> Result<u64, String> { self.0 += amount; Ok(self.0) }
+//! #     fn query(&self, (): ()) -> Result<u64, String> { Ok(self.0) }
+//! # }
+//!
+//! let cluster = MemoryCluster::start(typed::machine::<Counter>)?;
+//! let client = typed::Client::<Counter>::new(cluster.client());
+//! assert_eq!(client.propose(ShardId(0), &5).wait()?, 5);
+//! cluster.stop(cluster.leader(ShardId(0))?)?;
+//! assert_eq!(client.propose(ShardId(0), &2).wait()?, 7);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Data
+//! One background thread owns all nodes, their disks, the network, the clients' tasks and a clock.
+//! The nodes are numbered from 1. Each has one core and a replica of every shard. The methods of
+//! [`MemoryCluster`] send their work to that thread and block until it is done, so they can be
+//! called from any thread or async runtime.
+//!
+//! # States
+//! A node is *running* or *stopped*. A stopped node keeps only the durable contents of its disk.
+//! Independently of that, each pair of nodes is *connected* or *partitioned*. Partitions do not
+//! affect clients.
+//!
+//! # Time
+//! The cluster's clock follows real time, with two exceptions:
+//!
+//! - It almost stands still while the thread is busy or descheduled. A slow state machine or a
+//!   loaded host therefore causes no elections.
+//! - It skips idle time during a method call. Each call that changes the cluster skips about half
+//!   a second, so that elections and reconnections are normally over when the call returns.
+//!
+//! The intervals of [hooks](crate::LeaderHook) use this clock. [Timers](crate::Timers) and client
+//! timeouts use real time. Runs are not reproducible; use the simulator if you need that.
+//!
+//! # Failures
+//! | event | result |
+//! |---|---|
+//! | a call names an unknown node or shard | [`Error::UnknownNode`], [`Error::UnknownShard`] |
+//! | a call needs a node that is stopped | [`Error::Stopped`] |
+//! | no majority is running and connected | [`Error::NoLeader`]; client requests time out |
+//! | the state machine factory panics | [`Error::Start`] |
+//! | `apply` panics, or `restore` fails | the replica halts, as in production: [`Error::Halted`] |
+//! | a state machine blocks | [`Error::Unresponsive`] after a minute |
+//! | the cluster is dropped | all nodes stop, and client requests fail at once |
+
+mod env;
+mod error;
+mod executor;
+mod network;
+mod world;
+
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
+
+use coracle_engine::limits::VOTERS_MAX;
+
+pub use self::error::Error;
+use self::world::{Job, World};
+use crate::limits::{MEMORY_CALL_TIMEOUT, SHARDS_MAX};
+use crate::{Client, NodeId, ShardId, ShardStatus, StateMachine};
+
+/// A builder for a [`MemoryCluster`], created by [`MemoryCluster::builder`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until it is started"]
+pub struct MemoryClusterBuilder {
+    nodes: u16,
+    shards: u32,
+}
+
+impl MemoryClusterBuilder {
+    /// Sets the number of nodes, from 1 to 9. The default is 3.
+    pub fn nodes(mut self, nodes: u16) -> Self {
+        self.nodes = nodes;
+        self
+    }
+
+    /// Sets the number of shards. The default is 1.
+    pub fn shards(mut self, shards: u32) -> Self {
+        self.shards = shards;
+        self
+    }
+
+    /// Starts the cluster, and returns once every shard has a leader. `machines` creates the state
+    /// machine of a replica whenever its node starts, as for
+    /// [`Node::builder`](crate::Node::builder).
+    ///
+    /// # Errors
+    /// [`Error::OutOfRange`] for an invalid setting, or [`Error::Start`] if `machines` panics.
+    pub fn start(
+        self,
+        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
+    ) -> Result<MemoryCluster, Error> {
+        let Self { nodes, shards } = self;
+        for (setting, value, max) in
+            [("nodes", nodes.into(), VOTERS_MAX as u32), ("shards", shards, SHARDS_MAX)]
+        {
+            if !(1..=max).contains(&value) {
+                return Err(Error::OutOfRange { setting, value, max });
+            }
+        }
+        let nodes: Vec<NodeId> = (1..=nodes.into()).map(NodeId).collect();
+        let ((jobs, queue), ids) = (mpsc::channel(), nodes.clone());
+        let handle = thread::Builder::new()
+            .name("coracle-memory".to_owned())
+            .spawn(move || World::new(ids, shards, machines).serve(&queue))
+            .map_err(|error| Error::Thread(error.to_string()))?;
+        let thread = WorldThread { jobs, handle: Some(handle) };
+        let client = thread.call(World::start)?;
+        Ok(MemoryCluster { thread, nodes, client })
+    }
+}
+
+/// A cluster in memory, whose nodes can be stopped and partitioned. Dropping it stops all nodes.
+/// See the [module documentation](self).
+///
+/// Every fallible method can also return [`Error::Unresponsive`].
+#[derive(Debug)]
+pub struct MemoryCluster {
+    thread: WorldThread,
+    nodes: Vec<NodeId>,
+    client: Client,
+}
+
+impl MemoryCluster {
+    /// Starts three nodes with one shard.
+    ///
+    /// # Errors
+    /// Same as [`MemoryClusterBuilder::start`].
+    pub fn start(
+        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + 'static,
+    ) -> Result<Self, Error> {
+        Self::builder().start(machines)
+    }
+
+    /// Returns a builder for a cluster of another size.
+    pub fn builder() -> MemoryClusterBuilder {
+        MemoryClusterBuilder { nodes: 3, shards: 1 }
+    }
+
+    /// Returns the IDs of all nodes, including stopped ones.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    /// Returns a clone of the cluster's client, which reaches every running node. Its timeout is
+    /// 10 s, so use [`Client::with_timeout`] for a request that you expect to time out.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Connects a new client that reaches only `node`. Use it to query that node's replicas.
+    ///
+    /// A [stale](crate::Consistency::Stale) query reads the replica as it is. A
+    /// [bounded](crate::Consistency::Bounded) query with zero staleness first waits until the
+    /// replica has caught up. Other requests succeed only while `node` leads the shard.
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`] or [`Error::Stopped`].
+    pub fn client_of(&self, node: NodeId) -> Result<Client, Error> {
+        self.thread.call(move |world| world.client_of(node))
+    }
+
+    /// Waits until `shard` has a leader that a majority confirms, and returns that node.
+    ///
+    /// # Errors
+    /// If no leader is elected, [`Error::Halted`] when a replica of the shard has halted, and
+    /// otherwise [`Error::NoLeader`]. Neither takes long. [`Error::UnknownShard`].
+    pub fn leader(&self, shard: ShardId) -> Result<NodeId, Error> {
+        self.thread.call(move |world| world.leader(shard))
+    }
+
+    /// Returns the status of the replica of `shard` on `node`, including whether it has
+    /// [halted](ShardStatus::halted).
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`], [`Error::UnknownShard`] or [`Error::Stopped`].
+    pub fn status(&self, node: NodeId, shard: ShardId) -> Result<ShardStatus, Error> {
+        self.thread.call(move |world| world.status(node, shard))
+    }
+
+    /// Crashes `node`, as in a power failure. Does nothing if the node is already stopped.
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`].
+    pub fn stop(&self, node: NodeId) -> Result<(), Error> {
+        self.thread.call(move |world| world.stop(node))
+    }
+
+    /// Starts `node` with new state machines, which recover from the snapshots and the log on its
+    /// disk. Crashes the node first if it is running.
+    ///
+    /// # Errors
+    /// [`Error::Halted`] if a state machine rejects its snapshot or panics; the node's other
+    /// replicas run. [`Error::Start`] if the factory panics; the node stays stopped.
+    /// [`Error::UnknownNode`].
+    pub fn restart(&self, node: NodeId) -> Result<(), Error> {
+        self.thread.call(move |world| world.restart(node))
+    }
+
+    /// Disconnects `nodes` from all other nodes until [`heal`](Self::heal) is called. Earlier
+    /// partitions remain.
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`]. The network is then unchanged.
+    pub fn partition(&self, nodes: &[NodeId]) -> Result<(), Error> {
+        let nodes = nodes.to_vec();
+        self.thread.call(move |world| world.partition(&nodes))
+    }
+
+    /// Disconnects `node` from all other nodes until [`heal`](Self::heal) is called.
+    ///
+    /// # Errors
+    /// [`Error::UnknownNode`].
+    pub fn isolate(&self, node: NodeId) -> Result<(), Error> {
+        self.partition(&[node])
+    }
+
+    /// Removes all partitions. Stopped nodes stay stopped.
+    ///
+    /// # Errors
+    /// [`Error::Unresponsive`].
+    pub fn heal(&self) -> Result<(), Error> {
+        self.thread.call(|world| {
+            world.heal();
+            Ok(())
+        })
+    }
+
+    /// Takes a snapshot of `shard` on every running node. A later [`restart`](Self::restart)
+    /// restores the snapshot instead of replaying the commands that it covers.
+    ///
+    /// # Errors
+    /// [`Error::Snapshot`] for the first node that fails, or [`Error::Stopped`] if no node is
+    /// running. [`Error::UnknownShard`].
+    pub fn snapshot(&self, shard: ShardId) -> Result<(), Error> {
+        self.thread.call(move |world| world.snapshot(shard))
+    }
+}
+
+/// The thread that owns the [`World`].
+#[derive(Debug)]
+struct WorldThread {
+    /// Callers wait for their jobs, so this holds about one job per calling thread. `None` ends the
+    /// thread.
+    jobs: mpsc::Sender<Option<Job>>,
+    /// `None` once the thread has been joined.
+    handle: Option<JoinHandle<()>>,
+}
+
+impl WorldThread {
+    /// Runs `job` on the thread and waits for its result.
+    fn call<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut World) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (reply, result) = mpsc::channel();
+        self.send(Some(Box::new(move |world| drop(reply.send(job(world))))));
+        result.recv_timeout(MEMORY_CALL_TIMEOUT).unwrap_or(Err(Error::Unresponsive))
+    }
+
+    fn send(&self, job: Option<Job>) {
+        // If the thread has exited, the job is dropped, which reports the failure to the caller.
+        drop(self.jobs.send(job));
+        self.handle.iter().for_each(|handle| handle.thread().unpark());
+    }
+}
+
+impl Drop for WorldThread {
+    fn drop(&mut self) {
+        // Joining a thread that is blocked in a state machine would hang the test.
+        let responds = self.call(|_| Ok(())).is_ok();
+        self.send(None);
+        if responds {
+            drop(self.handle.take().map(JoinHandle::join));
+        }
+    }
+}

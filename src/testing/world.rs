@@ -1,0 +1,331 @@
+//! [`World`]: the nodes of a cluster in memory, and the operations on them. It never leaves the
+//! cluster's thread.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coracle_engine::core::{
+    Core, CoreConfig, Detection, Mailbox, MemberView, RemoteCore, TierConfig,
+};
+use coracle_engine::identity::{ClusterIdentity, ClusterUuid};
+use coracle_engine::layers::LayerMap;
+use coracle_engine::limits::Limits;
+use coracle_engine::members::{MemberRecord, MemberTable};
+use coracle_engine::wire::VERSION;
+use coracle_wal::mem::MemDisk;
+use futures_channel::oneshot;
+
+use super::Error;
+use super::env::MemoryEnv;
+use super::executor::{Executor, Idle, Tasks};
+use super::network::{Host, Network};
+use crate::limits::CLIENT_TIMEOUT;
+use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, StateMachine, client};
+
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
+/// Time to skip after a change. It covers the longest pause between two connection attempts and an
+/// election.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// Time on the cluster's clock after which a wait fails. It covers dozens of elections.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Small enough to prepare quickly, and large enough for the largest group of log records.
+const SEGMENT_BYTES: u64 = 2304 << 10;
+/// Only the world uses the mailboxes, for one request at a time.
+const MAILBOX_COMMANDS: usize = 16;
+/// The host in every node's address. No socket is opened, but the engine reconnects sooner to peers
+/// that have a loopback address.
+const HOST: &str = "127.0.0.1";
+
+/// Work that another thread sends to the world.
+pub(super) type Job = Box<dyn FnOnce(&mut World) + Send>;
+
+pub(super) struct World {
+    executor: Executor,
+    network: Rc<RefCell<Network>>,
+    nodes: BTreeMap<NodeId, Node>,
+    clients: Tasks,
+    shards: u32,
+    identity: ClusterIdentity,
+    machines: Rc<dyn Fn(ShardId) -> Box<dyn StateMachine>>,
+}
+
+#[derive(Default)]
+struct Node {
+    disk: MemDisk,
+    /// The layers that the node has run with. A real node records them in its data directory.
+    layers: LayerMap,
+    /// `None` while the node is stopped.
+    process: Option<Process>,
+}
+
+struct Process {
+    tasks: Tasks,
+    core: RemoteCore,
+}
+
+impl World {
+    /// Creates stopped nodes with empty disks.
+    pub(super) fn new(
+        nodes: Vec<NodeId>,
+        shards: u32,
+        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + 'static,
+    ) -> Self {
+        Self {
+            executor: Executor::new(),
+            network: Rc::default(),
+            nodes: nodes.into_iter().map(|id| (id, Node::default())).collect(),
+            clients: Tasks::default(),
+            shards,
+            identity: ClusterIdentity::founded(ClusterUuid::from_random(fastrand::u128(..))),
+            machines: Rc::new(machines),
+        }
+    }
+
+    /// Runs the tasks and the jobs until it receives `None`.
+    pub(super) fn serve(mut self, jobs: &Receiver<Option<Job>>) {
+        loop {
+            match jobs.try_recv() {
+                Ok(Some(job)) => job(&mut self),
+                Err(TryRecvError::Empty) => self.round(Idle::Wait),
+                Ok(None) | Err(TryRecvError::Disconnected) => return,
+            }
+        }
+    }
+
+    /// Starts all nodes, waits for the leaders, and connects a client.
+    pub(super) fn start(&mut self) -> Result<Client, Error> {
+        let nodes = self.ids();
+        nodes.iter().try_for_each(|node| self.boot(*node))?;
+        self.skip(SETTLE_TIME);
+        (0..self.shards).try_for_each(|shard| self.leader(ShardId(shard)).map(drop))?;
+        self.connect(Host::Client, &nodes)
+    }
+
+    pub(super) fn client_of(&mut self, node: NodeId) -> Result<Client, Error> {
+        self.core(node)?;
+        self.connect(Host::ClientOf(node), &[node])
+    }
+
+    pub(super) fn leader(&mut self, shard: ShardId) -> Result<NodeId, Error> {
+        self.check_shard(shard)?;
+        let deadline = self.executor.clock.now() + WAIT_MAX;
+        while self.executor.clock.now() < deadline {
+            for node in self.running() {
+                // Only a leader that a majority confirms answers this request.
+                if self.wait(self.core(node)?.shard_status(shard)).is_ok_and(|it| it.is_ok()) {
+                    return Ok(node);
+                }
+            }
+            self.skip(ELECTION_TIMEOUT);
+        }
+        for node in self.running() {
+            check_not_halted(node, self.status(node, shard)?)?;
+        }
+        Err(Error::NoLeader(shard))
+    }
+
+    pub(super) fn status(&mut self, node: NodeId, shard: ShardId) -> Result<ShardStatus, Error> {
+        let found = self.statuses(node)?.into_iter().find(|status| status.shard == shard);
+        found.ok_or(Error::UnknownShard(shard))
+    }
+
+    pub(super) fn stop(&mut self, node: NodeId) -> Result<(), Error> {
+        self.crash(node)?;
+        self.skip(SETTLE_TIME);
+        Ok(())
+    }
+
+    pub(super) fn restart(&mut self, node: NodeId) -> Result<(), Error> {
+        self.crash(node)?;
+        self.boot(node).or_else(|error| self.stop(node).and(Err(error)))?;
+        self.skip(SETTLE_TIME);
+        self.statuses(node)?.into_iter().try_for_each(|status| check_not_halted(node, status))
+    }
+
+    pub(super) fn partition(&mut self, side: &[NodeId]) -> Result<(), Error> {
+        side.iter().try_for_each(|node| self.node(*node).map(drop))?;
+        for other in self.nodes.keys().filter(|node| !side.contains(node)) {
+            side.iter().for_each(|node| self.network.borrow_mut().partition(*node, *other));
+        }
+        self.skip(SETTLE_TIME);
+        Ok(())
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.network.borrow_mut().heal();
+        self.skip(SETTLE_TIME);
+    }
+
+    pub(super) fn snapshot(&mut self, shard: ShardId) -> Result<(), Error> {
+        self.check_shard(shard)?;
+        if self.running().is_empty() {
+            return Err(Error::Stopped(NodeId(1)));
+        }
+        // Let the followers apply the latest commands, so that their snapshots include them.
+        self.skip(SETTLE_TIME);
+        for node in self.running() {
+            let taken = self.wait(self.core(node)?.snapshot(shard))?;
+            taken.map_err(|source| Error::Snapshot { node, source })?;
+        }
+        Ok(())
+    }
+
+    fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn running(&self) -> Vec<NodeId> {
+        self.ids().into_iter().filter(|node| self.core(*node).is_ok()).collect()
+    }
+
+    fn node(&mut self, id: NodeId) -> Result<&mut Node, Error> {
+        self.nodes.get_mut(&id).ok_or(Error::UnknownNode(id))
+    }
+
+    fn core(&self, id: NodeId) -> Result<RemoteCore, Error> {
+        let node = self.nodes.get(&id).ok_or(Error::UnknownNode(id))?;
+        node.process.as_ref().map(|process| process.core.clone()).ok_or(Error::Stopped(id))
+    }
+
+    fn check_shard(&self, shard: ShardId) -> Result<(), Error> {
+        if shard.0 < self.shards { Ok(()) } else { Err(Error::UnknownShard(shard)) }
+    }
+
+    fn statuses(&mut self, node: NodeId) -> Result<Vec<ShardStatus>, Error> {
+        let core = self.core(node)?;
+        Ok(self.wait(core.status())?.ok_or(Error::Unresponsive)?.shards)
+    }
+
+    /// Kills the tasks of a node, and discards the writes that were not durable.
+    fn crash(&mut self, id: NodeId) -> Result<(), Error> {
+        let node = self.node(id)?;
+        node.disk = node.disk.crash(&mut |_| 0);
+        node.process = None;
+        self.network.borrow_mut().disconnect(id);
+        Ok(())
+    }
+
+    /// Starts a stopped node, and waits until it has recovered its data.
+    fn boot(&mut self, id: NodeId) -> Result<(), Error> {
+        let (tasks, mailbox) = (Tasks::default(), Mailbox::with_capacity(MAILBOX_COMMANDS));
+        let (env, config) = (self.env(Host::Node(id), &tasks), self.config(id, mailbox.clone()));
+        let (machines, node) = (self.machines.clone(), self.node(id)?);
+        let (disk, layers) = (node.disk.clone(), node.layers.clone());
+        let (report, opened) = oneshot::channel();
+        tasks.spawner().spawn(async move {
+            let factory = |shard| Ok(machines(shard));
+            match Core::open_checked(env, disk, config, &factory, &layers).await {
+                Ok((core, layers)) => {
+                    drop(report.send(Ok(layers.record)));
+                    core.run().await;
+                }
+                Err(error) => drop(report.send(Err(error.to_string()))),
+            }
+        });
+        node.process = Some(Process { tasks, core: RemoteCore::new(mailbox) });
+        let opened = self.wait(opened)?.map_err(|_| Error::Unresponsive)?;
+        self.node(id)?.layers = opened.map_err(|reason| Error::Start { node: id, reason })?;
+        Ok(())
+    }
+
+    fn connect(&mut self, host: Host, seeds: &[NodeId]) -> Result<Client, Error> {
+        let seeds = seeds.iter().map(|node| (HOST.to_owned(), port(*node))).collect();
+        let (env, (answer, client)) = (self.env(host, &self.clients), oneshot::channel());
+        self.clients.spawner().spawn(client::run(env, seeds, CLIENT_TIMEOUT, answer));
+        Ok(self.wait(client)?.map_err(|_| Error::Unresponsive)??)
+    }
+
+    fn env(&self, host: Host, tasks: &Tasks) -> MemoryEnv {
+        let (clock, network) = (self.executor.clock.clone(), self.network.clone());
+        MemoryEnv { host, spawner: tasks.spawner(), clock, network }
+    }
+
+    fn config(&self, node: NodeId, mailbox: Mailbox) -> CoreConfig {
+        let record = |id| MemberRecord::new(id, (HOST, port(id)), (HOST, port(id)));
+        let mut table = MemberTable::default();
+        table.merge(self.ids().into_iter().map(record));
+        let view = |record: &MemberRecord| MemberView {
+            id: record.id,
+            client_host: record.client_host.clone(),
+            client_port: record.client_port,
+            peer_host: record.peer_host.clone(),
+            peer_port: record.peer_port,
+            cores: None,
+            protocol: Some(VERSION),
+            up: false,
+        };
+        let mut wal = coracle_wal::Options::default();
+        (wal.segment_bytes, wal.spares) = (SEGMENT_BYTES, 1);
+        CoreConfig {
+            cluster_id: "memory".to_owned(),
+            identity: Some(self.identity),
+            node,
+            core: CoreId(0),
+            cores: 1,
+            shards: self.shards,
+            members: table.members().map(view).collect(),
+            book: Arc::new(table),
+            news: None,
+            join: None,
+            voters: self.ids(),
+            instance: fastrand::u128(..),
+            election_timeout: ELECTION_TIMEOUT,
+            heartbeat_interval: HEARTBEAT_INTERVAL,
+            lease: None,
+            quiesce: true,
+            detection: Detection::Fixed,
+            priority: 0,
+            spread_leaders: false,
+            replica_read_staleness: None,
+            peer_listen: format!("{HOST}:{}", port(node)),
+            wal,
+            limits: Limits::default(),
+            tiers: TierConfig::default(),
+            mailboxes: vec![mailbox],
+        }
+    }
+
+    fn round(&mut self, idle: Idle) {
+        let processes = self.nodes.values_mut().filter_map(|node| node.process.as_mut());
+        let groups = processes.map(|process| &mut process.tasks).chain([&mut self.clients]);
+        self.executor.round(groups, idle);
+    }
+
+    /// Runs the cluster for `duration` on its clock, skipping idle time.
+    fn skip(&mut self, duration: Duration) {
+        let end = self.executor.clock.now() + duration;
+        while self.executor.clock.now() < end {
+            self.round(Idle::Skip);
+        }
+    }
+
+    /// Runs the cluster until `future` completes, skipping idle time.
+    fn wait<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Error> {
+        let (mut future, waker) = (pin!(future), self.executor.waker());
+        let deadline = self.executor.clock.now() + WAIT_MAX;
+        while self.executor.clock.now() < deadline {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Ok(output);
+            }
+            self.round(Idle::Skip);
+        }
+        Err(Error::Unresponsive)
+    }
+}
+
+/// Returns the port in a node's address, which is the node's ID.
+fn port(node: NodeId) -> u16 {
+    node.0 as u16
+}
+
+fn check_not_halted(node: NodeId, status: ShardStatus) -> Result<(), Error> {
+    let shard = status.shard;
+    status.halted.map_or(Ok(()), |reason| Err(Error::Halted { node, shard, reason }))
+}
