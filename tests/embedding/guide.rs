@@ -291,3 +291,34 @@ fn failure_detectors_are_asked_and_a_wrong_one_does_no_harm() {
     client.propose_once(SHARD, "").wait().unwrap();
     reaches(&client, 1);
 }
+
+mod unit_test {
+    use crate::typed_counter::Counter;
+
+    #[test]
+    fn the_counter_survives_failures() -> Result<(), Box<dyn std::error::Error>> {
+        use coracle::testing::MemoryCluster;
+        use coracle::{Consistency, ShardId, typed};
+
+        let cluster = MemoryCluster::start(typed::machine::<Counter>)?;
+        let client = typed::Client::<Counter>::new(cluster.client());
+        let shard = ShardId(0);
+        assert_eq!(client.propose(shard, &5).wait()?, 5);
+
+        // The other two nodes continue without the leader.
+        let leader = cluster.leader(shard)?;
+        cluster.stop(leader)?;
+        assert_eq!(client.propose(shard, &2).wait()?, 7);
+        cluster.restart(leader)?;
+
+        // Every replica restores the same state from its snapshot.
+        cluster.snapshot(shard)?;
+        let caught_up = Consistency::Bounded { staleness: std::time::Duration::ZERO };
+        for node in cluster.nodes() {
+            cluster.restart(node)?;
+            let replica = typed::Client::<Counter>::new(cluster.client_of(node)?);
+            assert_eq!(replica.query(shard, &(), caught_up).wait()?, 7);
+        }
+        Ok(())
+    }
+}
