@@ -1,7 +1,9 @@
 """Replicated state machines: write a `StateMachine`, run a `Node` in each process, and use a `Client`."""
 
 from .client import AsyncClient, Client
+from .entries import Committed, CommittedBatch, Entry, current_entry
 from .errors import CoracleError, OutcomeUnknown, OutOfMemory, Rejected, Unavailable
+from .members import Member, Replicas
 from .node import Node, StateMachine
 from .producer import AsyncProducer, Producer
 
@@ -9,12 +11,18 @@ __all__ = [
     "AsyncClient",
     "AsyncProducer",
     "Client",
+    "Committed",
+    "CommittedBatch",
     "CoracleError",
+    "Entry",
+    "Member",
     "Node",
     "OutOfMemory",
     "OutcomeUnknown",
     "Producer",
     "Rejected",
+    "Replicas",
     "StateMachine",
     "Unavailable",
+    "current_entry",
 ]

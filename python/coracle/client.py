@@ -7,13 +7,17 @@ from collections.abc import Iterable, Mapping
 
 from . import _native
 from ._asyncio import result
+from ._buffer import Buffer
+from .entries import Committed, CommittedBatch
 from .errors import CoracleError
 from .producer import AsyncProducer, Producer
 
 Tls = Mapping[str, "str | os.PathLike[str]"]
 
+_MAX_IN_FLIGHT = 65536
 
-def _connect(peers: str | Iterable[str], timeout: float, tls: Tls | None) -> _native.Call[_native.Client]:
+
+def _connect(peers: str | Iterable[str], timeout: float | None, tls: Tls | None) -> _native.Call[_native.Client]:
     if tls is not None and not {"cert", "key", "ca"} <= tls.keys():
         raise ValueError("tls needs the files cert, key and ca")
     files = [os.fspath(tls[name]) for name in ("cert", "key", "ca")] if tls else None
@@ -22,7 +26,7 @@ def _connect(peers: str | Iterable[str], timeout: float, tls: Tls | None) -> _na
 
 class _BaseClient:
     def __init__(self, client: _native.Client, sessions: bool) -> None:
-        self.__client = client
+        self.__client: _native.Client | None = client
         self.__pid = os.getpid()
         self._sessions = sessions
 
@@ -31,72 +35,113 @@ class _BaseClient:
         # The thread of the client does not exist in a forked process, so a call would wait for ever.
         if os.getpid() != self.__pid:
             raise CoracleError("this client belongs to the parent process: connect only after forking")
-        return self.__client
+        if (client := self.__client) is None:
+            raise CoracleError("this client is closed")
+        return client
+
+    def _close(self) -> None:
+        # The client's thread exits when the last reference is gone and all requests have finished.
+        self.__client = None
+
+    def _producer(self, shard: int, max_in_flight: int | None) -> _native.Producer:
+        return self._client.producer(shard, _MAX_IN_FLIGHT if max_in_flight is None else max_in_flight)
 
     @property
     def shards(self) -> int:
         """The number of shards of the cluster."""
         return self._client.shards()
 
-    def shard_of(self, key: bytes | str) -> int:
+    def shard_of(self, key: Buffer | str) -> int:
         """The shard of a key. Keys with the same part in braces share one."""
         return self._client.shard_of(key.encode() if isinstance(key, str) else key)
 
 
 class Client(_BaseClient):
-    """A blocking client that finds leaders and retries. Threads may share it."""
+    """A blocking client that finds leaders and retries. Threads may share it. A `with` block closes it."""
 
     @classmethod
     def connect(
-        cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True, tls: Tls | None = None
+        cls, peers: str | Iterable[str], *, timeout: float | None = 10, sessions: bool = True, tls: Tls | None = None
     ) -> Client:
         """Connect through any of these peer addresses.
 
-        `timeout` is in seconds, for this call and each request. `sessions` must be as on the nodes.
-        `tls` names the PEM files `cert`, `key` and `ca`.
+        `timeout` is in seconds, for this call and each request; `None` selects the default.
+        `sessions` must be as on the nodes. `tls` names the PEM files `cert`, `key` and `ca`.
         """
         return cls(_connect(peers, timeout, tls).wait(), sessions)
 
-    def propose(self, shard: int, payload: bytes) -> bytes:
+    def propose(self, shard: int, payload: Buffer) -> bytes:
         """Replicate a payload and return the reply of `apply`. With sessions it is applied exactly once."""
         return self._client.propose(shard, payload, self._sessions).wait()
 
-    def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+    def commit(self, shard: int, payload: Buffer) -> Committed:
+        """Replicate a payload and return its log index with the reply. It is applied at most once."""
+        return self.propose_batch(shard, [payload], replies=True)._single()
+
+    def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """Apply commands in order, each at most once, and return their replies if `replies` is true."""
-        return self._client.propose_batch(shard, _native.Commands(list(commands), self._sessions, replies)).wait()
+        batch = _native.Commands(commands, self._sessions, replies)
+        return CommittedBatch(*self._client.propose_batch(shard, batch).wait())
 
-    def producer(self, shard: int, *, max_in_flight: int = 65536) -> Producer:
+    def producer(self, shard: int, *, max_in_flight: int | None = _MAX_IN_FLIGHT) -> Producer:
         """Create a producer, whose commands are applied exactly once and in order. It needs sessions."""
-        return Producer(self._client.producer(shard, max_in_flight))
+        return Producer(self._producer(shard, max_in_flight))
 
-    def query(self, shard: int, request: bytes, *, staleness: float | None = None) -> bytes:
+    def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
         """Return the reply of `query`: linearizable, or from any replica at most `staleness` seconds old."""
         return self._client.query(shard, request, staleness).wait()
 
+    def close(self) -> None:
+        """Refuse new requests, and disconnect once the requests in flight and the open producers have finished.
+
+        This does not wait for them. Closing the client again does nothing.
+        """
+        self._close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
 
 class AsyncClient(_BaseClient):
-    """`Client` for asyncio. Cancelling a proposal does not take it back."""
+    """`Client` for asyncio. Cancelling a proposal does not take it back. An `async with` block closes it."""
 
     @classmethod
     async def connect(
-        cls, peers: str | Iterable[str], *, timeout: float = 10, sessions: bool = True, tls: Tls | None = None
+        cls, peers: str | Iterable[str], *, timeout: float | None = 10, sessions: bool = True, tls: Tls | None = None
     ) -> AsyncClient:
         """As `Client.connect`."""
         return cls(await result(_connect(peers, timeout, tls)), sessions)
 
-    async def propose(self, shard: int, payload: bytes) -> bytes:
+    async def propose(self, shard: int, payload: Buffer) -> bytes:
         """As `Client.propose`."""
         return await result(self._client.propose(shard, payload, self._sessions))
 
-    async def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+    async def commit(self, shard: int, payload: Buffer) -> Committed:
+        """As `Client.commit`."""
+        return (await self.propose_batch(shard, [payload], replies=True))._single()
+
+    async def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """As `Client.propose_batch`."""
-        batch = _native.Commands(list(commands), self._sessions, replies)
-        return await result(self._client.propose_batch(shard, batch))
+        batch = _native.Commands(commands, self._sessions, replies)
+        return CommittedBatch(*await result(self._client.propose_batch(shard, batch)))
 
-    def producer(self, shard: int, *, max_in_flight: int = 65536) -> AsyncProducer:
+    def producer(self, shard: int, *, max_in_flight: int | None = _MAX_IN_FLIGHT) -> AsyncProducer:
         """As `Client.producer`."""
-        return AsyncProducer(self._client.producer(shard, max_in_flight))
+        return AsyncProducer(self._producer(shard, max_in_flight))
 
-    async def query(self, shard: int, request: bytes, *, staleness: float | None = None) -> bytes:
+    async def query(self, shard: int, request: Buffer, *, staleness: float | None = None) -> bytes:
         """As `Client.query`."""
         return await result(self._client.query(shard, request, staleness))
+
+    async def close(self) -> None:
+        """As `Client.close`."""
+        self._close()
+
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()

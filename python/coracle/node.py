@@ -5,26 +5,38 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import signal
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Literal
 
 from . import _native
+from ._buffer import Buffer
 from .client import Client
+from .entries import CommittedBatch
+from .members import Member, Replicas
+
+# Seconds between two checks for a request to stop.
+_STOP_INTERVAL = 0.1
 
 
 class StateMachine(ABC):
     """The state of one shard. One thread of the node calls its methods; they must not block.
 
     An exception in `apply` stops the replica, so report bad input in the reply. One in `query` fails that query only.
+    A reply is any bytes-like object, or `None` for an empty one.
     """
 
     @abstractmethod
-    def apply(self, payload: bytes) -> bytes:
-        """Apply a committed payload and return the reply. Every replica must come to the same result."""
+    def apply(self, payload: bytes) -> Buffer | None:
+        """Apply a committed payload and return the reply. Every replica must come to the same result.
+
+        `coracle.current_entry()` returns the log index of the payload.
+        """
 
     @abstractmethod
-    def query(self, request: bytes) -> bytes:
+    def query(self, request: bytes) -> Buffer | None:
         """Answer a read without changing anything."""
 
     def memory_bytes(self) -> int:
@@ -35,7 +47,7 @@ class StateMachine(ABC):
         """Return whether a payload shrinks the state. Such payloads are accepted at `maxmemory` and on a full disk."""
         return False
 
-    def snapshot(self) -> bytes:
+    def snapshot(self) -> Buffer:
         """Return the whole state. Without this method the log grows for ever."""
         raise NotImplementedError
 
@@ -44,9 +56,13 @@ class StateMachine(ABC):
         raise NotImplementedError
 
 
+def _without_none(settings: dict[str, object]) -> dict[str, object]:
+    return {key: value for key, value in settings.items() if value is not None}
+
+
 def _toml(value: object) -> str:
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in _without_none(value).items()) + "}"
     # JSON writes numbers, strings and lists as TOML does.
     return json.dumps(value, ensure_ascii=False, default=os.fspath)
 
@@ -67,7 +83,8 @@ class Node:
     ) -> None:
         """Start a node; `machine` makes the state machine for the number of a shard.
 
-        Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file.
+        Each member is `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`. `settings` are keys of the configuration file, and
+        `None` leaves a key unset.
         `sessions` must be the same on all nodes and at every start, except that `"over_old_log"` adds sessions to data
         that was written without them. An exception in `machine` reaches the caller.
         With `maxmemory`, in bytes or as `"4gb"`, proposals that add data raise `OutOfMemory` once the state machines
@@ -87,10 +104,12 @@ class Node:
                 raise TypeError(f"maxmemory needs {type(made).__name__}.memory_bytes()")
             return made
 
+        settings = _without_none(settings)
         config = {"id": id, "data_dir": os.fspath(data_dir), "members": list(members), "admin": "off", **settings}
         toml = "\n".join(f"{key} = {_toml(value)}" for key, value in config.items())
         self._node = _native.Node(toml, checked, bool(sessions), sessions == "over_old_log", str(maxmemory or 0))
         self._sessions = bool(sessions)
+        self._is_stopping = False
         atexit.register(self.stop)
 
     @property
@@ -98,13 +117,14 @@ class Node:
         """The peer address, to which clients connect."""
         return self._node.address
 
-    def client(self, *, timeout: float = 10) -> Client:
+    def client(self, *, timeout: float | None = 10) -> Client:
         """Connect a client of this node's cluster."""
         return Client(self._node.client(timeout).wait(), self._sessions)
 
-    def propose_batch(self, shard: int, commands: Iterable[bytes], *, replies: bool = False) -> list[bytes]:
+    def propose_batch(self, shard: int, commands: Iterable[Buffer], *, replies: bool = False) -> CommittedBatch:
         """As `Client.propose_batch`, but raises `Unavailable` unless this node leads the shard."""
-        return self._node.propose_batch(shard, _native.Commands(list(commands), self._sessions, replies)).wait()
+        batch = _native.Commands(commands, self._sessions, replies)
+        return CommittedBatch(*self._node.propose_batch(shard, batch).wait())
 
     def leader(self, shard: int) -> int | None:
         """The id of the node that leads a shard, as far as this node knows."""
@@ -114,8 +134,61 @@ class Node:
         """Take a snapshot of a shard now, and return the log index that it reaches."""
         return self._node.snapshot(shard).wait()
 
+    def members(self) -> list[Member]:
+        """Return the members of the cluster, including removed ones, ordered by id."""
+        return [Member(*member) for member in self._node.membership().members().wait()]
+
+    def add_member(self, member: str) -> None:
+        """Add `ID=CLIENT_HOST:PORT,PEER_HOST:PORT` to the cluster, or change the addresses of that member.
+
+        A new member stores no shard until `reconfigure` adds it to one.
+        """
+        self._node.membership().add(member).wait()
+
+    def remove_member(self, id: int, *, force: bool = False) -> None:
+        """Remove a member from the cluster. This fails while the member stores a shard.
+
+        With `force` it succeeds, and the leaders then remove the member from each shard that has other voters.
+        """
+        self._node.membership().remove(id, force).wait()
+
+    def replicas(self, shard: int) -> Replicas:
+        """Return the voters and learners of a shard, as far as this node knows."""
+        return Replicas(*self._node.membership().replicas(shard).wait())
+
+    def reconfigure(
+        self, shard: int, *, voters: Iterable[int] = (), learners: Iterable[int] = (), remove: Iterable[int] = ()
+    ) -> None:
+        """Make members voters or learners of a shard, or remove them from it, atomically. Other replicas stay.
+
+        Add a member as a learner first. This raises `Unavailable` if this node does not lead the shard, or if a new
+        voter has not caught up yet.
+        """
+        self._node.membership().reconfigure(shard, list(voters), list(learners), list(remove)).wait()
+
+    def serve_forever(self) -> None:
+        """Wait for SIGTERM, SIGINT or a call of `stop`, then stop the node and return.
+
+        Call this from the main thread. It replaces the handlers of both signals until it returns.
+        """
+
+        # A handler may interrupt code that holds a lock, so it only sets a flag.
+        def request_stop(*_: object) -> None:
+            self._is_stopping = True
+
+        previous = {number: signal.signal(number, request_stop) for number in (signal.SIGTERM, signal.SIGINT)}
+        try:
+            while not self._is_stopping:
+                time.sleep(_STOP_INTERVAL)
+            self.stop()
+        finally:
+            for number, handler in previous.items():
+                # `None` stands for a handler that was installed outside Python, which cannot be restored.
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
     def stop(self) -> None:
         """Hand over leadership, finish what is in flight, and stop."""
+        self._is_stopping = True
         self._node.stop()
         atexit.unregister(self.stop)
 

@@ -7,21 +7,40 @@ import threading
 
 from . import _native
 from ._asyncio import result
+from ._buffer import Buffer
+from .errors import CoracleError
 
 
-class Producer:
-    """Sends commands to one shard in batches. Made by `Client.producer`."""
-
+class _BaseProducer:
     def __init__(self, producer: _native.Producer) -> None:
-        self._producer = producer
-        self._lock = threading.Lock()
+        self._open: _native.Producer | None = producer
+        self._acknowledged_at_close = 0
+
+    @property
+    def _producer(self) -> _native.Producer:
+        if self._open is None:
+            raise CoracleError("this producer is closed")
+        return self._open
 
     @property
     def acknowledged(self) -> int:
         """The number of commands that are known to be applied, also after a failure."""
-        return self._producer.acknowledged()
+        producer = self._open
+        return self._acknowledged_at_close if producer is None else producer.acknowledged()
 
-    def send(self, command: bytes) -> None:
+    def _release(self) -> None:
+        self._acknowledged_at_close = self.acknowledged
+        self._open = None
+
+
+class Producer(_BaseProducer):
+    """Sends commands to one shard in batches. Made by `Client.producer`. A `with` block closes it."""
+
+    def __init__(self, producer: _native.Producer) -> None:
+        super().__init__(producer)
+        self._lock = threading.Lock()
+
+    def send(self, command: Buffer) -> None:
         """Queue a command. This waits only while too many are in flight."""
         with self._lock:
             self._producer.send(command).wait()
@@ -31,20 +50,30 @@ class Producer:
         with self._lock:
             self._producer.flush().wait()
 
+    def close(self) -> None:
+        """Flush, and close the producer even if that fails. Closing it again does nothing."""
+        with self._lock:
+            try:
+                if self._open is not None:
+                    self._open.flush().wait()
+            finally:
+                self._release()
 
-class AsyncProducer:
-    """`Producer` for asyncio."""
+    def __enter__(self) -> Producer:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class AsyncProducer(_BaseProducer):
+    """`Producer` for asyncio. An `async with` block closes it."""
 
     def __init__(self, producer: _native.Producer) -> None:
-        self._producer = producer
+        super().__init__(producer)
         self._lock = asyncio.Lock()
 
-    @property
-    def acknowledged(self) -> int:
-        """As `Producer.acknowledged`."""
-        return self._producer.acknowledged()
-
-    async def send(self, command: bytes) -> None:
+    async def send(self, command: Buffer) -> None:
         """As `Producer.send`."""
         async with self._lock:
             await result(self._producer.send(command))
@@ -53,3 +82,18 @@ class AsyncProducer:
         """As `Producer.flush`."""
         async with self._lock:
             await result(self._producer.flush())
+
+    async def close(self) -> None:
+        """As `Producer.close`."""
+        async with self._lock:
+            try:
+                if self._open is not None:
+                    await result(self._open.flush())
+            finally:
+                self._release()
+
+    async def __aenter__(self) -> AsyncProducer:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()

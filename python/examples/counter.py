@@ -5,7 +5,6 @@ python counter.py add COUNT PEER...         a client that increments COUNT times
 """
 
 import asyncio
-import signal
 import sys
 
 import coracle
@@ -30,17 +29,16 @@ class Counter(coracle.StateMachine):
 
 
 async def add(count: int, peers: list[str]) -> None:
-    client = await coracle.AsyncClient.connect(peers, timeout=60)
-    for left in range(count, 0, -500):
-        await asyncio.gather(*(client.propose(0, b"+1") for _ in range(min(left, 500))))
-    print("the counter is", int(await client.query(0, b"")))
+    async with await coracle.AsyncClient.connect(peers, timeout=60) as client:
+        for left in range(count, 0, -500):
+            await asyncio.gather(*(client.propose(0, b"+1") for _ in range(min(left, 500))))
+        print("the counter is", int(await client.query(0, b"")))
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["node", node_id, data_dir, *members]:
-            with coracle.Node(Counter, id=int(node_id), data_dir=data_dir, members=members):
-                signal.pause()
+            coracle.Node(Counter, id=int(node_id), data_dir=data_dir, members=members).serve_forever()
         case ["add", count, *peers]:
             asyncio.run(add(int(count), peers))
         case _:

@@ -9,6 +9,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
+use crate::buffer::bytes_of;
 use crate::call::{Call, Value};
 use crate::{OutcomeUnknown, Rejected, SESSION_BYTES, raise};
 
@@ -23,8 +24,10 @@ pub(crate) struct Commands {
 #[pymethods]
 impl Commands {
     #[new]
-    fn new(payloads: Vec<PyBackedBytes>, sessions: bool, replies: bool) -> Self {
-        Self { payloads, sessions, replies }
+    fn new(commands: &Bound<'_, PyAny>, sessions: bool, replies: bool) -> PyResult<Self> {
+        // Read each command before asking for the next, because a generator may reuse its buffer.
+        let payloads = commands.try_iter()?.map(|command| bytes_of(&command?, "a command"));
+        Ok(Self { payloads: payloads.collect::<PyResult<_>>()?, sessions, replies })
     }
 }
 
@@ -50,7 +53,8 @@ impl Commands {
         Call::new(async move {
             let applied = outcome.await?.map_err(|error| raise_batch(error, raise))?;
             let own = |reply: &[u8]| reply.get(header_bytes..).unwrap_or_default().to_vec();
-            Ok(Value::List(applied.replies.iter().map(own).collect()))
+            let replies = applied.replies.iter().map(own).collect();
+            Ok(Value::Batch(applied.first_index.0, applied.term.0, replies))
         })
     }
 
@@ -80,20 +84,20 @@ fn raise_batch<E: std::error::Error>(error: BatchError<E>, raise: fn(E) -> PyErr
 pub(crate) struct Producer(pub(crate) Arc<Mutex<coracle::Producer>>);
 
 fn done(result: Result<(), ProducerError>) -> PyResult<Value> {
-    result.map(|()| Value::Number(Some(0))).map_err(|error| raise(error.cause))
+    result.map(|()| Value::DONE).map_err(|error| raise(error.cause))
 }
 
 #[pymethods]
 impl Producer {
-    fn send(&self, command: Vec<u8>) -> Call {
-        let producer = self.0.clone();
-        Call::new(poll_fn(move |cx| {
+    fn send(&self, command: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (producer, command) = (self.0.clone(), bytes_of(command, "a command")?);
+        Ok(Call::new(poll_fn(move |cx| {
             producer
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .poll_send(cx, &command)
                 .map(done)
-        }))
+        })))
     }
 
     fn flush(&self) -> Call {

@@ -21,9 +21,19 @@ const SIGNALS_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(IntoPyObject)]
 pub(crate) enum Value {
     Bytes(Vec<u8>),
-    List(Vec<Vec<u8>>),
+    /// The index of the first command, the term, and the replies.
+    Batch(u64, u64, Vec<Vec<u8>>),
+    /// The id, client address, peer address, `up` and `removed` of each member.
+    Members(Vec<(u64, String, String, bool, bool)>),
+    /// The voters and the learners.
+    Replicas(Vec<u64>, Vec<u64>),
     Number(Option<u64>),
     Client(crate::Client),
+}
+
+impl Value {
+    /// The result of a call that returns nothing. It is not `None`, which means "pending".
+    pub(crate) const DONE: Self = Self::Number(Some(0));
 }
 
 /// A request in flight. Its result can be taken only once.

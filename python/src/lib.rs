@@ -1,8 +1,10 @@
 //! The native module `coracle._native`. The public Python classes in `coracle/` are built on it.
 
 mod batch;
+mod buffer;
 mod call;
 mod machine;
+mod members;
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -17,8 +19,10 @@ use pyo3::prelude::*;
 use tracing_subscriber::EnvFilter;
 
 use batch::Commands;
+use buffer::bytes_of;
 use call::{Call, Notifier, Value};
 use machine::PythonMachine;
+use members::Membership;
 
 pyo3::import_exception!(coracle.errors, CoracleError);
 pyo3::import_exception!(coracle.errors, OutcomeUnknown);
@@ -65,8 +69,11 @@ fn duration(seconds: f64) -> PyResult<Duration> {
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a number of seconds")))
 }
 
-fn connect(builder: ClientBuilder, timeout: f64) -> PyResult<Call> {
-    let pending = builder.timeout(duration(timeout)?).connect();
+fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
+    if let Some(seconds) = timeout {
+        builder = builder.timeout(duration(seconds)?);
+    }
+    let pending = builder.connect();
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
 }
 
@@ -90,7 +97,11 @@ struct Client(coracle::Client);
 #[pymethods]
 impl Client {
     #[staticmethod]
-    fn connect(addresses: Vec<String>, timeout: f64, tls: Option<[PathBuf; 3]>) -> PyResult<Call> {
+    fn connect(
+        addresses: Vec<String>,
+        timeout: Option<f64>,
+        tls: Option<[PathBuf; 3]>,
+    ) -> PyResult<Call> {
         let tls = tls.map(|[cert, key, ca]| Connector::new(&ca, Some((&cert, &key))));
         let tls = tls.transpose().map_err(|error| PyValueError::new_err(error.to_string()))?;
         connect(coracle::Client::builder(addresses).tls(tls), timeout)
@@ -100,23 +111,23 @@ impl Client {
         self.0.shards()
     }
 
-    fn shard_of(&self, key: &[u8]) -> u32 {
-        self.0.shard_of(key).0
+    fn shard_of(&self, key: &Bound<'_, PyAny>) -> PyResult<u32> {
+        Ok(self.0.shard_of(&bytes_of(key, "a key")?).0)
     }
 
-    fn propose(&self, shard: u32, payload: &[u8], once: bool) -> Call {
-        let (shard, payload) = (ShardId(shard), payload.to_vec());
+    fn propose(&self, shard: u32, payload: &Bound<'_, PyAny>, once: bool) -> PyResult<Call> {
+        let (shard, payload) = (ShardId(shard), bytes_of(payload, "a payload")?.to_vec());
         if !once && payload.first().is_some_and(|byte| SESSION_BYTES.contains(byte)) {
-            return Call::new(propose_unless_sessions(self.0.clone(), shard, payload));
+            return Ok(Call::new(propose_unless_sessions(self.0.clone(), shard, payload)));
         }
         if !once {
             let pending = self.0.propose(shard, payload);
-            return Call::new(async {
+            return Ok(Call::new(async {
                 Ok(Value::Bytes(pending.await.map_err(raise)?.reply.into()))
-            });
+            }));
         }
         let pending = self.0.propose_once(shard, payload);
-        Call::new(async {
+        Ok(Call::new(async {
             let reply = pending.await.map_err(raise)?.reply;
             let lost = || {
                 CoracleError::new_err(
@@ -125,7 +136,7 @@ impl Client {
                 )
             };
             Ok(Value::Bytes(reply.ok_or_else(lost)?.into()))
-        })
+        }))
     }
 
     fn propose_batch(&self, shard: u32, commands: &Commands) -> Call {
@@ -150,13 +161,19 @@ impl Client {
         )
     }
 
-    fn query(&self, shard: u32, request: &[u8], staleness: Option<f64>) -> PyResult<Call> {
+    fn query(
+        &self,
+        shard: u32,
+        request: &Bound<'_, PyAny>,
+        staleness: Option<f64>,
+    ) -> PyResult<Call> {
         let consistency = match staleness {
             None => Consistency::Linearizable,
             Some(f64::INFINITY) => Consistency::Stale,
             Some(seconds) => Consistency::Bounded { staleness: duration(seconds)? },
         };
-        let pending = self.0.query(ShardId(shard), request.to_vec(), consistency);
+        let request = bytes_of(request, "a request")?.to_vec();
+        let pending = self.0.query(ShardId(shard), request, consistency);
         Ok(Call::new(async { Ok(Value::Bytes(pending.await.map_err(raise)?.into())) }))
     }
 }
@@ -226,7 +243,7 @@ impl Node {
         })
     }
 
-    fn client(&self, timeout: f64) -> PyResult<Call> {
+    fn client(&self, timeout: Option<f64>) -> PyResult<Call> {
         connect(self.handle.client(), timeout)
     }
 
@@ -245,15 +262,15 @@ impl Node {
         })
     }
 
-    fn leader(&self, shard: u32) -> Call {
-        if self.process != std::process::id() {
-            let text = "this node belongs to the parent process: start nodes only after forking";
-            return Call::new(async move { Err(CoracleError::new_err(text)) });
-        }
-        let handle = self.handle.clone();
-        Call::new(
-            async move { Ok(Value::Number(handle.leader(ShardId(shard)).await.map(|id| id.0))) },
-        )
+    fn leader(&self, shard: u32) -> PyResult<Call> {
+        let handle = self.own_handle()?;
+        Ok(Call::new(async move {
+            Ok(Value::Number(handle.leader(ShardId(shard)).await.map(|id| id.0)))
+        }))
+    }
+
+    fn membership(&self) -> PyResult<Membership> {
+        self.own_handle().map(Membership)
     }
 
     fn stop(&self, py: Python<'_>) {
@@ -269,6 +286,17 @@ impl Node {
     }
 }
 
+impl Node {
+    /// Returns the handle, or an error in the child of a fork.
+    fn own_handle(&self) -> PyResult<NodeHandle> {
+        if self.process != std::process::id() {
+            let text = "this node belongs to the parent process: start nodes only after forking";
+            return Err(CoracleError::new_err(text));
+        }
+        Ok(self.handle.clone())
+    }
+}
+
 impl Drop for Node {
     fn drop(&mut self) {
         Python::try_attach(|py| self.stop(py));
@@ -277,9 +305,11 @@ impl Drop for Node {
 
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_function(wrap_pyfunction!(machine::current_entry, module)?)?;
     module.add_class::<Call>()?;
     module.add_class::<Client>()?;
     module.add_class::<Commands>()?;
+    module.add_class::<Membership>()?;
     module.add_class::<Node>()?;
     module.add_class::<batch::Producer>()?;
     module.add_class::<Notifier>()

@@ -1,12 +1,24 @@
 //! Adapts a Python object to a shard's state machine.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coracle::bytes::{Bytes, BytesMut};
 use coracle::{Apply, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine};
 use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
-use pyo3::pybacked::PyBackedBytes;
+
+use crate::buffer::bytes_of;
+
+thread_local! {
+    /// The shard, index and term of the entry that this thread is applying.
+    static ENTRY: Cell<Option<(u32, u64, u64)>> = const { Cell::new(None) };
+}
+
+#[pyfunction]
+pub(crate) fn current_entry() -> Option<(u32, u64, u64)> {
+    ENTRY.get()
+}
 
 /// Counts a non-fatal exception. Returns true for the 1st, 2nd, 4th, and so on in this process.
 fn is_worth_printing() -> bool {
@@ -31,35 +43,45 @@ impl PythonMachine {
         Self { object, buffer: SnapshotBuffer::default() }
     }
 
-    /// Calls `method` and appends its result to `reply`. An exception becomes a panic, which halts
-    /// the replica in `apply` and fails one request in `query`. The traceback is printed if
-    /// `prints` returns true.
-    fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut, prints: fn() -> bool) {
+    /// Calls `method` and appends its result, unless that is `None`, to `reply`.
+    fn answer(&self, method: &str, argument: &[u8], reply: &mut BytesMut) -> PyResult<()> {
         Python::attach(|py| {
-            match self.object.bind(py).call_method1(method, (argument,)).and_then(bytes) {
-                Ok(bytes) => reply.extend_from_slice(&bytes),
-                Err(error) => {
-                    if prints() {
-                        error.display(py);
-                    }
-                    std::panic::resume_unwind(Box::new(format!("{method}() failed with {error}")));
-                }
+            let result = self.object.bind(py).call_method1(method, (argument,))?;
+            if !result.is_none() {
+                reply.extend_from_slice(&bytes_of(&result, "a reply")?);
             }
-        });
+            Ok(())
+        })
     }
 }
 
-fn bytes(object: Bound<'_, PyAny>) -> PyResult<PyBackedBytes> {
-    Ok(object.extract()?)
+/// Turns an exception into a panic, which halts the replica in `apply` and fails one request in
+/// `query`.
+fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
+    // The closure owns the exception, so that it is released while the interpreter is attached.
+    let message = Python::attach(move |py| {
+        if prints_traceback {
+            error.display(py);
+        }
+        format!("{method}() failed with {error}")
+    });
+    std::panic::resume_unwind(Box::new(message))
 }
 
 impl StateMachine for PythonMachine {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
-        self.answer("apply", entry.payload, reply, || true);
+        ENTRY.set(Some((entry.shard.0, entry.index.0, entry.term.0)));
+        let result = self.answer("apply", entry.payload, reply);
+        ENTRY.set(None);
+        if let Err(error) = result {
+            fail("apply", error, true);
+        }
     }
 
     fn query(&self, request: &Bytes, reply: &mut BytesMut) {
-        self.answer("query", request, reply, is_worth_printing);
+        if let Err(error) = self.answer("query", request, reply) {
+            fail("query", error, is_worth_printing());
+        }
     }
 
     fn frees_space(&self, payload: &Bytes) -> bool {
@@ -82,6 +104,7 @@ impl StateMachine for PythonMachine {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
+        let bytes = |state: Bound<'_, PyAny>| bytes_of(&state, "a snapshot");
         Python::attach(|py| match self.object.bind(py).call_method0("snapshot").and_then(bytes) {
             Ok(bytes) => self.buffer.stream(bytes.to_vec()),
             Err(error) if error.is_instance_of::<PyNotImplementedError>(py) => {

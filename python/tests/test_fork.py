@@ -22,7 +22,7 @@ def start(name):
 node, client = start("parent")
 if os.fork() == 0:
     signal.alarm(100)
-    for call in (lambda: client.propose(0, b""), lambda: node.leader(0), lambda: node.snapshot(0)):
+    for call in (lambda: client.propose(0, b""), lambda: node.leader(0), lambda: node.snapshot(0), node.members):
         try:
             call()
         except coracle.CoracleError as error:

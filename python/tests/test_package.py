@@ -5,9 +5,9 @@ import math
 import os
 import runpy
 import shutil
-import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -17,17 +17,6 @@ import pytest
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "counter.py"
 Counter = runpy.run_path(str(EXAMPLE))["Counter"]
-
-
-def free_members(count: int) -> list[str]:
-    with ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(2 * count)]
-    return [f"{n + 1}=127.0.0.1:{ports[2 * n]},127.0.0.1:{ports[2 * n + 1]}" for n in range(count)]
-
-
-@pytest.fixture
-def alone(tmp_path: Path) -> dict[str, Any]:
-    return {"id": 1, "data_dir": tmp_path / 'my "däta" 🛶', "members": free_members(1), "shards": 2}
 
 
 @pytest.mark.parametrize("sessions", [True, False])
@@ -165,7 +154,9 @@ def test_mistakes_are_named(alone: dict[str, Any], monkeypatch: pytest.MonkeyPat
         client.query(0, b"")
 
 
-def test_the_interpreter_and_a_fork_exit_with_a_running_node(tmp_path: Path) -> None:
+def test_the_interpreter_and_a_fork_exit_with_a_running_node(
+    tmp_path: Path, free_members: Callable[[int], list[str]]
+) -> None:
     program = f"""
 import coracle, os, runpy
 node = coracle.Node(runpy.run_path({str(EXAMPLE)!r})["Counter"], id=1, data_dir="data", members={free_members(1)})
@@ -176,7 +167,9 @@ if os.fork():
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=120).returncode == 0
 
 
-def test_the_example_counts_exactly_while_each_process_is_killed(tmp_path: Path) -> None:
+def test_the_example_counts_exactly_while_each_process_is_killed(
+    tmp_path: Path, free_members: Callable[[int], list[str]]
+) -> None:
     members = free_members(3)
     peers = [member.split(",")[1] for member in members]
 

@@ -1,0 +1,112 @@
+//! Lists and changes the members of the cluster and the replicas of its shards.
+
+use coracle::membership::{Change, NodeSet, Reconfiguration, Transition};
+use coracle::{
+    AddMemberError, MemberStatus, NodeHandle, NodeId, ReconfigureError, ReconfigureRefusal,
+    RemoveMemberError, ShardId,
+};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+use crate::call::{Call, Value};
+use crate::{CoracleError, Unavailable, raise_by_outcome};
+
+/// The membership operations of a node.
+#[pyclass(frozen)]
+pub(crate) struct Membership(pub(crate) NodeHandle);
+
+fn stopped() -> PyErr {
+    Unavailable::new_err("the node has stopped or is overloaded")
+}
+
+#[pymethods]
+impl Membership {
+    fn members(&self) -> Call {
+        let handle = self.0.clone();
+        Call::new(async move {
+            let all = handle.members().await;
+            if all.is_empty() {
+                return Err(stopped());
+            }
+            let row = |MemberStatus { record, up, .. }| {
+                let client = format!("{}:{}", record.client_host, record.client_port);
+                let peer = format!("{}:{}", record.peer_host, record.peer_port);
+                (record.id.0, client, peer, up, record.removed)
+            };
+            Ok(Value::Members(all.into_iter().map(row).collect()))
+        })
+    }
+
+    fn add(&self, member: &str) -> PyResult<Call> {
+        let member = member.parse::<coracle::Member>();
+        let member = member.map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let pending = self.0.add_member(member.record());
+        Ok(Call::new(async {
+            pending.await.map(|_| Value::DONE).map_err(|error| match error {
+                AddMemberError::Flaw { .. } => PyValueError::new_err(error.to_string()),
+                AddMemberError::Overloaded(_) | AddMemberError::ShuttingDown => {
+                    Unavailable::new_err(error.to_string())
+                }
+                _ => CoracleError::new_err(error.to_string()),
+            })
+        }))
+    }
+
+    fn remove(&self, id: u64, force: bool) -> Call {
+        let handle = self.0.clone();
+        Call::new(async move {
+            let removed = handle.remove_member(NodeId(id), force).await;
+            removed.map(|_| Value::DONE).map_err(|error| match error {
+                RemoveMemberError::Unknown(_) => PyValueError::new_err(error.to_string()),
+                RemoveMemberError::Overloaded(_) | RemoveMemberError::ShuttingDown => {
+                    Unavailable::new_err(error.to_string())
+                }
+                _ => CoracleError::new_err(error.to_string()),
+            })
+        })
+    }
+
+    fn replicas(&self, shard: u32) -> PyResult<Call> {
+        if shard >= self.0.shards() {
+            return Err(PyValueError::new_err(format!("there is no shard {shard}")));
+        }
+        let handle = self.0.clone();
+        Ok(Call::new(async move {
+            let mut shards = handle.status().await.into_iter().flat_map(|core| core.shards);
+            let found = shards.find(|it| it.shard.0 == shard).ok_or_else(stopped)?.configuration;
+            let ids = |nodes: &NodeSet| nodes.iter().map(|id| id.0).collect();
+            Ok(Value::Replicas(ids(&found.voters()), ids(found.learners())))
+        }))
+    }
+
+    fn reconfigure(
+        &self,
+        shard: u32,
+        voters: Vec<u64>,
+        learners: Vec<u64>,
+        remove: Vec<u64>,
+    ) -> Call {
+        let changes = (voters.into_iter().map(NodeId).map(Change::AddVoter))
+            .chain(learners.into_iter().map(NodeId).map(Change::AddLearner))
+            .chain(remove.into_iter().map(NodeId).map(Change::Remove))
+            .collect();
+        let change = Reconfiguration::Change { changes, transition: Transition::Auto };
+        let pending = self.0.reconfigure(ShardId(shard), change);
+        Call::new(async {
+            pending.await.map(|_| Value::DONE).map_err(|error| {
+                let text = error.to_string();
+                match error {
+                    ReconfigureError::UnknownShard(_) => PyValueError::new_err(text),
+                    ReconfigureError::Refused { refusal, .. } => match refusal {
+                        ReconfigureRefusal::Change(_) | ReconfigureRefusal::TooMany { .. } => {
+                            CoracleError::new_err(text)
+                        }
+                        // The other reasons can pass, for example when a learner catches up.
+                        _ => Unavailable::new_err(text),
+                    },
+                    _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),
+                }
+            })
+        })
+    }
+}

@@ -1,0 +1,39 @@
+"""Fixtures, and the report of skipped tests."""
+
+import os
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Append `TEST_NAME<TAB>reason` to `CORACLE_SKIPPED_FILE` for a skipped test, as the Rust tests do."""
+    if report.skipped and isinstance(report.longrepr, tuple):
+        reason = " ".join(report.longrepr[2].removeprefix("Skipped: ").split())
+        print(f"SKIPPED: {reason}")
+        if path := os.environ.get("CORACLE_SKIPPED_FILE"):
+            with open(path, "a") as file:
+                file.write(f"{report.nodeid}\t{reason}\n")
+
+
+@pytest.fixture
+def free_members() -> Callable[[int], list[str]]:
+    """A function that returns the member entries of that many nodes, on free ports."""
+
+    def members(count: int) -> list[str]:
+        with ExitStack() as stack:
+            servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * count)]
+            ports = [server.getsockname()[1] for server in servers]
+        return [f"{n + 1}=127.0.0.1:{ports[2 * n]},127.0.0.1:{ports[2 * n + 1]}" for n in range(count)]
+
+    return members
+
+
+@pytest.fixture
+def alone(tmp_path: Path, free_members: Callable[[int], list[str]]) -> dict[str, Any]:
+    """The settings of a cluster with one node."""
+    return {"id": 1, "data_dir": tmp_path / 'my "däta" 🛶', "members": free_members(1), "shards": 2}
