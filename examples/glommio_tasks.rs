@@ -117,7 +117,7 @@ fn main() -> Result<(), Failure> {
 fn timers_and_datagrams_are_served_promptly() {
     match run() {
         Err(error) if error.to_string().contains("does not use io_uring") => {
-            eprintln!("SKIPPED: {error}");
+            coracle_testkit::skip(error);
         }
         result => {
             let (sleep, proposal) = result.expect("the example runs");

@@ -20,6 +20,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coracle_testkit::skip;
+
 use support::cluster::Cluster;
 use support::nemesis::{Nemesis, Pace};
 use support::network::namespace;
@@ -67,7 +69,7 @@ const EXPECTED_ERRORS: [&str; 2] = [
 fn complaints(cluster: &Cluster) -> Vec<Finding> {
     let mut found = Vec::new();
     for id in 1..=support::cluster::NODES {
-        let log = std::fs::read(cluster.path(&format!("node-{id}.log"))).unwrap_or_default();
+        let log = std::fs::read(cluster.log(id)).unwrap_or_default();
         for line in String::from_utf8_lossy(&log).lines() {
             let is_bad = line.contains("panicked") || line.contains(" ERROR ");
             if is_bad && !EXPECTED_ERRORS.iter().any(|expected| line.contains(expected)) {
@@ -125,7 +127,7 @@ fn summary(cluster: &mut Cluster, nemesis: &Nemesis, traffic: &Traffic, wrong: u
         say(&format!("{:<16} {count:>5}", format!("{kind:?}")));
     }
     say(&format!("{:<16} {:>5}", "all", nemesis.made().values().sum::<u64>()));
-    if let Some(proxy) = cluster.network().proxy() {
+    if let Some(proxy) = cluster.network.proxy() {
         say(&format!("frames: {}", proxy.counters()));
     }
     let tally = traffic.tally();
@@ -173,7 +175,7 @@ fn run(mut cluster: Cluster, pace: Pace, is_over: impl Fn(u64) -> bool) {
     };
     wrong.extend(found);
     wrong.extend(complaints(&cluster));
-    let defects = cluster.network().proxy().map(|proxy| proxy.defects()).unwrap_or_default();
+    let defects = cluster.network.proxy().map(|proxy| proxy.defects()).unwrap_or_default();
     wrong.extend(defects.into_iter().map(Finding::from));
     let recovery_max =
         Duration::from_millis(wait::from_env("CORACLE_FAULT_RECOVERY_MS_MAX", 30_000));
@@ -208,12 +210,11 @@ fn clients_notice_no_fault() {
 #[test]
 fn clients_notice_no_lost_packets() {
     let _alone = wait::alone();
-    let test = "clients_notice_no_lost_packets";
     if !namespace::is_possible() {
-        return wait::skip(test, "network namespaces require root; using the proxy");
+        return skip("network namespaces require root; using the proxy");
     }
     match Cluster::prepare_in_namespaces() {
-        Err(reason) => wait::skip(test, &format!("{reason}; using the proxy")),
+        Err(reason) => skip(format!("{reason}; using the proxy")),
         Ok(cluster) => run_as_asked(cluster, 1),
     }
 }

@@ -6,9 +6,11 @@
 
 mod support;
 
+use coracle_testkit::skip;
+
 use support::cluster::Dev;
 use support::small_disk::SmallDisk;
-use support::wait::{self, SOON};
+use support::wait::SOON;
 
 const DISK_BYTES: u64 = 768 << 20;
 
@@ -18,7 +20,7 @@ const WRITES: u64 = 500;
 fn every_acknowledged_write_had_a_flush() {
     let disk = match SmallDisk::mount(DISK_BYTES) {
         Ok(disk) => disk,
-        Err(reason) => return wait::skip("every_acknowledged_write_had_a_flush", &reason),
+        Err(reason) => return skip(reason),
     };
     let directory = disk.path().join("data");
     let arguments = ["--nodes", "1", "--shards", "1", "--data-dir", directory.to_str().unwrap()];

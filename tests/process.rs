@@ -19,6 +19,7 @@ use coracle::{
     Apply, Client, ClientError, Config, Consistency, LocalClusterConfig, Node, NodeId, Pin,
     ProposeError, QueryError, RemoveMemberError, ShardId, StateMachine,
 };
+use coracle_testkit::skip;
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -235,7 +236,7 @@ fn process_wide_settings_change_only_on_request() {
 #[test]
 fn disk_threads_are_not_confined_to_the_cpu_of_their_core() {
     if has_one_cpu() {
-        return eprintln!("SKIPPED: one CPU");
+        return skip("one CPU");
     }
     with_each_io(|dir| {
         let config = Config { pin: Pin::Always, ..config(dir) };
@@ -279,7 +280,7 @@ fn a_node_in_a_container_without_sysfs_runs_unpinned() {
     };
     let _alone = alone();
     if !container().arg("true").status().is_ok_and(|status| status.success()) {
-        return eprintln!("SKIPPED: cannot create namespaces here");
+        return skip("cannot create namespaces here");
     }
     let test = ["--exact", "a_node_in_a_container_without_sysfs_runs_unpinned"];
     let output = container().arg(env::current_exe().unwrap()).args(test).env(INSIDE, "1").output();

@@ -7,6 +7,8 @@ mod support;
 use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
+use coracle_testkit::skip;
+
 use support::client::Outcome;
 use support::cluster::{Cluster, key_in_shard};
 use support::small_disk::SmallDisk;
@@ -17,14 +19,13 @@ const DISK_BYTES: u64 = 512 << 20;
 
 #[test]
 fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
-    const NAME: &str = "a_leader_whose_disk_is_frozen_is_replaced_while_it_is";
     let mut cluster = Cluster::prepare();
     cluster.configure("--segment-mib 16");
     let disks: Result<Vec<SmallDisk>, String> =
         (1..=3).map(|_| SmallDisk::mount(DISK_BYTES)).collect();
     let disks = match disks {
         Ok(disks) => disks,
-        Err(reason) => return wait::skip(NAME, &reason),
+        Err(reason) => return skip(reason),
     };
     for (id, disk) in (1..).zip(&disks) {
         let directory = disk.path().join("data");
@@ -40,7 +41,7 @@ fn a_leader_whose_disk_is_frozen_is_replaced_while_it_is() {
 
     let frozen = match disks[leader as usize - 1].freeze() {
         Ok(frozen) => frozen,
-        Err(reason) => return wait::skip(NAME, &reason),
+        Err(reason) => return skip(reason),
     };
     let begun = Instant::now();
     // The freeze is only detected when a write needs the disk.

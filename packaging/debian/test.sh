@@ -3,7 +3,11 @@
 # Needs root, debootstrap and systemd-container on Debian, and says SKIPPED without. BIN is as for build.sh.
 set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
-skip() { echo "SKIPPED the test of the Debian package: $1"; exit 0; }
+skip() {
+  echo "SKIPPED: $1"
+  printf 'packaging/debian/test.sh\t%s\n' "$1" >>"${CORACLE_SKIPPED_FILE:-/dev/null}"
+  exit 0
+}
 
 # shellcheck disable=SC1091
 . /etc/os-release

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_engine::env::{Env, StreamReader, StreamWriter};
+use coracle_testkit::skip;
 use coracle_wal::Disk;
 use futures_channel::oneshot;
 use futures_util::StreamExt;
@@ -21,7 +22,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 fn on_core<Fut: Future<Output = ()> + 'static>(test: fn(GlommioEnv) -> Fut) {
     if preflight::io() == preflight::Io::Threads {
-        return eprintln!("SKIPPED: no io_uring here");
+        return skip("no io_uring here");
     }
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
 }

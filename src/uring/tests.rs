@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_testkit::skip;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 use futures_util::FutureExt;
 
@@ -26,7 +27,9 @@ where
 {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
-    spawn_core(CoreSpec::new("test"), move |_| test(path)).unwrap().join().unwrap();
+    // `skip` identifies the test by the name of its thread.
+    let spec = CoreSpec::new(std::thread::current().name().unwrap_or("test"));
+    spawn_core(spec, move |_| test(path)).unwrap().join().unwrap();
 }
 
 fn filled(byte: u8, len: usize) -> AlignedBuf {
@@ -119,7 +122,7 @@ fn a_failed_write_of_a_linked_pair_is_that_error_and_not_its_cancelled_sync() {
     on_core(|dir| async move {
         let disk = UringDisk::open(&dir, SyncMethod::Linked).await.unwrap();
         if !disk.is_direct() {
-            return; // only O_DIRECT rejects an unaligned position
+            return skip("only O_DIRECT rejects an unaligned position, and this disk lacks it");
         }
         let file = disk.open("f", OpenMode::CreateNew).await.unwrap();
         let (result, _) = file.write_durable(1, filled(1, BLOCK), BLOCK).await;
@@ -230,8 +233,7 @@ fn spinning_for_completions_works_too() {
 fn a_directory_without_o_direct_still_works() {
     let shm = Path::new("/dev/shm");
     if !shm.is_dir() {
-        eprintln!("SKIPPED: no /dev/shm on this host");
-        return;
+        return skip("no /dev/shm on this host");
     }
     let dir = tempfile::tempdir_in(shm).unwrap();
     let path = dir.path().to_owned();
@@ -252,8 +254,7 @@ fn a_directory_without_o_direct_still_works() {
 #[test]
 fn a_write_whose_flush_the_kernel_did_not_take_is_not_durable_yet() {
     if preflight::io() == Io::Threads {
-        eprintln!("SKIPPED: no io_uring here");
-        return;
+        return skip("no io_uring here");
     }
     on_core(|dir| async move {
         let disk = UringDisk::open(&dir, SyncMethod::Linked).await.unwrap();
@@ -302,8 +303,7 @@ impl Drop for SmallDisk {
 #[test]
 fn a_full_disk_is_storage_full_and_works_again_when_space_returns() {
     let Some(small) = SmallDisk::mount("size=64k") else {
-        eprintln!("SKIPPED: mounting a tmpfs needs privileges");
-        return;
+        return skip("mounting a tmpfs needs privileges");
     };
     let path = small.0.path().to_owned();
     let core = spawn_core(CoreSpec::new("test"), move |_| async move {
@@ -407,7 +407,7 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
     ];
     for (block, direct, make) in kinds {
         let Some(disk) = LoopDisk::mount(block, make) else {
-            eprintln!("SKIPPED: no {make:?} with blocks of {block} bytes here");
+            skip(format!("no {make:?} with blocks of {block} bytes here"));
             continue;
         };
         for start in 0..3_u8 {
@@ -432,8 +432,7 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
 #[test]
 fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
     let Some(disk) = LoopDisk::mount(512, &["mkfs.xfs", "-q"]) else {
-        eprintln!("SKIPPED: no XFS on a loop device here");
-        return;
+        return skip("no XFS on a loop device here");
     };
     let root = disk.path();
     let core = spawn_core(CoreSpec::new("test"), move |env| async move {
@@ -496,8 +495,7 @@ fn the_device_carries_out_a_flush_for_each_durable_write() {
         let facts = super::DeviceFacts::of(&dir).unwrap();
         let flushes = || facts.disk.as_deref().and_then(flushes_of);
         if facts.write_cache != Some(super::WriteCache::WriteBack) || flushes().is_none() {
-            eprintln!("SKIPPED: the disk of {} counts no flushes ({facts})", dir.display());
-            return;
+            return skip(format!("the disk of {} counts no flushes ({facts})", dir.display()));
         }
         for method in [SyncMethod::Linked, SyncMethod::Dsync] {
             let disk = UringDisk::open(&dir, method).await.unwrap();

@@ -5,4 +5,7 @@ pub mod connection;
 pub mod history;
 pub mod process;
 pub mod resp;
+mod skip;
 pub mod slots;
+
+pub use skip::skip;

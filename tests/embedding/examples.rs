@@ -1,15 +1,13 @@
 //! Tests of the examples, run as separate processes where they are designed to be.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use bytes::{Buf, BytesMut};
 use coracle::{Apply, Client, Consistency, LogIndex, ShardId, StateMachine, Term};
-use coracle_testkit::process::Process;
 use serde_json::Value;
 
+use crate::support::harness::Harness;
 use crate::support::http;
-use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 use crate::{counter, job_queue, large_state};
 
@@ -28,58 +26,39 @@ fn child() {
     }
 }
 
-/// The ports and directories of three processes.
-struct Three {
-    command: &'static str,
-    ports: Ports,
-    dir: tempfile::TempDir,
-}
-
-impl Three {
-    fn new(command: &'static str) -> Self {
-        Self { command, ports: Ports::reserve(), dir: tempfile::tempdir().unwrap() }
-    }
-
-    fn peer(&self, id: u64) -> String {
-        format!("127.0.0.1:{}", self.ports.peer(id))
-    }
-
-    fn start(&self, id: u64) -> Process {
-        let dir = self.dir.path().join(id.to_string());
-        let members = [1, 2, 3]
-            .map(|id| format!("{id}=127.0.0.1:{},{}", self.ports.client(id), self.peer(id)));
-        let arguments =
-            format!("{}\n{id}\n{}\n{}", self.command, dir.display(), members.join("\n"));
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command
-            .args(["--exact", "examples::child", "--ignored", "--nocapture"])
-            .env(ARGUMENTS, arguments);
-        Process::start(&format!("node {id}"), command, &dir.with_extension("log")).unwrap()
-    }
+/// Starts node `id` of three. `command` is the example and its first arguments, one per line.
+fn start(nodes: &mut Harness, command: &str, id: u64) {
+    let members = [1, 2, 3].map(|id| nodes.member(id)).join("\n");
+    let arguments = format!("{command}\n{id}\n{}\n{members}", nodes.data_dir(id).display());
+    nodes.start_test(id, "examples::child", (ARGUMENTS, arguments));
 }
 
 /// Each node fails in turn, so the leader is killed and paused at least once each.
 #[test]
 fn the_counter_is_exact_although_leaders_are_killed_and_paused() {
-    let three = Three::new("counter\nnode");
-    let mut nodes = [1, 2, 3].map(|id| Some(three.start(id)));
-    let client = Client::builder([three.peer(1)]).timeout(4 * SOON).connect().wait().unwrap();
+    let (mut nodes, command) = (Harness::new(), "counter\nnode");
+    (1..=3).for_each(|id| start(&mut nodes, command, id));
+    let client =
+        Client::builder([nodes.peer_address(1)]).timeout(4 * SOON).connect().wait().unwrap();
     let mut totals = BTreeSet::new();
     for round in 0..10 {
-        let at = round % 3;
+        let id = round % 3 + 1;
         let batch: Vec<_> = (0..10_000).map(|_| client.propose_once(ShardId(0), "+1")).collect();
         for (number, pending) in batch.into_iter().enumerate() {
             assert!(totals.insert(pending.wait().unwrap().reply.unwrap().get_u64()));
             match (round, number) {
-                (1..=6, 1000) => nodes[at] = None,
-                (7.., 1000) => nodes[at].as_ref().unwrap().pause(),
+                (1..=6, 1000) => nodes.kill(id),
+                (7.., 1000) => nodes.node(id).pause(),
                 _ => {}
             }
         }
-        nodes[at].get_or_insert_with(|| three.start(at as u64 + 1)).resume();
+        if !nodes.running.contains_key(&id) {
+            start(&mut nodes, command, id);
+        }
+        nodes.node(id).resume();
     }
     assert_eq!((totals.len(), totals.last()), (100_000, Some(&100_000)));
-    counter::run(&["add", "700", &three.peer(2)]).unwrap();
+    counter::run(&["add", "700", &nodes.peer_address(2).to_string()]).unwrap();
     let total = client.query(ShardId(0), "", Consistency::Linearizable).wait();
     assert_eq!(total.unwrap().get_u64(), 100_700);
 }
@@ -93,10 +72,11 @@ fn the_counter_runs_in_one_process() {
 
 #[test]
 fn every_process_serves_the_job_queue_and_one_may_crash() {
-    let three = Three::new("job_queue");
-    let [first, _second, _third] = [1, 2, 3].map(|id| three.start(id));
-    let ask = |id, request, body| {
-        wait::until(request, SOON, || match http::request(three.ports.client(id), request, body)? {
+    let mut nodes = Harness::new();
+    (1..=3).for_each(|id| start(&mut nodes, "job_queue", id));
+    let ports = [1, 2, 3].map(|id| nodes.ports.client(id));
+    let ask = |id: usize, request, body| {
+        wait::until(request, SOON, || match http::request(ports[id - 1], request, body)? {
             (503, text) => Err(text),
             (status, text) => Ok((status, serde_json::from_str(&text).unwrap_or(Value::Null))),
         })
@@ -104,8 +84,8 @@ fn every_process_serves_the_job_queue_and_one_may_crash() {
     for (id, job) in [(1, "one"), (2, "\"two\""), (3, "three")] {
         assert_eq!(ask(id, "POST /mail", job).1["id"], id);
     }
-    first.kill();
-    let _first = three.start(1);
+    nodes.kill(1);
+    start(&mut nodes, "job_queue", 1);
     for (id, job) in [(2, "one"), (3, "\"two\""), (2, "three")] {
         assert_eq!(ask(id, "POST /mail/claim", "").1["job"], job);
     }

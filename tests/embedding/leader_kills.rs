@@ -1,18 +1,16 @@
 //! A producer whose leaders are killed. Each node is a process of its own.
 
 use std::ops::Range;
-use std::process::Command;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle::{
     Apply, Client, Consistency, LocalClusterConfig, Node, Producer, Restore, Sessions,
     SnapshotError, SnapshotStream, StateMachine,
 };
-use coracle_testkit::process::Process;
 
 use crate::client::SHARD;
 use crate::producer::Sequence;
-use crate::support::ports::Ports;
+use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 
 /// The id of a node, the first port of its cluster and the cluster's directory, one per line.
@@ -58,40 +56,26 @@ fn node() {
     }
 }
 
-struct Cluster {
-    ports: Ports,
-    dir: tempfile::TempDir,
+fn start(nodes: &mut Harness, id: u64) {
+    let arguments = format!("{id}\n{}\n{}", nodes.ports.base, nodes.path("").display());
+    nodes.start_test(id, "leader_kills::node", (NODE, arguments));
 }
 
-impl Cluster {
-    fn start(&self, id: u64) -> Process {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command
-            .args(["--exact", "leader_kills::node", "--ignored", "--nocapture"])
-            .env(NODE, format!("{id}\n{}\n{}", self.ports.base, self.dir.path().display()));
-        let log = self.dir.path().join(format!("{id}.log"));
-        Process::start(&format!("node {id}"), command, &log).unwrap()
-    }
+/// Connects a client whose stale reads go to node `id` first.
+fn connect(nodes: &Harness, id: u64) -> Client {
+    Client::builder([nodes.peer_address(id)]).timeout(2 * SOON).connect().wait().unwrap()
+}
 
-    /// Connects a client whose stale reads go to node `id` first.
-    fn client(&self, id: u64) -> Client {
-        let address = format!("127.0.0.1:{}", self.ports.peer(id));
-        Client::builder([address]).timeout(2 * SOON).connect().wait().unwrap()
-    }
-
-    /// Waits until each replica has applied `total` commands, and checks that none was out of
-    /// place.
-    fn check_replicas(&self, total: u64) {
-        for id in 1..=3 {
-            let counts =
-                wait::until(&format!("{total} commands on node {id}"), SOON, || {
-                    match read(&self.client(id), Consistency::Stale) {
-                        (node, counts) if node == id && counts[0] >= total => Ok(counts),
-                        other => Err(format!("{other:?}")),
-                    }
-                });
-            assert_eq!(counts, [total, 0], "applied and misplaced commands on node {id}");
-        }
+/// Waits until each replica has applied `total` commands, and checks that none was out of place.
+fn check_replicas(nodes: &Harness, total: u64) {
+    for id in 1..=3 {
+        let counts = wait::until(&format!("{total} commands on node {id}"), SOON, || {
+            match read(&connect(nodes, id), Consistency::Stale) {
+                (node, counts) if node == id && counts[0] >= total => Ok(counts),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        assert_eq!(counts, [total, 0], "applied and misplaced commands on node {id}");
     }
 }
 
@@ -111,13 +95,13 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
     let total = wait::from_env("CORACLE_COMMANDS", 120_000);
     let round = total / (KILLS + 1);
     assert!(round >= 4 * IN_FLIGHT, "too few commands to fill the window between the kills");
-    let cluster = Cluster { ports: Ports::reserve(), dir: tempfile::tempdir().unwrap() };
-    let mut nodes = [1, 2, 3].map(|id| Some(cluster.start(id)));
-    let client = cluster.client(1);
+    let mut nodes = Harness::new();
+    (1..=3).for_each(|id| start(&mut nodes, id));
+    let client = connect(&nodes, 1);
     let mut producer = client.producer(SHARD).max_in_flight(IN_FLIGHT as usize);
     // A node that missed the founding of the cluster votes only after it has caught up.
     send(&mut producer, 0..1);
-    cluster.check_replicas(1);
+    check_replicas(&nodes, 1);
 
     let mut sent = 1;
     for kill_at in (1..=KILLS).map(|kill| kill * round) {
@@ -130,17 +114,16 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
             send(&mut producer, sent..sent + 1);
             sent += 1;
         }
-        let node = &mut nodes[leader as usize - 1];
-        node.take().unwrap().kill();
+        nodes.kill(leader);
         println!("killed node {leader}, {} commands in flight", sent - producer.acknowledged());
         // More than a window, so the other two nodes have to commit some of these.
         send(&mut producer, sent..kill_at + 2 * IN_FLIGHT);
         sent = kill_at + 2 * IN_FLIGHT;
-        *node = Some(cluster.start(leader));
+        start(&mut nodes, leader);
     }
     send(&mut producer, sent..total);
     producer.blocking_flush().unwrap();
     assert_eq!(producer.acknowledged(), total);
     assert_eq!(read(&client, Consistency::Linearizable).1, [total, 0]);
-    cluster.check_replicas(total);
+    check_replicas(&nodes, total);
 }

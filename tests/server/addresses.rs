@@ -3,6 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use coracle_testkit::skip;
+
 use crate::support::cluster::Cluster;
 use crate::support::confine::Confinement;
 use crate::support::network::rule::Rule;
@@ -112,7 +114,7 @@ fn a_member_whose_name_has_no_address_keeps_nobody_from_starting() {
 #[test]
 fn clients_get_ipv6_addresses_without_brackets() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return wait::skip("clients_get_ipv6_addresses_without_brackets", "there is no IPv6");
+        return skip("there is no IPv6");
     }
     let ports = Ports::reserve();
     let client = format!("[::1]:{}", ports.client(1));
@@ -144,12 +146,7 @@ fn the_kernel_probes_silent_clients() {
 fn a_peer_that_is_too_far_away_is_named_with_the_setting_to_change() {
     let mut cluster = Cluster::prepare_proxied(1);
     let delay = Duration::from_millis(600);
-    cluster.network().impair(
-        1,
-        2,
-        1,
-        Rule { delay_min: delay, delay_max: delay, ..Rule::default() },
-    );
+    cluster.network.impair(1, 2, 1, Rule { delay_min: delay, delay_max: delay, ..Rule::default() });
     (1..=2).for_each(|id| cluster.start_node(id));
     wait::until("the advice", SOON, || {
         let output = cluster.node(1).output();

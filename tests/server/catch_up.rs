@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::monitoring::{page, port};
-use crate::support::client::Outcome;
 use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
 use crate::support::confine::Confinement;
 use crate::support::http;
@@ -39,10 +38,7 @@ fn start(mut cluster: Cluster) -> Cluster {
 fn write(cluster: &Cluster, keys: u32) {
     let (mut client, value) = (cluster.client(), "v".repeat(100_000));
     for key in (0..keys).map(|nth| key_in_shard(&format!("large-{nth}"), 0)) {
-        wait::until("a write", SOON, || match client.set(&key, &value, SOON) {
-            Outcome::Done(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        wait::until("a write", SOON, || client.set(&key, &value, SOON).done());
     }
 }
 
@@ -166,8 +162,8 @@ fn a_node_learns_leaders_behind_a_failed_link_through_the_third_node() {
     };
     let leader = leader_at(&cluster, 1);
     let (cut_off, third) = (leader % NODES + 1, (leader + 1) % NODES + 1);
-    cluster.network().impair(1, leader, cut_off, Rule::deaf());
-    cluster.network().impair(1, cut_off, leader, Rule::deaf());
+    cluster.network.impair(1, leader, cut_off, Rule::deaf());
+    cluster.network.impair(1, cut_off, leader, Rule::deaf());
     // After a restart, the partitioned node does not even know the leader's core count.
     cluster.kill(cut_off);
     start_node(&mut cluster, cut_off);

@@ -8,6 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use coracle_testkit::skip;
+
 use crate::support::cluster::Dev;
 use crate::support::random::Random;
 use crate::support::single::Single;
@@ -21,7 +23,7 @@ fn one_node() -> Dev {
 
 /// Runs a script with a node's port as its argument. Skips the test if the code in `needs` fails.
 #[track_caller]
-fn script(test: &str, (program, flag): (&str, &str), needs: &str, text: &str) {
+fn script((program, flag): (&str, &str), needs: &str, text: &str) {
     let quiet = |code: &str| {
         let mut command = Command::new(program);
         command.args([flag, code]).stdin(Stdio::null());
@@ -29,7 +31,7 @@ fn script(test: &str, (program, flag): (&str, &str), needs: &str, text: &str) {
     };
     let found = quiet(needs).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if !found.is_ok_and(|status| status.success()) {
-        return wait::skip(test, &format!("{program} can't run `{needs}`"));
+        return skip(format!("{program} can't run `{needs}`"));
     }
     let dev = one_node();
     dev.client(1).set("ready", "yes", SOON).unwrap();
@@ -71,8 +73,7 @@ print('all right')
 
 #[test]
 fn pipelines_and_transactions_of_redis_py_work() {
-    let test = "pipelines_and_transactions_of_redis_py_work";
-    script(test, ("python3", "-c"), "import redis", REDIS_PY);
+    script(("python3", "-c"), "import redis", REDIS_PY);
 }
 
 const DJANGO: &str = r"
@@ -101,8 +102,7 @@ print('all right')
 
 #[test]
 fn the_cache_of_django_works() {
-    let test = "the_cache_of_django_works";
-    script(test, ("python3", "-c"), "import redis, django.core.cache.backends.redis", DJANGO);
+    script(("python3", "-c"), "import redis, django.core.cache.backends.redis", DJANGO);
 }
 
 const FLASK: &str = r"
@@ -123,7 +123,7 @@ print('all right')
 
 #[test]
 fn the_cache_of_flask_works() {
-    script("the_cache_of_flask_works", ("python3", "-c"), "import redis, flask_caching", FLASK);
+    script(("python3", "-c"), "import redis, flask_caching", FLASK);
 }
 
 const IOREDIS: &str = r"
@@ -144,7 +144,7 @@ const assert = require('assert');
 
 #[test]
 fn transactions_of_ioredis_work() {
-    script("transactions_of_ioredis_work", ("node", "-e"), "require('ioredis')", IOREDIS);
+    script(("node", "-e"), "require('ioredis')", IOREDIS);
 }
 
 /// A Redis process that is killed on drop.
@@ -289,7 +289,6 @@ fn comparable(reply: Reply) -> Reply {
 
 #[test]
 fn the_same_commands_get_the_same_replies_as_from_redis() {
-    let test = "the_same_commands_get_the_same_replies_as_from_redis";
     let dev = one_node();
     dev.client(1).set("ready", "yes", SOON).unwrap();
     let (port, bus) = (dev.address(4).port(), dev.peer_address(4).port());
@@ -309,7 +308,7 @@ fn the_same_commands_get_the_same_replies_as_from_redis() {
         .current_dir(directory.path())
         .stdout(Stdio::null())
         .spawn();
-    let Ok(child) = started else { return wait::skip(test, "redis-server is not installed") };
+    let Ok(child) = started else { return skip("redis-server is not installed") };
     let _redis = Redis(child);
     let bound = Duration::from_secs(10);
     let address: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();

@@ -10,7 +10,6 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::client::Outcome;
 use crate::support::cluster::{Cluster, NODES, SHARDS, key_in_shard};
 use crate::support::load::Load;
 use crate::support::probe::{catches_up, writes_go_on};
@@ -81,8 +80,7 @@ fn a_rolling_restart_loses_nothing() {
     let load = Load::start(&cluster, CLIENTS, seed());
     for id in 1..=NODES {
         load.wait_for_more(200);
-        let ended = cluster.terminate(id);
-        assert!(ended.status.success(), "node {id}: {}\n{}", ended.status, ended.output);
+        cluster.stop(id);
         let value = format!("without-{id}");
         println!(
             "node {id} stopped, every shard written to after {:?}",
@@ -119,10 +117,7 @@ fn a_leader_that_slept_serves_nothing_stale() {
     let asleep_since = Instant::now();
     for key in &keys {
         wait::until(&format!("another leader for {key}"), SOON, || {
-            match client.set(key, "new", Duration::from_millis(100)) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            client.set(key, "new", Duration::from_millis(100)).done()
         });
     }
     // These reads start after "new" was acknowledged, so "old" would be stale. Some are buffered on

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use crate::support::client::Outcome;
-use crate::support::cluster::{Dev, Place};
+use crate::support::cluster::{Dev, temporary_files};
+use crate::support::harness::Harness;
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
@@ -41,12 +41,12 @@ fn it_says_what_to_type_and_leaves_nothing_behind() {
     let dev = Dev::start(&[]);
     let hint = format!("redis-cli -c -p {}", dev.port());
     assert!(dev.process().output().contains(&hint), "{}", dev.process().output());
-    assert!(!dev.place().temporary_files().is_empty());
+    assert!(!temporary_files(&dev).is_empty());
 
-    let (ended, place) = dev.end(libc::SIGINT);
+    let (ended, harness) = dev.end(libc::SIGINT);
     assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
     assert!(!ended.output.contains("panicked"), "{}", ended.output);
-    assert_eq!(place.temporary_files(), Vec::<PathBuf>::new());
+    assert_eq!(temporary_files(&harness), Vec::<PathBuf>::new());
 }
 
 #[test]
@@ -63,10 +63,7 @@ fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
     // On a busy machine, the leader may change during the write. Setting the same value again is
     // harmless.
     wait::until("an acknowledged write", 4 * SOON, || {
-        match dev.client(1).set("long", &value, SOON) {
-            Outcome::Done(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        dev.client(1).set("long", &value, SOON).done()
     });
     for id in 1..=3 {
         let mut follower = Connection::open(dev.address(id), SOON).unwrap();
@@ -77,9 +74,9 @@ fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
             Err(error) => Err(error.to_string()),
         });
     }
-    let (ended, place) = dev.end(libc::SIGTERM);
+    let (ended, harness) = dev.end(libc::SIGTERM);
     assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
-    let dev = Dev::start_at(place, &arguments);
+    let dev = Dev::start_at(harness, &arguments);
     let Reply::Bulk(found) = dev.client(1).get("long", SOON).unwrap() else { panic!("it is lost") };
     assert!(found == value.as_bytes(), "{} bytes came back", found.len());
 }
@@ -88,9 +85,9 @@ fn values_of_16_mib_are_on_all_nodes_and_outlive_a_restart() {
 fn a_data_directory_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let arguments = ["--data-dir", directory.path().to_str().unwrap()];
-    let mut place = Place::reserve();
+    let mut harness = Harness::new();
     for round in 0..2 {
-        let dev = Dev::start_at(place, &arguments);
+        let dev = Dev::start_at(harness, &arguments);
         let mut client = dev.client(1);
         if round == 0 {
             client.set("kept", "yes", SOON).unwrap();
@@ -99,7 +96,7 @@ fn a_data_directory_keeps_its_data() {
         }
         let (ended, left) = dev.end(libc::SIGTERM);
         assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);
-        place = left;
+        harness = left;
     }
 }
 

@@ -16,6 +16,8 @@ use libc::{
 };
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
+use coracle_testkit::skip;
+
 use crate::faulty_disk::{Call, FaultyDisk};
 use crate::support::single::Single;
 use crate::support::wait::{self, SOON, from_env};
@@ -146,7 +148,7 @@ impl Numbers {
 fn a_disk_that_fails_for_a_while_costs_nothing() {
     let disk = match FaultyDisk::mount() {
         Ok(disk) => disk,
-        Err(reason) => return wait::skip("a_disk_that_fails_for_a_while_costs_nothing", &reason),
+        Err(reason) => return skip(reason),
     };
     let errors_max = if from_env("CORACLE_DISK_ERRORS", 0) == 0 { 1 } else { usize::MAX };
     let mut node = Single::new(&disk.path().join("data"), "");

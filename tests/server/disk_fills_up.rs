@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use coracle_testkit::skip;
+
 use crate::support::single::Single;
 use crate::support::small_disk::{FileSystem, SmallDisk};
 use crate::support::wait::{self, SOON};
@@ -109,14 +111,14 @@ fn share_blocks(data: &Path) {
     assert!(copied.unwrap().success());
 }
 
-fn fills_up(test: &str, kind: FileSystem, settings: &str) {
-    fills_up_after(test, kind, settings, |_| ());
+fn fills_up(kind: FileSystem, settings: &str) {
+    fills_up_after(kind, settings, |_| ());
 }
 
-fn fills_up_after(test: &str, kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path)) {
+fn fills_up_after(kind: FileSystem, settings: &str, prepare: impl FnOnce(&Path)) {
     let disk = match SmallDisk::mount_as(kind, DISK_BYTES) {
         Ok(disk) => disk,
-        Err(reason) => return wait::skip(test, &reason),
+        Err(reason) => return skip(reason),
     };
     let began = Instant::now();
     let data = disk.path().join("data");
@@ -174,38 +176,38 @@ fn fills_up_after(test: &str, kind: FileSystem, settings: &str, prepare: impl Fn
 
 #[test]
 fn an_ext4_fills_up() {
-    fills_up("an_ext4_fills_up", FileSystem::Ext4, "");
+    fills_up(FileSystem::Ext4, "");
 }
 
 #[test]
 fn an_xfs_fills_up() {
-    fills_up("an_xfs_fills_up", FileSystem::Xfs, "");
+    fills_up(FileSystem::Xfs, "");
 }
 
 #[test]
 fn a_btrfs_fills_up() {
-    fills_up("a_btrfs_fills_up", FileSystem::Btrfs, "");
+    fills_up(FileSystem::Btrfs, "");
 }
 
 #[test]
 fn a_budget_on_ext4_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up("a_budget_on_ext4_is_used_up", FileSystem::Ext4, &settings);
+    fills_up(FileSystem::Ext4, &settings);
 }
 
 #[test]
 fn a_budget_on_xfs_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up("a_budget_on_xfs_is_used_up", FileSystem::Xfs, &settings);
+    fills_up(FileSystem::Xfs, &settings);
 }
 
 #[test]
 fn a_budget_on_btrfs_is_used_up() {
     let settings = format!(" --log-disk-mib {BUDGET_MIB}");
-    fills_up("a_budget_on_btrfs_is_used_up", FileSystem::Btrfs, &settings);
+    fills_up(FileSystem::Btrfs, &settings);
 }
 
 #[test]
 fn a_copy_that_shares_its_blocks_fills_up() {
-    fills_up_after("a_copy_that_shares_its_blocks_fills_up", FileSystem::Xfs, "", share_blocks);
+    fills_up_after(FileSystem::Xfs, "", share_blocks);
 }

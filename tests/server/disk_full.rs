@@ -4,6 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
+use coracle_testkit::skip;
+
 use crate::support::Reply;
 use crate::support::client::Outcome;
 use crate::support::cluster::Dev;
@@ -19,9 +21,7 @@ const VALUE_BYTES: usize = 256 << 10;
 fn a_full_disk_refuses_writes_until_space_returns() {
     let disk = match SmallDisk::mount(DISK_BYTES) {
         Ok(disk) => disk,
-        Err(reason) => {
-            return wait::skip("a_full_disk_refuses_writes_until_space_returns", &reason);
-        }
+        Err(reason) => return skip(reason),
     };
     let directory = disk.path().join("data");
     let arguments = ["--nodes", "1", "--shards", "4", "--data-dir", directory.to_str().unwrap()];
@@ -48,10 +48,7 @@ fn a_full_disk_refuses_writes_until_space_returns() {
 
     fs::remove_file(filler).unwrap();
     wait::until("writes to resume", SOON, || {
-        match client.set("after", "yes", Duration::from_millis(500)) {
-            Outcome::Done(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        client.set("after", "yes", Duration::from_millis(500)).done()
     });
     let (ended, place) = dev.end(libc::SIGTERM);
     assert!(ended.status.success(), "{}\n{}", ended.status, ended.output);

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use coracle_testkit::process::Process;
+use coracle_testkit::skip;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, NODES, SHARDS};
@@ -46,7 +47,7 @@ pub fn page(port: u16, path: &str, status: u16, text: &str) -> String {
 fn is_installed(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        wait::skip(std::thread::current().name().unwrap(), &format!("{program} is not installed"));
+        skip(format!("{program} is not installed"));
     }
     found
 }

@@ -5,16 +5,18 @@
 
 use std::process::{Command, Stdio};
 
+use coracle_testkit::skip;
+
 use crate::support::cluster::{Cluster, Dev};
 use crate::support::wait::{self, SOON};
 
 /// Runs a program to completion and returns its output, or `None` if it is not installed.
 #[track_caller]
-fn run(test: &str, program: &str, arguments: &[&str]) -> Option<String> {
+fn run(program: &str, arguments: &[&str]) -> Option<String> {
     let output = match Command::new(program).args(arguments).stdin(Stdio::null()).output() {
         Ok(output) => output,
         Err(error) => {
-            wait::skip(test, &format!("{program}: {error}"));
+            skip(format!("{program}: {error}"));
             return None;
         }
     };
@@ -25,13 +27,21 @@ fn run(test: &str, program: &str, arguments: &[&str]) -> Option<String> {
     Some(text)
 }
 
+/// Returns whether redis-py is installed, and reports the test as skipped if it is not.
+pub fn has_redis_py() -> bool {
+    let import = Command::new("python3").args(["-c", "import redis.cluster"]).output();
+    let found = import.is_ok_and(|output| output.status.success());
+    if !found {
+        skip("python3 with the package `redis` is not installed");
+    }
+    found
+}
+
 #[test]
 fn redis_cli_follows_the_cluster() {
-    let test = "redis_cli_follows_the_cluster";
     let dev = Dev::start(&[]);
     let port = |id| dev.address(id).port().to_string();
-    let cli =
-        |id, words: &[&str]| run(test, "redis-cli", &[&["-c", "-p", &port(id)], words].concat());
+    let cli = |id, words: &[&str]| run("redis-cli", &[&["-c", "-p", &port(id)], words].concat());
     // redis-cli does not retry on `CLUSTERDOWN`. Wait for a leader here, and below until the other
     // nodes have learned it.
     dev.client(1).set("greeting", "early", SOON).unwrap();
@@ -53,8 +63,7 @@ fn redis_benchmark_ends_without_an_error() {
     let requests = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
     let arguments = "--cluster -t set,get,incr -r 10000 -d 128 -c 50 -q".split(' ');
     let arguments: Vec<&str> = arguments.chain(["-p", &port, "-n", &requests]).collect();
-    let test = "redis_benchmark_ends_without_an_error";
-    let Some(output) = run(test, "redis-benchmark", &arguments) else { return };
+    let Some(output) = run("redis-benchmark", &arguments) else { return };
     for kind in ["SET:", "GET:", "INCR:"] {
         assert!(output.contains(kind), "{output}");
     }
@@ -93,19 +102,13 @@ print('checked', len(model), 'keys')
 
 #[test]
 fn redis_py_agrees_with_a_model() {
-    let test = "redis_py_agrees_with_a_model";
-    let python = Command::new("python3")
-        .args(["-c", "import redis.cluster"])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
-    if !python.is_ok_and(|status| status.success()) {
-        return wait::skip(test, "python3 with the package `redis` is not installed");
+    if !has_redis_py() {
+        return;
     }
     let _alone = wait::alone();
     let cluster = Cluster::start();
     let port = cluster.address(1).port().to_string();
     let operations = wait::from_env("CORACLE_BENCHMARK_REQUESTS", 20_000).to_string();
-    let output = run(test, "python3", &["-c", MIXED_OPERATIONS, &port, &operations]).unwrap();
+    let output = run("python3", &["-c", MIXED_OPERATIONS, &port, &operations]).unwrap();
     assert!(output.contains("checked"), "{output}");
 }

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::client::Outcome;
 use crate::support::cluster::{Cluster, NODES};
 use crate::support::probe::{catches_up, writes_go_on};
 use crate::support::single::Single;
@@ -106,10 +105,7 @@ fn a_node_with_peers_mends_its_small_files() {
         cluster.node(away).pause();
         let mut client = cluster.client();
         wait::until("a write without another node", SOON, || {
-            match client.set("without", &value, Duration::from_secs(5)) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            client.set("without", &value, Duration::from_secs(5)).done()
         });
         cluster.node(away).resume();
     }

@@ -53,11 +53,16 @@ fn counts_again(cluster: &Cluster, id: u64) {
 #[track_caller]
 fn says(cluster: &Cluster, id: u64, fragments: &[&str]) {
     for fragment in fragments {
-        wait::until(&format!("node {id} to say {fragment:?}"), SOON, || {
-            let output = cluster.node(id).output();
-            if output.contains(fragment) { Ok(()) } else { Err(output) }
-        });
+        cluster.wait_for_output(id, fragment);
     }
+}
+
+/// Starts node 3 and waits until it has caught up in every shard.
+#[track_caller]
+fn bring_back_node_3(cluster: &mut Cluster) {
+    cluster.start_node(3);
+    writes_go_on(cluster, "with-3");
+    catches_up(cluster, 3, "with-3");
 }
 
 #[track_caller]
@@ -81,9 +86,7 @@ fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     let mut ledger = Ledger::new(1 << 20);
     ledger.write_rounds(&cluster, 1, 25);
     assert_eq!(ledger.acknowledged(), 200);
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
 
     for (id, baseline) in baseline {
         let growth = cluster.node(id).peak_rss_bytes().saturating_sub(baseline);
@@ -153,9 +156,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
         save(&cluster, id, &format!("saved-{id}"));
     }
     ledger.write_rounds(&cluster, 8, 1);
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
     let received = info_number(&cluster, 3, "snapshots_received").unwrap();
     assert!(received > 0, "node 3 got no snapshot");
     replicas_become_equal(&cluster);
@@ -181,9 +182,7 @@ fn without_the_data_of_node_3() -> (Cluster, Ledger) {
 #[test]
 fn a_node_that_lost_its_data_comes_back_and_counts() {
     let (mut cluster, mut ledger) = without_the_data_of_node_3();
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
     counts_again(&cluster, 3);
     replicas_become_equal(&cluster);
     // From here on, a majority requires node 3.
@@ -202,10 +201,8 @@ fn a_node_that_lost_its_data_comes_back_and_counts() {
 /// has.
 #[test]
 fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
-    let mut cluster = Cluster::prepare();
     // Throttle transfers so that the kill happens partway through.
-    cluster.configure(&format!("{SMALL} --transfer-mib-per-s 4"));
-    cluster.start_all();
+    let mut cluster = start(&format!("{SMALL} --transfer-mib-per-s 4"));
     let mut ledger = Ledger::new(VALUE_BYTES);
     ledger.write_rounds(&cluster, 16, 2);
     for id in [1, 2] {
@@ -223,9 +220,7 @@ fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
         });
         cluster.kill(3);
     }
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
     counts_again(&cluster, 3);
     replicas_become_equal(&cluster);
     ledger.verify(&cluster);
@@ -270,11 +265,8 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
     cluster.kill(2);
     let mut client = cluster.client();
     for shard in 5..SHARDS {
-        wait::until(&format!("a write to shard {shard}, by nodes 1 and 3"), SOON, || match ledger
-            .write(&mut client, &key_of(0, shard), Duration::from_millis(200))
-        {
-            Outcome::Done(_) => Ok(()),
-            other => Err(format!("{other:?}")),
+        wait::until(&format!("a write to shard {shard}, by nodes 1 and 3"), SOON, || {
+            ledger.write(&mut client, &key_of(0, shard), Duration::from_millis(200)).done()
         });
     }
     cluster.start_node(2);
@@ -305,9 +297,7 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
             (id, name_of(&first))
         })
         .collect();
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
     ledger.verify(&cluster);
     cluster.assert_running();
     replicas_become_equal(&cluster);
@@ -357,9 +347,7 @@ fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
             });
         }
     }
-    cluster.start_node(3);
-    writes_go_on(&cluster, "with-3");
-    catches_up(&cluster, 3, "with-3");
+    bring_back_node_3(&mut cluster);
     counts_again(&cluster, 3);
     let said: Vec<String> = [1, 2].map(|id| cluster.node(id).output()).into();
     assert!(said.iter().any(|output| output.contains(".chunks")), "no node reported the file");
@@ -384,11 +372,11 @@ fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
     writes_go_on(&cluster, "harmed");
     ledger.verify(&cluster);
     ledger.write_rounds(&cluster, 1, 1);
-    if let Some(status) = cluster.process(3).unwrap().ended() {
+    if let Some(status) = cluster.running.get_mut(&3).unwrap().ended() {
         println!("node 3 refused to start: {status}");
         assert!(status.code().is_some(), "node 3 crashed: {status}");
         // Do what an operator would: restart the node without its data.
-        drop(cluster.take_process(3));
+        cluster.kill(3);
         cluster.wipe(3);
         cluster.start_node(3);
         writes_go_on(&cluster, "wiped");
@@ -442,8 +430,7 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
     // After a rolling restart with a larger budget, writes resume.
     cluster.configure(&small(2 * BUDGET_MIB));
     for id in 1..=NODES {
-        let ended = cluster.terminate(id);
-        assert!(ended.status.success(), "node {id}: {}\n{}", ended.status, ended.output);
+        cluster.stop(id);
         cluster.start_node(id);
     }
     writes_go_on(&cluster, "roomier");

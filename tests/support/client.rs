@@ -29,6 +29,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Returns an error unless the request was answered, for use with `wait::until`.
+    pub fn done(self) -> Result<(), String> {
+        match self {
+            Self::Done(_) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    }
+
     /// Returns the reply. Panics on any other outcome.
     #[track_caller]
     pub fn unwrap(self) -> Reply {

@@ -1,19 +1,18 @@
 //! Three `serve` processes with their directories, or one `dev` process.
 
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle::server::slot_of;
 use coracle_testkit::slots::parse_cluster_slots;
-use tempfile::TempDir;
 
-use super::client::{Client, Outcome};
+use super::client::Client;
 use super::confine::Confinement;
+pub use super::harness::REPLY_TIMEOUT;
+use super::harness::{Harness, extends_harness};
 use super::network::Network;
 use super::network::namespace::Namespaces;
-use super::ports::Ports;
 use super::process::{Ended, Process, temporary_directory};
 use super::wait::{self, SOON};
 use super::{Connection, Reply};
@@ -24,31 +23,26 @@ pub const NODES: u64 = 3;
 /// Number of shards in every test cluster, enough for each node to lead some.
 pub const SHARDS: u16 = 8;
 
-/// A test client's timeout for one reply. It only matters if a node hangs, because a killed node
-/// closes its connections immediately.
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A cluster of `serve` processes on loopback, one core each.
 #[derive(Debug)]
 pub struct Cluster {
-    // Declared before the directory, so that the processes are killed before it is removed.
-    nodes: BTreeMap<u64, Process>,
-    network: Network,
-    ports: Ports,
+    harness: Harness,
     settings: Vec<String>,
-    directory: TempDir,
 }
+
+extends_harness!(Cluster);
 
 impl Cluster {
     /// Reserves ports and a directory without starting any node.
     pub fn prepare() -> Self {
-        Self::on(Network::Plain, Ports::reserve())
+        Self { harness: Harness::new(), settings: Vec::new() }
     }
 
     /// As [`Cluster::prepare`], with a proxy between the nodes.
     pub fn prepare_proxied(seed: u64) -> Self {
-        let ports = Ports::reserve();
-        Self::on(Network::proxied(&ports, NODES, seed), ports)
+        let mut cluster = Self::prepare();
+        cluster.network = Network::proxied(&cluster.ports, NODES, seed);
+        cluster
     }
 
     /// As [`Cluster::prepare`], with a network namespace for each node.
@@ -56,28 +50,14 @@ impl Cluster {
     /// # Errors
     /// Returns the reason that namespaces are unavailable.
     pub fn prepare_in_namespaces() -> Result<Self, String> {
-        Ok(Self::on(Network::Namespaces(Namespaces::make(NODES)?), Ports::reserve()))
-    }
-
-    fn on(network: Network, ports: Ports) -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
-        Self { nodes: BTreeMap::new(), network, ports, settings: Vec::new(), directory }
-    }
-
-    /// Returns the network between the nodes.
-    pub fn network(&mut self) -> &mut Network {
-        &mut self.network
+        let mut cluster = Self::prepare();
+        cluster.network = Network::Namespaces(Namespaces::make(NODES)?);
+        Ok(cluster)
     }
 
     /// Sets extra arguments, separated by spaces, for the nodes started from now on.
     pub fn configure(&mut self, settings: &str) {
         self.settings = settings.split_whitespace().map(str::to_owned).collect();
-    }
-
-    /// Keeps the directory after the cluster is dropped, and returns its path.
-    pub fn keep_directory(&mut self) -> PathBuf {
-        self.directory.disable_cleanup(true);
-        self.directory.path().to_owned()
     }
 
     /// Starts three nodes and waits until every slot is served.
@@ -90,7 +70,7 @@ impl Cluster {
     /// Starts the stopped nodes and waits until every slot is served.
     pub fn start_all(&mut self) {
         for id in 1..=NODES {
-            if !self.nodes.contains_key(&id) {
+            if !self.running.contains_key(&id) {
                 self.start_node(id);
             }
         }
@@ -105,13 +85,13 @@ impl Cluster {
 
     /// Starts node `id` under `confinement` without waiting for it to be ready.
     pub fn start_node_in(&mut self, id: u64, confinement: Confinement) {
-        let process = self.spawn(&format!("node {id}"), &self.arguments(id), confinement);
-        assert!(self.nodes.insert(id, process).is_none(), "node {id} runs already");
+        let arguments = self.arguments(id);
+        self.start_coracle(id, &arguments, confinement);
     }
 
     /// Starts `coracle` with arbitrary arguments, logging next to the nodes.
     pub fn spawn(&self, name: &str, arguments: &[String], confinement: Confinement) -> Process {
-        let log = self.directory.path().join(format!("{}.log", name.replace(' ', "-")));
+        let log = self.path(&format!("{}.log", name.replace(' ', "-")));
         Process::start(name, arguments, &log, confinement)
     }
 
@@ -135,40 +115,9 @@ impl Cluster {
         arguments
     }
 
-    /// Returns the value of `--member` for node `id`.
-    pub fn member(&self, id: u64) -> String {
-        self.member_seen_by(id, id)
-    }
-
-    /// Returns the value of `--member` for node `id`, as passed to node `viewer`.
-    fn member_seen_by(&self, viewer: u64, id: u64) -> String {
-        let peer = self.network.peer(viewer, id, self.ports.peer(id));
-        format!("{id}={},{peer}", self.address(id))
-    }
-
-    /// Returns the data directory of node `id`.
-    pub fn data_dir(&self, id: u64) -> PathBuf {
-        self.directory.path().join(format!("node-{id}"))
-    }
-
-    /// Returns a path in the cluster's temporary directory.
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
-    }
-
-    /// Returns the client address of node `id`.
-    pub fn address(&self, id: u64) -> SocketAddr {
-        (self.network.host(id), self.ports.client(id)).into()
-    }
-
     /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         (1..=NODES).map(|id| self.address(id)).collect()
-    }
-
-    /// Returns the peer address of node `id`.
-    pub fn peer_address(&self, id: u64) -> SocketAddr {
-        (self.network.host(id), self.ports.peer(id)).into()
     }
 
     /// Asserts that `coracle` rejects `arguments` with a nonzero exit code, without panicking, and
@@ -190,58 +139,9 @@ impl Cluster {
         }
     }
 
-    /// Returns the admin address of node `id`.
-    pub fn admin_address(&self, id: u64) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.ports.admin(id)).into()
-    }
-
-    /// Returns the process of node `id`.
-    #[track_caller]
-    pub fn node(&self, id: u64) -> &Process {
-        self.nodes.get(&id).unwrap_or_else(|| panic!("node {id} does not run"))
-    }
-
-    /// Returns the process of node `id`, or `None` if it is not running.
-    pub fn process(&mut self, id: u64) -> Option<&mut Process> {
-        self.nodes.get_mut(&id)
-    }
-
-    /// Takes ownership of the process of node `id`, so that the caller can wait for it to exit.
-    pub fn take_process(&mut self, id: u64) -> Option<Process> {
-        self.nodes.remove(&id)
-    }
-
-    /// Kills node `id`, like `kill -9`.
-    #[track_caller]
-    pub fn kill(&mut self, id: u64) {
-        self.nodes.remove(&id).unwrap_or_else(|| panic!("node {id} does not run")).kill();
-    }
-
-    /// Kills all nodes as close to simultaneously as possible.
-    pub fn kill_all(&mut self) {
-        for process in self.nodes.values() {
-            process.signal(libc::SIGKILL);
-        }
-        self.nodes.clear();
-    }
-
-    /// Deletes the data of node `id`, which must not be running.
-    #[track_caller]
-    pub fn wipe(&mut self, id: u64) {
-        assert!(!self.nodes.contains_key(&id), "node {id} runs");
-        std::fs::remove_dir_all(self.data_dir(id)).unwrap();
-    }
-
-    /// Sends SIGTERM to node `id` and waits for it to exit.
-    #[track_caller]
-    pub fn terminate(&mut self, id: u64) -> Ended {
-        self.node(id).signal(libc::SIGTERM);
-        self.nodes.remove(&id).unwrap().wait_end(SOON)
-    }
-
     /// Returns a new client.
     pub fn client(&self) -> Client {
-        Client::new(self.addresses(), REPLY_TIMEOUT)
+        self.client_of(1..=NODES)
     }
 
     /// Opens a connection to node `id`.
@@ -260,19 +160,8 @@ impl Cluster {
             let key = key_in_shard("ready", shard);
             wait::until(&format!("a write to shard {shard}"), SOON, || {
                 self.assert_running();
-                match client.set(&key, "yes", Duration::from_millis(500)) {
-                    Outcome::Done(_) => Ok(()),
-                    other => Err(format!("{other:?}")),
-                }
+                client.set(&key, "yes", Duration::from_millis(500)).done()
             });
-        }
-    }
-
-    /// Panics if a started node has exited.
-    #[track_caller]
-    pub fn assert_running(&mut self) {
-        for (id, process) in &mut self.nodes {
-            assert!(process.is_running(), "node {id} has ended:\n{}", process.output());
         }
     }
 
@@ -310,78 +199,38 @@ pub fn key_in_shard(stem: &str, shard: u16) -> String {
         .unwrap()
 }
 
-/// Ports and a directory for `coracle dev`, which outlive the process.
-#[derive(Debug)]
-pub struct Place {
-    ports: Ports,
-    directory: TempDir,
-}
-
-impl Place {
-    /// Reserves the ports and the directory.
-    pub fn reserve() -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
-        Self { ports: Ports::reserve(), directory }
-    }
-
-    fn log(&self) -> PathBuf {
-        self.directory.path().join("dev.log")
-    }
-
-    /// Lists the files in the temporary directory of the `coracle dev` process.
-    pub fn temporary_files(&self) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(temporary_directory(&self.log())).unwrap();
-        entries.map(|entry| entry.unwrap().path()).collect()
-    }
-}
-
-/// One `coracle dev` process.
+/// One `coracle dev` process. It hosts all nodes, and the harness knows it as node 1.
 #[derive(Debug)]
 pub struct Dev {
-    process: Process,
-    place: Place,
+    harness: Harness,
 }
+
+extends_harness!(Dev);
 
 impl Dev {
     /// Starts `coracle dev` on a free port with `more` arguments and waits until it serves.
     pub fn start(more: &[&str]) -> Self {
-        Self::start_at(Place::reserve(), more)
+        Self::start_at(Harness::new(), more)
     }
 
     /// As [`Dev::start`], with ports and a directory that may be reused from an earlier run.
-    pub fn start_at(place: Place, more: &[&str]) -> Self {
-        let mut arguments =
-            vec!["dev".to_owned(), "--port".to_owned(), place.ports.base.to_string()];
+    pub fn start_at(harness: Harness, more: &[&str]) -> Self {
+        let mut dev = Self { harness };
+        let mut arguments = vec!["dev".to_owned(), "--port".to_owned(), dev.port().to_string()];
         arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
-        let process = Process::start("dev", &arguments, &place.log(), Confinement::default());
-        let mut dev = Self { process, place };
+        dev.start_coracle(1, &arguments, Confinement::default());
         dev.wait_ready();
         dev
     }
 
-    /// Returns the ports and the directory.
-    pub fn place(&self) -> &Place {
-        &self.place
-    }
-
     /// Returns the process.
     pub fn process(&self) -> &Process {
-        &self.process
+        self.node(1)
     }
 
     /// Returns the first client port.
     pub fn port(&self) -> u16 {
-        self.place.ports.base
-    }
-
-    /// Returns the client address of node `id`.
-    pub fn address(&self, id: u64) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.place.ports.client(id)).into()
-    }
-
-    /// Returns the peer address of node `id`.
-    pub fn peer_address(&self, id: u64) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.place.ports.peer(id)).into()
+        self.ports.base
     }
 
     /// Returns the maximum size of a command argument in bytes, as reported by the server.
@@ -395,31 +244,33 @@ impl Dev {
 
     /// Returns a client whose only seed is node `id`.
     pub fn client(&self, id: u64) -> Client {
-        Client::new(vec![self.address(id)], REPLY_TIMEOUT)
+        self.client_of([id])
     }
 
     /// Waits until all nodes have started and the cluster acknowledges a write, through node 1.
     #[track_caller]
     pub fn wait_ready(&mut self) {
         wait::until("the start of all nodes", SOON, || {
-            assert!(self.process.is_running(), "dev has ended:\n{}", self.process.output());
-            let output = self.process.output();
+            self.assert_running();
+            let output = self.process().output();
             if output.contains("Ctrl-C stops it.") { Ok(()) } else { Err(output) }
         });
         let mut client = self.client(1);
         wait::until("the first write", SOON, || {
-            assert!(self.process.is_running(), "dev has ended:\n{}", self.process.output());
-            match client.set("ready", "yes", Duration::from_millis(500)) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            self.assert_running();
+            client.set("ready", "yes", Duration::from_millis(500)).done()
         });
     }
 
     /// Sends `signal` to the process and waits for it to exit.
     #[track_caller]
-    pub fn end(self, signal: libc::c_int) -> (Ended, Place) {
-        self.process.signal(signal);
-        (self.process.wait_end(SOON), self.place)
+    pub fn end(mut self, signal: libc::c_int) -> (Ended, Harness) {
+        (self.end_with(1, signal), self.harness)
     }
+}
+
+/// Lists the temporary files of the `coracle dev` process that runs or ran in `harness`.
+pub fn temporary_files(harness: &Harness) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(temporary_directory(&harness.log(1))).unwrap();
+    entries.map(|entry| entry.unwrap().path()).collect()
 }

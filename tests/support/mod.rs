@@ -4,8 +4,8 @@
 //! * [`process`] starts, signals and stops processes, which always die with the test.
 //! * [`confine`] restricts a process's memory, user, io_uring access and open files.
 //! * [`ports`] finds port ranges that no other test uses.
-//! * [`cluster`] runs three `serve` processes or one `dev` process, and [`single`] runs a single
-//!   node.
+//! * [`harness`] starts, stops and observes the nodes of one test. On top of it, [`cluster`] runs
+//!   three `serve` processes or one `dev` process, and [`single`] runs a single node.
 //! * [`probe`] checks that every shard accepts writes, and that a replica has caught up.
 //! * [`client`] follows `MOVED` and retries when that is safe.
 //! * [`history`] records the clients' operations and results.
@@ -27,6 +27,7 @@
 pub mod client;
 pub mod cluster;
 pub mod confine;
+pub mod harness;
 pub mod history;
 pub mod http;
 pub mod ledger;

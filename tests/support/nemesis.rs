@@ -152,7 +152,7 @@ impl Nemesis {
     /// the kinds of faults.
     #[track_caller]
     pub fn new(cluster: &mut Cluster, pace: Pace, seed: u64, names: &[String]) -> Self {
-        let is_proxied = matches!(cluster.network(), Network::Proxied(_));
+        let is_proxied = matches!(cluster.network, Network::Proxied(_));
         let is_meant = |kind: &Kind| names.is_empty() || names.contains(&format!("{kind:?}"));
         let is_possible = |kind: &Kind| is_proxied || !kind.needs_proxy();
         let all = Kind::value_variants().iter().copied();
@@ -368,7 +368,7 @@ impl Nemesis {
     }
 
     fn terminate(&mut self, cluster: &mut Cluster, id: u64) -> String {
-        let process = cluster.take_process(id).unwrap();
+        let process = cluster.take(id);
         process.signal(libc::SIGTERM);
         self.states.insert(id, State::Ending(Box::new(process), Instant::now()));
         format!("node {id}")
@@ -384,7 +384,7 @@ impl Nemesis {
     fn isolate(&mut self, cluster: &mut Cluster, nodes: &[u64], length: Duration) -> String {
         let fault = self.new_fault();
         for id in nodes {
-            cluster.network().isolate(fault, *id, NODES);
+            cluster.network.isolate(fault, *id, NODES);
         }
         self.after(length, Step::Heal(fault));
         format!("{nodes:?} for {length:?}")
@@ -399,7 +399,7 @@ impl Nemesis {
     ) -> String {
         let fault = self.new_fault();
         for (from, to) in directions {
-            cluster.network().impair(fault, *from, *to, rule.clone());
+            cluster.network.impair(fault, *from, *to, rule.clone());
         }
         self.after(length, Step::Heal(fault));
         let names: Vec<_> = directions.iter().map(|(from, to)| format!("{from}->{to}")).collect();
@@ -457,7 +457,7 @@ impl Nemesis {
             (Step::Delay(fault, id, steps), _) => {
                 for (from, to) in directions(|_, to| to == *id) {
                     let rule = Rule { delay_min: LATE_STEP * *steps, ..Rule::default() };
-                    cluster.network().impair(*fault, from, to, rule);
+                    cluster.network.impair(*fault, from, to, rule);
                 }
                 return;
             }
@@ -465,9 +465,9 @@ impl Nemesis {
                 let muted = directions(|from, _| from == *id);
                 self.impair(cluster, &muted, &Rule::deaf(), CUT_OFF);
             }
-            (Step::Heal(fault), _) => cluster.network().heal(*fault),
+            (Step::Heal(fault), _) => cluster.network.heal(*fault),
             (Step::Cut(a, b), _) => {
-                if let Some(proxy) = cluster.network().proxy() {
+                if let Some(proxy) = cluster.network.proxy() {
                     proxy.cut(*a, *b);
                 }
             }
@@ -478,7 +478,7 @@ impl Nemesis {
     }
 
     fn look_after(&mut self, cluster: &mut Cluster, id: u64) -> Result<(), String> {
-        if let Some(process) = cluster.process(id)
+        if let Some(process) = cluster.running.get_mut(&id)
             && !process.is_running()
         {
             return Err(format!("node {id} has ended by itself:\n{}", process.output()));

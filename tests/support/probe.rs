@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::client::Outcome;
 use super::cluster::{Cluster, SHARDS, key_in_shard};
 use super::wait::{self, SOON};
 
@@ -15,10 +14,7 @@ pub fn writes_go_on(cluster: &Cluster, value: &str) -> Duration {
     for shard in 0..SHARDS {
         let key = key_in_shard("probe", shard);
         wait::until(&format!("a write to shard {shard}"), SOON, || {
-            match client.set(&key, value, Duration::from_millis(100)) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            client.set(&key, value, Duration::from_millis(100)).done()
         });
     }
     start.elapsed()

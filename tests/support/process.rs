@@ -14,8 +14,7 @@ use coracle_testkit::process;
 use super::confine::Confinement;
 use super::wait;
 
-/// A running `coracle` process. Dropping it kills the process, and prints its log if the test has
-/// failed.
+/// A running process. Dropping it kills the process, and prints its log if the test has failed.
 #[derive(Debug)]
 pub struct Process(process::Process);
 
@@ -37,26 +36,13 @@ pub struct Ended {
 }
 
 impl Process {
-    /// Starts `coracle` with `args`; its output is appended to `log`, its temporary files go to
-    /// [`temporary_directory`].
+    /// Starts `coracle` with `args`, and appends its output to `log`.
     pub fn start(name: &str, args: &[String], log: &Path, confinement: Confinement) -> Self {
-        Self::start_program(&program(log, confinement), name, args, log, confinement)
+        Self::start_command(name, coracle(args, log, confinement), log)
     }
 
-    /// As [`Process::start`], with another executable, such as a different version.
-    pub fn start_program(
-        program: &Path,
-        name: &str,
-        args: &[String],
-        log: &Path,
-        confinement: Confinement,
-    ) -> Self {
-        let temporary = temporary_directory(log);
-        fs::create_dir_all(&temporary).unwrap();
-        let mut command = Command::new(program);
-        command.args(args).env("TMPDIR", temporary).env_remove("RUST_LOG");
-        // SAFETY: `enter` makes system calls only; it takes no lock and allocates nothing.
-        unsafe { command.pre_exec(move || confinement.enter()) };
+    /// Starts `command`, and appends its output to `log`.
+    pub fn start_command(name: &str, command: Command, log: &Path) -> Self {
         let started = process::Process::start(name, command, log);
         Self(started.unwrap_or_else(|error| panic!("cannot start {name}: {error}")))
     }
@@ -104,6 +90,23 @@ impl Process {
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
     }
+}
+
+/// Returns a command that runs `coracle` with `args`, for a process that logs to `log`. Its
+/// temporary files go to [`temporary_directory`].
+pub fn coracle(args: &[String], log: &Path, confinement: Confinement) -> Command {
+    command(&program(log, confinement), args, log, confinement)
+}
+
+/// As [`coracle()`], with another executable, such as a different version.
+pub fn command(program: &Path, args: &[String], log: &Path, confinement: Confinement) -> Command {
+    let temporary = temporary_directory(log);
+    fs::create_dir_all(&temporary).unwrap();
+    let mut command = Command::new(program);
+    command.args(args).env("TMPDIR", temporary).env_remove("RUST_LOG");
+    // SAFETY: `enter` makes system calls only; it takes no lock and allocates nothing.
+    unsafe { command.pre_exec(move || confinement.enter()) };
+    command
 }
 
 /// Returns the executable to run: the one built with this test, or the one that

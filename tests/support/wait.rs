@@ -33,14 +33,6 @@ pub fn from_env(name: &str, default: u64) -> u64 {
     }
 }
 
-/// Reports that a test was skipped, bypassing the test harness's output capture.
-pub fn skip(test: &str, reason: &str) {
-    use std::io::Write as _;
-    let line = format!("SKIPPED {test}: {reason}\n");
-    // The test harness captures the print macros, but not direct writes.
-    let _ = std::io::stderr().lock().write_all(line.as_bytes());
-}
-
 /// Takes a process-wide lock, for tests that need the machine to themselves.
 pub fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());

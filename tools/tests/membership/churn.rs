@@ -141,7 +141,7 @@ impl Churn {
             }
             Change::Demote(_) | Change::Spread => {}
             Change::Restart(id) => {
-                self.nodes.terminate(id);
+                self.nodes.stop(id);
                 let others = self.voters.iter().copied().filter(|other| *other != id).collect();
                 let member = self.one_of(&others);
                 self.nodes.start(id, member);
@@ -186,7 +186,7 @@ impl Churn {
             Trouble::Killed(id)
         } else {
             self.note("pause", &format!("node {id} is paused, for {length:?}"));
-            self.nodes.running[&id].pause();
+            self.nodes.node(id).pause();
             Trouble::Paused(id)
         };
         self.trouble = Some((trouble, Instant::now() + length));
@@ -203,7 +203,7 @@ impl Churn {
                 let member = self.one_of(&others);
                 self.nodes.start(id, member);
             }
-            Trouble::Paused(id) => self.nodes.running[&id].resume(),
+            Trouble::Paused(id) => self.nodes.node(id).resume(),
         }
         let pause = self.random.below(PAUSE_MS_MAX) + 1;
         self.calm_until = Instant::now() + Duration::from_millis(pause);
@@ -257,7 +257,7 @@ fn members_churn_while_nodes_are_in_trouble() {
         changes += 1;
     }
     let voters = *churn.voters.first().unwrap()..=*churn.voters.last().unwrap();
-    let mut wrong = traffic.finish_with(churn.nodes.client(voters));
+    let mut wrong = traffic.finish_with(churn.nodes.client_of(voters));
     wrong.extend(churn.complaints());
     let tally = traffic.tally();
     println!("{changes} changes in {:?}; {:?}\n{tally:?}", started.elapsed(), churn.made);

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use super::nodes::Nodes;
 use super::support::Reply;
-use super::support::client::Outcome;
 use super::support::wait::{self, SOON};
 
 const SHARDS: usize = 2;
@@ -16,9 +15,9 @@ fn cluster_and_copies() -> (Nodes, Nodes) {
     real.start(2, 1);
     real.start(3, 1);
     real.ctl(&format!("add {} {} --promote", real.member(2), real.member(3)));
-    real.client(1..=3).set("owner", "real", SOON).unwrap();
+    real.client_of(1..=3).set("owner", "real", SOON).unwrap();
     for id in 1..=3 {
-        real.terminate(id);
+        real.stop(id);
         let (from, to) = (real.data_dir(id), copies.data_dir(id));
         assert!(Command::new("cp").arg("-r").args([from, to]).status().unwrap().success());
         real.start_with(id, &real.alone(id));
@@ -30,15 +29,12 @@ fn cluster_and_copies() -> (Nodes, Nodes) {
 /// Checks that `copies` serves the copied data, and that its writes do not reach `real`.
 #[track_caller]
 fn assert_separate(real: &Nodes, copies: &Nodes) {
-    let mut client = copies.client(1..=3);
+    let mut client = copies.client_of(1..=3);
     assert_eq!(client.get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
-    wait::until("a write to the copy", SOON, || match client.set("owner", "copy", SOON) {
-        Outcome::Done(_) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    assert_eq!(real.client(1..=3).get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
+    wait::until("a write to the copy", SOON, || client.set("owner", "copy", SOON).done());
+    assert_eq!(real.client_of(1..=3).get("owner", SOON).unwrap(), Reply::Bulk(b"real".into()));
     let members = real.ctl("members --json");
-    assert!((1..=3).all(|id| members.contains(&real.peer(id))), "{members}");
+    assert!((1..=3).all(|id| members.contains(&real.peer_address(id).to_string())), "{members}");
 }
 
 #[test]
@@ -46,7 +42,7 @@ fn copies_obey_the_addresses_they_are_given() {
     let _alone = wait::alone();
     let (mut real, mut copies) = cluster_and_copies();
     // With the original node stopped, only the addresses keep its copy out of the cluster.
-    real.terminate(1);
+    real.stop(1);
     for id in 1..=3 {
         copies.start_with(id, &copies.naming(3));
     }
@@ -63,7 +59,7 @@ fn a_copy_that_calls_the_original_cluster_stops_and_recover_makes_a_clone_of_it(
     copies.start_with(1, &copies.alone(1));
     copies.wait_for_output(1, "this data directory is a copy");
     copies.kill(1);
-    real.terminate(1);
+    real.stop(1);
     copies.refuses_to_start(1, &copies.alone(1), "this data directory is a copy");
 
     // Cloning also works from a majority, which includes the case of a single-node cluster.
@@ -110,11 +106,11 @@ fn a_leftover_member_flag_is_reported_and_does_not_undo_a_move() {
         nodes.start_with(id, &first);
     }
     nodes.wait_for_a_write(1);
-    nodes.terminate(2);
-    let moved = format!("2={},{}", nodes.address(3), nodes.peer(3));
+    nodes.stop(2);
+    let moved = format!("2={},{}", nodes.address(3), nodes.peer_address(3));
     nodes.start_with(2, &["--member".to_owned(), moved.clone()]);
     nodes.wait_for_output(1, &moved);
-    nodes.terminate(1);
+    nodes.stop(1);
     nodes.start_with(1, &first);
     nodes.wait_for_output(1, "is out of date");
     nodes.wait_for_a_write(1);

@@ -24,7 +24,7 @@ fn stops_serving_and_heals(flags: fn(&Nodes, u64) -> Vec<String>) {
     nodes.wait_for_a_write(1);
     start_others(&mut nodes);
     nodes.ctl(&format!("add {} {} --promote", nodes.member(2), nodes.member(3)));
-    nodes.client(1..=3).set("key", "old", SOON).unwrap();
+    nodes.client_of(1..=3).set("key", "old", SOON).unwrap();
     (1..=3).for_each(|id| nodes.kill(id));
 
     nodes.wipe(1);
@@ -38,9 +38,9 @@ fn stops_serving_and_heals(flags: fn(&Nodes, u64) -> Vec<String>) {
         let reply = connection.command("GET key").unwrap();
         reply.error().map(drop).ok_or_else(|| reply.to_string())
     });
-    let write = nodes.client(1..=1).set("key", "new", Duration::ZERO);
+    let write = nodes.client_of(1..=1).set("key", "new", Duration::ZERO);
     assert!(!matches!(write, Outcome::Done(_)), "{write:?}");
-    nodes.terminate(1);
+    nodes.stop(1);
     nodes.refuses_to_start(1, &founding, REASON);
 
     nodes.wipe(1);
@@ -48,7 +48,7 @@ fn stops_serving_and_heals(flags: fn(&Nodes, u64) -> Vec<String>) {
         if flags(&nodes, 1) == nodes.alone(1) { nodes.joining(1, 2) } else { flags(&nodes, 1) };
     nodes.start_with(1, &back);
     nodes.wait_until_whole(3);
-    assert_eq!(nodes.client(1..=1).get("key", SOON).unwrap(), Reply::Bulk(b"old".into()));
+    assert_eq!(nodes.client_of(1..=1).get("key", SOON).unwrap(), Reply::Bulk(b"old".into()));
 }
 
 #[test]

@@ -329,7 +329,7 @@ impl Scene<'_> {
         self.wait_until_whole();
         self.story.tell("the cluster is whole again");
         traffic.wait_for_more(OPERATIONS);
-        let found = traffic.finish_with(self.nodes.client(1..=NODES));
+        let found = traffic.finish_with(self.nodes.client_of(1..=NODES));
         found.into_iter().map(|finding| finding.text).collect()
     }
 
@@ -343,7 +343,7 @@ impl Scene<'_> {
             if says_so { Ok(()) } else { Err(problems) }
         });
         self.story.tell("coraclectl says that no shard has a leader");
-        let mut clients: Vec<_> = (1..=NODES).map(|id| self.nodes.client(id..=id)).collect();
+        let mut clients: Vec<_> = (1..=NODES).map(|id| self.nodes.client_of(id..=id)).collect();
         let mut found = Vec::new();
         let end = Instant::now() + DARK;
         while Instant::now() < end {

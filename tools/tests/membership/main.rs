@@ -41,7 +41,7 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     let pause_max = Duration::from_millis(wait::from_env("CORACLE_PAUSE_MS_MAX", 30_000));
     let mut nodes = Nodes::with_first(SHARDS);
     let seed = wait::from_env("CORACLE_CRASH_SEED", 1);
-    let load = Load::start_with(&|| nodes.client(1..=nodes::NODES), CLIENTS, seed);
+    let load = Load::start_with(&|| nodes.client_of(1..=nodes::NODES), CLIENTS, seed);
     let some_load = || load.wait_for_more(OPERATIONS_BETWEEN);
 
     // Grow to three nodes.
@@ -73,8 +73,8 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     some_load();
     nodes.start(3, 1);
     removal.end();
-    nodes.terminate(1);
-    nodes.terminate(2);
+    nodes.stop(1);
+    nodes.stop(2);
     nodes.fails("replace 3 4", "votes in shard 0 already");
     nodes.fails("move 2 --from 5 --to 4", "remove 5 --shards 2");
     nodes.fails("remove 3 4 5", "no voter would be left");
@@ -88,11 +88,7 @@ fn from_one_node_to_three_to_five_and_back_to_three_other_ones() {
     some_load();
     assert_eq!(nodes.voters(), vec![serde_json::json!([4, 5, 6]); SHARDS]);
 
-    let client = nodes.client(4..=6);
-    let pause = load.verify_with(client, || {
-        for (id, process) in &mut nodes.running {
-            assert!(process.is_running(), "node {id} has ended:\n{}", process.output());
-        }
-    });
+    let client = nodes.client_of(4..=6);
+    let pause = load.verify_with(client, || nodes.assert_running());
     assert!(pause <= pause_max, "a client waited {pause:?}; at most {pause_max:?} are allowed");
 }

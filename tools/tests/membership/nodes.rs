@@ -1,20 +1,14 @@
-//! A test harness that starts nodes individually, joins them through one member's address, and runs
-//! `coraclectl`.
+//! Starts nodes individually, joins them through one member's address, and runs `coraclectl`.
 
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::support::client::{Client, Outcome};
-use crate::support::cluster::REPLY_TIMEOUT;
 use crate::support::confine::Confinement;
-use crate::support::ports::Ports;
-use crate::support::process::Process;
+use crate::support::harness::{Harness, extends_harness};
+use crate::support::process;
 use crate::support::wait::{self, SOON};
 
 /// Total number of nodes.
@@ -28,23 +22,18 @@ const SEGMENT_MIB: u64 = 16;
 
 /// A set of individually started nodes, with helpers to run `coraclectl` against them.
 pub struct Nodes {
-    // Declared before `directory`, so that the processes are killed before it is removed.
-    pub running: BTreeMap<u64, Process>,
+    harness: Harness,
     shards: usize,
-    /// Whether each data directory has its own parent directory.
-    apart: bool,
     /// The binary for subsequent starts, if not the `coracle` built with the test.
     program: Option<PathBuf>,
-    ports: Ports,
-    directory: TempDir,
 }
+
+extends_harness!(Nodes);
 
 impl Nodes {
     /// Reserves ports and a directory; starts nothing.
     pub fn prepare(shards: usize) -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
-        let (running, ports) = (BTreeMap::new(), Ports::reserve());
-        Self { running, shards, apart: false, program: None, ports, directory }
+        Self { harness: Harness::new(), shards, program: None }
     }
 
     /// Starts node 1, which bootstraps a cluster alone, and waits until it accepts a write.
@@ -53,11 +42,6 @@ impl Nodes {
         nodes.start_with(1, &nodes.alone(1));
         nodes.wait_for_a_write(1);
         nodes
-    }
-
-    /// Puts each data directory in its own parent directory.
-    pub fn keep_apart(&mut self) {
-        self.apart = true;
     }
 
     /// Sets the binary for subsequent starts. `None` selects the `coracle` built with the test.
@@ -69,10 +53,7 @@ impl Nodes {
     #[track_caller]
     pub fn wait_for_a_write(&self, id: u64) {
         wait::until(&format!("a write to node {id}"), SOON, || {
-            match self.client(id..=id).set("ready", "yes", Duration::from_millis(500)) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            self.client_of([id]).set("ready", "yes", Duration::from_millis(500)).done()
         });
     }
 
@@ -91,20 +72,11 @@ impl Nodes {
         });
     }
 
-    /// Waits until node `id` has logged `text`.
-    #[track_caller]
-    pub fn wait_for_output(&self, id: u64, text: &str) {
-        wait::until(&format!("node {id} to log '{text}'"), SOON, || {
-            let output = self.running[&id].output();
-            if output.contains(text) { Ok(()) } else { Err(output) }
-        });
-    }
-
     /// Starts node `id` and checks that it exits with an error that contains `why`.
     #[track_caller]
     pub fn refuses_to_start(&mut self, id: u64, addresses: &[String], why: &str) {
         self.start_with(id, addresses);
-        let ended = self.running.remove(&id).unwrap().wait_end(SOON);
+        let ended = self.take(id).wait_end(SOON);
         let last = ended.output.lines().last().unwrap_or_default();
         assert!(!ended.status.success() && last.contains(why), "{}", ended.output);
     }
@@ -119,18 +91,6 @@ impl Nodes {
         });
     }
 
-    pub fn address(&self, id: u64) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.ports.client(id)).into()
-    }
-
-    pub fn member(&self, id: u64) -> String {
-        format!("{id}={},{}", self.address(id), self.peer(id))
-    }
-
-    pub fn peer(&self, id: u64) -> String {
-        format!("127.0.0.1:{}", self.ports.peer(id))
-    }
-
     /// Starts node `id` with only the address of `member`. A node that has been in the cluster
     /// before uses its stored member table.
     pub fn start(&mut self, id: u64, member: u64) {
@@ -143,14 +103,14 @@ impl Nodes {
             "--client".to_owned(),
             self.address(id).to_string(),
             "--peer".to_owned(),
-            self.peer(id),
+            self.peer_address(id).to_string(),
         ]
     }
 
     /// Returns the arguments that give a node its own addresses and that of `member`.
     pub fn joining(&self, id: u64, member: u64) -> Vec<String> {
         let mut arguments = self.alone(id);
-        arguments.extend(["--join".to_owned(), self.peer(member)]);
+        arguments.extend(["--join".to_owned(), self.peer_address(member).to_string()]);
         arguments
     }
 
@@ -169,30 +129,12 @@ impl Nodes {
         option("--shards", self.shards.to_string());
         option("--segment-mib", SEGMENT_MIB.to_string());
         arguments.extend_from_slice(addresses);
-        let (name, log) = (format!("node {id}"), self.log(id));
-        let process = match &self.program {
-            None => Process::start(&name, &arguments, &log, Confinement::default()),
-            Some(program) => {
-                Process::start_program(program, &name, &arguments, &log, Confinement::default())
-            }
+        let (log, free) = (self.log(id), Confinement::default());
+        let command = match &self.program {
+            None => process::coracle(&arguments, &log, free),
+            Some(program) => process::command(program, &arguments, &log, free),
         };
-        assert!(self.running.insert(id, process).is_none(), "node {id} runs already");
-    }
-
-    pub fn data_dir(&self, id: u64) -> PathBuf {
-        let own = if self.apart { format!("home-{id}") } else { String::new() };
-        self.directory.path().join(own).join(format!("node-{id}"))
-    }
-
-    /// Returns the path of the log file shared by all processes of node `id`.
-    pub fn log(&self, id: u64) -> PathBuf {
-        self.directory.path().join(format!("node-{id}.log"))
-    }
-
-    /// Keeps the directory for later inspection and returns its path.
-    pub fn keep_directory(&mut self) -> PathBuf {
-        self.directory.disable_cleanup(true);
-        self.directory.path().to_owned()
+        self.start_command(id, command);
     }
 
     /// Returns whether node `id` has a data directory.
@@ -200,31 +142,10 @@ impl Nodes {
         self.data_dir(id).exists()
     }
 
-    /// Deletes all data of node `id`, which must be stopped.
-    pub fn wipe(&self, id: u64) {
-        assert!(!self.running.contains_key(&id), "node {id} runs");
-        std::fs::remove_dir_all(self.data_dir(id)).unwrap();
-    }
-
-    pub fn kill(&mut self, id: u64) {
-        self.running.remove(&id).unwrap_or_else(|| panic!("node {id} does not run")).kill();
-    }
-
-    pub fn terminate(&mut self, id: u64) {
-        let process = self.running.remove(&id).unwrap();
-        process.signal(libc::SIGTERM);
-        let ended = process.wait_end(SOON);
-        assert!(ended.status.success(), "node {id}: {}\n{}", ended.status, ended.output);
-    }
-
-    pub fn client(&self, nodes: std::ops::RangeInclusive<u64>) -> Client {
-        Client::new(nodes.map(|id| self.address(id)).collect(), REPLY_TIMEOUT)
-    }
-
     /// Starts `coraclectl` with a long timeout, unless `line` has its own `--timeout-s`.
     pub fn begin(&self, line: &str) -> Running {
         let timeout_flag = if line.contains("--timeout-s") { "" } else { TIMEOUT_FLAG };
-        let admin = |id: &u64| format!("127.0.0.1:{}", self.ports.admin(*id));
+        let admin = |id: &u64| self.admin_address(*id).to_string();
         let admin: Vec<String> = self.running.keys().map(admin).collect();
         let child = Command::new(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["--admin", &admin.join(",")])

@@ -112,14 +112,14 @@ fn opens_whole(release: &str, archive: &str, count: u64, cores: u16) {
         for id in 1..=count {
             nodes.start_with(id, &arguments(&nodes, count, cores));
         }
-        let mut client = nodes.client(1..=count);
+        let mut client = nodes.client_of(1..=count);
         check_session(&mut client, release);
         check_keys(&mut client, release);
         if release == CB73E9D {
             check_users(&addresses);
         }
         (1..=count).for_each(|id| nodes.wait_for_floor(id));
-        (1..=count).for_each(|id| nodes.terminate(id));
+        (1..=count).for_each(|id| nodes.stop(id));
     }
 }
 
@@ -151,6 +151,6 @@ fn a_backup_of_cb73e9d() {
     nodes.start_with(1, &arguments(&nodes, 1, 1));
     nodes.wait_until_whole(1);
     nodes.ctl(&format!("restore {}", backup.display()));
-    check_keys(&mut nodes.client(1..=1), CB73E9D);
+    check_keys(&mut nodes.client_of(1..=1), CB73E9D);
     check_users(&[nodes.address(1)]);
 }

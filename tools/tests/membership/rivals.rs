@@ -73,7 +73,7 @@ fn operators_who_contradict_each_other_leave_no_half_member() {
         println!("round {round}: {end:?}");
         traffic.wait_for_more(50);
     }
-    let wrong = traffic.finish_with(nodes.client(1..=3));
+    let wrong = traffic.finish_with(nodes.client_of(1..=3));
     let wrong: Vec<String> = wrong.into_iter().map(|finding| finding.text).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

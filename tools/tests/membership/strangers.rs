@@ -28,7 +28,7 @@ impl Side<'_> {
     #[track_caller]
     fn serves(&self, event: &str, other: &Side) {
         for id in self.ids {
-            let mut client = self.nodes.client(*id..=*id);
+            let mut client = self.nodes.client_of(*id..=*id);
             client.set(&format!("after {event}"), self.name, SOON).unwrap();
             let own = client.get(self.name, SOON).unwrap();
             assert_eq!(own, Reply::Bulk(b"mine".into()), "{} after {event}", self.name);
@@ -54,7 +54,7 @@ fn identity(nodes: &Nodes, id: u64) -> String {
 #[track_caller]
 fn refuses(nodes: &Nodes, id: u64) {
     wait::until(&format!("node {id} to refuse the other cluster"), SOON, || {
-        let output = nodes.running[&id].output();
+        let output = nodes.node(id).output();
         if output.contains(REASON) { Ok(()) } else { Err(output) }
     });
 }
@@ -68,7 +68,7 @@ fn clusters(id: u64) -> (Nodes, Nodes) {
     theirs.start_with(id, &theirs.alone(id));
     for (nodes, seed, name) in [(&ours, 1, "ours"), (&theirs, id, "theirs")] {
         nodes.wait_for_a_write(seed);
-        match nodes.client(seed..=seed).set(name, "mine", SOON) {
+        match nodes.client_of(seed..=seed).set(name, "mine", SOON) {
             Outcome::Done(_) => {}
             other => panic!("{name}: {other:?}"),
         }
@@ -95,8 +95,11 @@ fn a_node_of_another_cluster_does_not_join() {
     let _alone = wait::alone();
     let (ours, mut theirs) = clusters(4);
     let (we, they) = (identity(&ours, 1), identity(&theirs, 4));
-    theirs.terminate(4);
-    theirs.start_with(4, &[theirs.alone(4), vec!["--join".to_owned(), ours.peer(1)]].concat());
+    theirs.stop(4);
+    theirs.start_with(
+        4,
+        &[theirs.alone(4), vec!["--join".to_owned(), ours.peer_address(1).to_string()]].concat(),
+    );
     refuses(&ours, 1);
     refuses(&theirs, 4);
     see_both_serve("the wrong --join", (&ours, &we), (&theirs, &they), 4);
@@ -116,7 +119,10 @@ fn a_node_of_another_cluster_is_not_added() {
     ours.ctl("remove 4");
     see_both_serve("the removal", (&ours, &we), (&theirs, &they), 4);
     let members = theirs.ctl("members --json");
-    assert!(!members.contains(&ours.peer(1)), "theirs has members of ours: {members}");
+    assert!(
+        !members.contains(&ours.peer_address(1).to_string()),
+        "theirs has members of ours: {members}"
+    );
 }
 
 /// Node 3 of another cluster is started at the address of our node 3.
@@ -125,18 +131,18 @@ fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
     let _alone = wait::alone();
     let (mut ours, mut theirs) = clusters(3);
     let (we, they) = (identity(&ours, 1), identity(&theirs, 3));
-    ours.terminate(3);
-    theirs.terminate(3);
+    ours.stop(3);
+    theirs.stop(3);
     theirs.start_with(3, &ours.alone(3));
     for id in [1, 2] {
         refuses(&ours, id);
     }
     refuses(&theirs, 3);
     // The node has our address and their data. None of our data has reached it.
-    let mut client = ours.client(3..=3);
+    let mut client = ours.client_of(3..=3);
     assert_eq!(client.get("theirs", SOON).unwrap(), Reply::Bulk(b"mine".into()));
     assert_eq!(client.get("ours", SOON).unwrap(), Reply::Nil);
-    theirs.terminate(3);
+    theirs.stop(3);
 
     ours.start_with(3, &ours.naming(3));
     theirs.start_with(3, &theirs.alone(3));

@@ -13,6 +13,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
+use coracle_testkit::skip;
+
 use super::nodes::Nodes;
 use super::support::traffic::Traffic;
 use super::support::wait::{self, SOON};
@@ -34,12 +36,12 @@ const OPERATIONS_BETWEEN: u64 = 60;
 const EXPECTED_ERRORS: [&str; 3] = ["CLUSTERDOWN ", "TRYAGAIN ", "UNKNOWN "];
 
 /// Returns the binary of `release`, or reports that the test is skipped.
-fn old_program(test: &str, release: &str) -> Option<PathBuf> {
+fn old_program(release: &str) -> Option<PathBuf> {
     let directory = std::env::var_os("CORACLE_RELEASES_DIR").map(PathBuf::from);
     let program =
         directory.map(|it| it.join(format!("coracle-{release}"))).filter(|it| it.exists());
     if program.is_none() {
-        wait::skip(test, &format!("CORACLE_RELEASES_DIR has no coracle-{release}"));
+        skip(format!("CORACLE_RELEASES_DIR has no coracle-{release}"));
     }
     program
 }
@@ -81,7 +83,7 @@ impl Upgrade {
 
     /// Restarts node `id` with the new binary.
     fn replace(&mut self, id: u64) {
-        self.nodes.terminate(id);
+        self.nodes.stop(id);
         self.start(id, false);
         self.wait_until_whole();
     }
@@ -91,7 +93,7 @@ impl Upgrade {
     fn roll_back(&mut self, id: u64) {
         self.nodes.ctl(&format!("snapshot --node {id}"));
         self.traffic.wait_for_more(OPERATIONS_BETWEEN);
-        self.nodes.terminate(id);
+        self.nodes.stop(id);
         self.start(id, true);
         self.wait_until_whole();
         self.nodes.ctl(&format!("transfer 0 --to {id}"));
@@ -130,7 +132,7 @@ impl Upgrade {
             };
             if one && (1..=NODES).all(is_settled) { Ok(()) } else { Err(format!("{found:?}")) }
         });
-        let client = self.nodes.client(1..=NODES);
+        let client = self.nodes.client_of(1..=NODES);
         let mut wrong: Vec<String> =
             self.traffic.finish_with(client).into_iter().map(|finding| finding.text).collect();
         let errors = self.traffic.errors();
@@ -174,8 +176,8 @@ impl Upgrade {
 }
 
 /// Upgrades two nodes, rolls one of them back, and then upgrades all.
-fn upgrade_with_a_rollback(test: &str, release: &str) {
-    let Some(old) = old_program(test, release) else { return };
+fn upgrade_with_a_rollback(release: &str) {
+    let Some(old) = old_program(release) else { return };
     let _alone = wait::alone();
     let mut upgrade = Upgrade::begin(old);
     for id in [2, 1] {
@@ -192,17 +194,17 @@ fn upgrade_with_a_rollback(test: &str, release: &str) {
 
 #[test]
 fn from_cb73e9d_node_by_node() {
-    upgrade_with_a_rollback("from_cb73e9d_node_by_node", "cb73e9d");
+    upgrade_with_a_rollback("cb73e9d");
 }
 
 #[test]
 fn from_f53d008_node_by_node() {
-    upgrade_with_a_rollback("from_f53d008_node_by_node", "f53d008");
+    upgrade_with_a_rollback("f53d008");
 }
 
 #[test]
 fn a_single_node_cannot_go_back() {
-    let Some(old) = old_program("a_single_node_cannot_go_back", "cb73e9d") else { return };
+    let Some(old) = old_program("cb73e9d") else { return };
     let _alone = wait::alone();
     let mut nodes = Nodes::prepare(SHARDS);
     for program in [Some(old.clone()), None] {
@@ -219,7 +221,7 @@ fn a_single_node_cannot_go_back() {
 /// then with them down. Then an old node loses its disk as it is upgraded.
 #[test]
 fn disks_lost_in_the_middle_of_an_upgrade_heal() {
-    let Some(old) = old_program("disks_lost_in_the_middle_of_an_upgrade_heal", "f53d008") else {
+    let Some(old) = old_program("f53d008") else {
         return;
     };
     let _alone = wait::alone();
@@ -232,7 +234,7 @@ fn disks_lost_in_the_middle_of_an_upgrade_heal() {
     upgrade.nodes.kill(3);
     upgrade.lose_disk(1);
     wait::until("node 1 to say that it waits", SOON, || {
-        let output = upgrade.nodes.running[&1].output();
+        let output = upgrade.nodes.node(1).output();
         if output.contains("has no data") { Ok(()) } else { Err(output) }
     });
     upgrade.start(2, true);

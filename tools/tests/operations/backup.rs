@@ -129,7 +129,7 @@ fn a_backup_replaces_a_damaged_snapshot() {
         assert_has(site.ctl(&format!("backup {kind}")).unwrap(), "1 key");
         assert_has(site.ctl(&format!("restore {kind} --check")).unwrap(), "intact");
     }
-    site.wait_for_log(1, "is damaged and will be replaced");
+    site.wait_for_output(1, "is damaged and will be replaced");
 }
 
 #[test]

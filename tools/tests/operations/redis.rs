@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 
 use coracle::server::commands;
+use coracle_testkit::skip;
 
 use crate::authority::Authority;
 use crate::backup::ask;
 use crate::site::{Site, run, say, until_has};
-use crate::support::{Connection, wait};
+use crate::support::Connection;
 use crate::{assert_has, tls};
 
 /// The node id whose port Redis uses.
 const REDIS: u64 = 4;
 
 /// Starts Redis 7 or newer in the site's directory.
-fn redis(site: &mut Site, test: &str) -> Option<Connection> {
+fn redis(site: &mut Site) -> Option<Connection> {
     let version = run(&mut site.command("redis-server", "--version")).unwrap_or_default();
     if version.split(['=', '.']).nth(1).and_then(|major| major.parse().ok()) < Some(7) {
-        wait::skip(test, "redis-server 7 or newer is not installed");
+        skip("redis-server 7 or newer is not installed");
         return None;
     }
-    site.kill(REDIS);
     site.spawn(
         REDIS,
         site.command(
@@ -28,14 +28,14 @@ fn redis(site: &mut Site, test: &str) -> Option<Connection> {
             &format!("--bind 127.0.0.1 --port {}", site.ports.client(REDIS)),
         ),
     );
-    site.wait_for_log(REDIS, "Ready to accept");
+    site.wait_for_output(REDIS, "Ready to accept");
     Some(site.connect(REDIS))
 }
 
 #[test]
 fn rules_allow_what_they_allow_in_redis() {
     let mut site = Site::with(1, "");
-    let Some(mut theirs) = redis(&mut site, "rules_allow_what_they_allow_in_redis") else { return };
+    let Some(mut theirs) = redis(&mut site) else { return };
     let mut ours = site.connect(1);
     let mut both = |line: &str| [&mut ours, &mut theirs].map(|connection| say(connection, line));
     let names = |text: String| BTreeSet::from_iter(text.split_whitespace().map(str::to_owned));
@@ -88,8 +88,8 @@ fn rules_allow_what_they_allow_in_redis() {
 
 #[test]
 fn keys_move_from_redis_and_back() {
-    let (mut site, test) = (Site::with(1, "--cores 2"), "keys_move_from_redis_and_back");
-    let Some(mut source) = redis(&mut site, test) else { return };
+    let mut site = Site::with(1, "--cores 2");
+    let Some(mut source) = redis(&mut site) else { return };
     let long = "compressible".repeat(2000);
     let values = ["", "7", "-300", "100000", "9000000000", "007", "ü\r\n\0", &long];
     let mut lines =
@@ -143,7 +143,7 @@ fn keys_move_from_redis_and_back() {
 
     std::fs::remove_file(site.path("dump.rdb")).unwrap();
     site.ctl("export dump.rdb").unwrap();
-    let mut back = redis(&mut site, test).unwrap();
+    let mut back = redis(&mut site).unwrap();
     assert_eq!(say(&mut back, "DBSIZE"), "8");
     check(&mut |line| say(&mut back, line));
 }
@@ -174,10 +174,7 @@ fn clients_of_redis_work_with_tls_and_users() {
         .and(run(site.command("python3", "-c").arg("import redis")))
         .is_err()
     {
-        return wait::skip(
-            "clients_of_redis_work_with_tls_and_users",
-            "redis-cli or redis-py is not installed",
-        );
+        return skip("redis-cli or redis-py is not installed");
     }
     site.write("password", "s3cret");
     site.start_all(

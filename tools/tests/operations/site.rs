@@ -1,41 +1,31 @@
 //! A test directory with nodes. All programs run inside it, so command lines can use relative paths
 //! as an operator would.
 
-use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::net::TcpStream;
+use std::path::Path;
 use std::process::Command;
 
 use coracle::tls::{Connector, Stream};
-use coracle_testkit::process::Process;
-use tempfile::TempDir;
 
 use crate::support::client::Client;
-use crate::support::cluster::REPLY_TIMEOUT;
-use crate::support::ports::Ports;
+use crate::support::harness::{Harness, extends_harness};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
 const CTL: &str = env!("CARGO_BIN_EXE_coraclectl");
 
 pub struct Site {
-    pub running: BTreeMap<u64, Process>,
+    harness: Harness,
     /// The host of all members.
     pub host: &'static str,
     nodes: u64,
-    pub ports: Ports,
-    dir: TempDir,
 }
+
+extends_harness!(Site);
 
 impl Site {
     pub fn new(nodes: u64) -> Self {
-        Self {
-            running: BTreeMap::new(),
-            host: "127.0.0.1",
-            nodes,
-            ports: Ports::reserve(),
-            dir: TempDir::new().unwrap(),
-        }
+        Self { harness: Harness::new(), host: "127.0.0.1", nodes }
     }
 
     /// Starts a cluster with unauthenticated admin ports and waits until it is healthy.
@@ -43,10 +33,6 @@ impl Site {
         let mut site = Self::new(nodes);
         site.start_all(flags, "");
         site
-    }
-
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
     }
 
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
@@ -59,7 +45,7 @@ impl Site {
 
     pub fn command(&self, program: impl AsRef<Path>, line: &str) -> Command {
         let mut command = Command::new(program.as_ref());
-        command.current_dir(&self.dir).args(line.split_whitespace());
+        command.current_dir(self.path("")).args(line.split_whitespace());
         command
     }
 
@@ -69,7 +55,7 @@ impl Site {
     }
 
     pub fn serve(&self, id: u64, flags: &str) -> Command {
-        let Self { host, ports, .. } = self;
+        let (host, ports) = (self.host, &self.ports);
         let member =
             |id| format!(" --member {id}={host}:{},{host}:{}", ports.client(id), ports.peer(id));
         let members: String = (1..=self.nodes).map(member).collect();
@@ -79,29 +65,20 @@ impl Site {
 
     /// Starts node `id`, first killing any running instance.
     pub fn start(&mut self, id: u64, flags: &str) {
-        self.kill(id);
         self.spawn(id, self.serve(id, flags));
-        self.wait_for_log(id, "serves on");
+        self.wait_for_output(id, "serves on");
     }
 
+    /// Starts `command` as node `id`, first killing any running instance.
     pub fn spawn(&mut self, id: u64, command: Command) {
-        let log = self.path(&format!("{id}-{}.log", fastrand::u64(..)));
-        self.running.insert(id, Process::start(&format!("node {id}"), command, &log).unwrap());
+        self.running.remove(&id);
+        self.start_command(id, command);
     }
 
     pub fn start_all(&mut self, flags: &str, ctl_flags: &str) {
         self.running.clear();
         (1..=self.nodes).for_each(|id| self.start(id, flags));
         self.wait_until_whole(ctl_flags);
-    }
-
-    pub fn kill(&mut self, id: u64) {
-        self.running.remove(&id);
-    }
-
-    #[track_caller]
-    pub fn wait_for_log(&self, id: u64, part: &str) {
-        until_has(part, || self.running[&id].output());
     }
 
     /// Waits until all nodes are connected to each other and see a leader for every shard.
@@ -116,10 +93,6 @@ impl Site {
         let first = self.running.keys().next().map_or(1, |id| *id);
         run(&mut self
             .command(CTL, &format!("--admin {}:{} {line}", self.host, self.ports.admin(first))))
-    }
-
-    pub fn address(&self, id: u64) -> SocketAddr {
-        ([127, 0, 0, 1], self.ports.client(id)).into()
     }
 
     pub fn connect(&self, id: u64) -> Connection {
@@ -152,7 +125,7 @@ impl Site {
     }
 
     pub fn client(&self) -> Client {
-        Client::new((1..=self.nodes).map(|id| self.address(id)).collect(), REPLY_TIMEOUT)
+        self.client_of(1..=self.nodes)
     }
 }
 

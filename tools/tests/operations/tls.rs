@@ -78,7 +78,7 @@ fn each_port_refuses_with_the_reason() {
         site.ctl(&format!("status {}", flags("node"))).unwrap_err(),
         "not valid for the host 127.0.0.1",
     );
-    site.wait_for_log(1, "has shown no certificate");
+    site.wait_for_output(1, "has shown no certificate");
 }
 
 /// Node 1 dials the others, so it is rejected by their check of incoming certificates.
@@ -93,9 +93,9 @@ fn a_node_with_a_bad_certificate_stays_outside() {
         (String::new(), "the other side uses TLS"),
     ] {
         site.start(1, &flags);
-        site.wait_for_log(1, reason);
+        site.wait_for_output(1, reason);
         assert_eq!(
-            site.running[&1].output().contains("peers will refuse this node"),
+            site.node(1).output().contains("peers will refuse this node"),
             !flags.is_empty()
         );
     }
@@ -127,7 +127,7 @@ fn long_values_snapshots_and_backups_pass_through() {
     }
     site.start(3, &serve);
     site.wait_until_whole(&tls);
-    site.wait_for_log(3, "snapshot");
+    site.wait_for_output(3, "snapshot");
     until_has("true", || (at_leader(&site, 3, "GET long") == value).to_string());
     until_has("OK", || at_leader(&site, 3, "FLUSHALL"));
     site.ctl(&format!("restore copy {tls}")).unwrap();
@@ -143,7 +143,7 @@ fn certificates_change_without_a_restart() {
     assert_eq!(say(&mut open, "PING"), "PONG");
 
     site.write("node.crt", site.read("stranger.crt"));
-    site.wait_for_log(1, "this is not the key of node.crt; the previous contents stay");
+    site.wait_for_output(1, "this is not the key of node.crt; the previous contents stay");
     assert_eq!(ping("ca"), "PONG");
 
     site.write("node.key", site.read("stranger.key"));

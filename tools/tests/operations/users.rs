@@ -157,7 +157,7 @@ fn the_acl_file_is_followed_while_the_node_runs() {
     talk(&mut site.connect(1), &[("PING", "NOAUTH")]);
     let (mut ann, mut bob) = (site.log_in(1, "ann one"), site.log_in(1, "bob two"));
     site.write("users.acl", "user ann on one +ping\n");
-    site.wait_for_log(1, "users.acl: line 1: Error in ACL rule 2");
+    site.wait_for_output(1, "users.acl: line 1: Error in ACL rule 2");
     talk(&mut bob, &[("PING", "PONG")]);
     site.write("users.acl", "user ann on >one +echo\n");
     assert_eq!(bob.drain_lossy(), b"");
@@ -197,7 +197,7 @@ fn passwords_show_nowhere() {
     assert_eq!(seen.matches("<hidden>").count(), 2);
     assert!(!seen.contains("s3cret"), "{seen}");
     site.ctl("backup copy").unwrap();
-    site.wait_for_log(1, "refused a login");
+    site.wait_for_output(1, "refused a login");
     assert_eq!(
         run(&mut site.command("grep", "-rl s3cret --exclude node.toml .")).unwrap(),
         "./password\n"

@@ -51,7 +51,7 @@ fn the_service_manager_hears_of_start_and_stop() {
     site.spawn(1, serve);
     assert_eq!(hear(), b"READY=1");
     site.connect(1);
-    site.running[&1].signal(libc::SIGTERM);
+    site.node(1).signal(libc::SIGTERM);
     assert_eq!(hear(), b"STOPPING=1");
 }
 

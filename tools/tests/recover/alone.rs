@@ -52,7 +52,7 @@ fn two_of(dir: &Path, kind: &str) -> [PathBuf; 2] {
 fn a_node_without_peers_says_what_it_lost() {
     let _alone = wait::alone();
     let mut nodes = Nodes::with_first(SHARDS);
-    let journal = Journal::start(CLIENTS, &|| nodes.client(1..=1));
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=1));
     journal.wait_for_more(WRITES_BETWEEN);
     let acknowledged = journal.end();
     nodes.kill(1);
@@ -70,14 +70,14 @@ fn a_node_without_peers_says_what_it_lost() {
                 if !nodes.running.get_mut(&1).unwrap().is_running() {
                     return Ok(true);
                 }
-                match nodes.client(1..=1).get("ready", Duration::from_millis(500)) {
+                match nodes.client_of(1..=1).get("ready", Duration::from_millis(500)) {
                     Outcome::Done(_) => Ok(false),
                     other => Err(format!("{other:?}")),
                 }
             });
             let mut lost = Vec::new();
             if ended {
-                let said = nodes.running.remove(&1).unwrap().output();
+                let said = nodes.take(1).output();
                 let name = file.file_name().unwrap().to_str().unwrap();
                 assert!(said.contains(name) && said.contains("coraclectl recover"), "{said}");
                 let recover = ["recover", text(&dir), "--yes", "--json"];

@@ -65,7 +65,7 @@ fn reads_what_the_last_release_wrote() {
 fn reads_beside_a_running_node() {
     let _alone = wait::alone();
     let nodes = cluster(2);
-    let journal = Journal::start(CLIENTS, &|| nodes.client(1..=2));
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=2));
     let dir = nodes.data_dir(1);
     let mut commits = Vec::new();
     for _ in 0..10 {

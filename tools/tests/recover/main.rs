@@ -63,7 +63,7 @@ fn keys_in(dir: &Path) -> BTreeSet<String> {
 /// Returns the subset of `keys` that the cluster does not have.
 #[track_caller]
 fn missing(nodes: &Nodes, id: u64, keys: &[String]) -> BTreeSet<String> {
-    let mut client = nodes.client(id..=id);
+    let mut client = nodes.client_of(id..=id);
     let is_missing = |key: &&String| match client.get(key, SOON).unwrap() {
         Reply::Nil => true,
         Reply::Bulk(value) => {
@@ -84,7 +84,7 @@ fn by_shard(plan: &Value) -> BTreeMap<u64, Value> {
 fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     let _alone = wait::alone();
     let mut nodes = cluster(3);
-    let journal = Journal::start(CLIENTS, &|| nodes.client(1..=3));
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=3));
     journal.wait_for_more(WRITES_BETWEEN);
     // The other two nodes continue without node 1 and are then killed.
     nodes.kill(1);
@@ -126,7 +126,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
     std::fs::rename(&away, &lost).unwrap();
     nodes.start_with(2, &nodes.alone(2));
     wait::until("node 2 to be refused", SOON, || {
-        let output = nodes.running[&2].output();
+        let output = nodes.node(2).output();
         if output.contains(FOREIGN) { Ok(()) } else { Err(output) }
     });
     assert_eq!(missing(&nodes, 1, &acknowledged), lacking, "its data did not mix");
@@ -148,7 +148,7 @@ fn the_last_of_three_nodes_goes_on_and_lacks_only_what_it_said() {
 fn one_node_takes_the_newest_replicas_of_all_that_are_left() {
     let _alone = wait::alone();
     let mut nodes = cluster(4);
-    let journal = Journal::start(CLIENTS, &|| nodes.client(1..=4));
+    let journal = Journal::start(CLIENTS, &|| nodes.client_of(1..=4));
     journal.wait_for_more(WRITES_BETWEEN);
     nodes.kill(1);
     journal.wait_for_more(WRITES_BETWEEN);

@@ -3,8 +3,7 @@
 //! The data is not part of this repository. `CORACLE_CONFORMANCE_DIR` names the directory that
 //! contains it, either directly or in `etcd-raft/`. The default is `../shared/conformance`,
 //! relative to the workspace. Each kind of test has a folder, in which every `*.txt` file is run.
-//! If data is missing, the test reports that on standard error, bypassing the harness's output
-//! capture.
+//! If data is missing, the test is skipped.
 
 mod confchange;
 mod datadriven;
@@ -20,6 +19,8 @@ mod waivers;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use coracle_testkit::skip;
+
 /// A file of cases.
 struct File {
     /// File name without `.txt`.
@@ -27,8 +28,8 @@ struct File {
     text: String,
 }
 
-/// Returns all files of a kind, sorted by name. If the folder is missing, prints a prominent notice
-/// and returns none.
+/// Returns all files of a kind, sorted by name. If the folder is missing, reports the test as
+/// skipped and returns none.
 fn files(kind: &str) -> Vec<File> {
     let root = std::env::var_os("CORACLE_CONFORMANCE_DIR").map_or_else(
         || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/conformance"),
@@ -37,12 +38,12 @@ fn files(kind: &str) -> Vec<File> {
     let places = [root.join("etcd-raft").join(kind), root.join(kind)];
     let Some(folder) = places.iter().find(|place| place.is_dir()) else {
         let root = root.display();
-        say(&format!("*** NOT RUN: no {kind} in {root} (set CORACLE_CONFORMANCE_DIR)"));
+        skip(format!("no {kind} in {root} (set CORACLE_CONFORMANCE_DIR)"));
         return Vec::new();
     };
     let files = read(folder);
     if files.is_empty() {
-        say(&format!("*** NOT RUN: no *.txt in {}", folder.display()));
+        skip(format!("no *.txt in {}", folder.display()));
     }
     files
 }

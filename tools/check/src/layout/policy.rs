@@ -16,9 +16,13 @@ pub struct Crate {
 /// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
-    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
     // Used by tests, the load tester and the simulator. It is independent of Coracle.
     Crate { dir: "testkit", package: "coracle-testkit", may_use: &[] },
+    Crate {
+        dir: "engine",
+        package: "coracle-engine",
+        may_use: &["coracle-wal", "coracle-testkit"],
+    },
     Crate {
         dir: ".",
         package: "coracle",
