@@ -2,8 +2,10 @@
 //! Coracle, and sees only what any client sees.
 
 pub mod history;
+mod skip;
 
 #[doc(inline)]
 pub use coracle_process as process;
 #[doc(inline)]
 pub use coracle_resp::{connection, resp, slots};
+pub use skip::skip;

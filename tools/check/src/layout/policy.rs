@@ -16,7 +16,6 @@ pub struct Crate {
 /// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
-    Crate { dir: "engine", package: "coracle-engine", may_use: &["coracle-wal"] },
     // These three are independent of Coracle. No installed program may depend on the test kit.
     Crate { dir: "resp", package: "coracle-resp", may_use: &[] },
     Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
@@ -24,6 +23,11 @@ pub const CRATES: &[Crate] = &[
         dir: "testkit",
         package: "coracle-testkit",
         may_use: &["coracle-resp", "coracle-process"],
+    },
+    Crate {
+        dir: "engine",
+        package: "coracle-engine",
+        may_use: &["coracle-wal", "coracle-testkit"],
     },
     Crate {
         dir: ".",
