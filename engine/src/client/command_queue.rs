@@ -195,7 +195,7 @@ impl CommandQueue {
     }
 
     /// Frees the excess capacity of a queue that grew large and is now empty.
-    pub(crate) fn give_back(&self) {
+    pub(crate) fn shrink(&self) {
         give_back(&mut self.queue.borrow_mut());
         self.proposed.give_back(QUEUE_KEPT);
         self.asked.give_back(QUEUE_KEPT);

@@ -234,7 +234,7 @@ impl Source {
         !self.0.closed.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn tell(&self, change: ClusterEvent) {
+    pub(crate) fn notify(&self, change: ClusterEvent) {
         let one_more = |missed| (missed > 0).then(|| missed + 1);
         let lost = self.0.missed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok();
         if !lost && self.0.queue.push(change).is_err() {
@@ -263,13 +263,13 @@ impl Subscribers {
     }
 
     /// Sends an event to all subscribers. Without subscribers, this costs one comparison.
-    pub(crate) fn tell(&mut self, change: impl FnOnce() -> ClusterEvent) {
+    pub(crate) fn notify(&mut self, change: impl FnOnce() -> ClusterEvent) {
         if self.0.is_empty() {
             return;
         }
         self.0.retain(Source::is_open);
         let change = change();
-        self.0.iter().for_each(|source| source.tell(change.clone()));
+        self.0.iter().for_each(|source| source.notify(change.clone()));
     }
 }
 
@@ -293,9 +293,9 @@ mod tests {
         for (subscribers, source) in [&mut one, &mut other].into_iter().zip(sources) {
             subscribers.add(source);
         }
-        one.tell(|| leader(1));
+        one.notify(|| leader(1));
         drop(one);
-        other.tell(|| leader(2));
+        other.notify(|| leader(2));
         assert_eq!(changes.next().now_or_never(), Some(Some(leader(1))));
         drop(other);
         assert_eq!(changes.next().now_or_never(), Some(Some(leader(2))), "queued before the end");
@@ -306,16 +306,16 @@ mod tests {
     fn what_a_slow_subscriber_missed_is_told_in_its_place() {
         let (mut changes, sources) = ClusterEvents::new(1);
         for term in 0..EVENTS_QUEUED_MAX as u64 + 3 {
-            sources[0].tell(leader(term));
+            sources[0].notify(leader(term));
         }
         // The queue has room again, but queuing a new event would hide the gap before it.
         assert_eq!(changes.next().now_or_never(), Some(Some(leader(0))));
-        sources[0].tell(leader(9_999));
+        sources[0].notify(leader(9_999));
         for term in 1..EVENTS_QUEUED_MAX as u64 {
             assert_eq!(changes.next().now_or_never(), Some(Some(leader(term))));
         }
         assert_eq!(changes.next().now_or_never(), Some(Some(ClusterEvent::Missed(4))));
-        sources[0].tell(leader(10_000));
+        sources[0].notify(leader(10_000));
         assert_eq!(changes.next().now_or_never(), Some(Some(leader(10_000))));
         assert_eq!(changes.next().now_or_never(), None);
     }
@@ -359,8 +359,8 @@ mod tests {
         let mut subscribers = Subscribers::default();
         sources.into_iter().for_each(|source| subscribers.add(source));
         drop(changes);
-        subscribers.tell(|| leader(1));
+        subscribers.notify(|| leader(1));
         assert!(subscribers.0.is_empty());
-        subscribers.tell(|| unreachable!("there are no subscribers"));
+        subscribers.notify(|| unreachable!("there are no subscribers"));
     }
 }

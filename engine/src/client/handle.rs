@@ -275,6 +275,12 @@ impl CoreHandle {
         self.0.tracer.record(name, None, began, ended);
     }
 
+    /// Returns the memory limit of the node, if it was started with one.
+    #[must_use]
+    pub fn memory_limit(&self) -> Option<crate::MemoryLimit> {
+        self.commands().memory_limit.borrow().clone()
+    }
+
     /// Returns this core's counters as of its last event loop turn.
     pub fn counters(&self) -> CoreCounters {
         self.0.counters.get()

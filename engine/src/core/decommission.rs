@@ -41,19 +41,19 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 
-use crate::core::Core;
+use crate::NodeId;
+use crate::core::config::CoreConfig;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{DECOMMISSION_TIMEOUTS, DECOMMISSIONS_MAX, SPREAD_SHARD_PAUSE};
+use crate::raft::Role;
 use crate::raft::membership::{Change, Configuration, Reconfiguration, Transition};
-use crate::raft::{ReconfigureRefusal, Role};
-use crate::replica::ChangeAnswer;
 use crate::transport::members::MemberTable;
 use crate::transport::view::{ClusterView, MemberView};
-use crate::{NodeId, ReconfigureError};
 
 /// One core's view of the nodes that were removed from the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Decommission {
+pub(super) struct Decommission {
     /// The version of each record, and when this core learned of it.
     removed: BTreeMap<NodeId, (u64, Duration)>,
     /// The earliest time of the next check of the shards.
@@ -62,14 +62,14 @@ pub(crate) struct Decommission {
 
 impl Decommission {
     /// Creates the state from the member table of a core that starts at `now`.
-    pub(crate) fn new(table: &MemberTable, now: Duration) -> Self {
+    pub(super) fn new(table: &MemberTable, now: Duration) -> Self {
         let mut new = Self::default();
         new.learn(table, now);
         new
     }
 
     /// Returns true if `node` was removed from the cluster.
-    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+    pub(super) fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains_key(&node)
     }
 
@@ -88,6 +88,75 @@ impl Decommission {
     /// Returns true if `node` was removed at least `settled` ago.
     fn is_settled(&self, node: NodeId, now: Duration, settled: Duration) -> bool {
         self.removed.get(&node).is_some_and(|(_, since)| now >= since.saturating_add(settled))
+    }
+
+    /// Handles a new member table, whose current members are `members`. Returns the nodes to stay
+    /// connected to: `members` and the removed nodes that a shard still includes.
+    pub(super) fn on_member_table(
+        &mut self,
+        table: &MemberTable,
+        mut members: Vec<MemberView>,
+        now: Duration,
+        view: &ClusterView,
+    ) -> Vec<MemberView> {
+        self.learn(table, now);
+        self.due = Duration::ZERO;
+        let is_leaving = |known: &&MemberView| {
+            let removed = self.removed.contains_key(&known.id);
+            removed && known.id != view.node && shares_shard(view, known.id)
+        };
+        let leaving: Vec<MemberView> = view.members.iter().filter(is_leaving).cloned().collect();
+        members.extend(leaving);
+        members
+    }
+
+    /// Returns true if the shards are due for a check now, and schedules the next one.
+    pub(super) fn begin_check(&mut self, now: Duration, config: &CoreConfig) -> bool {
+        if self.removed.is_empty() || now < self.due {
+            return false;
+        }
+        let pause = SPREAD_SHARD_PAUSE * config.shards;
+        self.due = now + pause.max(config.heartbeat_interval);
+        true
+    }
+
+    /// Drops the removed nodes that no shard includes from `view`. Returns true if there were any.
+    pub(super) fn prune_view(&self, view: &mut ClusterView) -> bool {
+        let removed = &self.removed;
+        let stays = |member: &&MemberView| {
+            let id = member.id;
+            id == view.node || !removed.contains_key(&id) || shares_shard(view, id)
+        };
+        let members: Vec<MemberView> = view.members.iter().filter(stays).cloned().collect();
+        let is_changed = members.len() < view.members.len();
+        if is_changed {
+            view.take_members(members);
+        }
+        is_changed
+    }
+
+    /// Removes decommissioned nodes from the shards led here.
+    pub(super) fn remove_from_shards<E: Env>(
+        &self,
+        now: Duration,
+        config: &CoreConfig,
+        replicas: &mut ReplicaSet<E>,
+    ) {
+        let settled = config.election_timeout * DECOMMISSION_TIMEOUTS;
+        let mut changes = 0;
+        for slot in 0..replicas.len() {
+            let shard = &replicas[slot];
+            if shard.halted().is_some() || shard.raft.role() != Role::Leader {
+                continue;
+            }
+            let is_removed = |node| self.is_settled(node, now, settled);
+            let out = candidates(shard.raft.configuration(), config.node, is_removed);
+            changes +=
+                usize::from(out.into_iter().any(|node| propose_removal(slot, node, replicas)));
+            if changes >= DECOMMISSIONS_MAX {
+                return;
+            }
+        }
     }
 }
 
@@ -113,7 +182,7 @@ fn candidates(
 
 /// Returns the first node that would gain a replica or a vote from `change` but is not a cluster
 /// member.
-fn stranger(
+pub(super) fn non_member(
     before: &Configuration,
     change: &Reconfiguration,
     is_member: impl Fn(NodeId) -> bool,
@@ -129,114 +198,30 @@ fn stranger(
 
 /// Returns true if a shard that includes `view.node` also includes `node`, according to the cores'
 /// latest reports.
-fn is_counted(view: &ClusterView, node: NodeId) -> bool {
+fn shares_shard(view: &ClusterView, node: NodeId) -> bool {
     view.replicas.distinct().any(|nodes| nodes.contains(node) && nodes.contains(view.node))
 }
 
-impl<E: Env> Core<E> {
-    /// Handles a new member table, whose current members are `members`. Returns the nodes to stay
-    /// connected to: `members` and the removed nodes that a shard still includes.
-    pub(crate) fn keep_counted(
-        &mut self,
-        table: &MemberTable,
-        mut members: Vec<MemberView>,
-    ) -> Vec<MemberView> {
-        self.decommission.learn(table, self.env.now());
-        self.decommission.due = Duration::ZERO;
-        let view = self.cluster.view.borrow();
-        let is_leaving = |known: &&MemberView| {
-            let removed = self.decommission.removed.contains_key(&known.id);
-            removed && known.id != view.node && is_counted(&view, known.id)
-        };
-        let leaving: Vec<MemberView> = view.members.iter().filter(is_leaving).cloned().collect();
-        members.extend(leaving);
-        members
-    }
-
-    /// Removes decommissioned nodes from the shards led here, and disconnects from nodes that no
-    /// shard includes. Called on each tick.
-    pub(crate) fn decommission(&mut self, now: Duration) {
-        if self.decommission.removed.is_empty() || now < self.decommission.due {
-            return;
-        }
-        let pause = SPREAD_SHARD_PAUSE * self.config.shards;
-        self.decommission.due = now + pause.max(self.config.heartbeat_interval);
-        self.let_uncounted_go();
-        let settled = self.config.election_timeout * DECOMMISSION_TIMEOUTS;
-        let mut changes = 0;
-        for at in 0..self.shards.len() {
-            let shard = &self.shards[at];
-            if shard.halted().is_some() || shard.raft.role() != Role::Leader {
-                continue;
-            }
-            let is_removed = |node| self.decommission.is_settled(node, now, settled);
-            let out = candidates(shard.raft.configuration(), self.config.node, is_removed);
-            if out.is_empty() || !self.storage.is_accepting() {
-                continue;
-            }
-            changes += usize::from(out.into_iter().any(|node| self.take_out(at, node)));
-            if changes >= DECOMMISSIONS_MAX {
-                return;
-            }
-        }
-    }
-
-    /// Proposes removing `node` from a shard. Returns true if the change was appended to the log.
-    fn take_out(&mut self, at: usize, node: NodeId) -> bool {
-        let changes = vec![Change::Remove(node)];
-        let change = Reconfiguration::Change { changes, transition: Transition::Auto };
-        let (answer, mut outcome) = oneshot::channel();
-        self.touch(at);
-        self.shards[at].reconfigure(change, answer);
-        let shard = self.shards[at].id;
-        match outcome.try_recv() {
-            Ok(Some(Err(refused))) => {
-                tracing::debug!(%shard, %node, "cannot remove a decommissioned node from the shard \
+/// Proposes removing `node` from a shard. Returns true if the change was appended to the log.
+fn propose_removal<E: Env>(slot: usize, node: NodeId, replicas: &mut ReplicaSet<E>) -> bool {
+    let changes = vec![Change::Remove(node)];
+    let change = Reconfiguration::Change { changes, transition: Transition::Auto };
+    let (answer, mut outcome) = oneshot::channel();
+    replicas.touch(slot);
+    replicas[slot].reconfigure(change, answer);
+    let shard = replicas[slot].id;
+    match outcome.try_recv() {
+        Ok(Some(Err(refused))) => {
+            tracing::debug!(%shard, %node, "cannot remove a decommissioned node from the shard \
                     yet: {refused}");
-                false
-            }
-            // An accepted change is answered only when it commits.
-            _ => {
-                tracing::info!(%shard, %node, "removing the node from the shard: it was removed \
+            false
+        }
+        // An accepted change is answered only when it commits.
+        _ => {
+            tracing::info!(%shard, %node, "removing the node from the shard: it was removed \
                     from the cluster");
-                true
-            }
+            true
         }
-    }
-
-    /// Closes the connections to removed nodes that no shard includes.
-    fn let_uncounted_go(&mut self) {
-        let mut view = self.cluster.view.borrow_mut();
-        let removed = &self.decommission.removed;
-        let stays = |member: &&MemberView| {
-            let id = member.id;
-            id == view.node || !removed.contains_key(&id) || is_counted(&view, id)
-        };
-        let members: Vec<MemberView> = view.members.iter().filter(stays).cloned().collect();
-        if members.len() < view.members.len() {
-            view.take_members(members);
-            drop(view);
-            self.manager.take_members(&self.env, &[]);
-        }
-    }
-
-    /// Applies a requested membership change to a shard. Refuses to add a node that is not a
-    /// cluster member, because it would be unreachable.
-    pub(crate) fn reconfigure(&mut self, at: usize, change: Reconfiguration, answer: ChangeAnswer) {
-        let shard = &self.shards[at];
-        let table = self.cluster.member_table.borrow().clone();
-        let is_member = |node| table.get(node).is_some_and(|record| !record.removed);
-        // Membership cannot be checked without a member table.
-        let known = shard.raft.role() == Role::Leader && !table.is_empty();
-        let stranger =
-            known.then(|| stranger(shard.raft.configuration(), &change, is_member)).flatten();
-        if let Some(node) = stranger {
-            sometimes!(stranger_refused);
-            let refusal = ReconfigureRefusal::NotAMember { node };
-            return drop(answer.send(Err(ReconfigureError::Refused { shard: shard.id, refusal })));
-        }
-        self.touch(at);
-        self.shards[at].reconfigure(change, answer);
     }
 }
 
@@ -284,19 +269,19 @@ mod tests {
     }
 
     #[test]
-    fn only_what_brings_in_a_stranger_is_refused() {
+    fn only_changes_that_add_a_non_member_are_refused() {
         let before = configuration(&[1, 2], &[3]);
         let member = |node: NodeId| node.0 <= 2 || node.0 == 4;
-        let stranger = |changes: &[Change]| {
+        let non_member = |changes: &[Change]| {
             let (changes, transition) = (changes.to_vec(), Transition::Auto);
-            stranger(&before, &Reconfiguration::Change { changes, transition }, member)
+            non_member(&before, &Reconfiguration::Change { changes, transition }, member)
         };
         let n = NodeId;
-        assert_eq!(stranger(&[Change::AddLearner(n(4)), Change::AddVoter(n(2))]), None);
-        assert_eq!(stranger(&[Change::AddLearner(n(4)), Change::AddLearner(n(5))]), Some(n(5)));
-        assert_eq!(stranger(&[Change::AddVoter(n(3))]), Some(n(3)), "a vote for a removed node");
-        assert_eq!(stranger(&[Change::AddLearner(n(3)), Change::Remove(n(9))]), None);
-        assert_eq!(super::stranger(&before, &Reconfiguration::Leave, member), None);
+        assert_eq!(non_member(&[Change::AddLearner(n(4)), Change::AddVoter(n(2))]), None);
+        assert_eq!(non_member(&[Change::AddLearner(n(4)), Change::AddLearner(n(5))]), Some(n(5)));
+        assert_eq!(non_member(&[Change::AddVoter(n(3))]), Some(n(3)), "a vote for a removed node");
+        assert_eq!(non_member(&[Change::AddLearner(n(3)), Change::Remove(n(9))]), None);
+        assert_eq!(super::non_member(&before, &Reconfiguration::Leave, member), None);
     }
 
     #[test]

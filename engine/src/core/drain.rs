@@ -9,16 +9,23 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 
-use crate::ShardId;
 use crate::client::status::DrainReport;
-use crate::core::Core;
+use crate::core::config::CoreConfig;
 use crate::env::Env;
 use crate::limits::{DRAIN_ANSWERS_MAX, DRAIN_ELECTION_TIMEOUTS};
 use crate::replica::Replica;
+use crate::{CoreId, ShardId};
+
+/// The drain state of a core.
+#[derive(Debug, Default)]
+pub(super) struct Drain {
+    current: Option<Progress>,
+    is_requested: bool,
+}
 
 /// A drain in progress.
 #[derive(Debug)]
-pub(crate) struct Drain {
+struct Progress {
     /// The deadline.
     until: Duration,
     /// The number of shards led here when the drain began.
@@ -28,58 +35,62 @@ pub(crate) struct Drain {
     stops: bool,
 }
 
-impl<E: Env> Core<E> {
+impl Drain {
+    /// Returns true if a drain was ever requested. If so, the core never leads a shard again.
+    pub(super) fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    pub(super) fn is_in_progress(&self) -> bool {
+        self.current.is_some()
+    }
+
     /// Starts a drain. Reports the result to `answer`, or stops the core afterwards if `answer` is
     /// `None`.
-    pub(crate) fn begin_drain(&mut self, answer: Option<oneshot::Sender<DrainReport>>) {
-        let timeout = self.config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
-        let until = self.env.now() + timeout;
-        let led = self.shards.iter().filter(|shard| shard.is_led_here()).count();
-        self.shards.iter_mut().for_each(|shard| shard.raft.decline());
-        self.drained = true;
+    pub(super) fn begin(
+        &mut self,
+        answer: Option<oneshot::Sender<DrainReport>>,
+        now: Duration,
+        config: &CoreConfig,
+        replicas: &mut [Replica],
+    ) {
+        let timeout = config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
+        let until = now + timeout;
+        let led = replicas.iter().filter(|shard| shard.is_led_here()).count();
+        replicas.iter_mut().for_each(|shard| shard.raft.decline());
+        self.is_requested = true;
         let drain =
-            self.drain.get_or_insert(Drain { until, led, answers: Vec::new(), stops: false });
+            self.current.get_or_insert(Progress { until, led, answers: Vec::new(), stops: false });
         drain.stops |= answer.is_none();
         if drain.answers.len() < DRAIN_ANSWERS_MAX {
             drain.answers.extend(answer);
         }
-        self.hand_over_all();
     }
 
-    /// Starts a leadership transfer for every shard led here that has none in progress.
-    pub(crate) fn hand_over_all(&mut self) {
-        if self.failed {
-            return;
-        }
-        for at in 0..self.shards.len() {
-            let shard = &self.shards[at];
-            if shard.is_led_here() && shard.raft.transferring_to().is_none() {
-                self.touch(at);
-                self.shards[at].transfer(None, None);
-            }
-        }
-    }
-
-    /// Finishes the drain if all transfers are done or the deadline has passed. Called at the end
-    /// of each turn.
-    pub(crate) fn check_drain(&mut self) {
-        let Some(drain) = &self.drain else { return };
+    /// Finishes the drain if all transfers are done or the deadline has passed. Returns true if the
+    /// core should now stop. Called at the end of each turn.
+    pub(super) fn check(
+        &mut self,
+        env: &impl Env,
+        core: CoreId,
+        replicas: &[Replica],
+        log_failed: bool,
+    ) -> bool {
+        let Some(drain) = &self.current else { return false };
         let is_left = |shard: &&Replica| shard.is_led_here();
         let busy = |shard: &Replica| shard.is_led_here() || shard.raft.transferring_to().is_some();
-        let late = self.env.now() >= drain.until || self.failed;
-        if !late && self.shards.iter().any(busy) {
-            return;
+        let late = env.now() >= drain.until || log_failed;
+        if !late && replicas.iter().any(busy) {
+            return false;
         }
-        let kept: Vec<ShardId> = self.shards.iter().filter(is_left).map(|shard| shard.id).collect();
+        let kept: Vec<ShardId> = replicas.iter().filter(is_left).map(|shard| shard.id).collect();
         let report = DrainReport { handed_over: drain.led.saturating_sub(kept.len()), kept };
         sometimes!(drain_kept, !report.kept.is_empty());
-        tracing::info!(core = %self.config.core, ?report, "drained");
-        let Some(drain) = self.drain.take() else { return };
+        tracing::info!(%core, ?report, "drained");
+        let Some(drain) = self.current.take() else { return false };
         for answer in drain.answers {
             let _ = answer.send(report.clone());
         }
-        if drain.stops {
-            self.commands.stop.cancel();
-        }
+        drain.stops
     }
 }

@@ -96,9 +96,9 @@ impl EventQueue {
         Some(event)
     }
 
-    /// Calls `look` with the shards of the next messages, up to the first other event.
-    pub(crate) fn with_next_shards(&self, look: impl FnOnce(NextShards<'_>)) {
-        look(self.events.borrow().iter().map_while(|event| match event {
+    /// Calls `visit` with the shards of the next messages, up to the first other event.
+    pub(crate) fn with_next_shards(&self, visit: impl FnOnce(NextShards<'_>)) {
+        visit(self.events.borrow().iter().map_while(|event| match event {
             Event::Peer(PeerEvent::Message { shard, .. }) => Some(*shard),
             _ => None,
         }));
@@ -110,7 +110,7 @@ impl EventQueue {
     }
 
     /// Frees excess capacity if the queue is empty.
-    pub(crate) fn give_back(&self) {
+    pub(crate) fn shrink(&self) {
         give_back(&mut self.events.borrow_mut());
     }
 

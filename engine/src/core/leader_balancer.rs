@@ -42,13 +42,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::Core;
+use crate::client::status::CoreCounters;
+use crate::core::config::CoreConfig;
+use crate::core::peers::Peers;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{
     SPREAD_PAUSE_TIMEOUTS, SPREAD_RETRY_TIMEOUTS, SPREAD_SHARD_PAUSE, SPREAD_TRANSFERS_MAX,
 };
 use crate::raft::Role;
 use crate::raft::membership::NodeSet;
+use crate::replica::Replica;
+use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 use crate::{ShardId, Term};
@@ -58,10 +63,10 @@ const SLACK: usize = 2;
 
 /// State that a core keeps between balancing rounds.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderBalancer {
+pub(super) struct LeaderBalancer {
     /// The time of the next round.
     due: Option<Duration>,
-    /// Indices of the shards transferred in the last round, with the terms in which they were led
+    /// Slots of the shards transferred in the last round, with the terms in which they were led
     /// here.
     tried: Vec<(usize, Term)>,
 }
@@ -92,20 +97,20 @@ fn plan<T>(
 ) -> Vec<(T, PeerCore)> {
     let load = |loads: &Loads, core: &PeerCore| loads.get(core).copied().unwrap_or(0);
     let (mut moves, mut most) = (Vec::new(), SPREAD_TRANSFERS_MAX);
-    for (shard, heirs) in led {
+    for (shard, targets) in led {
         if moves.len() >= most {
             break;
         }
-        let Some(to) = heirs.into_iter().min_by_key(|core| (load(loads, core), *core)) else {
+        let Some(to) = targets.into_iter().min_by_key(|core| (load(loads, core), *core)) else {
             continue;
         };
-        let (ours, theirs) = (load(loads, &own), load(loads, &to));
-        if ours < theirs + SLACK {
+        let (ours, ttargets) = (load(loads, &own), load(loads, &to));
+        if ours < ttargets + SLACK {
             continue;
         }
         if moves.is_empty() {
-            let givers = loads.values().filter(|load| **load >= theirs + SLACK).count();
-            most = most.min(((ours - theirs) / (2 * givers.max(1))).max(1));
+            let givers = loads.values().filter(|load| **load >= ttargets + SLACK).count();
+            most = most.min(((ours - ttargets) / (2 * givers.max(1))).max(1));
         }
         *loads.entry(own).or_default() -= 1;
         *loads.entry(to).or_default() += 1;
@@ -114,72 +119,88 @@ fn plan<T>(
     moves
 }
 
-impl<E: Env> Core<E> {
-    /// Transfers a few leaderships if this core leads more than its share. Called on each tick.
-    pub(crate) fn spread_leaders(&mut self, now: Duration) {
-        if !self.config.spread_leaders || self.drained || self.stall.is_stalled() {
-            return;
-        }
-        let pause = self.config.election_timeout * SPREAD_PAUSE_TIMEOUTS;
-        let pause = pause.max(SPREAD_SHARD_PAUSE * self.config.shards);
-        let Some(due) = self.balancer.due else {
-            let part = self.env.random() % 1024;
-            self.balancer.due = Some(now + pause + pause * part as u32 / 1024);
-            return;
+impl LeaderBalancer {
+    /// Returns true if a round is due now, and schedules the next one. Called on each tick.
+    pub(super) fn begin_round(
+        &mut self,
+        env: &impl Env,
+        now: Duration,
+        config: &CoreConfig,
+        replicas: &[Replica],
+    ) -> bool {
+        let pause = config.election_timeout * SPREAD_PAUSE_TIMEOUTS;
+        let pause = pause.max(SPREAD_SHARD_PAUSE * config.shards);
+        let Some(due) = self.due else {
+            let part = env.random() % 1024;
+            self.due = Some(now + pause + pause * part as u32 / 1024);
+            return false;
         };
         if now < due {
-            return;
+            return false;
         }
-        let tried = std::mem::take(&mut self.balancer.tried);
-        let still_led = |(at, term): &(usize, Term)| {
-            let raft = &self.shards[*at].raft;
+        let tried = std::mem::take(&mut self.tried);
+        let still_led = |(slot, term): &(usize, Term)| {
+            let raft = &replicas[*slot].raft;
             raft.role() == Role::Leader && raft.term() == *term
         };
         if tried.iter().any(still_led) {
             sometimes!(spread_failed);
-            let wait = self.config.election_timeout * SPREAD_RETRY_TIMEOUTS;
-            self.balancer.due = Some(now + wait.max(pause));
-            return;
+            let wait = config.election_timeout * SPREAD_RETRY_TIMEOUTS;
+            self.due = Some(now + wait.max(pause));
+            return false;
         }
-        self.balancer.due = Some(now + pause);
-        let moves = self.plan_moves();
-        for (at, to) in moves {
-            let shard = &self.shards[at];
-            tracing::debug!(shard = %shard.id, %to, "transferring leadership: this core leads more \
-                than its share");
-            self.balancer.tried.push((at, shard.raft.term()));
-            self.counters.leaders_spread += 1;
-            self.touch(at);
-            self.shards[at].transfer(Some(to.node), None);
-        }
+        self.due = Some(now + pause);
+        true
     }
 
-    /// Returns the indices of the shards to transfer, with their targets.
-    fn plan_moves(&self) -> Vec<(usize, PeerCore)> {
-        let view = self.cluster.view.borrow();
-        let own = PeerCore { node: self.config.node, core: self.config.core };
-        let mut moves = Vec::new();
-        for (members, mut loads) in count(&view) {
-            if !loads.contains_key(&own) || moves.len() >= SPREAD_TRANSFERS_MAX {
-                continue;
-            }
-            let shards = self.shards.iter().enumerate().filter(|(_, shard)| {
-                let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
-                of_group && shard.halted().is_none()
-            });
-            let led = shards.map(|(at, shard)| {
-                let cores = shard.raft.peers_to_lead().filter_map(|node| {
-                    let peer = PeerCore { node, core: view.core_of(node, shard.id)? };
-                    (self.connections.contains_key(&peer) && !self.liveness.suspects(peer))
-                        .then_some(peer)
-                });
-                (at, cores.collect())
-            });
-            moves.extend(plan(own, &mut loads, led));
+    /// Transfers a few leaderships if this core leads more than its share.
+    pub(super) fn run_round<E: Env>(
+        &mut self,
+        cluster: &Cluster,
+        peers: &Peers<E>,
+        replicas: &mut ReplicaSet<E>,
+        counters: &mut CoreCounters,
+    ) {
+        let moves = plan_moves(&cluster.view.borrow(), peers, replicas);
+        for (slot, to) in moves {
+            let shard = &replicas[slot];
+            tracing::debug!(shard = %shard.id, %to, "transferring leadership: this core leads more \
+                than its share");
+            self.tried.push((slot, shard.raft.term()));
+            counters.leaders_spread += 1;
+            replicas.touch(slot);
+            replicas[slot].transfer(Some(to.node), None);
         }
-        moves.truncate(SPREAD_TRANSFERS_MAX);
-        moves
     }
+}
+
+/// Returns the slots of the shards to transfer, with their targets.
+fn plan_moves<E: Env>(
+    view: &ClusterView,
+    peers: &Peers<E>,
+    replicas: &[Replica],
+) -> Vec<(usize, PeerCore)> {
+    let own = PeerCore { node: view.node, core: view.core };
+    let mut moves = Vec::new();
+    for (members, mut loads) in count(view) {
+        if !loads.contains_key(&own) || moves.len() >= SPREAD_TRANSFERS_MAX {
+            continue;
+        }
+        let shards = replicas.iter().enumerate().filter(|(_, shard)| {
+            let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
+            of_group && shard.halted().is_none()
+        });
+        let led = shards.map(|(slot, shard)| {
+            let cores = shard.raft.peers_to_lead().filter_map(|node| {
+                let peer = PeerCore { node, core: view.core_of(node, shard.id)? };
+                peers.is_responsive(peer).then_some(peer)
+            });
+            (slot, cores.collect())
+        });
+        moves.extend(plan(own, &mut loads, led));
+    }
+    moves.truncate(SPREAD_TRANSFERS_MAX);
+    moves
 }
 
 #[cfg(test)]
@@ -223,14 +244,14 @@ mod tests {
                 .filter(|shard| self.core(self.leaders[*shard], *shard) == own)
                 .map(|shard| {
                     let nodes = (0..self.cores.len()).filter(|node| self.up[*node]);
-                    let heirs = nodes.map(|node| self.core(node, shard));
-                    (shard, heirs.filter(|heir| heir.node != own.node).collect())
+                    let targets = nodes.map(|node| self.core(node, shard));
+                    (shard, targets.filter(|target| target.node != own.node).collect())
                 });
             plan(own, &mut self.loads(), led)
         }
 
         /// Runs one round on all cores simultaneously. Returns the number of transfers.
-        fn look(&mut self) -> usize {
+        fn round(&mut self) -> usize {
             let moves: Vec<_> = self.all().into_iter().flat_map(|own| self.plan_of(own)).collect();
             for (shard, to) in &moves {
                 self.leaders[*shard] = to.node.0 as usize - 1;
@@ -239,15 +260,15 @@ mod tests {
         }
 
         /// Runs rounds until no shard moves. Returns the total number of transfers.
-        fn settle(&mut self, looks_max: usize) -> usize {
+        fn settle(&mut self, rounds_max: usize) -> usize {
             let mut moved = 0;
-            for _ in 0..looks_max {
-                match self.look() {
+            for _ in 0..rounds_max {
+                match self.round() {
                     0 => return moved,
                     more => moved += more,
                 }
             }
-            panic!("no end after {looks_max} looks: {:?}", self.loads());
+            panic!("no end after {rounds_max} rounds: {:?}", self.loads());
         }
 
         /// Returns the largest load difference between two cores that a shard could move between.
@@ -312,8 +333,8 @@ mod tests {
     #[test]
     fn a_few_go_at_a_time() {
         let mut world = World { cores: vec![1; 3], up: vec![true; 3], leaders: vec![0; 90] };
-        assert_eq!(world.look(), SPREAD_TRANSFERS_MAX);
+        assert_eq!(world.round(), SPREAD_TRANSFERS_MAX);
         let mut world = World { cores: vec![1; 2], up: vec![true; 2], leaders: vec![0; 7] };
-        assert_eq!(world.look(), 3, "half way");
+        assert_eq!(world.round(), 3, "half way");
     }
 }

@@ -12,16 +12,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::{Core, silence_max};
+use crate::core::config::CoreConfig;
+use crate::core::peers::Peers;
+use crate::core::publisher::Publisher;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{LEADER_HINT_QUERIES, REPORTED_LEADERS_MAX};
+use crate::replica::Replica;
+use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerCore;
 use crate::transport::wire::LeaderReport;
 use crate::{NodeId, ShardId, Term};
 
 /// The reports of peers about unreachable nodes.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderHints {
+pub(super) struct LeaderHints {
     hints: BTreeMap<ShardId, Hint>,
     /// The nodes that peers reach and this core does not.
     links: BTreeMap<NodeId, FailedLink>,
@@ -45,7 +50,7 @@ struct FailedLink {
 
 impl LeaderHints {
     /// Returns the leadership to show to clients, given the local replica's view.
-    pub(crate) fn complete(
+    fn complete(
         &self,
         shard: ShardId,
         (term, leader): (Term, Option<NodeId>),
@@ -57,7 +62,7 @@ impl LeaderHints {
     }
 
     /// Returns the nodes that other nodes reach and this core does not.
-    pub(crate) fn failed_links(&self) -> Vec<NodeId> {
+    pub(super) fn failed_links(&self) -> Vec<NodeId> {
         self.links.iter().filter(|(_, link)| link.is_confirmed).map(|(node, _)| *node).collect()
     }
 
@@ -68,113 +73,159 @@ impl LeaderHints {
             *known = hint;
         }
     }
-}
 
-impl<E: Env> Core<E> {
+    /// Publishes a replica's leader, or the hinted one if the replica knows none.
+    pub(super) fn publish(&self, replica: &Replica, publisher: &mut Publisher) {
+        let (term, leader) = self.complete(replica.id, replica.leadership());
+        publisher.publish_leader(replica.id, term, leader);
+    }
+
     /// Handles the queries and reports that have arrived, and sends queries when they are due.
     /// Called every tick.
-    pub(crate) fn exchange_leader_hints(&mut self, now: Duration) {
-        let inboxes = self.connections.values().map(|link| (link.peer, link.leader_inbox.take()));
+    pub(super) fn exchange<E: Env>(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        cluster: &Cluster,
+        peers: &Peers<E>,
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
+        let inboxes = peers.connections().map(|link| (link.peer, link.leader_inbox.take()));
         let inboxes: Vec<_> = inboxes.filter(|(_, inbox)| !inbox.is_empty()).collect();
         for (peer, inbox) in inboxes {
-            inbox.queries.into_iter().for_each(|node| self.report_leaders(peer, node));
-            inbox.reports.into_values().for_each(|report| self.on_report(peer, &report, now));
+            for node in inbox.queries {
+                answer_query(peer, node, cluster, peers, replicas);
+            }
+            for report in inbox.reports.into_values() {
+                if report.node != config.node
+                    && !peers.reaches(report.node)
+                    && let Some(expires) =
+                        self.note_failed_link(peer, &report, now, config, cluster)
+                {
+                    self.note_leaders(&report, expires, replicas, publisher);
+                }
+            }
         }
-        if now < self.leader_hints.next_query {
+        if now < self.next_query {
             return;
         }
-        self.leader_hints.next_query = now + self.query_interval();
-        self.expire_hints(now);
-        let view = self.cluster.view.borrow();
+        self.next_query = now + query_interval(config);
+        self.expire(now, config, cluster, peers, replicas, publisher);
+        let view = cluster.view.borrow();
         let others = view.members.iter().map(|member| member.id).filter(|id| *id != view.node);
-        for node in others.filter(|node| !self.reaches(*node)) {
-            let peers = self.connections.values().filter(|link| link.peer.node != node);
-            peers.for_each(|link| link.send_leader_query(node));
+        for node in others.filter(|node| !peers.reaches(*node)) {
+            let links = peers.connections().filter(|link| link.peer.node != node);
+            links.for_each(|link| link.send_leader_query(node));
         }
     }
 
-    fn query_interval(&self) -> Duration {
-        self.config.election_timeout / 2
-    }
-
-    /// Returns whether this core has a live connection to any core of `node`.
-    fn reaches(&self, node: NodeId) -> bool {
-        self.connections.keys().any(|peer| peer.node == node && !self.liveness.suspects(*peer))
-    }
-
-    /// Answers a query about `node`, if this core reaches it.
-    fn report_leaders(&self, to: PeerCore, node: NodeId) {
-        let view = self.cluster.view.borrow();
-        let cores = view.member(node).and_then(|member| member.cores);
-        let Some(cores) = cores.filter(|_| self.reaches(node)) else { return };
-        let led = self.shards.iter().filter(|shard| {
-            shard.halted().is_none()
-                && shard.raft.leader() == Some(node)
-                && view.core_of(to.node, shard.id) == Some(to.core)
-        });
-        let shards = led.map(|shard| (shard.id, shard.raft.term())).take(REPORTED_LEADERS_MAX);
-        if let Some(connection) = self.connections.get(&to) {
-            connection.send_leader_report(&LeaderReport { node, cores, shards: shards.collect() });
-        }
-    }
-
-    fn on_report(&mut self, from: PeerCore, report: &LeaderReport, now: Duration) {
+    /// Records that `from` reaches a node that this core does not. Returns when the report expires,
+    /// or `None` if the node is not a member.
+    fn note_failed_link(
+        &mut self,
+        from: PeerCore,
+        report: &LeaderReport,
+        now: Duration,
+        config: &CoreConfig,
+        cluster: &Cluster,
+    ) -> Option<Duration> {
         let node = report.node;
-        if node == self.config.node || self.reaches(node) {
-            return;
-        }
-        let mut view = self.cluster.view.borrow_mut();
-        let Some(member) = view.members.iter_mut().find(|member| member.id == node) else { return };
+        let mut view = cluster.view.borrow_mut();
+        let member = view.members.iter_mut().find(|member| member.id == node)?;
         if !member.up {
             member.cores = Some(report.cores);
         }
         drop(view);
-        let expires = now + self.query_interval() * LEADER_HINT_QUERIES;
+        let expires = now + query_interval(config) * LEADER_HINT_QUERIES;
         let new = FailedLink { since: now, expires, is_confirmed: false };
-        let link = self.leader_hints.links.entry(node).or_insert(new);
+        let link = self.links.entry(node).or_insert(new);
         link.expires = expires;
-        if !link.is_confirmed && now >= link.since + silence_max(&self.config) {
+        if !link.is_confirmed && now >= link.since + config.silence_max() {
             link.is_confirmed = true;
             tracing::warn!(
-                core = %self.config.core,
-                "the link to node {node} is down, but node {} reaches it: check the network, firewall and peer \
-                 addresses between nodes {} and {node}",
-                from.node, self.config.node
+                core = %config.core,
+                "the link to node {node} is down, but node {} reaches it: check the network, \
+                 firewall and peer addresses between nodes {} and {node}",
+                from.node, config.node
             );
         }
+        Some(expires)
+    }
+
+    /// Stores the hints of a report, and publishes those that the local replicas cannot supply.
+    fn note_leaders<E: Env>(
+        &mut self,
+        report: &LeaderReport,
+        expires: Duration,
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
         for &(shard, term) in &report.shards {
-            let at = self.position_of(shard).filter(|at| self.shards[*at].halted().is_none());
-            let Some(at) = at else { continue };
-            self.leader_hints.insert(shard, Hint { term, leader: node, expires });
-            let (own_term, own_leader) = self.shards[at].leadership();
+            let Some(slot) = replicas.running(shard) else { continue };
+            self.insert(shard, Hint { term, leader: report.node, expires });
+            let (own_term, own_leader) = replicas[slot].leadership();
             if own_leader.is_none() && term >= own_term {
                 sometimes!(leader_learned_through_peer);
-                self.publish_leadership(at);
+                self.publish(&replicas[slot], publisher);
             }
         }
     }
 
-    fn expire_hints(&mut self, now: Duration) {
-        let mut links = std::mem::take(&mut self.leader_hints.links);
-        links.retain(|node, link| {
-            let is_up = self.reaches(*node);
+    fn expire<E: Env>(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        cluster: &Cluster,
+        peers: &Peers<E>,
+        replicas: &ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
+        self.links.retain(|node, link| {
+            let is_up = peers.reaches(*node);
             if is_up && link.is_confirmed {
-                tracing::info!(core = %self.config.core, "the link to node {node} is up again");
+                tracing::info!(core = %config.core, "the link to node {node} is up again");
             }
             !is_up && now < link.expires
         });
-        self.leader_hints.links = links;
-        for (shard, hint) in std::mem::take(&mut self.leader_hints.hints) {
+
+        for (shard, hint) in std::mem::take(&mut self.hints) {
             if now < hint.expires {
-                self.leader_hints.insert(shard, hint);
+                self.insert(shard, hint);
                 continue;
             }
-            let Some(at) = self.position_of(shard) else { continue };
-            let (term, leader) = self.cluster.view.borrow().leaders[shard.0 as usize];
-            if term <= hint.term && self.shards[at].leadership() != (term, leader) {
-                self.note_leader(shard, term, None);
+            let Some(slot) = replicas.slot_of(shard) else { continue };
+            let (term, leader) = cluster.view.borrow().leaders[shard.0 as usize];
+            if term <= hint.term && replicas[slot].leadership() != (term, leader) {
+                publisher.publish_leader(shard, term, None);
             }
         }
+    }
+}
+
+fn query_interval(config: &CoreConfig) -> Duration {
+    config.election_timeout / 2
+}
+
+/// Answers a query about `node`, if this core reaches it.
+fn answer_query<E: Env>(
+    to: PeerCore,
+    node: NodeId,
+    cluster: &Cluster,
+    peers: &Peers<E>,
+    replicas: &[Replica],
+) {
+    let view = cluster.view.borrow();
+    let cores = view.member(node).and_then(|member| member.cores);
+    let Some(cores) = cores.filter(|_| peers.reaches(node)) else { return };
+    let led = replicas.iter().filter(|shard| {
+        shard.halted().is_none()
+            && shard.raft.leader() == Some(node)
+            && view.core_of(to.node, shard.id) == Some(to.core)
+    });
+    let shards = led.map(|shard| (shard.id, shard.raft.term())).take(REPORTED_LEADERS_MAX);
+    if let Some(connection) = peers.connection(to) {
+        connection.send_leader_report(&LeaderReport { node, cores, shards: shards.collect() });
     }
 }
 

@@ -6,31 +6,35 @@
 //! | has none (new, or from an earlier version) | its snapshot or first entries, then the members that respond |
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_wal::Disk;
 use coracle_wal::limits::READS_IN_FLIGHT_MAX;
 use futures_util::future::join_all;
 use thiserror::Error;
 
 use crate::client::remote::ask_for_layers;
-use crate::core::{Core, CoreConfig, OpenError};
+use crate::core::config::{CoreConfig, OpenError};
 use crate::env::Env;
 use crate::layers::detect::{self, Mismatch};
 use crate::layers::{Layer, LayerMap, stack};
 use crate::limits::{LAYER_SAMPLE_BYTES, LAYER_SAMPLE_CHUNKS, LAYER_SAMPLE_ENTRIES};
-use crate::log::run_of;
+use crate::log::{Storage, run_of};
 use crate::raft::{Entry, EntryKind};
+use crate::snapshot::SnapshotStore;
 use crate::state_machine::machine::{Machine, contain_panic};
+use crate::transport::manager::ConnectionManager;
 use crate::{CoreId, ShardId, StateMachine};
 
 /// A fallible factory for the state machine of a shard.
 pub type TryMachine<'a> = dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + 'a;
 
-/// Why [`Core::open_checked`] failed. The stored entries and snapshots are unchanged.
+/// Why [`Core::open_checked`](super::Core::open_checked) failed. The stored entries and snapshots
+/// are unchanged.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum CheckedOpenError {
-    /// An error that [`Core::open`] can also return.
+    /// An error that [`Core::open`](super::Core::open) can also return.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The factory returned an error or panicked.
@@ -43,9 +47,11 @@ pub enum CheckedOpenError {
     },
     /// A state machine has layers with which it would misread its shard.
     #[error(
-        "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the same order. To add \
-         sessions or timers to a shard that has data, use `Sessions::over_old_log` or `Timers::over_old_log` (in \
-         Python, `sessions=\"over_old_log\"`). Layers cannot be removed: copy the data to a new cluster instead",
+        "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the \
+         same order. To add sessions or timers to a shard that has data, use \
+         `Sessions::over_old_log` or `Timers::over_old_log` (in Python, \
+         `sessions=\"over_old_log\"`). Layers cannot be removed: copy the data to a new cluster \
+         instead",
         stack::describe(.layers)
     )]
     Layers {
@@ -71,25 +77,26 @@ pub struct CoreLayers {
     pub is_changed: bool,
 }
 
-impl<E: Env> Core<E> {
-    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the
-    /// state machines against the `recorded` ones. The core reports the layers to clients, and
-    /// fails proposals that a layer drops.
-    ///
-    /// # Errors
-    /// [`CheckedOpenError`].
-    pub async fn open_checked(
-        env: E,
-        disk: E::Disk,
-        config: CoreConfig,
-        factory: &TryMachine<'_>,
+/// The state machines of a core that is starting, and their layers.
+pub(super) struct Machines<'a> {
+    factory: &'a TryMachine<'a>,
+    /// The machines that no replica has taken yet.
+    made: RefCell<BTreeMap<ShardId, Machine>>,
+    current: LayerMap,
+    /// The layers of the shards that have no record to compare them with.
+    unrecorded: BTreeMap<ShardId, Vec<Layer>>,
+}
+
+impl<'a> Machines<'a> {
+    /// Creates the state machines, and compares their layers with the `recorded` ones.
+    pub(super) fn new(
+        config: &CoreConfig,
+        factory: &'a TryMachine<'a>,
         recorded: &LayerMap,
-    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
-        let is_hosted =
-            |id: &ShardId| CoreId::hosting(*id, config.shards, config.cores) == config.core;
+    ) -> Result<Self, CheckedOpenError> {
         let (mut made, mut current) = (BTreeMap::new(), LayerMap::default());
         let mut unrecorded = BTreeMap::new();
-        for shard in (0..config.shards).map(ShardId).filter(is_hosted) {
+        for shard in config.hosted_shards() {
             let machine = make(factory, shard)?;
             let layers = machine.layers();
             match recorded.get(shard) {
@@ -103,52 +110,48 @@ impl<E: Env> Core<E> {
             current.push(shard.0..=shard.0, layers);
             made.insert(shard, machine);
         }
+        Ok(Self { factory, made: RefCell::new(made), current, unrecorded })
+    }
 
-        let hosted: Vec<ShardId> = made.keys().copied().collect();
-        let made = RefCell::new(made);
-        // A shard needs a second machine if its snapshot turns out to be unreadable.
-        let machines =
-            |shard| made.borrow_mut().remove(&shard).map_or_else(|| make(factory, shard), Ok);
-        let mut core = Self::open_log(env, disk, config, &machines, Some(&current)).await?;
-        let checks = async {
-            core.check_data(&unrecorded).await?;
-            // The peer port is open by now, so of two nodes that start together at least one sees
-            // the other.
-            core.check_members(&unrecorded).await
-        };
-        if let Err(error) = checks.await {
-            core.close().await;
-            return Err(error);
-        }
-        core.finish_open().await;
+    pub(super) fn layers(&self) -> &LayerMap {
+        &self.current
+    }
 
+    /// Returns a shard's machine. A shard needs a second one if its snapshot is unreadable.
+    pub(super) fn take(&self, shard: ShardId) -> Result<Machine, CheckedOpenError> {
+        self.made.borrow_mut().remove(&shard).map_or_else(|| make(self.factory, shard), Ok)
+    }
+
+    /// Returns the layers to record. `refused` has the shards that rejected their snapshots.
+    pub(super) fn into_layers(
+        self,
+        config: &CoreConfig,
+        recorded: &LayerMap,
+        refused: &BTreeSet<ShardId>,
+    ) -> CoreLayers {
+        let current = self.current;
         let (mut record, mut is_changed) = (LayerMap::default(), false);
-        for shard in hosted {
-            let source = if core.refused.contains(&shard) { recorded } else { &current };
+        for shard in config.hosted_shards() {
+            let source = if refused.contains(&shard) { recorded } else { &current };
             if let Some(layers) = source.get(shard) {
                 record.push(shard.0..=shard.0, layers);
                 is_changed |= recorded.get(shard) != Some(layers);
             }
         }
-        Ok((core, CoreLayers { current, record, is_changed }))
-    }
-
-    /// Closes a core that has not run.
-    pub async fn close(self) {
-        self.commands.stop.cancel();
-        self.commands.refuse_all();
-        self.manager.close();
-        self.storage.wal().close().await;
+        CoreLayers { current, record, is_changed }
     }
 
     /// Looks for evidence that shards without a record were written with other layers.
-    async fn check_data(
+    pub(super) async fn check_data<E: Env>(
         &self,
-        unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
+        env: &E,
+        storage: &Storage<E::Disk>,
+        store: &SnapshotStore<E::Disk>,
+        refused: &BTreeSet<ShardId>,
     ) -> Result<(), CheckedOpenError> {
         let mut without_snapshot = Vec::new();
-        for (&shard, layers) in unrecorded {
-            let Some(found) = self.layers_in_snapshot(shard).await else {
+        for (&shard, layers) in &self.unrecorded {
+            let Some(found) = layers_in_snapshot(store, shard).await else {
                 without_snapshot.push(shard);
                 continue;
             };
@@ -158,19 +161,19 @@ impl<E: Env> Core<E> {
             // A wrapper may put chunks of its own first, so a missing layer counts only if the
             // machine agrees.
             let missing = layers.iter().find(|layer| layer.is_strict() && !found.contains(layer));
-            if let Some(layer) = missing.filter(|_| self.refused.contains(&shard)) {
+            if let Some(layer) = missing.filter(|_| refused.contains(&shard)) {
                 let evidence = format!("its snapshot was written without {layer}");
                 return Err(mismatch(shard, layers, evidence));
             }
         }
-        for (shard, entries) in self.first_entries(without_snapshot).await {
-            let layers = &unrecorded[&shard];
+        for (shard, entries) in first_entries(env, storage, without_snapshot).await {
+            let layers = &self.unrecorded[&shard];
             let payloads = entries.iter().map(|entry| (entry.index, entry.payload.clone()));
             let evidence = match detect::in_log(layers, payloads.collect()) {
                 Some(Mismatch::Uses(layer)) => uses("log", layer),
                 Some(Mismatch::Lacks(layer, index)) => format!(
-                    "its log was written without {layer} (entry {index}; if a wrapper of yours translates the payloads, \
-                     write `layers.toml` as the guide describes)"
+                    "its log was written without {layer} (entry {index}; if a wrapper of yours \
+                     translates the payloads, write `layers.toml` as the guide describes)"
                 ),
                 None => continue,
             };
@@ -181,16 +184,18 @@ impl<E: Env> Core<E> {
 
     /// Compares shards without a record with the members that respond. Only core 0 does this, and
     /// it asks core 0 of each peer, because those two share shards for any core counts.
-    async fn check_members(
+    pub(super) async fn check_members<E: Env>(
         &self,
-        unrecorded: &BTreeMap<ShardId, Vec<Layer>>,
+        env: &E,
+        config: &CoreConfig,
+        manager: &ConnectionManager,
     ) -> Result<(), CheckedOpenError> {
-        let (env, config) = (&self.env, &self.config);
+        let unrecorded = &self.unrecorded;
         if config.core != CoreId(0) || unrecorded.is_empty() {
             return Ok(());
         }
         let others = config.members.iter().filter(|member| member.id != config.node);
-        let others = others.filter_map(|member| self.manager.address(member.id, CoreId(0)));
+        let others = others.filter_map(|member| manager.address(member.id, CoreId(0)));
         let addresses: Vec<String> = others.chain(config.join.clone()).collect();
         let answers = join_all(addresses.iter().map(|address| ask_for_layers(env, address))).await;
         for (address, map) in addresses.iter().zip(answers) {
@@ -207,58 +212,63 @@ impl<E: Env> Core<E> {
         }
         Ok(())
     }
+}
 
-    /// Returns the layers that the newest snapshot of a shard starts with, or `None` without a
-    /// readable snapshot.
-    async fn layers_in_snapshot(&self, shard: ShardId) -> Option<Vec<Layer>> {
-        let store = &self.snapshots.store;
-        let mut chunks = store.reader(store.newest(shard)?.id).await.ok()?.sequential(0);
-        let mut found = Vec::new();
-        for _ in 0..LAYER_SAMPLE_CHUNKS {
-            let Some(piece) = chunks.next().await else { break };
-            found.extend(Layer::of_magic(piece.ok()?.bytes()));
-            if found.is_empty() {
-                break;
-            }
+/// Returns the layers that the newest snapshot of a shard starts with, or `None` without a
+/// readable snapshot.
+async fn layers_in_snapshot<D: Disk>(
+    store: &SnapshotStore<D>,
+    shard: ShardId,
+) -> Option<Vec<Layer>> {
+    let mut chunks = store.reader(store.newest(shard)?.id).await.ok()?.sequential(0);
+    let mut found = Vec::new();
+    for _ in 0..LAYER_SAMPLE_CHUNKS {
+        let Some(piece) = chunks.next().await else { break };
+        found.extend(Layer::of_magic(piece.ok()?.bytes()));
+        if found.is_empty() {
+            break;
         }
-        Some(found)
     }
+    Some(found)
+}
 
-    /// Reads the first entries of these shards in one bounded pass over the log.
-    async fn first_entries(&self, shards: Vec<ShardId>) -> BTreeMap<ShardId, Vec<Entry>> {
-        let index = self.storage.index();
-        let mut samples: BTreeMap<_, _> = shards.into_iter().map(|id| (id, Vec::new())).collect();
-        let starts = samples.keys().filter_map(|shard| index.shard(*shard)?.runs.oldest());
-        let Some(from) = starts.min() else { return samples };
-        let end = self.storage.wal().durable();
-        let mut reader = self.storage.wal().reader(from).ahead(READS_IN_FLIGHT_MAX);
-        let mut bytes = 0;
-        while let Ok(Some(batch)) = reader.next().await {
-            for record in batch.records() {
-                bytes += record.payload.len();
-                let shard = ShardId(record.stream);
-                if let Some(sample) = samples.get_mut(&shard)
-                    && sample.len() < LAYER_SAMPLE_ENTRIES
-                    && let Some(run) = run_of(&record).filter(|run| run.kind() == EntryKind::Normal)
-                    && let Some(log) = index.shard(shard)
-                {
-                    for entry in run.entries().filter(|it| log.is_live(it.index, it.term)) {
-                        let is_new =
-                            sample.last().is_none_or(|last: &Entry| last.index < entry.index);
-                        if is_new && sample.len() < LAYER_SAMPLE_ENTRIES {
-                            // A slice would keep the whole read buffer alive.
-                            sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
-                        }
+/// Reads the first entries of these shards in one bounded pass over the log.
+async fn first_entries<E: Env>(
+    env: &E,
+    storage: &Storage<E::Disk>,
+    shards: Vec<ShardId>,
+) -> BTreeMap<ShardId, Vec<Entry>> {
+    let index = storage.index();
+    let mut samples: BTreeMap<_, _> = shards.into_iter().map(|id| (id, Vec::new())).collect();
+    let starts = samples.keys().filter_map(|shard| index.shard(*shard)?.runs.oldest());
+    let Some(from) = starts.min() else { return samples };
+    let end = storage.wal().durable();
+    let mut reader = storage.wal().reader(from).ahead(READS_IN_FLIGHT_MAX);
+    let mut bytes = 0;
+    while let Ok(Some(batch)) = reader.next().await {
+        for record in batch.records() {
+            bytes += record.payload.len();
+            let shard = ShardId(record.stream);
+            if let Some(sample) = samples.get_mut(&shard)
+                && sample.len() < LAYER_SAMPLE_ENTRIES
+                && let Some(run) = run_of(&record).filter(|run| run.kind() == EntryKind::Normal)
+                && let Some(log) = index.shard(shard)
+            {
+                for entry in run.entries().filter(|it| log.is_live(it.index, it.term)) {
+                    let is_new = sample.last().is_none_or(|last: &Entry| last.index < entry.index);
+                    if is_new && sample.len() < LAYER_SAMPLE_ENTRIES {
+                        // A slice would keep the whole read buffer alive.
+                        sample.push(Entry { payload: entry.payload.to_vec().into(), ..entry });
                     }
                 }
             }
-            if batch.next >= end || bytes >= LAYER_SAMPLE_BYTES {
-                break;
-            }
-            self.env.yield_now().await;
         }
-        samples
+        if batch.next >= end || bytes >= LAYER_SAMPLE_BYTES {
+            break;
+        }
+        env.yield_now().await;
     }
+    samples
 }
 
 fn make(factory: &TryMachine<'_>, shard: ShardId) -> Result<Machine, CheckedOpenError> {

@@ -14,40 +14,100 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::client::events::{ClusterEvent, changes_of_members};
-use crate::core::Core;
+use crate::client::events::changes_of_members;
+use crate::core::config::CoreConfig;
+use crate::core::decommission::{Decommission, non_member};
+use crate::core::peers::Peers;
+use crate::core::publisher::Publisher;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::identity::{ClusterIdentity, Phase};
-use crate::raft::{self, Role};
+use crate::log::Storage;
+use crate::raft::membership::Reconfiguration;
+use crate::raft::{self, ReconfigureRefusal, Role};
 use crate::replica::Replica;
+use crate::snapshot::SnapshotStore;
+use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerConnection;
+use crate::transport::manager::ConnectionManager;
 use crate::transport::members::MemberRecord;
 use crate::transport::view::{MemberStatus, MemberUpdate};
-use crate::{CoreId, NodeId, QueryError};
+use crate::{CoreId, NodeId, QueryError, ShardId};
 
 fn is_founding(identity: Option<ClusterIdentity>) -> bool {
     identity.is_some_and(|own| own.phase == Phase::Founding)
 }
 
-impl<E: Env> Core<E> {
+/// The membership state of a core.
+pub(super) struct Membership<E> {
+    env: E,
+    node: NodeId,
+    core: CoreId,
+    cluster: Rc<Cluster>,
+    manager: Rc<ConnectionManager>,
+    decommission: Decommission,
+    /// Whether the member table must be resent at the next tick because a connection's queue was
+    /// full.
+    is_table_unsent: bool,
+    /// Whether the membership thread has been notified that no replica of this core is blank.
+    formed: bool,
+}
+
+/// The work that remains after [`Membership::update`].
+pub(super) struct Updated {
+    /// The reason to halt all replicas, if the update has fenced this node.
+    pub(super) fence: Option<String>,
+    /// The nodes whose addresses have changed, for [`Membership::reconnect`].
+    pub(super) moved: Vec<NodeId>,
+}
+
+impl<E: Env> Membership<E> {
+    pub(super) fn new(
+        env: E,
+        config: &CoreConfig,
+        cluster: Rc<Cluster>,
+        manager: Rc<ConnectionManager>,
+    ) -> Self {
+        let decommission = Decommission::new(&config.book, env.now());
+        let (node, core) = (config.node, config.core);
+        Self {
+            env,
+            node,
+            core,
+            cluster,
+            manager,
+            decommission,
+            is_table_unsent: false,
+            formed: false,
+        }
+    }
+
     /// Handles a change of the member table or the cluster identity.
-    pub(crate) fn on_members(&mut self, update: Arc<MemberUpdate>) {
+    pub(super) fn update(
+        &mut self,
+        update: Arc<MemberUpdate>,
+        store: &SnapshotStore<E::Disk>,
+        replicas: &mut ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) -> Updated {
         let MemberUpdate { identity, book: table, members } = Arc::unwrap_or_clone(update);
-        let members = self.keep_counted(&table, members);
+        let now = self.env.now();
+        let members =
+            self.decommission.on_member_table(&table, members, now, &self.cluster.view.borrow());
         let known = self.cluster.member_table.replace(table.clone());
-        if self.config.core == CoreId(0) {
+        if self.core == CoreId(0) {
             let events = changes_of_members(&known, &table);
-            events.into_iter().for_each(|event| self.subscribers.tell(|| event));
+            events.into_iter().for_each(|event| publisher.notify(|| event));
         }
         let before = self.cluster.identity.replace(identity);
         if before != identity {
             self.manager.identity_changed();
             let settled = identity.filter(|own| own.settled).map(|own| own.uuid);
-            if let Err(error) = self.snapshots.store.set_cluster(settled) {
-                tracing::error!(core = %self.config.core, "{error}");
+            if let Err(error) = store.set_cluster(settled) {
+                tracing::error!(core = %self.core, "{error}");
             }
             if is_founding(identity) && !is_founding(before) {
-                (0..self.shards.len()).for_each(|at| self.step(at, raft::Event::Founding));
+                (0..replicas.len()).for_each(|slot| replicas.step(slot, raft::Event::Founding));
             }
         }
         let moved = self.cluster.view.borrow_mut().take_members(members);
@@ -58,73 +118,100 @@ impl<E: Env> Core<E> {
         if known.stage() != table.stage() {
             self.manager.stage_changed();
         }
-        if let (None, Some(fence)) = (known.fence(), table.fence()) {
+        let fence = table.fence().filter(|_| known.fence().is_none()).map(|it| it.to_string());
+        if fence.is_some() {
             // Without peers, this core cannot learn of a leader to redirect clients to.
             self.manager.close();
-            let reason = fence.to_string();
-            (0..self.shards.len()).for_each(|at| self.halt(at, &reason));
         }
-        self.manager.take_members(&self.env, &moved);
-        let connections: Vec<Rc<PeerConnection>> = self.connections.values().cloned().collect();
-        connections.iter().for_each(|connection| self.send_member_table(connection));
+        Updated { fence, moved }
     }
 
-    /// During cluster bootstrap, reports when no replica of this core is blank any more. After
-    /// that, a blank replica has lost its data.
-    pub(crate) fn watch_founding(&mut self) {
-        if !is_founding(self.cluster.identity.get()) || self.formed {
-            return;
-        }
-        // Wait for durability. Otherwise a crash could leave a replica blank again although it has
-        // lost no data.
-        let durable = self.storage.wal().durable();
-        let is_stored = |shard: &Replica| {
-            let stored = self.storage.index().shard(shard.id).and_then(|own| own.hard_state_at());
-            shard.raft.voting_status().is_some() && stored.is_some_and(|at| at < durable)
-        };
-        if self.shards.iter().all(is_stored) {
-            self.formed = self.cluster.tell_formed(self.config.core);
-        }
+    /// Adjusts the connections to an updated member table, and sends the table to peers.
+    pub(super) fn reconnect(&mut self, moved: &[NodeId], peers: &Peers<E>) {
+        self.manager.take_members(&self.env, moved);
+        peers.connections().for_each(|connection| self.send_member_table(connection));
     }
 
     /// Sends the member table over a connection if both ends are core 0.
-    pub(crate) fn send_member_table(&mut self, connection: &PeerConnection) {
-        let between_first = self.config.core == CoreId(0) && connection.peer.core == CoreId(0);
+    pub(super) fn send_member_table(&mut self, connection: &PeerConnection) {
+        let between_first = self.core == CoreId(0) && connection.peer.core == CoreId(0);
         let table = self.cluster.member_table.borrow().clone();
         if between_first
             && !table.is_empty()
             && !connection.send_members(self.cluster.identity.get(), &table)
         {
-            self.member_table_unsent = true;
+            self.is_table_unsent = true;
         }
     }
 
-    /// Closes the connections of removed members, and resends the member table if a connection's
-    /// queue was full. Called on each tick.
-    pub(crate) fn maintain_members(&mut self) {
-        self.manager.close_removed(self.env.now());
-        self.decommission(self.env.now());
-        if std::mem::take(&mut self.member_table_unsent) {
-            let connections: Vec<Rc<PeerConnection>> = self.connections.values().cloned().collect();
-            connections.iter().for_each(|connection| self.send_member_table(connection));
+    /// Removes decommissioned nodes from the shards led here, closes the connections that they no
+    /// longer need, and resends the member table if a connection's queue was full. Called on each
+    /// tick.
+    pub(super) fn maintain(
+        &mut self,
+        config: &CoreConfig,
+        storage: &Storage<E::Disk>,
+        peers: &Peers<E>,
+        replicas: &mut ReplicaSet<E>,
+    ) {
+        let now = self.env.now();
+        self.manager.close_removed(now);
+        if self.decommission.begin_check(now, config) {
+            if self.decommission.prune_view(&mut self.cluster.view.borrow_mut()) {
+                self.manager.take_members(&self.env, &[]);
+            }
+            if storage.is_accepting() {
+                self.decommission.remove_from_shards(now, config, replicas);
+            }
+        }
+        if std::mem::take(&mut self.is_table_unsent) {
+            peers.connections().for_each(|connection| self.send_member_table(connection));
         }
     }
 
-    /// Publishes a shard's new configuration.
-    pub(crate) fn publish_replicas(&mut self, at: usize) {
-        let shard = self.shards[at].id;
-        let configuration = self.shards[at].raft.configuration().clone();
-        let nodes = configuration.members();
-        self.send_replicas(shard, &nodes);
-        self.cluster.view.borrow_mut().replicas.note(shard, nodes);
-        self.subscribers.tell(|| ClusterEvent::Members { shard, configuration });
+    /// During cluster bootstrap, reports when no replica of this core is blank any more. After
+    /// that, a blank replica has lost its data.
+    pub(super) fn check_formed(&mut self, storage: &Storage<E::Disk>, replicas: &[Replica]) {
+        if !is_founding(self.cluster.identity.get()) || self.formed {
+            return;
+        }
+        // Wait for durability. Otherwise a crash could leave a replica blank again although it has
+        // lost no data.
+        let durable = storage.wal().durable();
+        let is_stored = |shard: &Replica| {
+            let stored = storage.index().shard(shard.id).and_then(|own| own.hard_state_at());
+            shard.raft.voting_status().is_some() && stored.is_some_and(|lsn| lsn < durable)
+        };
+        if replicas.iter().all(is_stored) {
+            self.formed = self.cluster.tell_formed(self.core);
+        }
+    }
+
+    /// Refuses a change that adds a node that is not a cluster member, because it would be
+    /// unreachable.
+    pub(super) fn check_change(
+        &self,
+        shard: &Replica,
+        change: &Reconfiguration,
+    ) -> Result<(), ReconfigureRefusal> {
+        let table = self.cluster.member_table.borrow();
+        let is_member = |node| table.get(node).is_some_and(|record| !record.removed);
+        // Membership cannot be checked without a member table.
+        if shard.raft.role() == Role::Leader
+            && !table.is_empty()
+            && let Some(node) = non_member(shard.raft.configuration(), change, is_member)
+        {
+            sometimes!(stranger_refused);
+            return Err(ReconfigureRefusal::NotAMember { node });
+        }
+        Ok(())
     }
 
     /// Returns the error for a stale or bounded read if the replica has left its shard or its node
     /// has left the cluster, because its state no longer advances. Returns `None` if the replica
     /// may serve the read.
-    pub(crate) fn has_left(&self, at: usize) -> Option<QueryError> {
-        let (own, shard) = (self.config.node, &self.shards[at]);
+    pub(super) fn has_left(&self, shard: &Replica) -> Option<QueryError> {
+        let own = self.node;
         let configuration = shard.raft.configuration();
         let without = !configuration.is_member(own) && shard.raft.is_configuration_committed();
         // A leader has the newest state, and may be the last voter.
@@ -142,8 +229,15 @@ impl<E: Env> Core<E> {
         Some(QueryError::NotLeader { shard: shard.id, leader })
     }
 
+    /// Returns the remote leader of a shard whose local replica is not running.
+    pub(super) fn leader_elsewhere(&self, shard: ShardId) -> Option<NodeId> {
+        let view = self.cluster.view.borrow();
+        let (_, leader) = view.leaders.get(shard.0 as usize)?;
+        leader.filter(|leader| *leader != self.node)
+    }
+
     /// Returns the member table, with each node's core count and liveness as seen by this core.
-    pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
+    pub(super) fn member_statuses(&self) -> Vec<MemberStatus> {
         let (table, view) = (self.cluster.member_table.borrow(), self.cluster.view.borrow());
         let status = |record: &MemberRecord| {
             let known = view.member(record.id);

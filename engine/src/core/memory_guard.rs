@@ -4,21 +4,25 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::client::handle::CoreHandle;
-use crate::core::Core;
+use crate::client::status::CoreCounters;
+use crate::core::config::CoreConfig;
+use crate::core::peers::Peers;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::{MEMORY_FULL_TIMEOUTS, MEMORY_RETRY_PAUSE, MEMORY_WARNING_PAUSE};
+use crate::log::Index;
 use crate::memory::{Budget, MemoryLimit};
 use crate::raft::Role;
 use crate::replica::Replica;
+use crate::transport::cluster::Cluster;
 use crate::{CoreId, LogIndex, NodeId};
 
 /// The state of the memory limit on one core.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryGuard {
+pub(super) struct MemoryGuard {
     /// The limit of this node. Peers may have one even if this node has none.
     limit: Option<MemoryLimit>,
-    /// The size that each state machine reported last, by position. Empty without a limit.
+    /// The size that each state machine reported last, by slot. Empty without a limit.
     sizes: Vec<u64>,
     /// The sum of `sizes`.
     used: u64,
@@ -42,7 +46,7 @@ pub(crate) struct MemoryGuard {
     /// When `replays` is checked next, and when it stops counting, so that a shard without a leader
     /// cannot block others.
     replay_times: (Duration, Duration),
-    /// Positions of the replicas that have deferred proposals, possibly repeated.
+    /// Slots of the replicas that have deferred proposals, possibly repeated.
     waiting: Vec<usize>,
     /// The time and the count of applied entries when deferred proposals were last retried.
     retried: (Duration, u64),
@@ -60,14 +64,14 @@ struct Room {
 
 #[derive(Debug)]
 struct Reservation {
-    at: usize,
+    slot: usize,
     last: LogIndex,
     growth: u64,
 }
 
 impl Reservation {
     fn is_settled(&self, shards: &[Replica]) -> bool {
-        let shard = &shards[self.at];
+        let shard = &shards[self.slot];
         shard.applied() >= self.last
             || shard.raft.role() != Role::Leader
             || shard.halted().is_some()
@@ -103,11 +107,11 @@ impl MemoryGuard {
         }
     }
 
-    fn reserve(&mut self, at: usize, last: LogIndex, growth: u64) {
+    fn reserve(&mut self, slot: usize, last: LogIndex, growth: u64) {
         if growth > 0 {
             self.admitted = self.admitted.wrapping_add(growth);
             self.reserved = self.reserved.saturating_add(growth);
-            self.reservations.push_back(Reservation { at, last, growth });
+            self.reservations.push_back(Reservation { slot, last, growth });
         }
     }
 
@@ -137,11 +141,170 @@ impl MemoryGuard {
     }
 
     fn may_warn(&mut self, now: Duration) -> bool {
-        let is_due = self.warned_at.is_none_or(|at| now >= at + MEMORY_WARNING_PAUSE);
+        let is_due = self.warned_at.is_none_or(|warned| now >= warned + MEMORY_WARNING_PAUSE);
         if is_due {
             self.warned_at = Some(now);
         }
         is_due
+    }
+
+    /// Counts this core's state machines towards `limit`.
+    pub(super) fn set_limit(
+        &mut self,
+        limit: MemoryLimit,
+        now: Duration,
+        config: &CoreConfig,
+        index: &Index,
+        replicas: &[Replica],
+    ) {
+        self.end_replays(|_| true);
+        for (slot, shard) in replicas.iter().enumerate() {
+            let runs = index.shard(shard.id).into_iter().flat_map(|it| it.runs.iter().rev());
+            let unapplied = runs.take_while(|run| run.last > shard.applied());
+            let growth = unapplied.map(|run| run.live_bytes()).sum();
+            if growth > 0 {
+                limit.record_unreplayed(0, growth);
+                self.replays.push(Reservation { slot, last: shard.raft.last_index(), growth });
+            }
+        }
+
+        self.replay_times = (now, now + MEMORY_FULL_TIMEOUTS * config.election_timeout);
+        if let Some(old) = self.limit.replace(limit) {
+            old.record(std::mem::take(&mut self.published), 0);
+        }
+        self.sizes.resize(replicas.len(), 0);
+        replicas.iter().enumerate().for_each(|(slot, shard)| self.measure(slot, shard));
+        self.publish();
+    }
+
+    /// Updates the size of a replica that may have changed.
+    pub(super) fn measure(&mut self, slot: usize, shard: &Replica) {
+        if let Some(size) = self.sizes.get_mut(slot)
+            && let Some(after) = shard.memory_bytes()
+        {
+            let before = std::mem::replace(size, after);
+            self.used = self.used.wrapping_sub(before).wrapping_add(after);
+        }
+    }
+
+    /// Collects the headroom that peers have reported, and expires the reports of silent peers.
+    pub(super) fn collect_rooms<E: Env>(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        cluster: &Cluster,
+        peers: &Peers<E>,
+    ) {
+        let own = (config.node, self.limit.as_ref().and_then(MemoryLimit::room));
+        let reported = peers.connections().filter_map(|connection| {
+            connection.memory_room.take().map(|room| (connection.peer.node, room))
+        });
+        for (node, bytes) in reported.chain([own]) {
+            let room = |bytes| Room { bytes, received: now, admitted: self.admitted };
+            match bytes.map(room) {
+                Some(room) => self.rooms.insert(node, room),
+                None => self.rooms.remove(&node),
+            };
+        }
+        // A full node that restarts would have to apply whatever is written in its absence.
+        let timeout = config.election_timeout;
+        self.rooms.retain(|_, room| {
+            let timeouts = if room.bytes == 0 { MEMORY_FULL_TIMEOUTS } else { 1 };
+            now.saturating_sub(room.received) <= timeouts * timeout
+        });
+        self.tightest = self.tightest_of(|_| true);
+        if self.tightest.is_some() {
+            let view = cluster.view.borrow();
+            self.cores = view.members.iter().map(|it| u64::from(it.cores.unwrap_or(1))).sum();
+        }
+    }
+
+    /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
+    pub(super) fn submit(
+        &mut self,
+        slot: usize,
+        shard: &mut Replica,
+        now: Duration,
+        counters: &mut CoreCounters,
+    ) {
+        let Some(tightest) = self.tightest.filter(|_| shard.is_about_to_append()) else {
+            return shard.submit(now, counters);
+        };
+        let is_behind = shard.has_uncounted_entries();
+        let available = if is_behind { 0 } else { self.budget(tightest).available() };
+        let (mut growth, mut deferred) = (0, None);
+        if let Some(all) = shard.growth_within(available) {
+            growth = all;
+        } else if let Some(room) =
+            self.tightest_of(|node| shard.raft.configuration().is_member(node))
+        {
+            let mut budget = self.budget(room);
+            if is_behind {
+                budget.exhaust();
+            }
+            let admission = shard.admit(budget, counters);
+            (growth, deferred) = (admission.growth, admission.deferred);
+            if admission.refused_any && self.may_warn(now) {
+                let nodes = self.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);
+                let nodes: Vec<u64> = nodes.map(|(node, _)| node.0).collect();
+                tracing::warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the \
+                    memory limit of a node");
+            }
+        }
+        shard.submit(now, counters);
+        self.reserve(slot, shard.raft.log().last_index(), growth);
+        if let Some(deferred) = deferred {
+            shard.resume(deferred);
+            self.waiting.push(slot);
+        }
+    }
+
+    /// Ends a turn: publishes this core's usage, and returns the node's headroom for its peers.
+    pub(super) fn settle(
+        &mut self,
+        now: Duration,
+        core: CoreId,
+        replicas: &[Replica],
+    ) -> Option<u64> {
+        self.publish();
+        self.release(replicas);
+        if let (check_at, end) = self.replay_times
+            && !self.replays.is_empty()
+            && now >= check_at
+        {
+            self.replay_times.0 = now + MEMORY_RETRY_PAUSE;
+            self.end_replays(|replay| {
+                let shard = &replicas[replay.slot];
+                now >= end || shard.applied() >= replay.last.min(shard.raft.last_index())
+            });
+        }
+        let room = self.limit.as_ref().and_then(MemoryLimit::room);
+        if room == Some(0) && core == CoreId(0) && self.may_warn(now) {
+            let limit = self.limit.as_ref().map(MemoryLimit::bytes);
+            tracing::warn!(
+                limit,
+                "this node has reached its memory limit: delete data or raise the limit"
+            );
+        }
+        room
+    }
+
+    /// Schedules the replicas with deferred proposals, if entries were applied or time has passed.
+    pub(super) fn retry_deferred<E: Env>(
+        &mut self,
+        now: Duration,
+        counters: &CoreCounters,
+        replicas: &mut ReplicaSet<E>,
+    ) {
+        let (retried_at, applied) = self.retried;
+        let is_due = applied != counters.applied || now >= retried_at + MEMORY_RETRY_PAUSE;
+        if is_due && !self.waiting.is_empty() {
+            self.retried = (now, counters.applied);
+            let mut waiting = std::mem::take(&mut self.waiting);
+            // The first replica may take the whole share, so they take turns.
+            waiting.rotate_left(1);
+            waiting.into_iter().for_each(|slot| replicas.touch(slot));
+        }
     }
 }
 
@@ -151,152 +314,5 @@ impl Drop for MemoryGuard {
         self.end_replays(|_| true);
         self.used = 0;
         self.publish();
-    }
-}
-
-impl CoreHandle {
-    /// Returns the memory limit of the node, if it was started with one.
-    #[must_use]
-    pub fn memory_limit(&self) -> Option<MemoryLimit> {
-        self.commands().memory_limit.borrow().clone()
-    }
-}
-
-impl<E: Env> Core<E> {
-    /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
-    /// same limit.
-    pub fn limit_memory(&mut self, limit: MemoryLimit) {
-        self.commands.memory_limit.replace(Some(limit.clone()));
-        self.memory.end_replays(|_| true);
-        for (at, shard) in self.shards.iter().enumerate() {
-            let runs = self
-                .storage
-                .index()
-                .shard(shard.id)
-                .into_iter()
-                .flat_map(|it| it.runs.iter().rev());
-            let unapplied = runs.take_while(|run| run.last > shard.applied());
-            let growth = unapplied.map(|run| run.live_bytes()).sum();
-            if growth > 0 {
-                limit.record_unreplayed(0, growth);
-                self.memory.replays.push(Reservation { at, last: shard.raft.last_index(), growth });
-            }
-        }
-        let now = self.env.now();
-        self.memory.replay_times = (now, now + MEMORY_FULL_TIMEOUTS * self.config.election_timeout);
-        if let Some(old) = self.memory.limit.replace(limit) {
-            old.record(std::mem::take(&mut self.memory.published), 0);
-        }
-        self.memory.sizes.resize(self.shards.len(), 0);
-        (0..self.shards.len()).for_each(|at| self.measure_memory(at));
-        self.memory.publish();
-    }
-
-    /// Updates the size of a replica that may have changed.
-    pub(crate) fn measure_memory(&mut self, at: usize) {
-        if let Some(size) = self.memory.sizes.get_mut(at)
-            && let Some(after) = self.shards[at].memory_bytes()
-        {
-            let before = std::mem::replace(size, after);
-            self.memory.used = self.memory.used.wrapping_sub(before).wrapping_add(after);
-        }
-    }
-
-    /// Collects the headroom that peers have reported, and expires the reports of silent peers.
-    pub(crate) fn collect_memory_rooms(&mut self, now: Duration) {
-        let guard = &mut self.memory;
-        let own = (self.config.node, guard.limit.as_ref().and_then(MemoryLimit::room));
-        let reported = self.connections.iter().filter_map(|(peer, connection)| {
-            connection.memory_room.take().map(|room| (peer.node, room))
-        });
-        for (node, bytes) in reported.chain([own]) {
-            let room = |bytes| Room { bytes, received: now, admitted: guard.admitted };
-            match bytes.map(room) {
-                Some(room) => guard.rooms.insert(node, room),
-                None => guard.rooms.remove(&node),
-            };
-        }
-        // A full node that restarts would have to apply whatever is written in its absence.
-        let timeout = self.config.election_timeout;
-        guard.rooms.retain(|_, room| {
-            let timeouts = if room.bytes == 0 { MEMORY_FULL_TIMEOUTS } else { 1 };
-            now.saturating_sub(room.received) <= timeouts * timeout
-        });
-        guard.tightest = guard.tightest_of(|_| true);
-        if guard.tightest.is_some() {
-            let view = self.cluster.view.borrow();
-            guard.cores = view.members.iter().map(|it| u64::from(it.cores.unwrap_or(1))).sum();
-        }
-    }
-
-    /// Submits the requests of a replica to Raft, as far as the memory of the shard's nodes allows.
-    pub(crate) fn submit_within_memory(&mut self, at: usize, now: Duration) {
-        let (guard, shard) = (&mut self.memory, &mut self.shards[at]);
-        let Some(tightest) = guard.tightest.filter(|_| shard.is_about_to_append()) else {
-            return shard.submit(now, &mut self.counters);
-        };
-        let is_behind = shard.has_uncounted_entries();
-        let available = if is_behind { 0 } else { guard.budget(tightest).available() };
-        let (mut growth, mut deferred) = (0, None);
-        if let Some(all) = shard.growth_within(available) {
-            growth = all;
-        } else if let Some(room) =
-            guard.tightest_of(|node| shard.raft.configuration().is_member(node))
-        {
-            let mut budget = guard.budget(room);
-            if is_behind {
-                budget.exhaust();
-            }
-            let admission = shard.admit(budget, &mut self.counters);
-            (growth, deferred) = (admission.growth, admission.deferred);
-            if admission.refused_any && guard.may_warn(now) {
-                let nodes = guard.rooms.iter().filter(|(_, other)| other.bytes == room.bytes);
-                let nodes: Vec<u64> = nodes.map(|(node, _)| node.0).collect();
-                tracing::warn!(shard = %shard.id, ?nodes, "writes are refused: they exceed the memory limit of a node");
-            }
-        }
-        shard.submit(now, &mut self.counters);
-        guard.reserve(at, shard.raft.log().last_index(), growth);
-        if let Some(deferred) = deferred {
-            shard.resume(deferred);
-            guard.waiting.push(at);
-        }
-    }
-
-    /// Ends a turn: publishes this core's usage, reports the node's headroom to peers, and retries
-    /// deferred proposals.
-    pub(crate) fn settle_memory(&mut self, now: Duration) {
-        let guard = &mut self.memory;
-        guard.publish();
-        guard.release(&self.shards);
-        if let (check_at, end) = guard.replay_times
-            && !guard.replays.is_empty()
-            && now >= check_at
-        {
-            guard.replay_times.0 = now + MEMORY_RETRY_PAUSE;
-            guard.end_replays(|replay| {
-                let shard = &self.shards[replay.at];
-                now >= end || shard.applied() >= replay.last.min(shard.raft.last_index())
-            });
-        }
-        let room = guard.limit.as_ref().and_then(MemoryLimit::room);
-        if room == Some(0) && self.config.core == CoreId(0) && guard.may_warn(now) {
-            let limit = guard.limit.as_ref().map(MemoryLimit::bytes);
-            tracing::warn!(
-                limit,
-                "this node has reached its memory limit: delete data or raise the limit"
-            );
-        }
-        if self.liveness.note_memory_room(room) && !self.failed {
-            self.liveness.send_heartbeats(&self.connections, now, self.config.heartbeat_interval);
-        }
-        let (retried_at, applied) = guard.retried;
-        let is_due = applied != self.counters.applied || now >= retried_at + MEMORY_RETRY_PAUSE;
-        if is_due && !guard.waiting.is_empty() {
-            guard.retried = (now, self.counters.applied);
-            let mut waiting = std::mem::take(&mut guard.waiting);
-            waiting.rotate_left(1); // the first replica may take the whole share, so they take turns
-            waiting.into_iter().for_each(|at| self.touch(at));
-        }
     }
 }

@@ -7,7 +7,14 @@ use std::collections::BTreeMap;
 
 use coracle_wal::Lsn;
 
-use crate::core::Core;
+use crate::client::command_queue::CommandQueue;
+use crate::client::mailbox::Mailbox;
+use crate::core::config::CoreConfig;
+use crate::core::event_queue::EventQueue;
+use crate::core::log::CoreLog;
+use crate::core::peers::Peers;
+use crate::core::replicas::ReplicaSet;
+use crate::core::snapshots::Snapshots;
 use crate::env::Env;
 use crate::limits::Limits;
 use crate::raft::Raft;
@@ -46,9 +53,9 @@ pub struct CoreView<'a> {
     pub disk: (u64, u64),
     /// Replicas that failed to start, with the reason.
     pub lost: &'a BTreeMap<ShardId, String>,
-    pub(crate) shards: &'a [Replica],
+    shards: &'a [Replica],
     /// `None` stands for all shards.
-    pub(crate) touched: Option<&'a [usize]>,
+    touched: Option<&'a [usize]>,
 }
 
 impl std::fmt::Debug for CoreView<'_> {
@@ -61,12 +68,39 @@ impl std::fmt::Debug for CoreView<'_> {
 }
 
 impl<'a> CoreView<'a> {
+    pub(super) fn new<E: Env>(
+        config: &'a CoreConfig,
+        faults: u64,
+        queues: Queues,
+        log: &CoreLog<E>,
+        snapshots: &Snapshots<E>,
+        replicas: &'a ReplicaSet<E>,
+        touched: Option<&'a [usize]>,
+    ) -> Self {
+        let wal = log.storage.wal();
+        Self {
+            node: config.node,
+            core: config.core,
+            failed: log.has_failed(),
+            faults,
+            limits: &config.limits,
+            queues,
+            durable: wal.durable(),
+            appended: log.storage.appended(),
+            memory: (log.storage.memory_bytes(), config.tiers.log_memory_bytes),
+            disk: (wal.disk_bytes() + snapshots.store.disk_bytes(), log.disk_share.most()),
+            lost: &replicas.failed().reasons,
+            shards: replicas,
+            touched,
+        }
+    }
+
     /// Returns the shards that the turn touched.
     pub fn touched(&self) -> impl Iterator<Item = ShardView<'a>> {
         let shards = self.shards;
         let all = if self.touched.is_none() { 0..shards.len() } else { 0..0 };
         let touched = self.touched.unwrap_or_default().iter().copied();
-        touched.chain(all).filter_map(|at| shards.get(at)).map(ShardView)
+        touched.chain(all).filter_map(|slot| shards.get(slot)).map(ShardView)
     }
 
     /// Returns all shards of the core.
@@ -98,6 +132,32 @@ pub struct Queues {
     pub promises: usize,
     /// Bytes appended to the log and not durable.
     pub backlog_bytes: usize,
+}
+
+impl Queues {
+    pub(super) fn measure<E: Env>(
+        commands: &CommandQueue,
+        mailbox: &Mailbox,
+        events: &EventQueue,
+        peers: &Peers<E>,
+        log: &CoreLog<E>,
+    ) -> Self {
+        let (requests, request_bytes) = commands.waiting();
+        let (frames, frame_bytes) = events.frames();
+        let (groups_refused, promises) = log.storage.waiting();
+        Self {
+            requests,
+            request_bytes,
+            frames,
+            frame_bytes,
+            letters: mailbox.len(),
+            link_bytes_max: peers.connections().map(|link| link.buffered()).max().unwrap_or(0),
+            links: peers.connections().len(),
+            groups_refused,
+            promises,
+            backlog_bytes: log.storage.wal().backlog_bytes(),
+        }
+    }
 }
 
 /// One replica of a core.
@@ -146,61 +206,5 @@ impl<'a> ShardView<'a> {
     #[must_use]
     pub fn proposals(&self) -> usize {
         self.0.proposals()
-    }
-}
-
-impl<E: Env> Core<E> {
-    /// Calls the observer, if any, with the first `done` touched shards.
-    pub(crate) fn show(&mut self, done: usize) {
-        let Some(mut observer) = self.observer.take() else { return };
-        self.unvisited.extend(&self.touched[..done]);
-        self.unvisited.sort_unstable();
-        self.unvisited.dedup();
-        observer.after_turn(&self.look(Some(&self.unvisited)));
-        self.unvisited.clear();
-        self.observer = Some(observer);
-    }
-
-    /// Checks, if there is an observer, that local reads are open only for replicas that may answer
-    /// them.
-    pub(crate) fn check_local_reads(&self) {
-        for shard in self.shards.iter().filter(|_| self.observer.is_some()) {
-            let until = self.commands.local_reads.open_until(shard.id);
-            let allowed = if self.failed { None } else { shard.answers_until() };
-            assert!(until <= allowed.unwrap_or_default(), "shard {} is serving reads", shard.id);
-        }
-    }
-
-    pub(crate) fn look<'a>(&'a self, touched: Option<&'a [usize]>) -> CoreView<'a> {
-        let (requests, request_bytes) = self.commands.waiting();
-        let (frames, frame_bytes) = self.events.frames();
-        let (groups_refused, promises) = self.storage.waiting();
-        let wal = self.storage.wal();
-        CoreView {
-            node: self.config.node,
-            core: self.config.core,
-            failed: self.failed,
-            faults: self.counters.faults,
-            limits: &self.config.limits,
-            queues: Queues {
-                requests,
-                request_bytes,
-                frames,
-                frame_bytes,
-                letters: self.mailbox.0.len(),
-                link_bytes_max: self.connections.values().map(|l| l.buffered()).max().unwrap_or(0),
-                links: self.connections.len(),
-                groups_refused,
-                promises,
-                backlog_bytes: wal.backlog_bytes(),
-            },
-            durable: wal.durable(),
-            appended: self.storage.appended(),
-            memory: (self.storage.memory_bytes(), self.config.tiers.log_memory_bytes),
-            disk: (wal.disk_bytes() + self.snapshots.store.disk_bytes(), self.disk_share.most()),
-            lost: &self.lost,
-            shards: &self.shards,
-            touched,
-        }
     }
 }

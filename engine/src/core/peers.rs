@@ -1,4 +1,4 @@
-//! Handles a core's peer messages, peer connections and peer failures.
+//! [`Peers`]: a core's connections to the cores of other nodes, and their liveness.
 //!
 //! When a peer falls silent or its connection breaks, every shard with a replica on that peer gets
 //! an event. Quiescent shards wake only if they depend on that node. When the two cores disagree
@@ -10,101 +10,95 @@ use std::time::Duration;
 
 use crate::client::events::ClusterEvent;
 use crate::client::status::CoreCounters;
-use crate::core::{Core, silence_max};
+use crate::core::config::CoreConfig;
+use crate::core::publisher::Publisher;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::raft::membership::Configuration;
-use crate::raft::{self, AppendOutcome, AppendReply, EntryRun, Envelope, Message, cost_of};
+use crate::raft::{self, Message, Role};
+use crate::replica::Replica;
+use crate::transport::cluster::Cluster;
 use crate::transport::connection::{PeerConnection, PeerCore};
-use crate::transport::liveness::{Connections, Found};
+use crate::transport::detector::DetectorFactory;
+use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
 use crate::{NodeId, ShardId};
 
-impl<E: Env> Core<E> {
-    pub(crate) fn on_message(
+/// The established connections of a core.
+pub(super) struct Peers<E> {
+    env: E,
+    node: NodeId,
+    heartbeat_interval: Duration,
+    cluster: Rc<Cluster>,
+    connections: Connections,
+    liveness: Liveness,
+    /// Replaces the configured kind of failure detector.
+    detectors: Option<DetectorFactory>,
+}
+
+impl<E: Env> Peers<E> {
+    pub(super) fn new(env: E, config: &CoreConfig, cluster: Rc<Cluster>) -> Self {
+        Self {
+            node: config.node,
+            heartbeat_interval: config.heartbeat_interval,
+            cluster,
+            connections: Connections::new(),
+            liveness: Liveness::new(env.now()),
+            detectors: None,
+            env,
+        }
+    }
+
+    pub(super) fn detect_failures_with(&mut self, detectors: DetectorFactory) {
+        self.detectors = Some(detectors);
+    }
+
+    pub(super) fn connections(&self) -> impl ExactSizeIterator<Item = &PeerConnection> {
+        self.connections.values().map(Rc::as_ref)
+    }
+
+    pub(super) fn connection(&self, peer: PeerCore) -> Option<&PeerConnection> {
+        self.connections.get(&peer).map(Rc::as_ref)
+    }
+
+    /// Returns true if `peer` is connected and not suspected.
+    pub(super) fn is_responsive(&self, peer: PeerCore) -> bool {
+        self.connections.contains_key(&peer) && !self.liveness.suspects(peer)
+    }
+
+    /// Returns true if any core of `node` is responsive.
+    pub(super) fn reaches(&self, node: NodeId) -> bool {
+        self.connections.keys().any(|peer| peer.node == node && !self.liveness.suspects(*peer))
+    }
+
+    pub(super) fn on_connected(
         &mut self,
-        connection: &PeerConnection,
-        shard: ShardId,
-        envelope: Envelope,
+        connection: Rc<PeerConnection>,
+        config: &CoreConfig,
+        replicas: &mut ReplicaSet<E>,
+        publisher: &mut Publisher,
     ) {
-        let message = &envelope.message;
-        let at = self.position_of(shard);
-        let Some(at) = at.filter(|at| self.shards[*at].halted().is_none()) else {
-            return self.note_leader_elsewhere(connection, shard, message);
-        };
-        // Track lag even for dropped messages, because a replica with a full disk falls behind.
-        if let Some(request) = self.shards[at].observe_leader(message) {
-            self.send(at, connection.peer.node, request);
-        }
-        if self.failed || !self.can_take(&envelope.runs) {
-            self.counters.messages_dropped += 1;
-            return;
-        }
-        let from = connection.peer.node;
-        if let Message::AppendReply(AppendReply {
-            outcome: AppendOutcome::Accepted { .. }, ..
-        }) = message
-        {
-            return self.acknowledge(at, |shard| shard.receive(from, envelope));
-        }
-        self.touch(at);
-        self.shards[at].receive(from, envelope);
-    }
-
-    /// Records the leader of a shard whose local replica is not running, so that clients can still
-    /// be redirected.
-    pub(crate) fn note_leader_elsewhere(
-        &mut self,
-        connection: &PeerConnection,
-        shard: ShardId,
-        message: &Message,
-    ) {
-        if self.position_of(shard).is_none() && !self.lost.contains_key(&shard) {
-            return tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is \
-                not on this core");
-        }
-        if let Message::Append(_) | Message::Heartbeat(_) = message {
-            self.note_leader(shard, message.term(), Some(connection.peer.node));
-        }
-    }
-
-    /// Returns true if the log can accept the writes that a message may cause.
-    ///
-    /// Entries that the log cannot accept are dropped rather than queued, and the leader resends
-    /// them. On a full disk, entries may use the reserve: the leader refuses proposals that consume
-    /// space, and space-freeing ones must not be blocked by followers that are equally full. The
-    /// remaining room is for votes and for the writes that compaction needs.
-    pub(crate) fn can_take(&self, runs: &[EntryRun]) -> bool {
-        if !runs.is_empty() {
-            let has_room = !self.is_full() || self.has_reserve(cost_of(runs));
-            let can = self.storage.is_accepting() && has_room;
-            sometimes!(message_dropped_log_full, !can);
-            can
-        } else {
-            sometimes!(message_dropped_overdue, self.storage.is_overdue());
-            !self.storage.is_overdue()
-        }
-    }
-
-    pub(crate) fn on_connected(&mut self, connection: Rc<PeerConnection>) {
         let peer = connection.peer;
-        if self.failed {
-            return connection.close();
-        }
-        self.send_member_table(&connection);
+
         if self.connections.insert(peer, connection).is_some() {
-            self.forget_lag_behind(peer);
+            self.forget_lag_behind(peer, replicas);
         }
-        let (interval, timeout) = (self.config.heartbeat_interval, self.config.election_timeout);
+        let (interval, timeout) = (config.heartbeat_interval, config.election_timeout);
         let detector = match &self.detectors {
             Some(make) => make(peer.node, self.env.now()),
-            None => self.config.detection.detector(interval, timeout, self.env.now()),
+            None => config.detection.detector(interval, timeout, self.env.now()),
         };
         self.liveness.begin_watch(peer, detector);
-        self.note_member_up(peer.node);
-        self.step_shards_of(peer, |node| raft::Event::PeerReachable { node });
+        self.publish_member_state(peer.node, publisher);
+        self.step_shards_of(peer, replicas, |node| raft::Event::PeerReachable { node });
     }
 
-    pub(crate) fn on_disconnected(&mut self, connection: &Rc<PeerConnection>) {
+    pub(super) fn on_disconnected(
+        &mut self,
+        connection: &Rc<PeerConnection>,
+        replicas: &mut ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
         let peer = connection.peer;
         if self.connections.get(&peer).is_none_or(|current| !Rc::ptr_eq(current, connection)) {
             sometimes!(link_end_outdated);
@@ -112,18 +106,18 @@ impl<E: Env> Core<E> {
         }
         self.connections.remove(&peer);
         self.liveness.end_watch(peer);
-        self.note_member_up(peer.node);
-        self.forget_lag_behind(peer);
+        self.publish_member_state(peer.node, publisher);
+        self.forget_lag_behind(peer, replicas);
         let heard = connection.heard_at.get();
-        self.step_shards_of(peer, |node| raft::Event::PeerSuspected { node, heard });
-        self.step_shards_of(peer, |node| raft::Event::PeerUnreachable { node });
+        self.step_shards_of(peer, replicas, |node| raft::Event::PeerSuspected { node, heard });
+        self.step_shards_of(peer, replicas, |node| raft::Event::PeerUnreachable { node });
     }
 
     /// Resets the lag of the replicas that follow a leader on `peer`, after messages from it may
     /// have been lost.
-    fn forget_lag_behind(&mut self, peer: PeerCore) {
+    fn forget_lag_behind(&self, peer: PeerCore, replicas: &mut [Replica]) {
         let view = self.cluster.view.borrow();
-        for shard in &mut self.shards {
+        for shard in replicas {
             let is_there = view.core_of(peer.node, shard.id) == Some(peer.core);
             if is_there && shard.raft.leader() == Some(peer.node) {
                 shard.forget_lag();
@@ -131,89 +125,135 @@ impl<E: Env> Core<E> {
         }
     }
 
-    pub(crate) fn note_member_up(&mut self, node: NodeId) {
+    /// Records whether `node` is connected, and notifies subscribers if that has changed.
+    fn publish_member_state(&self, node: NodeId, publisher: &mut Publisher) {
         let up = self.connections.keys().any(|peer| peer.node == node);
         let mut view = self.cluster.view.borrow_mut();
         let member = view.members.iter_mut().find(|member| member.id == node);
         if member.is_some_and(|member| std::mem::replace(&mut member.up, up) != up) {
-            let core = self.config.core;
-            self.subscribers.tell(|| ClusterEvent::Peer { core, node, up });
+            let core = view.core;
+            publisher.notify(|| ClusterEvent::Peer { core, node, up });
         }
     }
 
     /// Passes a shard's outgoing messages to the connections.
-    pub(crate) fn send_messages(&mut self, at: usize) {
-        let shard = &mut self.shards[at];
+    pub(super) fn send_messages(&self, shard: &mut Replica, counters: &mut CoreCounters) {
         if shard.ready.messages.is_empty() {
             return;
         }
         let view = self.cluster.view.borrow();
         let mut attached = shard.raft.take_attached().peekable();
         for (position, (to, message)) in shard.ready.messages.drain(..).enumerate() {
-            debug_assert_ne!(to, self.config.node, "a replica's own vote must wait for the log");
+            debug_assert_ne!(to, self.node, "a replica's own vote must wait for the log");
             let runs = attached.next_if(|(of, _)| *of == position);
             let runs = runs.as_ref().map_or(&[][..], |(_, runs)| runs);
             let connection = connection_to(&self.connections, &view, to, shard.id);
-            count(
-                connection.is_some_and(|it| it.send(shard.id, &message, runs)),
-                &mut self.counters,
-            );
+            count(connection.is_some_and(|it| it.send(shard.id, &message, runs)), counters);
         }
     }
 
     /// Sends a message without entries.
-    pub(crate) fn send(&mut self, at: usize, to: NodeId, message: Message) {
-        if to == self.config.node {
-            self.touch(at);
-            return self.shards[at].message(to, message);
+    pub(super) fn send(
+        &self,
+        slot: usize,
+        to: NodeId,
+        message: Message,
+        replicas: &mut ReplicaSet<E>,
+        counters: &mut CoreCounters,
+    ) {
+        if to == self.node {
+            replicas.touch(slot);
+            return replicas[slot].message(to, message);
         }
-        let shard = self.shards[at].id;
+        let shard = replicas[slot].id;
         let connection = connection_to(&self.connections, &self.cluster.view.borrow(), to, shard);
-        count(connection.is_some_and(|it| it.send(shard, &message, &[])), &mut self.counters);
+        count(connection.is_some_and(|it| it.send(shard, &message, &[])), counters);
+    }
+
+    /// Wakes the connections that have queued messages.
+    pub(super) fn flush(&self) {
+        self.connections().for_each(PeerConnection::flush);
     }
 
     /// Checks the liveness of peers and sends node heartbeats. Called on each tick.
-    pub(crate) fn watch_peers(&mut self, now: Duration) {
-        let silence_max = silence_max(&self.config);
+    pub(super) fn check_liveness(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        replicas: &mut ReplicaSet<E>,
+    ) {
+        let silence_max = config.silence_max();
         self.connections.values().for_each(|connection| connection.watch(now, silence_max));
         let Found { suspected, doubted } =
-            self.liveness.look(&self.connections, now, self.config.election_timeout);
+            self.liveness.look(&self.connections, now, config.election_timeout);
         for (peer, heard) in suspected {
             tracing::info!(%peer, "the peer is not responding");
-            self.step_shards_of(peer, |node| raft::Event::PeerSuspected { node, heard });
+            self.step_shards_of(peer, replicas, |node| raft::Event::PeerSuspected { node, heard });
         }
         for peer in doubted {
             sometimes!(peer_doubted);
-            tracing::debug!(%peer, "this core and the peer disagree about which shards are quiescent");
-            self.step_shards_of(peer, |node| raft::Event::PeerDoubted { node });
+            tracing::debug!(%peer, "this core and the peer disagree about which shards are \
+                quiescent");
+            self.step_shards_of(peer, replicas, |node| raft::Event::PeerDoubted { node });
         }
-        self.liveness.send_heartbeats(&self.connections, now, self.config.heartbeat_interval);
+        self.send_heartbeats(now);
+    }
+
+    fn send_heartbeats(&mut self, now: Duration) {
+        self.liveness.send_heartbeats(&self.connections, now, self.heartbeat_interval);
+    }
+
+    /// Updates the quiescence digests for a replica that may have changed.
+    pub(super) fn update_digests(&mut self, shard: &mut Replica) {
+        let (id, raft) = (shard.id, &shard.raft);
+        let live = shard.halted().is_none();
+        let view = self.cluster.view.borrow();
+        let peers = || {
+            let nodes = raft.sleeps_with().filter(|_| live);
+            nodes.filter_map(|node| Some(PeerCore { node, core: view.core_of(node, id)? }))
+        };
+        let (term, leads) = (raft.term(), raft.role() == Role::Leader);
+        if shard.sleepers.is(term, leads, peers()) {
+            return;
+        }
+        let sleepers = Sleepers::new(term, leads, peers());
+        self.liveness.recount(id, &shard.sleepers, &sleepers);
+        shard.sleepers = sleepers;
     }
 
     /// Warns peers as soon as the log runs low on space. Called at the end of each turn.
     ///
     /// Entries that leaders sent before the warning must still fit, because deletes cannot overtake
     /// them.
-    pub(crate) fn warn_of_full_disk(&mut self) {
-        let lacks_space = self.is_log_full() || self.maintenance.refuses();
-        if self.liveness.note_space(lacks_space) && !self.failed {
-            let (now, interval) = (self.env.now(), self.config.heartbeat_interval);
-            self.liveness.send_heartbeats(&self.connections, now, interval);
+    pub(super) fn report_disk_space(&mut self, lacks_space: bool, log_failed: bool) {
+        if self.liveness.note_space(lacks_space) && !log_failed {
+            self.send_heartbeats(self.env.now());
+        }
+    }
+
+    /// Sets the memory headroom that heartbeats report, and sends them at once if it is urgent.
+    pub(super) fn report_memory_room(
+        &mut self,
+        room: Option<u64>,
+        now: Duration,
+        log_failed: bool,
+    ) {
+        if self.liveness.note_memory_room(room) && !log_failed {
+            self.send_heartbeats(now);
         }
     }
 
     /// Returns true if any peer has warned that its log is low on space.
-    pub(crate) fn is_any_peer_full(&self) -> bool {
+    pub(super) fn is_any_full(&self) -> bool {
         self.connections.values().any(|connection| connection.lacks_space.get())
     }
 
     /// Returns true if a voter's log is low on space and no majority is known to have space.
     /// Disconnected peers do not count as having space.
-    pub(crate) fn is_majority_full(&self, at: usize) -> bool {
-        let shard = &self.shards[at];
+    pub(super) fn is_majority_full(&self, shard: &Replica) -> bool {
         let view = self.cluster.view.borrow();
         let is_full = is_majority_full(shard.raft.configuration(), |node| {
-            if node == self.config.node {
+            if node == self.node {
                 return Some(false); // the caller has checked local space
             }
             let core = view.core_of(node, shard.id)?;
@@ -226,14 +266,19 @@ impl<E: Env> Core<E> {
 
     /// Delivers an event to every shard with a replica on `peer`, except quiescent shards that do
     /// not depend on that peer.
-    pub(crate) fn step_shards_of(&mut self, peer: PeerCore, event: impl Fn(NodeId) -> raft::Event) {
-        for at in 0..self.shards.len() {
-            let shard = &self.shards[at];
+    fn step_shards_of(
+        &self,
+        peer: PeerCore,
+        replicas: &mut ReplicaSet<E>,
+        event: impl Fn(NodeId) -> raft::Event,
+    ) {
+        for slot in 0..replicas.len() {
+            let shard = &replicas[slot];
             let concerned = !shard.raft.is_asleep() || shard.raft.depends_on(peer.node);
             let live = shard.halted().is_none();
             let core = self.cluster.view.borrow().core_of(peer.node, shard.id);
             if live && concerned && core == Some(peer.core) {
-                self.step(at, event(peer.node));
+                replicas.step(slot, event(peer.node));
             }
         }
     }

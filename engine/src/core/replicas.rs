@@ -1,169 +1,345 @@
-//! Schedules a core's replicas for turns and ticks, and publishes the leaders of their shards.
+//! [`ReplicaSet`]: the replicas of a core, and their schedule for turns, ticks and hooks.
 //!
 //! Only *active* shards receive ticks. A quiescent shard (`raft/quiescence.rs`) costs nothing until
-//! it gets an event, which first gives it a tick and reactivates it ([`Core::touch`]). An idle
-//! core's work therefore scales with its peers, not its shards.
+//! it gets an event, which first gives it a tick and reactivates it ([`ReplicaSet::touch`]). An
+//! idle core's work therefore scales with its peers, not its shards.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut, Range};
+use std::rc::Rc;
 use std::time::Duration;
 
-use crate::client::events::ClusterEvent;
-use crate::core::Core;
+use crate::client::command_queue::CommandQueue;
+use crate::client::status::{CoreCounters, ShardStatus};
 use crate::env::Env;
 use crate::limits::{
-    COLLECTING_GROUPS_MIN, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
+    HOOKS_PER_TICK_MAX, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
     UNNEEDED_BYTES_PER_TURN,
 };
+use crate::log::Storage;
 use crate::prefetch::Depth;
-use crate::raft::{self, Role};
-use crate::replica::Replica;
-use crate::transport::connection::PeerCore;
-use crate::transport::liveness::Sleepers;
-use crate::{LogIndex, NodeId, ShardId, Term};
+use crate::raft::{self, AppendOutcome, AppendReply, Envelope, Message};
+use crate::replica::hook::Hooks;
+use crate::replica::{Replica, Scratch};
+use crate::{LogIndex, NodeId, ShardId};
 
-fn position_in(replicas: &[Replica], shard: ShardId) -> Option<usize> {
-    // A core's shard ids are contiguous, except for replicas that failed to start.
-    let at = shard.0.checked_sub(replicas.first()?.id.0)? as usize;
-    match replicas.get(at) {
-        Some(found) if found.id == shard => Some(at),
-        _ => replicas.binary_search_by_key(&shard, |replica| replica.id).ok(),
+/// A component's request that the event loop halt a replica.
+pub(super) struct Halt {
+    pub(super) slot: usize,
+    pub(super) reason: String,
+}
+
+/// The replicas that failed to start. They do not participate in their shards.
+#[derive(Default)]
+pub(super) struct FailedReplicas {
+    pub(super) reasons: BTreeMap<ShardId, String>,
+    /// The shards that failed only because the state machine rejected the snapshot.
+    pub(super) refused: BTreeSet<ShardId>,
+    pub(super) statuses: Vec<ShardStatus>,
+}
+
+/// The replicas of a core. Dereferences to those that started, ordered by shard id. The index of a
+/// replica in that slice is its *slot*, which never changes.
+pub(super) struct ReplicaSet<E> {
+    env: E,
+    commands: Rc<CommandQueue>,
+    shards: Vec<Replica>,
+    failed: FailedReplicas,
+    /// The slots of the replicas to visit in this turn.
+    touched: Vec<usize>,
+    /// The slots of the replicas that changed in this turn without a visit. `None` unless the core
+    /// has an observer.
+    unvisited: Option<Vec<usize>>,
+    /// The slots of the replicas that are not quiescent, and so receive ticks.
+    active: Vec<usize>,
+    /// Entries evicted since the last tick because their shards are quiescent.
+    resting_entries: u64,
+    hooks: Hooks,
+    /// The buffers that the replicas share.
+    scratch: Scratch,
+}
+
+impl<E> Deref for ReplicaSet<E> {
+    type Target = [Replica];
+
+    fn deref(&self) -> &[Replica] {
+        &self.shards
     }
 }
 
-impl<E: Env> Core<E> {
-    /// Delivers an event to Raft directly, bypassing the event queue.
-    pub(crate) fn step(&mut self, at: usize, event: raft::Event) {
-        self.touch(at);
-        self.shards[at].step(event);
+impl<E> DerefMut for ReplicaSet<E> {
+    fn deref_mut(&mut self) -> &mut [Replica] {
+        &mut self.shards
     }
+}
 
-    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing,
-    /// and then the turn does not visit the replica.
-    #[inline]
-    pub(crate) fn acknowledge(&mut self, at: usize, step: impl FnOnce(&mut Replica)) {
-        let shard = &mut self.shards[at];
-        if !shard.is_between_visits() {
-            self.touch(at);
-            return step(&mut self.shards[at]);
-        }
-        shard.borrow_outputs();
-        step(shard);
-        if shard.needs_visit() {
-            self.touch(at);
-        } else {
-            sometimes!(visit_skipped);
-            shard.return_outputs();
-            if self.observer.is_some() {
-                self.unvisited.push(at);
-            }
-        }
-    }
-
-    /// Returns true if so many shards are waiting for commits that small proposals are collected.
-    pub(crate) fn is_collecting(&self) -> bool {
-        self.meter.groups_in_flight() >= COLLECTING_GROUPS_MIN
-    }
-
-    /// Requests the state of the next shards from memory, and `with_log` also their state in the
-    /// log.
-    pub(crate) fn prefetch(&self, shards: impl Iterator<Item = ShardId> + Clone, with_log: bool) {
-        if self.active.len() < PREFETCHED_SHARDS {
-            return;
-        }
-        let first = self.shards[0].id.0;
-        for depth in Depth::ALL {
-            for shard in shards.clone().take(PREFETCHED_SHARDS) {
-                // This is the wrong replica if one before it is lost, which only wastes the hint.
-                let Some(replica) = self.shards.get(shard.0.wrapping_sub(first) as usize) else {
-                    continue;
-                };
-                replica.prefetch_state(depth);
-                if with_log {
-                    self.storage.prefetch(shard, depth);
-                    self.meter.prefetch(shard, depth);
-                }
-            }
+impl<E: Env> ReplicaSet<E> {
+    pub(super) fn new(
+        env: E,
+        commands: Rc<CommandQueue>,
+        shards: Vec<Replica>,
+        failed: FailedReplicas,
+        scratch: Scratch,
+    ) -> Self {
+        Self {
+            env,
+            commands,
+            active: (0..shards.len()).collect(),
+            shards,
+            failed,
+            touched: Vec::new(),
+            unvisited: None,
+            resting_entries: 0,
+            hooks: Hooks::default(),
+            scratch,
         }
     }
 
-    pub(crate) fn position_of(&self, shard: ShardId) -> Option<usize> {
-        position_in(&self.shards, shard)
+    /// Returns the slot of a shard's replica, unless it is on another core or failed to start.
+    pub(super) fn slot_of(&self, shard: ShardId) -> Option<usize> {
+        // A core's shard ids are contiguous, except for replicas that failed to start.
+        let slot = shard.0.checked_sub(self.shards.first()?.id.0)? as usize;
+        match self.shards.get(slot) {
+            Some(found) if found.id == shard => Some(slot),
+            _ => self.shards.binary_search_by_key(&shard, |replica| replica.id).ok(),
+        }
+    }
+
+    /// Like [`Self::slot_of`], but also returns `None` for a halted replica.
+    pub(super) fn running(&self, shard: ShardId) -> Option<usize> {
+        self.slot_of(shard).filter(|slot| self.shards[*slot].halted().is_none())
+    }
+
+    /// Returns true if a shard belongs to this core, even if its replica failed to start.
+    pub(super) fn hosts(&self, shard: ShardId) -> bool {
+        self.slot_of(shard).is_some() || self.failed.reasons.contains_key(&shard)
+    }
+
+    pub(super) fn failed(&self) -> &FailedReplicas {
+        &self.failed
+    }
+
+    /// Returns the slots of the replicas that wait for a visit, in order.
+    pub(super) fn touched(&self) -> &[usize] {
+        &self.touched
+    }
+
+    pub(super) fn active_count(&self) -> usize {
+        self.active.len()
     }
 
     /// Schedules a shard for this turn. Call this before any other operation on the shard, because
     /// an inactive shard first needs a tick to update its clock.
-    pub(crate) fn touch(&mut self, at: usize) {
-        let shard = &mut self.shards[at];
+    pub(super) fn touch(&mut self, slot: usize) {
+        let shard = &mut self.shards[slot];
         shard.borrow_outputs();
         if !std::mem::replace(&mut shard.ticking, true) {
-            self.active.push(at);
+            self.active.push(slot);
             if shard.halted().is_none() {
                 let now = self.env.now();
                 shard.step(raft::Event::Tick { now });
             }
         }
         if !std::mem::replace(&mut shard.touched, true) {
-            self.touched.push(at);
+            self.touched.push(slot);
             self.commands.local_reads.close(shard.id);
         }
     }
 
+    /// Delivers an event to Raft directly, bypassing the event queue.
+    pub(super) fn step(&mut self, slot: usize, event: raft::Event) {
+        self.touch(slot);
+        self.shards[slot].step(event);
+    }
+
+    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing,
+    /// and then the turn does not visit the replica.
+    #[inline]
+    pub(super) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
+        let shard = &mut self.shards[slot];
+        if !shard.is_between_visits() {
+            self.touch(slot);
+            return step(&mut self.shards[slot]);
+        }
+        shard.borrow_outputs();
+        step(shard);
+        if shard.needs_visit() {
+            self.touch(slot);
+        } else {
+            sometimes!(visit_skipped);
+            shard.return_outputs();
+            if let Some(unvisited) = &mut self.unvisited {
+                unvisited.push(slot);
+            }
+        }
+    }
+
+    /// Delivers a peer's message.
+    #[inline]
+    pub(super) fn receive(&mut self, slot: usize, from: NodeId, envelope: Envelope) {
+        if let Message::AppendReply(AppendReply {
+            outcome: AppendOutcome::Accepted { .. }, ..
+        }) = &envelope.message
+        {
+            return self.acknowledge(slot, |shard| shard.receive(from, envelope));
+        }
+        self.touch(slot);
+        self.shards[slot].receive(from, envelope);
+    }
+
+    /// Gives a turn to a replica whose committed entries may have waited for its snapshot.
+    pub(super) fn resume_applying(&mut self, shard: ShardId) {
+        if let Some(slot) = self.slot_of(shard)
+            && self.shards[slot].applied() < self.shards[slot].raft.commit()
+        {
+            self.touch(slot);
+        }
+    }
+
+    /// Starts the visit of the `nth` touched replica, and returns its slot. Touching the replica
+    /// again schedules it for the next turn.
+    pub(super) fn begin_visit(&mut self, nth: usize) -> usize {
+        let slot = self.touched[nth];
+        self.shards[slot].touched = false;
+        slot
+    }
+
+    /// Unschedules the first `visited` touched replicas.
+    pub(super) fn end_visits(&mut self, visited: usize) {
+        self.touched.drain(..visited);
+    }
+
+    /// Starts recording the changes that [`Self::take_changed`] returns.
+    pub(super) fn record_changes(&mut self) {
+        self.unvisited.get_or_insert_default();
+    }
+
+    /// Returns the sorted slots of the replicas that changed in a turn with `visited` visits.
+    pub(super) fn take_changed(&mut self, visited: usize) -> Vec<usize> {
+        let unvisited = self.unvisited.iter_mut().flat_map(|slots| slots.drain(..));
+        let mut changed: Vec<_> =
+            unvisited.chain(self.touched[..visited].iter().copied()).collect();
+        changed.sort_unstable();
+        changed.dedup();
+        changed
+    }
+
+    /// Prefetches the replicas of the first few `shards`. Calls `also` to prefetch the state that
+    /// other components keep for each.
+    pub(super) fn prefetch_shards(
+        &self,
+        shards: impl Iterator<Item = ShardId> + Clone,
+        also: impl Fn(ShardId, Depth),
+    ) {
+        if self.active.len() >= PREFETCHED_SHARDS {
+            let first = self.shards[0].id.0;
+            self.prefetch(shards.map(|shard| (shard.0.wrapping_sub(first) as usize, shard)), also);
+        }
+    }
+
+    /// Like [`Self::prefetch_shards`], for a range of the touched replicas.
+    pub(super) fn prefetch_touched(&self, range: Range<usize>, also: impl Fn(ShardId, Depth)) {
+        // Reading the id from the replica would cause the cache miss that this avoids.
+        let first = self.shards[0].id.0;
+        let slots = self.touched[range].iter();
+        self.prefetch(slots.map(|&slot| (slot, ShardId(first + slot as u32))), also);
+    }
+
+    /// A slot and its shard id do not match if an earlier replica failed to start, which only
+    /// wastes the hint.
+    fn prefetch(
+        &self,
+        next: impl Iterator<Item = (usize, ShardId)> + Clone,
+        also: impl Fn(ShardId, Depth),
+    ) {
+        for depth in Depth::ALL {
+            for (slot, shard) in next.clone().take(PREFETCHED_SHARDS) {
+                if let Some(replica) = self.shards.get(slot) {
+                    replica.prefetch_state(depth);
+                    also(shard, depth);
+                }
+            }
+        }
+    }
+
     /// Opens a replica for local reads until it is touched again, if its state may answer them.
-    pub(crate) fn open_for_reads(&self, at: usize) {
-        let shard = &self.shards[at];
+    pub(super) fn open_for_reads(&self, slot: usize) {
+        let shard = &self.shards[slot];
         if !shard.touched
-            && !self.failed
             && let Some(until) = shard.answers_until()
         {
             self.commands.local_reads.open(shard.id, shard.machine(), until);
         }
     }
 
+    /// Asserts that local reads are open only for replicas that may answer them.
+    pub(super) fn check_local_reads(&self, log_failed: bool) {
+        for shard in &self.shards {
+            let until = self.commands.local_reads.open_until(shard.id);
+            let allowed = if log_failed { None } else { shard.answers_until() };
+            assert!(until <= allowed.unwrap_or_default(), "shard {} is serving reads", shard.id);
+        }
+    }
+
     /// Ticks the active shards, and deactivates shards that need no more ticks.
-    pub(crate) fn tick_shards(&mut self, now: Duration) {
+    pub(super) fn tick(&mut self, now: Duration, election_timeout: Duration) {
         self.resting_entries = 0;
         let mut active = std::mem::take(&mut self.active);
-        active.retain(|&at| {
-            let shard = &mut self.shards[at];
+        active.retain(|&slot| {
+            let shard = &mut self.shards[slot];
             if shard.halted().is_some() {
                 shard.ticking = false;
                 return false;
             }
             shard.borrow_outputs();
             shard.step(raft::Event::Tick { now });
-            shard.give_up_on_lost(now, 2 * self.config.election_timeout);
+            shard.give_up_on_lost(now, 2 * election_timeout);
             shard.refuse_late_reads(now);
             shard.track_lag(now);
-            self.touch(at);
-            let shard = &mut self.shards[at];
+            self.touch(slot);
+            let shard = &mut self.shards[slot];
             shard.ticking = shard.raft.needs_ticks() || shard.is_busy();
             shard.ticking
         });
         self.active = active;
     }
 
-    /// Updates the quiescence digests for a touched shard.
-    pub(crate) fn account(&mut self, at: usize) {
-        if !self.shards[at].ticking && !self.rest(at) {
-            // Continue evicting at the next tick.
-            self.shards[at].ticking = true;
-            self.active.push(at);
-        }
-        let shard = &self.shards[at];
-        let (id, raft) = (shard.id, &shard.raft);
-        let live = shard.halted().is_none();
-        let view = self.cluster.view.borrow();
-        let with = || {
-            let nodes = raft.sleeps_with().filter(|_| live);
-            nodes.filter_map(|node| Some(PeerCore { node, core: view.core_of(node, id)? }))
-        };
-        let (term, leads) = (raft.term(), raft.role() == Role::Leader);
-        if shard.sleepers.is(term, leads, with()) {
+    /// Calls the hooks that are due; see `replica/hook.rs` for the schedule. Called on each tick.
+    pub(super) fn call_hooks(&mut self, now: Duration, counters: &mut CoreCounters) {
+        if self.hooks.is_empty() || self.commands.stop.is_cancelled() {
             return;
         }
-        let sleepers = Sleepers::new(term, leads, with());
-        drop(view);
-        self.liveness.recount(id, &self.shards[at].sleepers, &sleepers);
-        self.shards[at].sleepers = sleepers;
+        let unix_ms = self.env.unix_ms();
+        for slot in self.hooks.due(now, unix_ms, HOOKS_PER_TICK_MAX) {
+            let is_quiescent = self.shards[slot].raft.is_asleep();
+            // Update the replica's clock, which may end its leadership.
+            self.touch(slot);
+            if self.shards[slot].call_hook(now, unix_ms) {
+                sometimes!(hook_called_asleep, is_quiescent);
+                counters.hook_calls += 1;
+            }
+        }
+    }
+
+    /// Reschedules the hook of a touched shard.
+    pub(super) fn reschedule_hook(&mut self, slot: usize, now: Duration) {
+        let shard = &mut self.shards[slot];
+        if let Some((before, due)) = shard.note_hook_due(now) {
+            self.hooks.replace(slot, before, due);
+            // If the state machine has panicked, the next visit halts the replica.
+            if shard.halted().is_none() && shard.machine().stopped().is_some() {
+                self.touch(slot);
+            }
+        }
+    }
+
+    /// Frees the memory that a replica does not need while it is inactive.
+    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
+        if !self.shards[slot].ticking && !self.shrink_inactive(slot, storage) {
+            // Continue evicting at the next tick.
+            self.shards[slot].ticking = true;
+            self.active.push(slot);
+        }
     }
 
     /// Frees the memory that an inactive shard does not need until it wakes. Lagging followers then
@@ -172,8 +348,8 @@ impl<E: Env> Core<E> {
     /// Returns false if entries remain. A burst can leave millions, and freeing them all at once
     /// would stall the core.
     #[must_use]
-    pub(crate) fn rest(&mut self, at: usize) -> bool {
-        let shard = &mut self.shards[at];
+    fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) -> bool {
+        let shard = &mut self.shards[slot];
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
         if all && shard.raft.is_asleep() && shard.halted().is_none() {
@@ -183,7 +359,7 @@ impl<E: Env> Core<E> {
             sometimes!(entries_left_asleep, first <= last);
             if up_to >= first {
                 self.resting_entries += up_to.0 + 1 - first.0;
-                self.storage.leave_memory(shard.id, up_to);
+                storage.leave_memory(shard.id, up_to);
                 shard.raft.evict_to(up_to);
             }
             if up_to < last {
@@ -195,94 +371,56 @@ impl<E: Env> Core<E> {
     }
 
     /// Frees the entries that exceed the memory budget, and those that are applied and replicated.
-    pub(crate) fn evict(&mut self) {
+    pub(super) fn evict(&mut self, storage: &mut Storage<E::Disk>) {
         let mut freed = 0;
         loop {
-            let replicas = &self.shards;
             let ask = |shard, up_to: fn(&Replica) -> LogIndex| {
-                position_in(replicas, shard).map_or(LogIndex(u64::MAX), |at| up_to(&replicas[at]))
+                self.slot_of(shard).map_or(LogIndex(u64::MAX), |slot| up_to(&self.shards[slot]))
             };
             let evictable = |shard| ask(shard, |replica| replica.raft.evictable());
             let done =
                 |shard| ask(shard, |replica| replica.raft.replicated().min(replica.applied()));
-            let mut next = self.storage.next_eviction(evictable);
+            let mut next = storage.next_eviction(evictable);
             if next.is_none() && freed < UNNEEDED_BYTES_PER_TURN {
-                next = self.storage.next_unneeded(done);
+                next = storage.next_unneeded(done);
             }
             let Some(eviction) = next else { return };
             freed += eviction.bytes;
-            if let Some(at) = self.position_of(eviction.shard) {
-                self.shards[at].raft.evict_to(eviction.up_to);
+            if let Some(slot) = self.slot_of(eviction.shard) {
+                self.shards[slot].raft.evict_to(eviction.up_to);
             }
         }
     }
 
-    /// Shrinks the list of active shards after shards have quiesced.
-    pub(crate) fn give_back_active(&mut self) {
+    /// Compacts a shard's log up to `index`, which its newest snapshot covers.
+    pub(super) fn compact(&mut self, slot: usize, index: LogIndex) {
+        let shard = &mut self.shards[slot];
+        for (node, _) in shard.raft.catching_up().filter(|(_, first)| *first <= index) {
+            tracing::warn!(
+                shard = %shard.id,
+                "cannot keep the log that node {node} needs to catch up, so it will get another \
+                 snapshot; if this repeats, raise log_disk_mib or transfer_mib_per_s"
+            );
+        }
+        let Some(base) = shard.raft.compact_to(index) else { return };
+        shard.ready.base = Some(base);
+        self.touch(slot);
+    }
+
+    /// Starts a leadership transfer for every shard led here that has none in progress.
+    pub(super) fn transfer_all_leaders(&mut self) {
+        for slot in 0..self.shards.len() {
+            let shard = &self.shards[slot];
+            if shard.is_led_here() && shard.raft.transferring_to().is_none() {
+                self.touch(slot);
+                self.shards[slot].transfer(None, None);
+            }
+        }
+    }
+
+    /// Shrinks the list of active shards and the spare buffers after shards have quiesced.
+    pub(super) fn shrink(&mut self) {
         self.active.shrink_to(self.active.len().saturating_mul(2).max(QUEUE_KEPT));
-        if let Some(shard) = self.shards.first() {
-            shard.keep_spare_outputs(self.active.len());
-        }
-    }
-
-    /// Halts one replica. Another replica may take over as leader.
-    pub(crate) fn halt(&mut self, at: usize, reason: &str) {
-        self.shards[at].halt(reason);
-        self.commands.local_reads.close(self.shards[at].id);
-        self.account(at);
-        self.account_hook(at, self.env.now());
-        let shard = self.shards[at].id;
-        self.subscribers.tell(|| ClusterEvent::ReplicaHalted { shard, reason: reason.to_owned() });
-        let (term, _) = self.shards[at].leadership();
-        self.note_leader(shard, term, None);
-    }
-
-    /// Schedules a replica to halt at the end of the turn if its state machine has panicked.
-    pub(crate) fn touch_stopped(&mut self, at: usize) {
-        let shard = &self.shards[at];
-        if shard.halted().is_none() && shard.machine().stopped().is_some() {
-            self.touch(at);
-        }
-    }
-
-    /// Halts a replica whose state machine has panicked. The machine is not called after the panic,
-    /// so no result of the failed entry or request reaches a client.
-    ///
-    /// Call this after passing the turn's writes to the log. After a start, the log index already
-    /// assumes that they are stored.
-    pub(crate) fn halt_stopped(&mut self, at: usize) {
-        let shard = &self.shards[at];
-        if shard.halted().is_none()
-            && let Some(reason) = shard.machine().stopped().map(str::to_owned)
-        {
-            self.halt(at, &reason);
-        }
-    }
-
-    /// Records the leader of one of this core's shards, and notifies other cores and subscribers if
-    /// it changed.
-    pub(crate) fn note_leader(&mut self, shard: ShardId, term: Term, leader: Option<NodeId>) {
-        if self.cluster.view.borrow_mut().note_leader(shard, term, leader) {
-            tracing::debug!(%shard, %term, ?leader, "leadership changed");
-            self.send_leader(shard, term, leader);
-            self.subscribers.tell(|| ClusterEvent::Leader { shard, term, leader });
-        }
-    }
-
-    pub(crate) fn publish_leadership(&mut self, at: usize) {
-        let shard = self.shards[at].id;
-        let (term, leader) = self.leader_hints.complete(shard, self.shards[at].leadership());
-        self.note_leader(shard, term, leader);
-    }
-
-    /// Clears the leader of every shard after a log failure. The core no longer leads, and will not
-    /// learn of new leaders.
-    pub(crate) fn disown_shards(&mut self) {
-        for at in 0..self.shards.len() {
-            let (shard, (term, _)) = (self.shards[at].id, self.shards[at].leadership());
-            // A hint may have moved the view to a later term.
-            let (shown, _) = self.cluster.view.borrow().leaders[shard.0 as usize];
-            self.note_leader(shard, term.max(shown), None);
-        }
+        self.scratch.keep_spare_outputs(self.active.len());
     }
 }

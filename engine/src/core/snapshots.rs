@@ -1,5 +1,5 @@
-//! Takes snapshots of a core's shards, offers them to followers, and installs snapshots from
-//! leaders.
+//! [`Snapshots`]: takes snapshots of a core's shards, offers them to followers, and installs
+//! snapshots from leaders.
 //!
 //! This work runs between turns or in background tasks, and results arrive as events.
 
@@ -7,203 +7,295 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_wal::Disk;
+use coracle_wal::Wal;
+use coracle_wal::limits::BLOCK_BYTES;
 
 use crate::cancel::Cancel;
 use crate::client::events::ClusterEvent;
-use crate::core::Core;
+use crate::client::status::CoreCounters;
 use crate::core::catch_up::CatchUps;
-use crate::core::event_queue::Event;
+use crate::core::event_queue::{Event, EventQueue};
+use crate::core::publisher::Publisher;
+use crate::core::replicas::{Halt, ReplicaSet};
 use crate::env::Env;
+use crate::limits::{
+    DISK_FULL_SNAPSHOT_PAUSE, SNAPSHOT_BURST_BYTES, SNAPSHOT_HURRY_BYTES_PER_S,
+    SNAPSHOT_WRITE_BYTES_PER_S,
+};
+use crate::log::config::TierConfig;
+use crate::log::fetcher::LogFetcher;
+use crate::log::maintenance::LogMaintenance;
+use crate::log::{self, Index, ShardState};
 use crate::raft::{self, Role};
 use crate::replica::{Replica, SnapshotAnswer};
 use crate::snapshot::installer::{self, Pulled, Puller, RestoreError, Restored, SnapshotInstaller};
 use crate::snapshot::scheduler::{self, SnapshotScheduler, TakeError, Taken};
 use crate::snapshot::transfer::budget::TransferBudget;
 use crate::snapshot::transfer::pull::PullError;
-use crate::snapshot::transfer::serve::SnapshotService;
+use crate::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, WriteError};
+use crate::transport::manager::ConnectionManager;
 use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
 
 /// The snapshot state of a core.
-pub(crate) struct Snapshots<D: Disk> {
-    pub(crate) store: SnapshotStore<D>,
-    pub(crate) scheduler: SnapshotScheduler,
-    pub(crate) installer: SnapshotInstaller,
-    pub(crate) service: Rc<SnapshotService<D>>,
-    pub(crate) catch_ups: CatchUps,
+pub(super) struct Snapshots<E: Env> {
+    env: E,
+    events: Rc<EventQueue>,
+    manager: Rc<ConnectionManager>,
+    pub(super) store: SnapshotStore<E::Disk>,
+    scheduler: SnapshotScheduler,
+    installer: SnapshotInstaller,
+    /// Serves snapshots to peers.
+    pub(super) service: Rc<SnapshotService<E::Disk>>,
+    catch_ups: CatchUps,
     /// Snapshots that could not be restored at startup. Each is deleted once its shard continues
     /// without it.
-    pub(crate) unreadable: BTreeMap<ShardId, SnapshotId>,
+    unreadable: BTreeMap<ShardId, SnapshotId>,
     /// Damaged snapshots that are not replaced yet, and whether each was discarded.
-    pub(crate) rotten: BTreeMap<SnapshotId, bool>,
+    damaged: BTreeMap<SnapshotId, bool>,
     /// The bandwidth budget shared by all transfers of this core.
-    pub(crate) transfers: Rc<TransferBudget>,
+    transfers: Rc<TransferBudget>,
     /// The bandwidth budget for writing local snapshots.
-    pub(crate) writes: Rc<TransferBudget>,
+    writes: Rc<TransferBudget>,
     /// Cancels pulls when the core stops.
-    pub(crate) cancel: Cancel,
+    cancel: Cancel,
     /// Pins on the snapshots that were offered to followers.
-    pub(crate) offered: BTreeMap<(ShardId, NodeId), Pin>,
+    offered: BTreeMap<(ShardId, NodeId), Pin>,
 }
 
-impl<E: Env> Core<E> {
+impl<E: Env> Snapshots<E> {
+    pub(super) fn new(
+        env: E,
+        tiers: &TierConfig,
+        store: SnapshotStore<E::Disk>,
+        unreadable: BTreeMap<ShardId, SnapshotId>,
+        events: Rc<EventQueue>,
+        manager: Rc<ConnectionManager>,
+    ) -> Self {
+        let budget = |rate| Rc::new(TransferBudget::new(rate, burst(rate)));
+        let transfers = budget(tiers.transfer_bytes_per_s);
+        Self {
+            env,
+            events,
+            manager,
+            service: SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default()),
+            store,
+            scheduler: SnapshotScheduler::default(),
+            installer: SnapshotInstaller::default(),
+            catch_ups: CatchUps::default(),
+            unreadable,
+            damaged: BTreeMap::new(),
+            transfers,
+            writes: budget(SNAPSHOT_WRITE_BYTES_PER_S),
+            cancel: Cancel::default(),
+            offered: BTreeMap::new(),
+        }
+    }
+
+    /// Cancels the pulls in progress.
+    pub(super) fn cancel_pulls(&self) {
+        self.cancel.cancel();
+    }
+
+    /// Sets the rate limit of snapshot transfers. 0 means unlimited.
+    pub(super) fn set_transfer_rate(&self, bytes_per_s: u64) {
+        self.transfers.set_rate(bytes_per_s, burst(bytes_per_s));
+    }
+
+    /// Selects the normal or the higher rate limit for writing local snapshots.
+    pub(super) fn set_write_rate(&self, is_urgent: bool) {
+        let rate = if is_urgent { SNAPSHOT_HURRY_BYTES_PER_S } else { SNAPSHOT_WRITE_BYTES_PER_S };
+        let has_changed = self.writes.set_rate(rate, burst(rate));
+        sometimes!(snapshots_in_a_hurry, has_changed && is_urgent);
+    }
+
+    /// Returns the shard whose snapshot is being written.
+    pub(super) fn running(&self) -> Option<ShardId> {
+        self.scheduler.running().map(|id| id.shard)
+    }
+
+    /// Returns the number of snapshots that are requested or being written.
+    pub(super) fn pending(&self) -> usize {
+        self.scheduler.count()
+    }
+
+    /// Returns the number of bytes received from leaders.
+    pub(super) fn bytes_received(&self) -> u64 {
+        self.installer.bytes()
+    }
+
+    /// Returns the reason why a shard's state machine could not restore its snapshot, if it failed.
+    pub(super) fn refusal(&self, shard: ShardId) -> Option<&str> {
+        self.installer.refusal(shard)
+    }
+
+    /// Requests a snapshot of a shard.
+    pub(super) fn request(&mut self, shard: ShardId, now: Duration) {
+        self.scheduler.want(shard, now);
+    }
+
     /// Requests a snapshot of a damaged replica's applied state, which the replica needs in order
     /// to rejoin.
-    pub(crate) fn save_damaged(&mut self, at: usize) {
-        let shard = &self.shards[at];
+    pub(super) fn request_if_damaged(&mut self, shard: &Replica) {
         if shard.raft.awaits_snapshot() && shard.halted().is_none() {
-            self.snapshots.scheduler.want(shard.id, self.env.now());
+            self.scheduler.want(shard.id, self.env.now());
         }
     }
 
     /// Handles a client's request for a snapshot of a shard.
-    pub(crate) fn on_snapshot_request(&mut self, shard: ShardId, answer: SnapshotAnswer) {
-        let refusal = match self.position_of(shard) {
-            _ if self.failed => Some(SnapshotRequestError::StorageFailed(self.failure_text())),
-            Some(at) => self.shards[at]
+    pub(super) fn on_request(
+        &mut self,
+        shard: ShardId,
+        answer: SnapshotAnswer,
+        log_failure: Option<String>,
+        replicas: &ReplicaSet<E>,
+    ) {
+        let refusal = match replicas.slot_of(shard) {
+            _ if log_failure.is_some() => log_failure.map(SnapshotRequestError::StorageFailed),
+            Some(slot) => replicas[slot]
                 .halted()
                 .map(|reason| SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() }),
             None => Some(SnapshotRequestError::UnknownShard(shard)),
         };
         match refusal {
             Some(error) => drop(answer.send(Err(error))),
-            None => self.snapshots.scheduler.ask(shard, answer),
+            None => self.scheduler.ask(shard, answer),
         }
     }
 
-    /// Starts the next requested snapshot.
-    pub(crate) fn begin_snapshot(&mut self) {
-        let now = self.env.now();
-        for _ in 0..self.snapshots.scheduler.count() {
-            let Some(shard) = self.snapshots.scheduler.next() else { return };
-            let Some(at) = self.position_of(shard) else { continue };
-            if !self.shards[at].has_state() || self.snapshots.installer.is_busy(shard) {
-                let reason = "this replica is not running, or is installing a snapshot".to_owned();
-                let error = SnapshotRequestError::Abandoned { shard, reason };
-                self.snapshots.scheduler.refuse(shard, &error, now);
-                continue;
-            }
-            let newest = self.snapshots.store.newest(shard).map(|manifest| manifest.id.index);
-            let index = self.shards[at].applied();
-            if newest == Some(index) || index == LogIndex(0) {
-                self.snapshots.scheduler.already(shard, index);
-                continue;
-            }
-            let configuration = self.shards[at].raft.log().configuration_at(index).clone();
-            if configuration.incoming().is_empty() {
-                sometimes!(snapshot_without_configuration);
-                let reason =
-                    "this replica is joining and does not have the shard's configuration yet";
-                let error = SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() };
-                self.snapshots.scheduler.refuse(shard, &error, now);
-                continue;
-            }
-            let term = self.shards[at].raft.log().term_at(index);
-            let term = term.expect("an applied entry is not below the base of the log");
-            if !self.shards[at].raft.is_term_durable(term) {
-                sometimes!(snapshot_before_term_durable);
-                self.snapshots.scheduler.postpone(shard);
-                continue;
-            }
-            let begun = match self.shards[at].snapshot() {
-                Ok(begun) => begun,
-                Err(stopped) => Err(SnapshotError::Abandoned(stopped.to_string())),
-            };
-            match begun {
-                Ok(stream) => {
-                    let id = SnapshotId { shard, index, term };
-                    self.snapshots.scheduler.begin(id);
-                    if self.shards[at].is_snapshot_awaited() {
-                        self.pace_snapshots(true); // log maintenance may not run until later
-                    }
-                    let (store, writes) =
-                        (self.snapshots.store.clone(), self.snapshots.writes.clone());
-                    scheduler::start(
-                        &self.env,
-                        scheduler::Reports {
-                            progress: self.events.report(Event::SnapshotProgress),
-                            done: self.events.report(Event::SnapshotTaken),
-                        },
-                        store,
-                        id,
-                        configuration,
-                        stream,
-                        writes,
-                    );
+    /// Returns the next shard to take a snapshot of, unless a snapshot is being written.
+    pub(super) fn next_requested(&mut self) -> Option<ShardId> {
+        self.scheduler.next()
+    }
+
+    /// Starts a snapshot of a shard that [`Self::next_requested`] has returned.
+    pub(super) fn begin(
+        &mut self,
+        shard: ShardId,
+        now: Duration,
+        replicas: &ReplicaSet<E>,
+        counters: &mut CoreCounters,
+    ) -> Result<(), Halt> {
+        let Some(slot) = replicas.slot_of(shard) else { return Ok(()) };
+        let replica = &replicas[slot];
+        if !replica.has_state() || self.installer.is_busy(shard) {
+            let reason = "this replica is not running, or is installing a snapshot".to_owned();
+            let error = SnapshotRequestError::Abandoned { shard, reason };
+            self.scheduler.refuse(shard, &error, now);
+            return Ok(());
+        }
+        let newest = self.store.newest(shard).map(|manifest| manifest.id.index);
+        let index = replica.applied();
+        if newest == Some(index) || index == LogIndex(0) {
+            self.scheduler.already(shard, index);
+            return Ok(());
+        }
+        let configuration = replica.raft.log().configuration_at(index).clone();
+        if configuration.incoming().is_empty() {
+            sometimes!(snapshot_without_configuration);
+            let reason = "this replica is joining and does not have the shard's configuration yet";
+            let error = SnapshotRequestError::Abandoned { shard, reason: reason.to_owned() };
+            self.scheduler.refuse(shard, &error, now);
+            return Ok(());
+        }
+        let term = replica.raft.log().term_at(index);
+        let term = term.expect("an applied entry is not below the base of the log");
+        if !replica.raft.is_term_durable(term) {
+            sometimes!(snapshot_before_term_durable);
+            self.scheduler.postpone(shard);
+            return Ok(());
+        }
+        let begun = match replica.snapshot() {
+            Ok(begun) => begun,
+            Err(stopped) => Err(SnapshotError::Abandoned(stopped.to_string())),
+        };
+        match begun {
+            Ok(stream) => {
+                let id = SnapshotId { shard, index, term };
+                self.scheduler.begin(id);
+                if replica.is_snapshot_awaited() {
+                    self.set_write_rate(true); // log maintenance may not run until later
                 }
-                Err(SnapshotError::Unsupported) => {
-                    let error = SnapshotRequestError::Unsupported(shard);
-                    self.snapshots.scheduler.refuse(shard, &error, now);
-                    if self.shards[at].raft.awaits_snapshot() {
-                        let reason = "its log is damaged, and its state machine takes no \
-                            snapshots: restart this node to fetch the whole log from the other \
-                            replicas";
-                        self.halt(at, reason);
-                    }
+                let (store, writes) = (self.store.clone(), self.writes.clone());
+                let reports = scheduler::Reports {
+                    progress: self.events.report(Event::SnapshotProgress),
+                    done: self.events.report(Event::SnapshotTaken),
+                };
+                scheduler::start(&self.env, reports, store, id, configuration, stream, writes);
+            }
+            Err(SnapshotError::Unsupported) => {
+                let error = SnapshotRequestError::Unsupported(shard);
+                self.scheduler.refuse(shard, &error, now);
+                if replica.raft.awaits_snapshot() {
+                    let reason = "its log is damaged, and its state machine takes no snapshots: \
+                        restart this node to fetch the whole log from the other replicas";
+                    return Err(Halt { slot, reason: reason.to_owned() });
                 }
-                Err(error) => {
-                    self.note_snapshot_failed(shard, &error);
-                    let error =
-                        SnapshotRequestError::Abandoned { shard, reason: error.to_string() };
-                    self.snapshots.scheduler.refuse(shard, &error, now);
-                }
+            }
+            Err(error) => {
+                self.note_failure(shard, &error, counters);
+                let error = SnapshotRequestError::Abandoned { shard, reason: error.to_string() };
+                self.scheduler.refuse(shard, &error, now);
             }
         }
+        Ok(())
     }
 
     /// Counts a failed snapshot, which leaves the log uncompacted. Logs each reason only once,
     /// because the snapshot is retried soon.
-    fn note_snapshot_failed(&mut self, shard: ShardId, error: &dyn std::error::Error) {
-        self.counters.snapshots_failed += 1;
-        if self.snapshots.scheduler.note_failure(shard, error.to_string()) {
-            tracing::warn!(%shard, "a snapshot failed, and the log grows until one succeeds: {error}");
+    fn note_failure(
+        &mut self,
+        shard: ShardId,
+        error: &dyn std::error::Error,
+        counters: &mut CoreCounters,
+    ) {
+        counters.snapshots_failed += 1;
+        if self.scheduler.note_failure(shard, error.to_string()) {
+            tracing::warn!(%shard, "a snapshot failed, and the log grows until one \
+                succeeds: {error}");
         }
     }
 
-    /// Gives a turn to a replica whose committed entries may have waited for its snapshot.
-    pub(crate) fn resume_applying(&mut self, shard: ShardId) {
-        if let Some(at) = self.position_of(shard)
-            && self.shards[at].applied() < self.shards[at].raft.commit()
-        {
-            self.touch(at);
-        }
-    }
-
-    pub(crate) fn on_snapshot_taken(&mut self, taken: &Taken) {
-        self.snapshots.scheduler.end(taken, self.env.now());
+    pub(super) fn on_taken(
+        &mut self,
+        taken: &Taken,
+        replicas: &mut ReplicaSet<E>,
+        wal: &Wal<E::Disk>,
+        publisher: &mut Publisher,
+        counters: &mut CoreCounters,
+    ) {
+        self.scheduler.end(taken, self.env.now());
         let SnapshotId { shard, index, term } = taken.id;
-        self.resume_applying(shard);
-        if let (Err(TakeError::Stopped(_)), Some(at)) = (&taken.result, self.position_of(shard)) {
-            self.touch(at); // it halts at the end of this turn
+        replicas.resume_applying(shard);
+        if let (Err(TakeError::Stopped(_)), Some(slot)) = (&taken.result, replicas.slot_of(shard)) {
+            replicas.touch(slot); // it halts at the end of this turn
         }
         match &taken.result {
             Ok(manifest) => {
-                self.counters.snapshots += 1;
-                self.maintenance.note_snapshot(shard, self.env.unix_ms());
+                counters.snapshots += 1;
                 tracing::info!(%shard, %index, bytes = manifest.bytes, "snapshot taken");
-                self.subscribers.tell(|| ClusterEvent::SnapshotTaken { shard, index });
-                if let Some(at) = self.position_of(shard) {
+                publisher.notify(|| ClusterEvent::SnapshotTaken { shard, index });
+                if let Some(slot) = replicas.slot_of(shard) {
                     let configuration = manifest.configuration.clone();
-                    self.step(at, raft::Event::Snapshot { index, term, configuration });
-                    self.snapshots.rotten.remove(&taken.id);
+                    replicas.step(slot, raft::Event::Snapshot { index, term, configuration });
+                    self.damaged.remove(&taken.id);
                 }
-                self.remove_older_snapshots(shard);
+                self.remove_older(shard);
             }
             Err(TakeError::Store(WriteError::NoRoom { .. })) => {
                 sometimes!(snapshot_no_room);
-                self.counters.snapshots_failed += 1;
+                counters.snapshots_failed += 1;
                 tracing::warn!(%shard, "no room for a snapshot; the log is not compacted");
-                self.storage.wal().give_back_spares(usize::MAX);
-                self.withdraw_old_offers();
+                wal.give_back_spares(usize::MAX);
+                self.withdraw_old_offers(replicas);
             }
-            Err(error) => self.note_snapshot_failed(shard, error),
+            Err(error) => self.note_failure(shard, error, counters),
         }
     }
 
     /// Removes snapshots that a newer, durable one has replaced.
-    fn remove_older_snapshots(&self, shard: ShardId) {
-        let store = self.snapshots.store.clone();
+    fn remove_older(&self, shard: ShardId) {
+        let store = self.store.clone();
         self.env.spawn(async move {
             if let Err(error) = store.remove_older(shard).await {
                 tracing::warn!(%shard, "an old snapshot could not be removed: {error}");
@@ -211,118 +303,115 @@ impl<E: Env> Core<E> {
         });
     }
 
+    /// Deletes a damaged snapshot.
+    fn discard(&self, id: SnapshotId) {
+        let store = self.store.clone();
+        self.env.spawn(async move {
+            if let Err(error) = store.discard(id).await {
+                tracing::warn!(shard = %id.shard, "{id} could not be removed: {error}");
+            }
+        });
+    }
+
+    /// Deletes unreadable snapshots, and requests those that replace damaged snapshots and logs.
+    pub(super) fn repair(&mut self, replicas: &mut ReplicaSet<E>) {
+        self.delete_unreadable(replicas);
+        self.replace_damaged(replicas);
+        replicas.iter().for_each(|shard| self.request_if_damaged(shard));
+    }
+
     /// Handles damage to a snapshot that a reader outside this core has found.
-    pub(crate) fn on_snapshot_damaged(&mut self, id: SnapshotId) {
-        if self.snapshots.store.manifest(id).is_some() && !self.failed {
-            self.snapshots.store.note_rot(id);
-            self.replace_rotten();
+    pub(super) fn on_damaged(&mut self, id: SnapshotId, replicas: &mut ReplicaSet<E>) {
+        if self.store.manifest(id).is_some() {
+            self.store.note_rot(id);
+            self.replace_damaged(replicas);
         }
     }
 
     /// Replaces damaged snapshots with new ones of the state, which is intact. If nothing was
     /// applied since, the new snapshot has the same file names, so the damaged one is discarded and
     /// unpinned first.
-    pub(crate) fn replace_rotten(&mut self) {
-        let mut rotten = std::mem::take(&mut self.snapshots.rotten);
-        for id in self.snapshots.store.take_rotten() {
-            rotten.entry(id).or_insert(false);
+    fn replace_damaged(&mut self, replicas: &mut ReplicaSet<E>) {
+        let mut damaged = std::mem::take(&mut self.damaged);
+        for id in self.store.take_rotten() {
+            damaged.entry(id).or_insert(false);
         }
-        for (id, given_up) in rotten {
-            let Some(at) = self.position_of(id.shard) else { continue };
-            if self.shards[at].halted().is_some() || self.shards[at].raft.is_damaged() {
+        for (id, is_discarded) in damaged {
+            let Some(slot) = replicas.slot_of(id.shard) else { continue };
+            if replicas[slot].halted().is_some() || replicas[slot].raft.is_damaged() {
                 continue;
             }
-            self.snapshots.service.release(id);
-            let newest = self.snapshots.store.newest(id.shard).map(|manifest| manifest.id);
+            self.service.release(id);
+            let newest = self.store.newest(id.shard).map(|manifest| manifest.id);
             if newest.is_some_and(|new| new != id && new.index >= id.index) {
-                self.withdraw_offers_of(at, id);
-                self.remove_older_snapshots(id.shard);
+                withdraw_offers_of(id, slot, replicas);
+                self.remove_older(id.shard);
                 continue;
             }
-            let is_current = self.shards[at].applied() <= id.index;
-            let discards = !given_up && is_current;
+            let is_current = replicas[slot].applied() <= id.index;
+            let discards = !is_discarded && is_current;
             if discards {
                 sometimes!(snapshot_rotten_given_up);
-                let store = self.snapshots.store.clone();
-                self.env.spawn(async move {
-                    if let Err(error) = store.discard(id).await {
-                        tracing::warn!("{id} could not be removed: {error}");
-                    }
-                });
-            } else if !is_current || !self.snapshots.store.holds(id) {
-                self.snapshots.scheduler.want(id.shard, self.env.now());
+                self.discard(id);
+            } else if !is_current || !self.store.holds(id) {
+                self.scheduler.want(id.shard, self.env.now());
             }
-            self.snapshots.rotten.insert(id, given_up || discards);
+            self.damaged.insert(id, is_discarded || discards);
         }
     }
 
     /// Withdraws offers of superseded snapshots to free disk space. Those followers are offered the
     /// newest snapshot instead.
-    fn withdraw_old_offers(&mut self) {
-        let store = &self.snapshots.store;
+    fn withdraw_old_offers(&self, replicas: &mut ReplicaSet<E>) {
+        let store = &self.store;
         let newest = |shard| store.newest(shard).map(|newest| newest.id.index);
-        let offered = self.snapshots.offered.iter();
+        let offered = self.offered.iter();
         let old = offered.filter(|((shard, _), pin)| newest(*shard) > Some(pin.id().index));
         for (shard, node) in old.map(|(key, _)| *key).collect::<Vec<_>>() {
-            if let Some(at) = self.position_of(shard) {
+            if let Some(slot) = replicas.slot_of(shard) {
                 sometimes!(old_offers_withdrawn);
-                self.shards[at].raft.withdraw_offer(node);
-                self.touch(at); // the end of the turn unpins the files
+                replicas[slot].raft.withdraw_offer(node);
+                replicas.touch(slot); // the end of the turn unpins the files
             }
-        }
-    }
-
-    /// Withdraws the offers of a snapshot, so that those followers are offered the newest one.
-    fn withdraw_offers_of(&mut self, at: usize, id: SnapshotId) {
-        let offered = self.shards[at].raft.offered().filter(|(_, index)| *index == id.index);
-        for node in offered.map(|(node, _)| node).collect::<Vec<_>>() {
-            self.shards[at].raft.withdraw_offer(node);
-            self.touch(at); // the end of the turn unpins the files
         }
     }
 
     /// Deletes the unreadable snapshots of shards that continue without them. A damaged replica
     /// keeps its snapshot until a leader contacts it, because its data may be the last copy.
-    pub(crate) fn give_up_unreadable(&mut self) {
-        let unreadable = std::mem::take(&mut self.snapshots.unreadable);
+    fn delete_unreadable(&mut self, replicas: &ReplicaSet<E>) {
+        let unreadable = std::mem::take(&mut self.unreadable);
         for (shard, id) in unreadable {
-            let Some(at) = self.position_of(shard) else { continue };
-            if self.shards[at].raft.is_damaged() {
-                self.snapshots.unreadable.insert(shard, id);
+            let Some(slot) = replicas.slot_of(shard) else { continue };
+            if replicas[slot].raft.is_damaged() {
+                self.unreadable.insert(shard, id);
                 continue;
             }
             tracing::warn!(%shard, "removing unreadable snapshot: {id}");
-            let store = self.snapshots.store.clone();
-            self.env.spawn(async move {
-                if let Err(error) = store.discard(id).await {
-                    tracing::warn!(%shard, "{id} could not be removed: {error}");
-                }
-            });
+            self.discard(id);
         }
     }
 
     /// Pins the snapshots that were offered to followers. Withdraws offers of deleted snapshots, so
     /// that the newest is offered next.
-    pub(crate) fn keep_offered(&mut self, at: usize) {
-        let Replica { id, raft, .. } = &mut self.shards[at];
-        let id = *id;
+    pub(super) fn pin_offered(&mut self, replica: &mut Replica) {
+        let (id, raft) = (replica.id, &mut replica.raft);
         let offered: Vec<(NodeId, LogIndex)> = raft.offered().collect();
-        let pins = &mut self.snapshots.offered;
+        let pins = &mut self.offered;
         let before = pins.len();
         pins.retain(|(shard, node), pin| {
-            let is_discarded = || self.snapshots.store.manifest(pin.id()).is_none();
+            let is_discarded = || self.store.manifest(pin.id()).is_none();
             *shard != id || offered.contains(&(*node, pin.id().index)) && !is_discarded()
         });
         if raft.is_offer_awaited() {
-            self.snapshots.scheduler.want(id, self.env.now());
+            self.scheduler.want(id, self.env.now());
         }
         let released = pins.len() < before;
         for (node, index) in offered {
             if pins.contains_key(&(id, node)) {
                 continue;
             }
-            let newest = self.snapshots.store.newest(id).filter(|newest| newest.id.index == index);
-            match newest.and_then(|newest| self.snapshots.store.pin(newest.id)) {
+            let newest = self.store.newest(id).filter(|newest| newest.id.index == index);
+            match newest.and_then(|newest| self.store.pin(newest.id)) {
                 Some(pin) => drop(pins.insert((id, node), pin)),
                 None => {
                     sometimes!(snapshot_offer_withdrawn);
@@ -331,123 +420,148 @@ impl<E: Env> Core<E> {
             }
         }
         if released {
-            self.remove_older_snapshots(id);
+            self.remove_older(id);
         }
     }
 
     /// Handles a leader's offer of a snapshot that this replica lacks.
-    pub(crate) fn on_offer(&mut self, at: usize, (from, index, term): (NodeId, LogIndex, Term)) {
-        let shard = self.shards[at].id;
+    pub(super) fn on_offer(
+        &mut self,
+        replica: &Replica,
+        (from, index, term): (NodeId, LogIndex, Term),
+    ) {
+        let shard = replica.id;
         let id = SnapshotId { shard, index, term };
         // An unreadable snapshot blocks the pull until the next tick. If the snapshot is already
-        // here, the state machine rejected it, and `restore_again` retries it.
-        let refuses = self.snapshots.installer.refusal(shard).is_some();
-        let newest = self.snapshots.store.newest(shard).filter(|_| refuses);
-        let waits = self.snapshots.unreadable.contains_key(&shard)
+        // here, the state machine rejected it, and `retry_restore` retries it.
+        let refuses = self.installer.refusal(shard).is_some();
+        let newest = self.store.newest(shard).filter(|_| refuses);
+        let waits = self.unreadable.contains_key(&shard)
             || newest.is_some_and(|newest| newest.id.index >= index)
-            || self.snapshots.installer.is_paused(shard, self.env.now());
-        if waits || self.shards[at].applied() >= index || !self.snapshots.installer.begin(id, from)
-        {
+            || self.installer.is_paused(shard, self.env.now());
+        if waits || replica.applied() >= index || !self.installer.begin(id, from) {
             return;
         }
         tracing::info!(%shard, %index, %from, "installing a snapshot");
         let puller = Puller {
-            store: self.snapshots.store.clone(),
+            store: self.store.clone(),
             manager: self.manager.clone(),
-            budget: self.snapshots.transfers.clone(),
-            cancel: self.snapshots.cancel.clone(),
+            budget: self.transfers.clone(),
+            cancel: self.cancel.clone(),
         };
-        let progress = self.snapshots.installer.progress(shard);
+        let progress = self.installer.progress(shard);
         let done = self.events.report(Event::SnapshotPulled);
         installer::start_pull(&self.env, puller, progress, (id, from), done);
     }
 
     /// Starts pulls for offers that were queued behind other pulls.
-    pub(crate) fn take_up_offers(&mut self) {
-        while let Some((from, id)) = self.snapshots.installer.next() {
-            if let Some(at) = self.position_of(id.shard)
-                && self.shards[at].raft.needs_snapshot(id.index)
-                && self.shards[at].halted().is_none()
+    pub(super) fn start_queued_pulls(&mut self, replicas: &ReplicaSet<E>) {
+        while let Some((from, id)) = self.installer.next() {
+            if let Some(slot) = replicas.slot_of(id.shard)
+                && replicas[slot].raft.needs_snapshot(id.index)
+                && replicas[slot].halted().is_none()
             {
-                self.on_offer(at, (from, id.index, id.term));
+                self.on_offer(&replicas[slot], (from, id.index, id.term));
             }
         }
     }
 
-    pub(crate) fn on_snapshot_pulled(&mut self, pulled: Pulled) {
+    pub(super) fn on_pulled(
+        &mut self,
+        pulled: Pulled,
+        replicas: &mut ReplicaSet<E>,
+        wal: &Wal<E::Disk>,
+    ) {
         let Pulled { id, result } = pulled;
-        self.snapshots.installer.pulled(id.shard);
-        let at = self.position_of(id.shard).filter(|at| self.shards[*at].halted().is_none());
-        let (manifest, at) = match (result, at) {
-            (Ok(manifest), Some(at)) => (manifest, at),
+        self.installer.pulled(id.shard);
+        let slot = replicas.running(id.shard);
+        let (manifest, slot) = match (result, slot) {
+            (Ok(manifest), Some(slot)) => (manifest, slot),
             (result, _) => {
-                self.snapshots.installer.end(id.shard);
+                self.installer.end(id.shard);
                 if let Err(error) = result {
                     tracing::warn!(shard = %id.shard, "a snapshot was not installed: {error}");
                     if matches!(error, PullError::Store(WriteError::NoRoom { .. })) {
-                        self.storage.wal().give_back_spares(usize::MAX);
-                        self.snapshots.installer.pause(id.shard, self.env.now());
+                        wal.give_back_spares(usize::MAX);
+                        self.installer.pause(id.shard, self.env.now());
                     }
                 }
                 return;
             }
         };
         // The replica may have caught up from the log in the meantime.
-        let stateless = self.snapshots.installer.refusal(id.shard).is_some();
-        let is_needed = self.shards[at].raft.needs_snapshot(id.index) || stateless;
+        let stateless = self.installer.refusal(id.shard).is_some();
+        let is_needed = replicas[slot].raft.needs_snapshot(id.index) || stateless;
         sometimes!(snapshot_pulled_in_vain, !is_needed);
-        if !is_needed || self.shards[at].applied() >= id.index {
-            self.snapshots.installer.end(id.shard);
-            return self.step(at, installed(&manifest));
+        if !is_needed || replicas[slot].applied() >= id.index {
+            self.installer.end(id.shard);
+            return replicas.step(slot, installed(&manifest));
         }
-        self.begin_restore(at, manifest);
+        self.begin_restore(&mut replicas[slot], manifest);
     }
 
     /// Starts restoring the state machine from a locally durable snapshot.
-    fn begin_restore(&mut self, at: usize, manifest: Rc<Manifest>) {
-        if let Some(machine) = self.shards[at].begin_restore() {
-            self.snapshots.installer.restoring(manifest.id);
-            let store = self.snapshots.store.clone();
+    fn begin_restore(&mut self, replica: &mut Replica, manifest: Rc<Manifest>) {
+        if let Some(machine) = replica.begin_restore() {
+            self.installer.restoring(manifest.id);
+            let store = self.store.clone();
             let done = self.events.report(Event::SnapshotRestored);
             installer::start_restore(&self.env, store, manifest, machine, done);
         }
     }
 
-    /// Retries the restore, with the newest snapshot, for state machines that rejected one. Called
-    /// on each tick.
-    pub(crate) fn restore_again(&mut self, now: Duration) {
-        for shard in self.snapshots.installer.due_again(now) {
-            let at = self.position_of(shard).filter(|at| self.shards[*at].halted().is_none());
-            let Some(at) = at else { continue };
-            if self.shards[at].raft.role() == Role::Leader {
-                let refusal =
-                    self.snapshots.installer.refusal(shard).unwrap_or_default().to_owned();
-                self.halt(at, &refusal);
-            } else if let Some(newest) = self.snapshots.store.newest(shard)
-                && newest.id.index > self.shards[at].applied()
-            {
-                sometimes!(snapshot_offered_again);
-                self.begin_restore(at, newest);
-            }
-        }
+    /// Returns the shards whose state machines rejected a snapshot, and are due for a retry.
+    pub(super) fn restores_due(&mut self, now: Duration) -> Vec<ShardId> {
+        self.installer.due_again(now)
     }
 
-    pub(crate) fn on_snapshot_restored(&mut self, restored: Restored) {
+    /// Retries a failed restore with the newest snapshot. A replica that has become leader in the
+    /// meantime must halt, because it has no state to serve.
+    pub(super) fn retry_restore(
+        &mut self,
+        shard: ShardId,
+        replicas: &mut ReplicaSet<E>,
+    ) -> Result<(), Halt> {
+        let Some(slot) = replicas.running(shard) else { return Ok(()) };
+        if replicas[slot].raft.role() == Role::Leader {
+            return Err(Halt { slot, reason: self.refusal(shard).unwrap_or_default().to_owned() });
+        }
+        if let Some(newest) = self.store.newest(shard)
+            && newest.id.index > replicas[slot].applied()
+        {
+            sometimes!(snapshot_offered_again);
+            self.begin_restore(&mut replicas[slot], newest);
+        }
+        Ok(())
+    }
+
+    /// Handles the end of a restore. Returns true if the snapshot is installed.
+    pub(super) fn on_restored(
+        &mut self,
+        restored: Restored,
+        replicas: &mut ReplicaSet<E>,
+        fetcher: &LogFetcher<E::Disk>,
+        publisher: &mut Publisher,
+        counters: &mut CoreCounters,
+    ) -> bool {
         let Restored { manifest, result } = restored;
         let id = manifest.id;
-        self.snapshots.installer.end(id.shard);
-        let Some(at) = self.position_of(id.shard) else { return };
+        self.installer.end(id.shard);
+        let Some(slot) = replicas.slot_of(id.shard) else { return false };
         match result {
             Ok(()) => {}
-            Err(RestoreError::Stopped(_)) => return self.touch(at), // it halts at the end of this turn
+            Err(RestoreError::Stopped(_)) => {
+                replicas.touch(slot); // it halts at the end of this turn
+                return false;
+            }
             Err(RestoreError::Machine(refusal)) => {
                 let (shard, reason) = (id.shard, refused(id, &refusal));
-                self.shards[at].refuse_snapshot();
-                if self.snapshots.installer.refuse(shard, reason.clone(), self.env.now()) {
+                replicas[slot].refuse_snapshot();
+                if self.installer.refuse(shard, reason.clone(), self.env.now()) {
                     tracing::error!(%shard, "this replica has no state: {reason}");
-                    self.subscribers.tell(|| ClusterEvent::ReplicaHalted { shard, reason });
+                    publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
                 }
-                return;
+                return false;
             }
             // The state is now undefined. The replica keeps storing entries and voting until a
             // restore succeeds.
@@ -455,34 +569,120 @@ impl<E: Env> Core<E> {
                 sometimes!(snapshot_unreadable_when_restored);
                 let shard = id.shard;
                 tracing::error!(%shard, "{id} could not be installed, trying again: {error}");
-                self.shards[at].refuse_snapshot();
-                self.snapshots.installer.refuse(shard, error.to_string(), self.env.now());
+                replicas[slot].refuse_snapshot();
+                self.installer.refuse(shard, error.to_string(), self.env.now());
                 if let ReadError::Damaged { .. } = error {
-                    let store = self.snapshots.store.clone();
-                    self.env.spawn(async move {
-                        if let Err(error) = store.discard(id).await {
-                            tracing::warn!("{id} could not be removed: {error}");
-                        }
-                    });
+                    self.discard(id);
                 }
-                return;
+                return false;
             }
         }
-        self.snapshots.installer.accept(id.shard);
-        self.counters.snapshots_received += 1;
-        self.maintenance.note_snapshot(id.shard, self.env.unix_ms());
+        self.installer.accept(id.shard);
+        counters.snapshots_received += 1;
         tracing::info!(shard = %id.shard, index = %id.index, "snapshot installed");
         let SnapshotId { shard, index, .. } = id;
-        self.subscribers.tell(|| ClusterEvent::SnapshotInstalled { shard, index });
-        self.fetcher.forget(id.shard);
-        self.shards[at].end_restore(id.index);
-        self.step(at, installed(&manifest));
-        self.remove_older_snapshots(id.shard);
+        publisher.notify(|| ClusterEvent::SnapshotInstalled { shard, index });
+        fetcher.forget(id.shard);
+        replicas[slot].end_restore(id.index);
+        replicas.step(slot, installed(&manifest));
+        self.remove_older(id.shard);
+        true
+    }
+
+    /// Describes a replica and its snapshots to the compactor.
+    pub(super) fn shard_state(
+        &mut self,
+        shard: &mut Replica,
+        index: &Index,
+        maintenance: &LogMaintenance,
+        tiers: &TierConfig,
+        now: Duration,
+    ) -> ShardState {
+        let id = shard.id;
+        let newest = self.store.newest(id);
+        let snapshot = shard.raft.snapshot().map_or(LogIndex(0), |(index, _)| index);
+        let snapshot_bytes = newest.map_or(0, |manifest| manifest.bytes);
+        let seen = shard.snapshot_seen.filter(|(index, _)| *index == snapshot);
+        let (_, since) = *shard.snapshot_seen.insert(seen.unwrap_or((snapshot, now)));
+        let age = now.saturating_sub(since);
+        let runs = index.shard(id).map(|index| &index.runs);
+        let newer = runs.into_iter().flat_map(|runs| runs.iter().rev());
+        let grown: u64 =
+            newer.take_while(|run| run.last > snapshot).map(|run| run.live_bytes()).sum();
+        let busy = self.installer.is_busy(id) || !shard.has_state();
+        let never = self.scheduler.is_unsupported(id) || shard.halted().is_some();
+        let possible = !busy && self.scheduler.is_possible(id, now);
+        let pins = self.log_pins(shard, snapshot, tiers.keep_log_time, now);
+        let least = 2 * BLOCK_BYTES as u64; // a chunk and the manifest
+        let next_bytes = self.store.newest_disk_bytes(id).max(least).saturating_add(grown);
+        // Writes accepted on a full disk shrink the state, but only the next snapshot frees the
+        // space.
+        let frees_space = maintenance.refuses() && grown > 0 && age >= DISK_FULL_SNAPSHOT_PAUSE;
+        let state = ShardState {
+            applied: shard.applied(),
+            snapshot,
+            snapshot_bytes,
+            next_snapshot_bytes: if never { 0 } else { next_bytes },
+            snapshot_due: frees_space || tiers.is_snapshot_due(grown, snapshot_bytes, age),
+            snapshot_running: self.scheduler.is_wanted(id),
+            snapshot_possible: possible,
+            pins,
+            rewriting: maintenance.is_rewriting(id),
+            given_up: shard.raft.is_damaged(),
+        };
+        // Hold back an outdated snapshot: the next one is cheaper to fetch than this one plus the
+        // log since.
+        let has_newer_state = shard.applied() > snapshot;
+        let outdated = tiers.is_outdated(grown, snapshot_bytes);
+        let outdated = outdated && possible && has_newer_state;
+        shard.raft.hold_offers(outdated);
+        state
+    }
+
+    /// Returns the entries that followers still need, although `snapshot` covers them.
+    fn log_pins(
+        &mut self,
+        shard: &Replica,
+        snapshot: LogIndex,
+        keep: Duration,
+        now: Duration,
+    ) -> Vec<log::Pin> {
+        let id = shard.id;
+        let followers = shard.raft.followers().filter(|it| it.matched < snapshot && !it.snapshot);
+        let slow = followers.map(|follower| log::Pin {
+            index: follower.matched.next(),
+            until: follower.contact.saturating_add(keep),
+        });
+        let needed: Vec<LogIndex> = shard.raft.catching_up().map(|(_, index)| index).collect();
+        if needed.is_empty() {
+            self.service.forget_progress(id);
+        }
+        let position = (needed.clone(), self.service.progress(id));
+        let is_advancing = self.catch_ups.is_advancing(id, position, now);
+        let offered = needed.into_iter().map(|index| match is_advancing {
+            true => log::Pin::catching_up(index),
+            false => log::Pin { index, until: now.saturating_add(keep) },
+        });
+        slow.chain(offered).collect()
     }
 }
 
+/// Withdraws the offers of a snapshot, so that those followers are offered the newest one.
+fn withdraw_offers_of<E: Env>(id: SnapshotId, slot: usize, replicas: &mut ReplicaSet<E>) {
+    let offered = replicas[slot].raft.offered().filter(|(_, index)| *index == id.index);
+    for node in offered.map(|(node, _)| node).collect::<Vec<_>>() {
+        replicas[slot].raft.withdraw_offer(node);
+        replicas.touch(slot); // the end of the turn unpins the files
+    }
+}
+
+/// Returns the burst size of a bandwidth budget.
+fn burst(bytes_per_s: u64) -> u64 {
+    bytes_per_s.min(SNAPSHOT_BURST_BYTES)
+}
+
 /// Returns the error text, with advice, for a replica whose state machine rejects its snapshot.
-pub(crate) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
+pub(super) fn refused(id: SnapshotId, refusal: &SnapshotError) -> String {
     format!(
         "its state machine refuses {id}: {refusal}; no data on disk is damaged or changed: start \
          this node with a program whose state machine accepts the snapshot"

@@ -23,13 +23,16 @@ use std::time::Duration;
 use coracle_wal::Lsn;
 
 use crate::client::events::ClusterEvent;
-use crate::core::Core;
+use crate::core::config::CoreConfig;
+use crate::core::publisher::Publisher;
+use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
 use crate::limits::STALL_PARTS;
+use crate::log::Storage;
 
 /// Tracks whether the log makes progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct StallDetector {
+pub(super) struct StallDetector {
     durable: Lsn,
     /// The last time that the durable position advanced or no write was pending.
     moved_at: Duration,
@@ -39,8 +42,8 @@ pub(crate) struct StallDetector {
 
 /// The result of a progress check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    Nothing,
+enum Change {
+    None,
     /// The log has stalled, and leaderships should be transferred.
     Stalled,
     Recovered,
@@ -48,51 +51,57 @@ enum Found {
 
 impl StallDetector {
     /// Returns true if the log has stalled.
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub(super) fn is_stalled(&self) -> bool {
         self.retry_at.is_some()
     }
 
-    fn look(&mut self, busy: bool, durable: Lsn, now: Duration, timeout: Duration) -> Found {
+    fn record(&mut self, busy: bool, durable: Lsn, now: Duration, timeout: Duration) -> Change {
         if !busy || durable > self.durable {
             (self.durable, self.moved_at) = (durable, now);
-            return if self.retry_at.take().is_some() { Found::Recovered } else { Found::Nothing };
+            return if self.retry_at.take().is_some() { Change::Recovered } else { Change::None };
         }
         let (parts, of) = STALL_PARTS;
         let due = self.retry_at.unwrap_or(self.moved_at + timeout * parts / of);
         if now < due {
-            return Found::Nothing;
+            return Change::None;
         }
         self.retry_at = Some(now + timeout);
-        Found::Stalled
+        Change::Stalled
     }
-}
 
-impl<E: Env> Core<E> {
     /// Checks the log's progress, and reacts to a stall or a recovery. Called on each tick.
-    pub(crate) fn watch_log(&mut self, now: Duration) {
+    pub(super) fn check<E: Env>(
+        &mut self,
+        now: Duration,
+        config: &CoreConfig,
+        storage: &Storage<E::Disk>,
+        is_drained: bool,
+        replicas: &mut ReplicaSet<E>,
+        publisher: &mut Publisher,
+    ) {
         // Ignore groups that a full log has refused, because the disk has not received them.
-        let (_, promises) = self.storage.waiting();
-        let (busy, durable) = (promises > 0, self.storage.wal().durable());
-        let before = self.stall.is_stalled();
-        match self.stall.look(busy, durable, now, self.config.election_timeout) {
-            Found::Nothing => {}
-            Found::Stalled => {
-                if !before {
-                    let core = self.config.core;
-                    tracing::warn!(%core, "the log's disk does not respond: transferring leadership of this core's shards");
-                    self.subscribers.tell(|| ClusterEvent::LogStalled { core, stalled: true });
-                    self.shards.iter_mut().for_each(|shard| shard.raft.decline());
+        let (_, promises) = storage.waiting();
+        let (busy, durable) = (promises > 0, storage.wal().durable());
+        let core = config.core;
+        let was_stalled = self.is_stalled();
+        match self.record(busy, durable, now, config.election_timeout) {
+            Change::None => {}
+            Change::Stalled => {
+                if !was_stalled {
+                    tracing::warn!(%core, "the log's disk does not respond: transferring \
+                        leadership of this core's shards");
+                    publisher.notify(|| ClusterEvent::LogStalled { core, stalled: true });
+                    replicas.iter_mut().for_each(|shard| shard.raft.decline());
                 }
-                self.hand_over_all();
+                replicas.transfer_all_leaders();
             }
-            Found::Recovered => {
-                tracing::info!(core = %self.config.core, "the log's disk responds again");
-                let core = self.config.core;
-                self.subscribers.tell(|| ClusterEvent::LogStalled { core, stalled: false });
-                if !self.drained {
-                    for at in 0..self.shards.len() {
-                        self.touch(at);
-                        let shard = &mut self.shards[at];
+            Change::Recovered => {
+                tracing::info!(%core, "the log's disk responds again");
+                publisher.notify(|| ClusterEvent::LogStalled { core, stalled: false });
+                if !is_drained {
+                    for slot in 0..replicas.len() {
+                        replicas.touch(slot);
+                        let shard = &mut replicas[slot];
                         shard.raft.stand_again(&mut shard.ready);
                     }
                 }
@@ -107,32 +116,32 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(400);
 
-    fn look(stall: &mut StallDetector, busy: bool, durable: u64, ms: u64) -> Found {
-        stall.look(busy, Lsn(durable), Duration::from_millis(ms), TIMEOUT)
+    fn record(stall: &mut StallDetector, busy: bool, durable: u64, ms: u64) -> Change {
+        stall.record(busy, Lsn(durable), Duration::from_millis(ms), TIMEOUT)
     }
 
     #[test]
-    fn a_log_that_owes_and_does_not_move_has_stalled_until_it_moves() {
+    fn a_log_with_pending_writes_is_stalled_until_one_is_durable() {
         let mut stall = StallDetector::default();
-        assert_eq!(look(&mut stall, false, 5, 1000), Found::Nothing);
-        assert_eq!(look(&mut stall, true, 5, 1299), Found::Nothing);
-        assert_eq!(look(&mut stall, true, 5, 1300), Found::Stalled);
-        assert_eq!(look(&mut stall, true, 5, 1699), Found::Nothing, "tried again a timeout later");
-        assert_eq!(look(&mut stall, true, 5, 1700), Found::Stalled);
-        assert_eq!(look(&mut stall, true, 6, 1701), Found::Recovered);
-        assert_eq!(look(&mut stall, true, 6, 2000), Found::Nothing, "the timeout restarts");
-        assert_eq!(look(&mut stall, true, 6, 2001), Found::Stalled);
-        assert_eq!(look(&mut stall, false, 6, 2002), Found::Recovered);
+        assert_eq!(record(&mut stall, false, 5, 1000), Change::None);
+        assert_eq!(record(&mut stall, true, 5, 1299), Change::None);
+        assert_eq!(record(&mut stall, true, 5, 1300), Change::Stalled);
+        assert_eq!(record(&mut stall, true, 5, 1699), Change::None, "tried again a timeout later");
+        assert_eq!(record(&mut stall, true, 5, 1700), Change::Stalled);
+        assert_eq!(record(&mut stall, true, 6, 1701), Change::Recovered);
+        assert_eq!(record(&mut stall, true, 6, 2000), Change::None, "the timeout restarts");
+        assert_eq!(record(&mut stall, true, 6, 2001), Change::Stalled);
+        assert_eq!(record(&mut stall, false, 6, 2002), Change::Recovered);
     }
 
     #[test]
     fn neither_a_slow_log_nor_an_idle_one_has_stalled() {
         let mut stall = StallDetector::default();
         for round in 1..50 {
-            assert_eq!(look(&mut stall, true, round, round * 299), Found::Nothing);
+            assert_eq!(record(&mut stall, true, round, round * 299), Change::None);
         }
         for round in 0..50 {
-            assert_eq!(look(&mut stall, false, 50, 20_000 + round * 1000), Found::Nothing);
+            assert_eq!(record(&mut stall, false, 50, 20_000 + round * 1000), Change::None);
         }
     }
 }

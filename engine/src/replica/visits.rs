@@ -4,7 +4,7 @@
 //! nothing for the loop gets no visit, the loop prefetches the replicas that come next, and all
 //! replicas take turns with the same few buffers for Raft's outputs.
 
-use super::Replica;
+use super::{Buffers, Replica};
 use crate::on_demand::OnDemand;
 use crate::prefetch::{Depth, prefetch, prefetch_ends};
 use crate::raft::{Ready, Runs};
@@ -13,6 +13,16 @@ use crate::raft::{Ready, Runs};
 pub(super) struct Outputs {
     ready: OnDemand<Ready>,
     attached: OnDemand<Vec<(usize, Runs)>>,
+}
+
+impl Buffers {
+    /// Frees all but `count` of the spare buffers for outputs.
+    pub(crate) fn keep_spare_outputs(&self, count: usize) {
+        let mut outputs = self.outputs.borrow_mut();
+        let surplus = outputs.len().saturating_sub(count);
+        outputs.drain(..surplus);
+        outputs.shrink_to(2 * count);
+    }
 }
 
 impl Replica {
@@ -57,14 +67,6 @@ impl Replica {
             self.raft.swap_attached(&mut attached);
             self.scratch.outputs.borrow_mut().push(Outputs { ready, attached });
         }
-    }
-
-    /// Frees all but `count` of the core's spare buffers.
-    pub(crate) fn keep_spare_outputs(&self, count: usize) {
-        let mut outputs = self.scratch.outputs.borrow_mut();
-        let surplus = outputs.len().saturating_sub(count);
-        outputs.drain(..surplus);
-        outputs.shrink_to(2 * count);
     }
 
     /// Requests the memory that a step and a visit use.

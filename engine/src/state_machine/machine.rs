@@ -3,7 +3,7 @@
 //! The state machine is application code that runs on the core's thread. A panic in it means that
 //! its state can no longer be trusted, but does not affect the log, the other shards or the core.
 //! Every call therefore catches panics. After a panic the machine is *stopped*: none of its code
-//! runs again, and the core halts the replica at the end of the turn ([`Core::halt_stopped`]).
+//! runs again, and the core halts the replica at the end of the turn (`Core::halt_if_panicked`).
 //!
 //! The exception is a call that serves one request through `&self`. It cannot have changed the
 //! state, so its panic fails that request only.

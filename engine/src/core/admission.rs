@@ -1,0 +1,215 @@
+//! Admission control: passes a client's request to its replica, or answers with the reason why the
+//! replica cannot take it.
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+
+use crate::client::command::Consistency;
+use crate::core::log::CoreLog;
+use crate::core::membership::Membership;
+use crate::core::metrics::Meter;
+use crate::core::replicas::ReplicaSet;
+use crate::env::Env;
+use crate::limits::{Limits, PAYLOAD_BYTES_MAX};
+use crate::raft::membership::Reconfiguration;
+use crate::replica::waiting::BatchAnswer;
+use crate::replica::{AcceptedAnswer, ChangeAnswer, ProposeAnswer, QueryAnswer, StatusAnswer};
+use crate::{
+    BatchError, NodeId, ProposeError, QueryError, ReconfigureError, SealedBatch, ShardId,
+    TransferError,
+};
+
+/// Borrows the replicas for one request, with read access to the state that decides on it.
+pub(super) struct Admission<'a, E: Env> {
+    pub(super) replicas: &'a mut ReplicaSet<E>,
+    pub(super) log: &'a CoreLog<E>,
+    pub(super) membership: &'a Membership<E>,
+    pub(super) meter: &'a Meter,
+    pub(super) limits: &'a Limits,
+    pub(super) env: &'a E,
+}
+
+impl<E: Env> Admission<'_, E> {
+    #[inline]
+    pub(super) fn propose(
+        &mut self,
+        shard: ShardId,
+        payload: Bytes,
+        accepted: AcceptedAnswer,
+        answer: ProposeAnswer,
+    ) {
+        match self.admit(shard, payload.len()) {
+            Ok(slot) => self.replicas[slot].propose(payload, accepted, answer),
+            Err(error) => {
+                if let Some(accepted) = accepted {
+                    let _ = accepted.send(Err(error.clone()));
+                }
+                let _ = answer.send(Err(error));
+            }
+        }
+    }
+
+    pub(super) fn propose_batch(
+        &mut self,
+        shard: ShardId,
+        batch: SealedBatch,
+        answer: BatchAnswer,
+    ) {
+        // The batch has been checked against the highest limit already.
+        let max = self.limits.payload_bytes_max;
+        if max < PAYLOAD_BYTES_MAX
+            && let Some((position, command)) =
+                batch.commands.iter().enumerate().find(|(_, command)| command.len() > max)
+        {
+            let error = BatchError::CommandTooLarge { position, bytes: command.len(), max };
+            return drop(answer.send(Err(error)));
+        }
+        match self.admit(shard, 0) {
+            Ok(slot) => {
+                self.replicas.touch(slot);
+                self.replicas[slot].propose_batch(batch, answer);
+            }
+            Err(error) => drop(answer.send(Err(BatchError::Failed(error)))),
+        }
+    }
+
+    pub(super) fn read_in_order(&mut self, shard: ShardId, payload: Bytes, answer: ProposeAnswer) {
+        match self.admit(shard, payload.len()) {
+            Ok(slot) => self.replicas[slot].read_in_order(payload, answer),
+            Err(error) => drop(answer.send(Err(error))),
+        }
+    }
+
+    /// Returns the slot of the replica that accepts a proposal of `bytes` bytes, and schedules it
+    /// for this turn.
+    #[inline]
+    fn admit(&mut self, shard: ShardId, bytes: usize) -> Result<usize, ProposeError> {
+        let max = self.limits.payload_bytes_max;
+        sometimes!(proposal_too_large, bytes > max);
+        match self.replicas.slot_of(shard) {
+            Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
+            Some(_) if self.log.has_failed() => {
+                Err(ProposeError::StorageFailed(self.log.failure_text()))
+            }
+            Some(slot) if self.replicas[slot].halted().is_none() => {
+                let shard = &self.replicas[slot];
+                // The commit that the proposal waits for brings the next visit.
+                if !(self.meter.is_collecting()
+                    && shard.is_between_visits()
+                    && shard.has_room_to_collect(bytes))
+                {
+                    self.replicas.touch(slot);
+                }
+                Ok(slot)
+            }
+            slot => Err(self.no_leader(shard, slot)),
+        }
+    }
+
+    pub(super) fn query(
+        &mut self,
+        shard: ShardId,
+        payload: Bytes,
+        consistency: Consistency,
+        answer: QueryAnswer,
+    ) {
+        let Some(slot) = self.replicas.running(shard) else {
+            return drop(answer.send(Err(self.no_replica(shard))));
+        };
+        let may_be_old = consistency != Consistency::Linearizable;
+        if let Some(error) = self.membership.has_left(&self.replicas[slot]).filter(|_| may_be_old) {
+            return drop(answer.send(Err(error)));
+        }
+        match consistency {
+            Consistency::Stale => self.replicas[slot].query_stale(&payload, answer),
+            Consistency::Linearizable | Consistency::Bounded { .. } if self.log.has_failed() => {
+                let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
+            }
+            Consistency::Linearizable => {
+                self.replicas.touch(slot);
+                self.replicas[slot].query(payload, answer);
+            }
+            Consistency::Bounded { staleness } => {
+                let now = self.env.now();
+                if self.replicas[slot].query_bounded(payload, staleness, now, answer) {
+                    self.replicas.touch(slot);
+                }
+            }
+        }
+    }
+
+    pub(super) fn reconfigure(
+        &mut self,
+        shard: ShardId,
+        change: Reconfiguration,
+        answer: ChangeAnswer,
+    ) {
+        let error = match self.replicas.slot_of(shard) {
+            Some(_) if self.log.has_failed() => {
+                ProposeError::StorageFailed(self.log.failure_text())
+            }
+            Some(_) if !self.log.storage.is_accepting() => ProposeError::Overloaded(
+                "the log of this core is not accepting writes at the moment",
+            ),
+            Some(slot) if self.replicas[slot].halted().is_none() => {
+                if let Err(refusal) = self.membership.check_change(&self.replicas[slot], &change) {
+                    return drop(answer.send(Err(ReconfigureError::Refused { shard, refusal })));
+                }
+                self.replicas.touch(slot);
+                return self.replicas[slot].reconfigure(change, answer);
+            }
+            slot => self.no_leader(shard, slot),
+        };
+        let _ = answer.send(Err(error.into()));
+    }
+
+    pub(super) fn transfer(
+        &mut self,
+        shard: ShardId,
+        to: Option<NodeId>,
+        answer: oneshot::Sender<Result<NodeId, TransferError>>,
+    ) {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+            let leader = self.membership.leader_elsewhere(shard);
+            let error = match self.replicas.hosts(shard) {
+                true => TransferError::NotLeader { shard, leader },
+                false => TransferError::UnknownShard(shard),
+            };
+            return drop(answer.send(Err(error)));
+        };
+        self.replicas.touch(slot);
+        self.replicas[slot].transfer(to, Some(answer));
+    }
+
+    pub(super) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+            return drop(answer.send(Err(self.no_replica(shard))));
+        };
+        self.replicas.touch(slot);
+        self.replicas[slot].confirm_status(answer);
+    }
+
+    /// Returns the error for a proposal to a shard whose local replica is missing, halted or failed
+    /// to start.
+    fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
+        let reason = slot.and_then(|slot| self.replicas[slot].halted());
+        let reason =
+            reason.or_else(|| self.replicas.failed().reasons.get(&shard).map(String::as_str));
+        match (reason, self.membership.leader_elsewhere(shard)) {
+            (None, _) => ProposeError::UnknownShard(shard),
+            (_, leader @ Some(_)) => ProposeError::NotLeader { shard, leader },
+            (Some(reason), None) => {
+                ProposeError::Stopped { shard, reason: reason.to_owned(), in_log: false }
+            }
+        }
+    }
+
+    /// Like `no_leader`, but for a query.
+    fn no_replica(&self, shard: ShardId) -> QueryError {
+        match self.no_leader(shard, self.replicas.slot_of(shard)) {
+            ProposeError::Stopped { shard, reason, .. } => QueryError::Stopped { shard, reason },
+            ProposeError::NotLeader { shard, leader } => QueryError::NotLeader { shard, leader },
+            _ => QueryError::UnknownShard(shard),
+        }
+    }
+}

@@ -1,0 +1,888 @@
+//! [`Core`]: the event loop. It owns the components of a core, and calls them in the order that the
+//! [module documentation](super) describes.
+
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coracle_wal::{AlignedBuf, Recovery};
+
+use crate::answer::Answer;
+use crate::client::command::Command;
+use crate::client::command_queue::{CommandQueue, Request};
+use crate::client::events::ClusterEvent;
+use crate::client::handle::CoreHandle;
+use crate::client::mailbox::MailboxReceiver;
+use crate::client::metrics::CoreMetrics;
+use crate::client::status::{CoreCounters, CoreStatus};
+use crate::core::admission::Admission;
+use crate::core::config::{CoreConfig, OpenError};
+use crate::core::drain::Drain;
+use crate::core::event_queue::{Event, EventQueue};
+use crate::core::leader_balancer::LeaderBalancer;
+use crate::core::leader_hints::LeaderHints;
+use crate::core::log::CoreLog;
+use crate::core::machines::{CheckedOpenError, CoreLayers, Machines, TryMachine};
+use crate::core::membership::Membership;
+use crate::core::memory_guard::MemoryGuard;
+use crate::core::metrics::{Meter, shard_metrics};
+use crate::core::observe::{CoreView, Observer, Queues};
+use crate::core::peers::Peers;
+use crate::core::publisher::Publisher;
+use crate::core::replicas::{Halt, ReplicaSet};
+use crate::core::snapshots::Snapshots;
+use crate::core::stall_detector::StallDetector;
+use crate::core::start::{Started, start_replicas};
+use crate::core::{old_entries, open, status};
+use crate::env::Env;
+use crate::layers::LayerMap;
+use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS};
+use crate::log::fetcher::LogFetcher;
+use crate::log::{self, RUN_RECORDS_SINCE, Storage};
+use crate::prefetch::Depth;
+use crate::raft::{self, Envelope, Message};
+use crate::replica::Replica;
+use crate::state_machine::machine::Machine;
+use crate::transport::cluster::Cluster;
+use crate::transport::connection::{PeerConnection, PeerEvent};
+use crate::transport::detector::DetectorFactory;
+use crate::transport::manager::ConnectionManager;
+use crate::transport::view::MemberUpdate;
+use crate::{MemoryLimit, ProposeError, ShardId, StateMachine, batch};
+
+/// A core, ready to run.
+pub struct Core<E: Env> {
+    env: E,
+    config: CoreConfig,
+    events: Rc<EventQueue>,
+    commands: Rc<CommandQueue>,
+    cluster: Rc<Cluster>,
+    manager: Rc<ConnectionManager>,
+    mailbox: MailboxReceiver,
+    log: CoreLog<E>,
+    snapshots: Snapshots<E>,
+    memory: MemoryGuard,
+    replicas: ReplicaSet<E>,
+    peers: Peers<E>,
+    membership: Membership<E>,
+    leader_hints: LeaderHints,
+    drain: Drain,
+    stall: StallDetector,
+    balancer: LeaderBalancer,
+    publisher: Publisher,
+    counters: CoreCounters,
+    meter: Meter,
+    recovery: Recovery,
+    /// `None` outside of tests.
+    observer: Option<Box<dyn Observer>>,
+}
+
+impl<E: Env> Core<E> {
+    /// Recovers the log in `disk`, starts the replicas that this core hosts, and begins listening
+    /// for and dialing peers. The replicas make no progress until [`Core::run`] is called.
+    ///
+    /// # Errors
+    /// Returns [`OpenError`] if the log or the port is unusable. Nothing is changed in that case.
+    pub async fn open(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        machines: &dyn Fn(ShardId) -> Box<dyn StateMachine>,
+    ) -> Result<Self, OpenError> {
+        let machines = |shard| Ok::<_, OpenError>(Machine::new(machines(shard)));
+        let mut core = Self::recover(env, disk, config, &machines, None).await?;
+        core.finish_open().await;
+        Ok(core)
+    }
+
+    /// Opens a core like [`Core::open`], with a factory that can fail, and checks the layers of the
+    /// state machines against the `recorded` ones. The core reports the layers to clients, and
+    /// fails proposals that a layer drops.
+    ///
+    /// # Errors
+    /// [`CheckedOpenError`].
+    pub async fn open_checked(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        factory: &TryMachine<'_>,
+        recorded: &LayerMap,
+    ) -> Result<(Self, CoreLayers), CheckedOpenError> {
+        let machines = Machines::new(&config, factory, recorded)?;
+        let take = |shard| machines.take(shard);
+        let mut core = Self::recover(env, disk, config, &take, Some(machines.layers())).await?;
+        let checks = async {
+            let (store, refused) = (&core.snapshots.store, &core.replicas.failed().refused);
+            machines.check_data(&core.env, &core.log.storage, store, refused).await?;
+            // The peer port is open by now, so of two nodes that start together at least one sees
+            // the other.
+            machines.check_members(&core.env, &core.config, &core.manager).await
+        };
+        if let Err(error) = checks.await {
+            core.close().await;
+            return Err(error);
+        }
+        core.finish_open().await;
+        let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed().refused);
+        Ok((core, layers))
+    }
+
+    /// Restores the snapshots and starts the replicas, without applying any entries.
+    async fn recover<F: From<OpenError>>(
+        env: E,
+        disk: E::Disk,
+        config: CoreConfig,
+        machines: &dyn Fn(ShardId) -> Result<Machine, F>,
+        layers: Option<&LayerMap>,
+    ) -> Result<Self, F> {
+        // Take the mailbox first, so that senders get an answer even if the core fails to start.
+        let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
+        open::check_limits(&config)?;
+        let store = open::snapshot_store(disk.clone(), &config).await?;
+        let memory_bytes = config.tiers.log_memory_bytes;
+        let mut replay = log::Recovery::new(memory_bytes);
+        let (wal, driver, recovery) = open::wal(&env, disk, &config, &store, &mut replay).await?;
+        let disk_share = open::share_disk(&env, &config, &wal, &store).await;
+        let (restored, mut found) =
+            open::restore_machines(&env, &config, &store, replay, machines).await?;
+        let listener = open::listen(&env, &config).await?;
+        // The log latches a driver failure, and every turn checks for it.
+        env.spawn_first(async move { drop(driver.run().await) });
+        let Started { replicas, failed, scratch, hard_states, unreadable } =
+            start_replicas(&env, &config, &store, &recovery, restored, &mut found, machines)
+                .await?;
+
+        let (events, commands, manager) = open::queues(&config);
+        let (cluster, handle) = (commands.cluster.clone(), CoreHandle::new(commands.clone()));
+        store.limit(disk_share.quota());
+        let snapshots = Snapshots::new(
+            env.clone(),
+            &config.tiers,
+            store,
+            unreadable,
+            events.clone(),
+            manager.clone(),
+        );
+        open::serve(&env, &config, listener, &manager, handle, &snapshots, layers);
+        let on_read = events.report(Event::LogRead);
+        let fetcher = LogFetcher::new(wal.clone(), memory_bytes, on_read, events.arrived.clone());
+        let storage = Storage::new(wal, found.index, found.memory, hard_states, config.limits);
+        let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
+        for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
+            log.note_snapshot(shard.id);
+        }
+        Ok(Self {
+            publisher: Publisher::new(&config, cluster.clone(), &replicas),
+            replicas: ReplicaSet::new(env.clone(), commands.clone(), replicas, failed, scratch),
+            peers: Peers::new(env.clone(), &config, cluster.clone()),
+            membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
+            memory: MemoryGuard::default(),
+            leader_hints: LeaderHints::default(),
+            drain: Drain::default(),
+            stall: StallDetector::default(),
+            balancer: LeaderBalancer::default(),
+            counters: CoreCounters::default(),
+            meter: Meter::default(),
+            observer: None,
+            env,
+            config,
+            events,
+            commands,
+            cluster,
+            manager,
+            mailbox,
+            log,
+            snapshots,
+            recovery,
+        })
+    }
+
+    /// Applies the entries that are known to be committed.
+    async fn finish_open(&mut self) {
+        let Self { env, config, replicas, log, counters, .. } = self;
+        old_entries::apply_at_start(env, config.core, replicas, log, counters).await;
+        // Determine the free space before accepting any write.
+        self.maintain_log(self.env.now());
+        // Store the writes that startup left pending. Replicas whose state machine panicked halt
+        // afterwards.
+        (0..self.replicas.len()).for_each(|slot| self.replicas.touch(slot));
+    }
+
+    /// Closes a core that has not run.
+    pub async fn close(self) {
+        self.commands.stop.cancel();
+        self.commands.refuse_all();
+        self.manager.close();
+        self.log.storage.wal().close().await;
+    }
+
+    /// Returns a handle for other tasks on this core.
+    #[must_use]
+    pub fn handle(&self) -> CoreHandle {
+        CoreHandle::new(self.commands.clone())
+    }
+
+    /// Calls `observer` with the state of the core now and after each turn.
+    pub fn observe(&mut self, mut observer: Box<dyn Observer>) {
+        observer.after_turn(&self.view(None));
+        self.replicas.record_changes();
+        self.observer = Some(observer);
+    }
+
+    /// Monitors each peer connection with a detector from `detectors` instead of the configured
+    /// kind.
+    pub fn detect_failures_with(&mut self, detectors: DetectorFactory) {
+        self.peers.detect_failures_with(detectors);
+    }
+
+    /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
+    /// same limit.
+    pub fn limit_memory(&mut self, limit: MemoryLimit) {
+        self.commands.memory_limit.replace(Some(limit.clone()));
+        let index = self.log.storage.index();
+        self.memory.set_limit(limit, self.env.now(), &self.config, index, &self.replicas);
+    }
+
+    /// Returns the result of log recovery.
+    #[must_use]
+    pub fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    /// Runs until the core is asked to stop. Then waits a bounded time for in-flight work and makes
+    /// the log durable.
+    pub async fn run(mut self) {
+        let ticks = tick(self.env.clone(), self.events.clone(), self.config.heartbeat_interval / 2);
+        self.env.spawn(ticks);
+        // A shard with one voter is elected at once; the others start their timers.
+        self.events.push(Event::Tick);
+        let mut stop_by: Option<Duration> = None;
+        loop {
+            poll_fn(|cx| self.poll_work(cx)).await;
+            self.take_turns();
+            if self.commands.stop.is_cancelled() {
+                let deadline = self.env.now() + self.config.election_timeout;
+                let deadline = *stop_by.get_or_insert(deadline);
+                let idle = !self.has_pending_work()
+                    && !self.log.storage.is_busy()
+                    && !self.replicas.iter().any(Replica::is_busy);
+                if idle || self.log.has_failed() || self.env.now() >= deadline {
+                    break;
+                }
+            }
+            if self.has_pending_work() {
+                // Yield for pending commands too, because other threads may send them continuously.
+                self.env.yield_now().await;
+            }
+        }
+        self.commands.refuse_all();
+        self.commands.local_reads.close_all();
+        self.snapshots.cancel_pulls();
+        self.manager.close();
+        self.log.storage.wal().close().await;
+    }
+
+    /// Returns true if commands, events or committed entries are pending.
+    fn has_pending_work(&self) -> bool {
+        let asked = !(self.commands.is_empty() && self.mailbox.0.is_empty());
+        asked || !(self.events.is_empty() && self.replicas.touched().is_empty())
+    }
+
+    /// Returns `Ready` when there is work for a turn.
+    fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut ready = self.has_pending_work() || self.mailbox.0.poll_ready(cx);
+        // Register the waker even if other work is ready. This is cheap and avoids lost wakeups.
+        ready |= self.events.arrived.poll_take(cx).is_ready();
+        if !self.log.has_failed() && self.log.storage.is_busy() {
+            ready |= self.log.storage.poll_progress(cx);
+        }
+        if ready { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Processes the queued commands and events. Events of many shards are split over several short
+    /// turns. The other tasks wait meanwhile, so that these turns share their writes to the log and
+    /// the connections.
+    fn take_turns(&mut self) {
+        let began = self.env.now();
+        let mut intake = Intake { commands: true, few_shards: true };
+        while self.turn(intake) {
+            let few_shards = self.env.now().saturating_sub(began) < APPLY_TURN_MAX;
+            intake = Intake { commands: false, few_shards };
+        }
+    }
+
+    /// Runs one turn; see the module documentation. Returns true if it left events for a next turn
+    /// that follows at once.
+    fn turn(&mut self, intake: Intake) -> bool {
+        // Shards that are left from the last turn have slow state machines. Each short turn would
+        // visit them again.
+        let may_be_short = intake.few_shards && self.replicas.touched().is_empty();
+        self.counters.turns += 1;
+        self.check_storage();
+        self.release_synced();
+        self.log.storage.retry();
+        if intake.commands {
+            self.take_commands();
+        }
+        let is_short = self.take_events(may_be_short);
+        sometimes!(events_left_over, !self.events.is_empty());
+        self.finish_turn();
+        let log_failed = self.log.has_failed();
+        self.peers.report_disk_space(self.log.lacks_space(), log_failed);
+        if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
+            self.commands.stop.cancel();
+        }
+        status::publish_counters(&mut self.counters, &self.commands, &self.log, &self.replicas);
+        if self.observer.is_some() {
+            self.replicas.check_local_reads(log_failed);
+        }
+        is_short
+    }
+
+    /// Stops serving if the log has failed.
+    fn check_storage(&mut self) {
+        let Some(failure) = self.log.storage.wal().failure() else { return };
+        let reason = failure.to_string();
+        if self.log.mark_failed() {
+            let core = self.config.core;
+            tracing::error!(%core, "the log failed, this core stops serving: {reason}");
+            self.commands.local_reads.close_all();
+            self.publisher.notify(|| ClusterEvent::LogFailed { core, reason: reason.clone() });
+            self.manager.close();
+            self.publisher.clear_leaders(&self.replicas);
+        }
+        self.replicas.iter_mut().for_each(|shard| shard.fail(&reason));
+    }
+
+    /// Reports to Raft which writes are durable, and sends the messages that waited for them.
+    fn release_synced(&mut self) {
+        for count in 0_usize.. {
+            if count.is_multiple_of(PREFETCHED_SHARDS) {
+                self.replicas.prefetch_shards(self.log.storage.synced_shards(), |_, _| {});
+            }
+            let Some(mut promise) = self.log.storage.next_synced() else { break };
+            let Some(slot) = self.replicas.running(promise.shard) else { continue };
+            if let Some(mark) = promise.mark {
+                self.replicas.acknowledge(slot, |shard| shard.step(raft::Event::Durable(mark)));
+            } else if self.replicas[slot].wants_log_read().is_some() {
+                self.replicas.touch(slot); // the rewritten entries are now readable
+            }
+            for (to, message) in promise.messages.drain(..) {
+                self.peers.send(slot, to, message, &mut self.replicas, &mut self.counters);
+            }
+            self.log.storage.recycle(promise);
+        }
+    }
+
+    /// Handles commands from other threads, then commands from this core's tasks.
+    fn take_commands(&mut self) {
+        for _ in 0..self.config.limits.events_per_turn_max {
+            let Some(command) = self.mailbox.0.take() else { break };
+            self.on_command(command);
+        }
+        for _ in 0..self.config.limits.events_per_turn_max {
+            match self.commands.pop() {
+                Some(Request::Command(command)) => self.on_command(command),
+                Some(Request::Propose { shard, payload, answer }) => {
+                    self.admission().propose(shard, payload, None, Answer::Pooled(answer));
+                }
+                Some(Request::ReadInOrder { shard, payload, answer }) => {
+                    self.admission().read_in_order(shard, payload, Answer::Pooled(answer));
+                }
+                Some(Request::Query { shard, payload, consistency, answer }) => {
+                    self.admission().query(shard, payload, consistency, Answer::Pooled(answer));
+                }
+                None => break,
+            }
+        }
+    }
+
+    #[inline]
+    fn admission(&mut self) -> Admission<'_, E> {
+        let Self { env, replicas, log, membership, meter, config, .. } = self;
+        Admission { env, replicas, log, membership, meter, limits: &config.limits }
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Propose { shard, payload, accepted, answer } => {
+                self.admission().propose(shard, payload, accepted, answer.into());
+            }
+            Command::ProposeBatch { shard, batch, answer } => {
+                self.admission().propose_batch(shard, batch, answer);
+            }
+            Command::Query { shard, payload, consistency, answer } => {
+                self.admission().query(shard, payload, consistency, answer.into());
+            }
+            Command::Reconfigure { shard, change, answer } => {
+                self.admission().reconfigure(shard, change, answer);
+            }
+            Command::Transfer { shard, to, answer } => self.admission().transfer(shard, to, answer),
+            Command::Status { shard, answer } => self.admission().confirm_status(shard, answer),
+            Command::Snapshot { shard, answer } => {
+                let log_failure = self.log.has_failed().then(|| self.log.failure_text());
+                self.snapshots.on_request(shard, answer, log_failure, &self.replicas);
+            }
+            Command::SnapshotDamaged(_) if self.log.has_failed() => {}
+            Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
+            Command::CoreStatus(answer) => drop(answer.send(self.status())),
+            Command::Metrics { with_sizes, answer } => drop(answer.send(self.metrics(with_sizes))),
+            Command::Trace { shortest, answer } => {
+                drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
+            }
+            Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
+            Command::Subscribe(source) => self.publisher.subscribe(source),
+            Command::Set { setting, answer } => {
+                let Self { config, commands, replicas, snapshots, .. } = self;
+                let result = status::apply_setting(setting, config, commands, replicas, snapshots);
+                let _ = answer.send(result);
+            }
+            Command::Drain(answer) => {
+                self.drain.begin(answer, self.env.now(), &self.config, &mut self.replicas);
+                if !self.log.has_failed() {
+                    self.replicas.transfer_all_leaders();
+                }
+            }
+            Command::Stop => self.commands.stop.cancel(),
+            Command::NoteLeader { shard, term, leader } => {
+                self.cluster.view.borrow_mut().note_leader(shard, term, leader);
+            }
+            Command::NoteReplicas { shard, nodes } => {
+                self.cluster.view.borrow_mut().replicas.note(shard, nodes);
+            }
+            Command::UpdateMembers(update) => self.on_members(update),
+        }
+    }
+
+    fn on_members(&mut self, update: Arc<MemberUpdate>) {
+        let Self { membership, snapshots, replicas, publisher, .. } = self;
+        let updated = membership.update(update, &snapshots.store, replicas, publisher);
+        if let Some(reason) = &updated.fence {
+            (0..self.replicas.len()).for_each(|slot| self.halt(slot, reason));
+        }
+        self.membership.reconnect(&updated.moved, &self.peers);
+    }
+
+    /// Handles the queued events. Returns true if it stopped early, which it does only if
+    /// `may_be_short`.
+    fn take_events(&mut self, mut may_be_short: bool) -> bool {
+        let events_max = self.config.limits.events_per_turn_max;
+        let touched = |core: &Self| core.replicas.touched().len();
+        let touched_max = touched(self) + (events_max / EVENTS_PER_SHARD_OF_TURN).max(2);
+        for count in 0..events_max {
+            if may_be_short && touched(self) >= touched_max && !self.events.is_empty() {
+                sometimes!(turn_short);
+                return true;
+            }
+            if count.is_multiple_of(PREFETCHED_SHARDS) {
+                let also = |shard, depth| self.prefetch_log(shard, depth);
+                self.events.with_next_shards(|shards| self.replicas.prefetch_shards(shards, also));
+            }
+            let Self { env, config, replicas, log, snapshots, peers, publisher, counters, .. } =
+                self;
+            match self.events.pop() {
+                Some(Event::Peer(PeerEvent::Message { connection, shard, envelope })) => {
+                    self.on_message(&connection, shard, envelope);
+                }
+                Some(Event::Peer(PeerEvent::Connected(connection))) if log.has_failed() => {
+                    connection.close();
+                }
+                Some(Event::Peer(PeerEvent::Connected(connection))) => {
+                    self.membership.send_member_table(&connection);
+                    peers.on_connected(connection, config, replicas, publisher);
+                }
+                Some(Event::Peer(PeerEvent::Disconnected(connection))) => {
+                    peers.on_disconnected(&connection, replicas, publisher);
+                }
+                Some(Event::Tick) => {
+                    self.on_tick();
+                    // This turn visits all active shards, so later events cost no further visit.
+                    may_be_short = false;
+                }
+                Some(Event::LogRead(read)) => {
+                    let result = old_entries::on_log_read(env, *read, replicas, log, snapshots);
+                    self.halt_on(result);
+                }
+                Some(Event::SnapshotProgress(shard)) => replicas.resume_applying(*shard),
+                Some(Event::SnapshotTaken(taken)) => {
+                    snapshots.on_taken(&taken, replicas, log.storage.wal(), publisher, counters);
+                    if taken.result.is_ok() {
+                        log.note_snapshot(taken.id.shard);
+                    }
+                }
+                Some(Event::SnapshotPulled(pulled)) => {
+                    snapshots.on_pulled(*pulled, replicas, log.storage.wal());
+                }
+                Some(Event::SnapshotRestored(restored)) => {
+                    let shard = restored.manifest.id.shard;
+                    if snapshots.on_restored(*restored, replicas, &log.fetcher, publisher, counters)
+                    {
+                        log.note_snapshot(shard);
+                    }
+                }
+                None => break,
+            }
+        }
+        false
+    }
+
+    /// Prefetches the state that an append of a shard uses, apart from the replica.
+    fn prefetch_log(&self, shard: ShardId, depth: Depth) {
+        self.log.storage.prefetch(shard, depth);
+        self.meter.prefetch(shard, depth);
+    }
+
+    fn on_message(&mut self, connection: &PeerConnection, shard: ShardId, envelope: Envelope) {
+        let (from, message) = (connection.peer.node, &envelope.message);
+        let Some(slot) = self.replicas.running(shard) else {
+            if !self.replicas.hosts(shard) {
+                tracing::debug!(peer = %connection.peer, %shard, "message for a shard that is not \
+                    on this core");
+            } else if let Message::Append(_) | Message::Heartbeat(_) = message {
+                // The replica does not run, but its clients can still be redirected.
+                self.publisher.publish_leader(shard, message.term(), Some(from));
+            }
+            return;
+        };
+        // Track lag even for dropped messages, because a replica with a full disk falls behind.
+        if let Some(request) = self.replicas[slot].observe_leader(message) {
+            self.peers.send(slot, from, request, &mut self.replicas, &mut self.counters);
+        }
+        if self.log.accepts_message(&envelope.runs) {
+            self.replicas.receive(slot, from, envelope);
+        } else {
+            self.counters.messages_dropped += 1;
+        }
+    }
+
+    fn on_tick(&mut self) {
+        let now = self.env.now();
+        if self.log.has_failed() {
+            return;
+        }
+        self.log.storage.wal().retry_space();
+        self.log.check_free_space(now, self.config.cores, &self.snapshots);
+        self.maintain_log(now);
+        for shard in self.snapshots.restores_due(now) {
+            let result = self.snapshots.retry_restore(shard, &mut self.replicas);
+            self.halt_on(result);
+        }
+        let Self { env, config, cluster, log, replicas, peers, publisher, counters, .. } = self;
+        peers.check_liveness(now, config, replicas);
+        self.leader_hints.exchange(now, config, cluster, peers, replicas, publisher);
+        replicas.tick(now, config.election_timeout);
+        replicas.call_hooks(now, counters);
+        let is_drained = self.drain.is_requested();
+        self.stall.check(now, config, &log.storage, is_drained, replicas, publisher);
+        if self.drain.is_in_progress() {
+            replicas.transfer_all_leaders();
+        }
+        let may_balance = config.spread_leaders && !is_drained && !self.stall.is_stalled();
+        if may_balance && self.balancer.begin_round(env, now, config, replicas) {
+            self.balancer.run_round(cluster, peers, replicas, counters);
+        }
+        self.membership.maintain(config, &log.storage, peers, replicas);
+        self.membership.check_formed(&log.storage, replicas);
+        self.shrink_queues();
+        self.publisher.resend_updates(&self.replicas);
+    }
+
+    fn maintain_log(&mut self, now: Duration) {
+        let Self { config, replicas, snapshots, counters, .. } = self;
+        self.log.maintain(now, config, replicas, snapshots, counters);
+    }
+
+    /// Shrinks queues that grew in a burst and are now empty. Runs once per tick, because once per
+    /// turn would cost too much under load.
+    fn shrink_queues(&mut self) {
+        self.events.shrink();
+        self.commands.shrink();
+        self.log.storage.give_back();
+        self.peers.connections().for_each(PeerConnection::give_back);
+        self.replicas.shrink();
+        AlignedBuf::give_back();
+        batch::release_unused();
+    }
+
+    /// Performs the pending work of the shards touched in this turn.
+    fn finish_turn(&mut self) {
+        let is_stopping = self.commands.stop.is_cancelled();
+        let refusal = self.log.write_refusal(is_stopping);
+        let accepts_space_freeing = refusal
+            .as_ref()
+            .is_some_and(|error| self.log.accepts_space_freeing(error, is_stopping));
+        let any_peer_full = self.peers.is_any_full();
+        // Read the clock after all of this turn's input, because lease reads are evaluated at this
+        // time.
+        let now = self.env.now();
+        self.memory.collect_rooms(now, &self.config, &self.cluster, &self.peers);
+        let allows_runs = self.cluster.view.borrow().all_support(RUN_RECORDS_SINCE);
+        self.log.storage.allow_run_records(allows_runs);
+        // Shards that are touched from here on wait for the next turn.
+        let done = self.replicas.touched().len();
+        // Split the time budget so that slow state machines delay neither heartbeats nor other
+        // shards.
+        let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
+        let is_busy = self.meter.is_collecting();
+        // The shards of a short turn are cached, and most visits after a tick use little memory.
+        let prefetches = (2 * PREFETCHED_SHARDS + 1..self.replicas.active_count()).contains(&done);
+        let applied = self.counters.applied;
+        let mut clock = ApplyClock { now, spent: Duration::ZERO };
+        for i in 0..done {
+            if prefetches && i.is_multiple_of(PREFETCHED_SHARDS) {
+                let also = |shard, depth| self.prefetch_log(shard, depth);
+                self.replicas.prefetch_touched(i..done, also);
+            }
+            let slot = self.replicas.begin_visit(i);
+            let (shard, counters) = (&mut self.replicas[slot], &mut self.counters);
+            if let Some(error) = &refusal {
+                shard.refuse_incoming(error, accepts_space_freeing, counters);
+            } else if any_peer_full && shard.has_incoming() && self.peers.is_majority_full(shard) {
+                shard.refuse_incoming(&ProposeError::NoSpace, true, counters);
+            }
+            let before = counters.proposals;
+            if is_busy && shard.may_collect() {
+                sometimes!(proposals_collected);
+                shard.submit_reads(now);
+            } else {
+                self.memory.submit(slot, shard, now, counters);
+            }
+            self.meter.proposed(shard, counters.proposals - before, now);
+            self.peers.send_messages(shard, counters);
+            if i == 0 {
+                // Wakes the connections before the log: the followers' writes are on the critical
+                // path, and ours is not.
+                self.peers.flush();
+            }
+            self.store(slot);
+            self.apply(slot, share, &mut clock);
+            self.memory.measure(slot, &self.replicas[slot]);
+            self.halt_if_panicked(slot);
+            self.meter.applied(&self.replicas[slot], clock.now, &self.commands.tracer);
+            self.read_evicted(slot);
+            self.replicas[slot].return_outputs();
+        }
+        self.peers.flush();
+        let (appended, durable) = (self.log.storage.appended(), self.log.storage.wal().durable());
+        self.meter.logged(appended, durable, now, &self.commands.tracer);
+        if self.counters.applied > applied {
+            self.commands.tracer.record("apply", None, clock.now - clock.spent, clock.now);
+            self.meter.apply.record(clock.spent, 1);
+        }
+        self.maintain_after_turn();
+        self.end_visits(done, now);
+    }
+
+    /// Ends a turn that has visited the first `done` touched replicas.
+    fn end_visits(&mut self, done: usize, now: Duration) {
+        if let Some(mut observer) = self.observer.take() {
+            let changed = self.replicas.take_changed(done);
+            observer.after_turn(&self.view(Some(&changed)));
+            self.observer = Some(observer);
+        }
+        let log_failed = self.log.has_failed();
+        for i in 0..done {
+            let slot = self.replicas.touched()[i];
+            self.update_schedules(slot, now);
+            if !log_failed {
+                self.replicas.open_for_reads(slot);
+            }
+        }
+        self.replicas.end_visits(done);
+        let room = self.memory.settle(now, self.config.core, &self.replicas);
+        self.peers.report_memory_room(room, now, log_failed);
+        self.memory.retry_deferred(now, &self.counters, &mut self.replicas);
+    }
+
+    /// Updates the quiescence and the hook of a replica that may have changed.
+    fn update_schedules(&mut self, slot: usize, now: Duration) {
+        self.replicas.shrink_if_inactive(slot, &mut self.log.storage);
+        self.peers.update_digests(&mut self.replicas[slot]);
+        self.replicas.reschedule_hook(slot, now);
+    }
+
+    /// Passes a shard's pending writes, and the messages that depend on them, to the log. Publishes
+    /// leadership changes.
+    fn store(&mut self, slot: usize) {
+        let shard = &mut self.replicas[slot];
+        if self.log.has_failed() || shard.halted().is_some() {
+            return shard.discard_ready();
+        }
+        let runs = shard.take_unstored();
+        self.log.storage.take_with_runs(shard.id, runs, &mut shard.ready);
+        let offered = shard.ready.offered.take();
+        let leadership_changed = shard.ready.soft_state.take().is_some();
+        self.meter.elections_won +=
+            u64::from(leadership_changed && shard.raft.role() == raft::Role::Leader);
+        shard.end_transfers();
+        // Until the new leader is known, clients should keep sending requests here, where they
+        // wait.
+        let wait = shard.raft.leader().is_none() && shard.raft.holds_clients();
+        let leadership_changed = (leadership_changed || shard.unpublished) && !wait;
+        shard.unpublished = wait;
+        let fault = shard.ready.fault.take();
+        if shard.ready.configuration.take().is_some() {
+            self.publisher.publish_members(shard);
+        }
+        if leadership_changed {
+            self.leader_hints.publish(shard, &mut self.publisher);
+        }
+        if let Some(offered) = offered {
+            self.snapshots.on_offer(shard, offered);
+        }
+        if let Some(fault) = fault {
+            self.counters.faults += 1;
+            let reason = format!(
+                "a peer violated a Raft invariant: {fault}; either acknowledged data was lost, or \
+                 two processes have the same node id"
+            );
+            self.halt(slot, &reason);
+        }
+    }
+
+    /// Applies a shard's committed entries for at most about `share`, and answers its reads.
+    fn apply(&mut self, slot: usize, share: Duration, clock: &mut ApplyClock) {
+        let shard = &mut self.replicas[slot];
+        let began = (shard.applied() < shard.raft.commit()).then(|| self.env.now());
+        let has_more = shard.apply(&mut self.counters, || self.env.now(), share);
+        if let Some(began) = began {
+            clock.now = self.env.now();
+            clock.spent += clock.now.saturating_sub(began);
+        }
+        if has_more {
+            self.replicas.touch(slot);
+        }
+    }
+
+    /// Requests the evicted entries that a shard's followers or state machine need.
+    fn read_evicted(&mut self, slot: usize) {
+        if !self.log.has_failed() && self.replicas[slot].halted().is_none() {
+            let Self { env, config, replicas, log, snapshots, .. } = self;
+            snapshots.pin_offered(&mut replicas[slot]);
+            old_entries::read_for_followers(slot, &config.tiers, replicas, log, snapshots);
+            let result = old_entries::read_for_machine(env, slot, replicas, log, snapshots);
+            self.halt_on(result);
+        }
+    }
+
+    /// Evicts entries to meet the memory budget, and starts pending log reads and the next
+    /// snapshot.
+    fn maintain_after_turn(&mut self) {
+        if self.log.has_failed() {
+            return;
+        }
+        self.replicas.evict(&mut self.log.storage);
+        self.log.storage.summarize();
+        if self.log.expedite_maintenance() {
+            self.maintain_log(self.env.now());
+        }
+        self.snapshots.start_queued_pulls(&self.replicas);
+        self.log.fetcher.start(&self.env);
+        let now = self.env.now();
+        for _ in 0..self.snapshots.pending() {
+            let Some(shard) = self.snapshots.next_requested() else { break };
+            let result = self.snapshots.begin(shard, now, &self.replicas, &mut self.counters);
+            self.halt_on(result);
+        }
+    }
+
+    /// Halts one replica. Another replica may take over as leader.
+    fn halt(&mut self, slot: usize, reason: &str) {
+        self.replicas[slot].halt(reason);
+        self.commands.local_reads.close(self.replicas[slot].id);
+        self.update_schedules(slot, self.env.now());
+        self.publisher.publish_halt(&self.replicas[slot], reason);
+    }
+
+    /// Halts a replica if a component has asked for it.
+    fn halt_on(&mut self, result: Result<(), Halt>) {
+        if let Err(Halt { slot, reason }) = result {
+            self.halt(slot, &reason);
+        }
+    }
+
+    /// Halts a replica whose state machine has panicked. The machine is not called after the panic,
+    /// so no result of the failed entry or request reaches a client.
+    ///
+    /// Call this after passing the turn's writes to the log. After a start, the log index already
+    /// assumes that they are stored.
+    fn halt_if_panicked(&mut self, slot: usize) {
+        let shard = &self.replicas[slot];
+        if shard.halted().is_none()
+            && let Some(reason) = shard.machine().stopped().map(str::to_owned)
+        {
+            self.halt(slot, &reason);
+        }
+    }
+
+    fn queues(&self) -> Queues {
+        Queues::measure(&self.commands, &self.mailbox.0, &self.events, &self.peers, &self.log)
+    }
+
+    fn view<'a>(&'a self, touched: Option<&'a [usize]>) -> CoreView<'a> {
+        let Self { config, counters, log, snapshots, replicas, .. } = self;
+        CoreView::new(config, counters.faults, self.queues(), log, snapshots, replicas, touched)
+    }
+
+    fn status(&self) -> CoreStatus {
+        let Self { config, commands, replicas, .. } = self;
+        CoreStatus {
+            core: config.core,
+            identity: self.cluster.identity.get(),
+            shards: status::shard_statuses(replicas, &self.snapshots),
+            counters: self.counters,
+            settings: status::settings(config, commands, replicas, self.drain.is_requested()),
+            storage_failure: self.log.storage.wal().failure().map(|failure| failure.to_string()),
+        }
+    }
+
+    fn metrics(&self, with_sizes: bool) -> CoreMetrics {
+        let Self { config, meter, log, replicas, .. } = self;
+        let (queues, now) = (self.queues(), self.env.now());
+        let (index, store) = (log.storage.index(), &self.snapshots.store);
+        CoreMetrics {
+            core: config.core,
+            counters: self.counters,
+            commit: meter.commit,
+            flush: meter.flush,
+            apply: meter.apply,
+            request: *self.commands.request_latency.borrow(),
+            elections_won: meter.elections_won,
+            proposals_in_flight: meter.proposals_in_flight(),
+            requests_queued: (queues.requests + queues.letters) as u64,
+            log_backlog_bytes: queues.backlog_bytes as u64,
+            peer_backlog_bytes: self.peers.connections().map(|peer| peer.buffered() as u64).sum(),
+            disk_limit_bytes: log.disk_share.disk_bytes_max(),
+            disk_is_full: log.lacks_space(),
+            disk_is_stalled: self.stall.is_stalled(),
+            log_has_failed: log.has_failed(),
+            failed_links: self.leader_hints.failed_links(),
+            shards: shard_metrics(config.node, replicas, index, store, now, with_sizes),
+        }
+    }
+}
+
+/// The input of a turn.
+#[derive(Clone, Copy)]
+struct Intake {
+    commands: bool,
+    /// Stop taking events once they concern enough shards.
+    few_shards: bool,
+}
+
+/// The time that a turn has spent in state machines.
+struct ApplyClock {
+    /// The latest reading of the clock.
+    now: Duration,
+    spent: Duration,
+}
+
+/// Queues a tick at each interval, for as long as the core's tasks live.
+async fn tick<E: Env>(env: E, events: Rc<EventQueue>, interval: Duration) {
+    loop {
+        env.sleep(interval).await;
+        events.push(Event::Tick);
+    }
+}

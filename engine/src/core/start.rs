@@ -1,0 +1,357 @@
+//! Starts each replica from its recovered log and snapshot, or decides that it cannot start.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+
+use coracle_wal::{Lsn, Recovery};
+
+use crate::client::status::ShardStatus;
+use crate::core::config::{CoreConfig, OpenError};
+use crate::core::replicas::FailedReplicas;
+use crate::core::snapshots::refused;
+use crate::env::Env;
+use crate::identity::Phase;
+use crate::limits::Limits;
+use crate::log::{self, Recovered, RecoveredShard, ShardIndex};
+use crate::raft::membership::Configuration;
+use crate::raft::{self, HardState, Raft, RaftLog, Ready, Role, VotingStatus};
+use crate::replica::{Replica, Scratch};
+use crate::snapshot::installer::{self, RestoreError};
+use crate::snapshot::{self, Manifest, ReadError, SnapshotId, SnapshotStore};
+use crate::state_machine::machine::Machine;
+use crate::{LogIndex, ShardId, Term};
+
+/// The outcome of starting a core's replicas.
+#[derive(Default)]
+pub(super) struct Started {
+    /// The replicas that started, ordered by shard id.
+    pub(super) replicas: Vec<Replica>,
+    pub(super) failed: FailedReplicas,
+    /// The buffers that the replicas share.
+    pub(super) scratch: Scratch,
+    /// The hard state of each shard that is in the log, or that will be written to it first.
+    pub(super) hard_states: BTreeMap<ShardId, HardState>,
+    /// The snapshots that could not be restored.
+    pub(super) unreadable: BTreeMap<ShardId, SnapshotId>,
+}
+
+/// Starts a replica for each `restored` state machine, from the shard's part of `recovered`.
+pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
+    env: &E,
+    config: &CoreConfig,
+    store: &SnapshotStore<E::Disk>,
+    recovery: &Recovery,
+    restored: BTreeMap<ShardId, Restored>,
+    recovered: &mut Recovered,
+    machines: &dyn Fn(ShardId) -> Result<Machine, F>,
+) -> Result<Started, F> {
+    let (core, limits) = (config.core, Rc::new(config.limits));
+    let damaged = end_of_damage(recovery);
+    let mut started =
+        Started { replicas: Vec::with_capacity(restored.len()), ..Started::default() };
+    for (id, restored) in restored {
+        let log = recovered.shards.remove(&id).or_else(|| Some(Err(missing_records(id, damaged?))));
+        let hard_state = log.as_ref().and_then(|log| log.as_ref().ok()).map(|found| found.recorded);
+        let (machine, snapshot) = match (restored, hard_state) {
+            (Restored::Intact(machine, snapshot), _) => {
+                // An earlier process may have kept older snapshots for peers, or failed to
+                // remove them.
+                if let Err(error) = store.remove_older(id).await {
+                    tracing::warn!(%core, shard = %id, "an old snapshot could not be removed: \
+                        {error}");
+                }
+                (machine, snapshot)
+            }
+            (Restored::Refused { snapshot, reason }, Some(hard_state)) => {
+                sometimes!(snapshot_refused_at_start);
+                started.hard_states.insert(id, hard_state);
+                let last = recovered.index.shard(id).map_or(LogIndex(0), ShardIndex::last);
+                let found =
+                    (hard_state, last.max(snapshot.id.index), snapshot.configuration.clone());
+                started.fail(config, id, found, &reason);
+                started.failed.refused.insert(id);
+                continue;
+            }
+            // If the log is damaged too, the replica can recover everything from its peers.
+            (
+                Restored::Refused { snapshot, reason } | Restored::Unreadable { snapshot, reason },
+                _,
+            ) => {
+                tracing::error!(%core, shard = %id, "{} can't be restored: {reason}", snapshot.id);
+                started.unreadable.insert(id, snapshot.id);
+                (machines(id)?, None)
+            }
+        };
+        let newest = snapshot.as_ref().map(|newest| newest.id);
+        let found = classify(id, log, newest, started.unreadable.get(&id).copied());
+        started.hard_states.extend(found.hard_state().map(|hard_state| (id, hard_state)));
+        if let ShardData::Damaged { .. } = found {
+            recovered.memory.reset(id);
+        }
+        if started.can_start(config, id, &found) {
+            let raft = new_raft(config, id, found, snapshot, env)
+                .map_err(|source| OpenError::Replica { core, shard: id, source })?;
+            started.add(id, raft, machine, limits.clone());
+        }
+    }
+    Ok(started)
+}
+
+impl Started {
+    /// Returns false, and records the failure, if a replica is damaged and has no peers to recover
+    /// from.
+    fn can_start(&mut self, config: &CoreConfig, id: ShardId, found: &ShardData) -> bool {
+        let ShardData::Damaged { hard_state, reason } = found else { return true };
+        if config.members.len() == 1 {
+            let empty = (mark_damaged(*hard_state), LogIndex(0), Configuration::default());
+            self.fail(config, id, empty, reason);
+            return false;
+        }
+        tracing::error!(
+            core = %config.core, shard = %id,
+            "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
+             discard the rest of its log and recover as a replica that lost its data"
+        );
+        true
+    }
+
+    fn add(
+        &mut self,
+        id: ShardId,
+        (raft, ready, applied): (Raft, Ready, LogIndex),
+        machine: Machine,
+        limits: Rc<Limits>,
+    ) {
+        let mut shard = Replica::new(id, raft, machine, applied, self.scratch.clone(), limits);
+        if let Some(first) = self.replicas.first() {
+            shard.raft.share_with(&first.raft);
+        }
+        *shard.ready = ready;
+        self.replicas.push(shard);
+    }
+
+    /// Records a replica that cannot start, with its hard state, last index and configuration.
+    fn fail(
+        &mut self,
+        config: &CoreConfig,
+        shard: ShardId,
+        (hard_state, last, configuration): (HardState, LogIndex, Configuration),
+        reason: &str,
+    ) {
+        tracing::error!(core = %config.core, %shard, "this replica does not run: {reason}");
+        self.failed.reasons.insert(shard, reason.to_owned());
+        self.failed.statuses.push(ShardStatus {
+            shard,
+            term: hard_state.term,
+            role: Role::Follower,
+            leader: None,
+            commit: hard_state.commit,
+            applied: LogIndex(0),
+            last,
+            configuration,
+            configuration_committed: true,
+            followers: Vec::new(),
+            halted: Some(reason.to_owned()),
+        });
+    }
+}
+
+/// Returns the position after the last damaged part of the log, if there is one.
+pub(super) fn end_of_damage(recovery: &Recovery) -> Option<Lsn> {
+    recovery.damage.iter().map(|damage| damage.to).max()
+}
+
+/// The result of restoring a state machine from its newest snapshot.
+pub(super) enum Restored {
+    /// The snapshot was restored, or there is none.
+    Intact(Machine, Option<Rc<Manifest>>),
+    /// The state machine rejected the snapshot or panicked. The snapshot itself may be intact.
+    Refused { snapshot: Rc<Manifest>, reason: String },
+    /// The snapshot is damaged.
+    Unreadable { snapshot: Rc<Manifest>, reason: String },
+}
+
+/// The state of a shard after log recovery.
+enum ShardData {
+    /// The log has no records of the shard.
+    Blank,
+    /// The shard is intact.
+    Intact(RecoveredShard),
+    /// The replica may have lost acknowledged data. Everything except its hard state must be
+    /// rebuilt.
+    Damaged { hard_state: HardState, reason: String },
+}
+
+impl ShardData {
+    /// Returns the hard state that is in the log, or that will be written to it first.
+    fn hard_state(&self) -> Option<HardState> {
+        match self {
+            Self::Blank => None,
+            Self::Intact(found) => Some(found.recorded),
+            Self::Damaged { hard_state, .. } => Some(mark_damaged(*hard_state)),
+        }
+    }
+}
+
+/// Restores a shard's state machine from the newest snapshot, if there is one. A persistent I/O
+/// error fails startup, because it does not show whether the snapshot is damaged.
+pub(super) async fn restore<E: Env>(
+    env: &E,
+    store: &SnapshotStore<E::Disk>,
+    shard: ShardId,
+    machine: Machine,
+) -> Result<Restored, snapshot::OpenError> {
+    let Some(snapshot) = store.newest(shard) else { return Ok(Restored::Intact(machine, None)) };
+    Ok(match installer::restore(env, store, &snapshot, &machine).await {
+        Ok(()) => Restored::Intact(machine, Some(snapshot)),
+        Err(RestoreError::Machine(refusal)) => {
+            Restored::Refused { reason: refused(snapshot.id, &refusal), snapshot }
+        }
+        Err(RestoreError::Stopped(stopped)) => {
+            Restored::Refused { reason: stopped.to_string(), snapshot }
+        }
+        Err(RestoreError::Store(ReadError::Io { file, kind, message, .. })) => {
+            let (what, source) = (file.to_string(), io::Error::new(kind, &*message));
+            return Err(snapshot::OpenError { action: "reading", what, source });
+        }
+        Err(RestoreError::Store(error)) => {
+            Restored::Unreadable { reason: error.to_string(), snapshot }
+        }
+    })
+}
+
+/// Returns the error for a shard that has no records in a damaged log. Its records may have been in
+/// the damaged part.
+fn missing_records(shard: ShardId, behind: Lsn) -> log::Unusable {
+    let error = log::ShardError::LogDamaged { shard, behind };
+    log::Unusable { error, hard_state: HardState::default() }
+}
+
+/// Decides whether a shard can continue from its recovered data.
+///
+/// An unreadable snapshot is not needed if the log still has all entries. The term and vote become
+/// durable before any data of that term, so data of a later term means that this replica's vote was
+/// lost.
+fn classify(
+    shard: ShardId,
+    log: Option<Result<RecoveredShard, log::Unusable>>,
+    snapshot: Option<SnapshotId>,
+    unreadable: Option<SnapshotId>,
+) -> ShardData {
+    match (log, unreadable) {
+        (None, _) => ShardData::Blank,
+        (Some(Ok(found)), _) if found.last_term() > found.hard_state.term => {
+            sometimes!(hard_state_lost);
+            let reason = format!(
+                "shard {shard} has data from term {}, but the newest vote in its log is from term \
+                 {}: later votes were stored and have been lost",
+                found.last_term(),
+                found.hard_state.term
+            );
+            ShardData::Damaged { hard_state: found.hard_state, reason }
+        }
+        (Some(Ok(found)), None) => ShardData::Intact(found),
+        (Some(Ok(found)), Some(lost)) => {
+            sometimes!(snapshot_unreadable_at_start);
+            if found.base.0 == LogIndex(0) && snapshot.is_none() {
+                return ShardData::Intact(found);
+            }
+            let reason = format!(
+                "the log of shard {shard} starts after entry {}, and {lost}, which covers the \
+                 earlier entries, can't be read",
+                found.base.0
+            );
+            ShardData::Damaged { hard_state: found.hard_state, reason }
+        }
+        (Some(Err(unusable)), _) => ShardData::Damaged {
+            hard_state: unusable.hard_state,
+            reason: unusable.error.to_string(),
+        },
+    }
+}
+
+/// Builds a replica's Raft core from its recovered data. `snapshot` is the one that its state
+/// machine was restored from.
+fn new_raft<E: Env>(
+    config: &CoreConfig,
+    shard: ShardId,
+    found: ShardData,
+    snapshot: Option<Rc<Manifest>>,
+    env: &E,
+) -> Result<(Raft, Ready, LogIndex), raft::StartError> {
+    // Vary the seed so that the shards of a node have different election timeouts.
+    let seed = env.random() ^ u64::from(shard.0);
+    let limits = &config.limits;
+    let raft_config = raft::Config {
+        election_timeout: config.election_timeout,
+        heartbeat_interval: config.heartbeat_interval,
+        payload_bytes_max: limits.payload_bytes_max,
+        append_bytes_min: limits.append_bytes_min,
+        append_bytes_max: limits.append_bytes_max,
+        inflight_messages_max: limits.inflight_messages_max,
+        inflight_bytes_max: limits.inflight_bytes_max,
+        uncommitted_bytes_max: limits.uncommitted_bytes_max,
+        read_batches_max: limits.read_batches_max,
+        lease: config.lease,
+        priority: config.priority,
+        quiesce: config.quiesce,
+        blank: matches!(found, ShardData::Blank).then(|| incarnation(env)),
+        founding: config.identity.is_some_and(|own| own.phase == Phase::Founding),
+        damaged: matches!(found, ShardData::Damaged { .. }).then(|| incarnation(env)),
+        ..raft::Config::new(config.node, config.voters.clone(), seed)
+    };
+    let mark = match &found {
+        ShardData::Damaged { hard_state, .. } => Some(mark_damaged(*hard_state)),
+        _ => None,
+    };
+    let found = match found {
+        ShardData::Blank => RecoveredShard::default(),
+        ShardData::Intact(found) => found,
+        ShardData::Damaged { hard_state, .. } => {
+            empty_log(hard_state, snapshot.as_ref().map(|newest| newest.id))
+        }
+    };
+    let (base, base_term) = found.base;
+    let mut log = RaftLog::restore(base, base_term, found.terms, found.last, found.entries)?;
+    log = match &snapshot {
+        Some(newest) => {
+            let known = newest.configuration.clone();
+            log.with_configurations(newest.id.index, known, found.configurations)
+        }
+        None => log.with_configurations(base, Configuration::default(), found.configurations),
+    };
+    let mut raft = Raft::new(raft_config, found.hard_state, log, env.now())?;
+    let mut ready = Ready { base: found.unstored, hard_state: mark, ..Ready::default() };
+    let applied = match snapshot {
+        Some(newest) => {
+            let SnapshotId { index, term, .. } = newest.id;
+            let configuration = newest.configuration.clone();
+            raft.step(raft::Event::Snapshot { index, term, configuration }, &mut ready);
+            index
+        }
+        None => base,
+    };
+    Ok((raft, ready, applied))
+}
+
+/// Returns a random id for this start of a replica. It is never 0, which means none.
+fn incarnation<E: Env>(env: &E) -> u64 {
+    env.random().max(1)
+}
+
+/// Marks a hard state as damaged. The mark is stored immediately, because the evidence of damage
+/// may be gone at the next start.
+fn mark_damaged(hard_state: HardState) -> HardState {
+    HardState { standing: VotingStatus::DAMAGED, ..hard_state }
+}
+
+/// Returns an empty log that starts after `snapshot`, or at 0.
+fn empty_log(hard_state: HardState, snapshot: Option<SnapshotId>) -> RecoveredShard {
+    let base = snapshot.map_or((LogIndex(0), Term(0)), |id| (id.index, id.term));
+    let HardState { term, vote, standing: status, .. } = hard_state;
+    // The vote in a lost term is unknown. The replica does not vote until its peers readmit it.
+    let (term, vote) = if base.1 > term { (base.1, None) } else { (term, vote) };
+    let hard_state = HardState { term, vote, commit: base.0, standing: status };
+    RecoveredShard { hard_state, base, last: base.0, ..RecoveredShard::default() }
+}
