@@ -8,7 +8,7 @@
 //! 1. Writes that became durable since the last turn are reported to Raft. Messages that waited for
 //!    them are sent.
 //! 2. Commands and events are processed in order. Each goes to its replica, whose Raft core records
-//!    the resulting work in its [`Ready`](raft::Ready).
+//!    the resulting work in its [`Ready`](crate::raft::Ready).
 //! 3. Each touched shard is visited once. Its proposals and reads from this turn enter Raft
 //!    together, and its messages go to the connections. Its hard state and entries are appended to
 //!    the log as one group, and messages that depend on them are held until that group is durable.

@@ -104,13 +104,13 @@ fn plan<T>(
         let Some(to) = targets.into_iter().min_by_key(|core| (load(loads, core), *core)) else {
             continue;
         };
-        let (ours, ttargets) = (load(loads, &own), load(loads, &to));
-        if ours < ttargets + SLACK {
+        let (ours, theirs) = (load(loads, &own), load(loads, &to));
+        if ours < theirs + SLACK {
             continue;
         }
         if moves.is_empty() {
-            let givers = loads.values().filter(|load| **load >= ttargets + SLACK).count();
-            most = most.min(((ours - ttargets) / (2 * givers.max(1))).max(1));
+            let givers = loads.values().filter(|load| **load >= theirs + SLACK).count();
+            most = most.min(((ours - theirs) / (2 * givers.max(1))).max(1));
         }
         *loads.entry(own).or_default() -= 1;
         *loads.entry(to).or_default() += 1;
