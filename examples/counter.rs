@@ -9,9 +9,11 @@
 use std::error::Error;
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle::sessions::Sessions;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
 use coracle::{
-    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeId, Restore,
-    Sessions, ShardId, SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
+    Apply, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Node, NodeId, ShardId,
+    StateMachine,
 };
 
 /// Counts the entries of its shard.

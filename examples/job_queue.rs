@@ -24,10 +24,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, post};
 use coracle::bytes::{BufMut, Bytes, BytesMut};
-use coracle::{
-    Apply, Client, ClientError, Config, Consistency, Node, NodeId, Restore, Sessions,
-    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::error::ClientError;
+use coracle::sessions::Sessions;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{Apply, Client, Config, Consistency, Node, NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

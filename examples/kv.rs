@@ -10,10 +10,9 @@
 use std::collections::BTreeMap;
 
 use coracle::bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle::{
-    Apply, Client, ClientError, Consistency, LocalCluster, LocalClusterConfig, Restore,
-    SnapshotBuffer, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::error::ClientError;
+use coracle::snapshot::{Restore, SnapshotBuffer, SnapshotError, SnapshotStream};
+use coracle::{Apply, Client, Consistency, LocalCluster, LocalClusterConfig, StateMachine};
 
 /// A write command. Strings are encoded as a u32 length followed by the bytes.
 #[derive(Debug)]

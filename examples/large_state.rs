@@ -12,10 +12,8 @@ use std::error::Error;
 use std::rc::Rc;
 
 use coracle::bytes::{BufMut, Bytes, BytesMut};
-use coracle::{
-    Apply, ChunkSink, Consistency, LocalCluster, LocalClusterConfig, Restore, ShardId,
-    SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle::snapshot::{ChunkSink, Restore, SnapshotError, SnapshotStream};
+use coracle::{Apply, Consistency, LocalCluster, LocalClusterConfig, ShardId, StateMachine};
 
 const PAGE_BYTES: usize = 64 << 10;
 /// A record is the number of a page and its content. Entries and snapshots both consist of records.

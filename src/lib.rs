@@ -42,124 +42,276 @@
 //! # }
 //! ```
 //!
-//! To apply a request exactly once despite retries, wrap the state machine in [`Sessions`] and call
-//! [`Client::propose_once`]. [`Timers`] deliver a payload to the state machine at a later time,
-//! once per cluster, and a [`LeaderHook`] runs periodic work on a shard's leader. [`LocalCluster`]
-//! runs a whole cluster in one process. The `server` module is a ready-made key-value server built
-//! on this interface, and [`wal`] exposes the write-ahead log on its own.
+//! # Where to look
+//!
+//! | task | use |
+//! |---|---|
+//! | run a node | [`Node::builder`] with a [`Config`] |
+//! | propose and query from any process | [`Client`] |
+//! | propose and query on the local node | [`NodeHandle`] |
+//! | apply a request exactly once | [`Client::propose_once`], with [`sessions`] |
+//! | stream commands exactly once and in order | [`Producer`], with [`sessions`] |
+//! | write at the highest rate | [`Batch`] and [`NodeHandle::propose_batch`] |
+//! | keep the log short | [`snapshot`] |
+//! | act later or periodically | [`timers`], [`hook`] |
+//! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
+//! | serve your own protocol on the cores | [`service`] |
+//! | run a whole cluster in one process | [`LocalCluster`] |
+//!
+//! The `server` module is a ready-made key-value server built on this interface, and [`wal`]
+//! exposes the write-ahead log on its own.
 
 #![cfg_attr(
     not(feature = "internals"),
     allow(deprecated, reason = "internal items are deprecated for other crates only")
 )]
 
-mod acceptor;
-pub mod admin;
-mod admin_address;
-mod affinity;
 mod client;
-pub mod config;
-mod credentials;
-#[doc(hidden)]
-pub mod data_dir;
-mod executor;
-mod fork;
-mod layer_record;
+mod io;
 pub mod limits;
-mod local_cluster;
-#[cfg(feature = "server")]
+// Public only because `coracle::node::Node` and similar paths are released.
 #[doc(hidden)]
-pub mod manual;
-mod members;
-pub mod memory;
-mod monitor;
 pub mod node;
-mod panics;
-#[doc(hidden)]
-pub mod runtime;
-mod sealed;
-mod security;
 #[cfg(feature = "server")]
 pub mod server;
-mod session;
-mod slots;
-#[doc(hidden)]
-#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
-pub mod stored_node;
-pub mod tls;
-mod tuning;
 pub mod typed;
-#[doc(hidden)]
-pub mod uring;
-mod wait;
-pub mod wal;
 
 pub use bytes;
-pub use client::{Client, ClientBuilder, ClientError, Producer, ProducerError};
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use client::{ClientEnv, LocalClient};
-pub use config::{Config, ConfigError, FailureDetector, Member, Pin};
-pub use coracle_engine::core::{
-    ClusterEvent, Committed, Consistency, CoreCounters, CoreMetrics, CoreStatus, DrainReport,
-    Histogram, MemberStatus, OpenError, Pending, Position, ReplayError, Setting, SettingError,
-    Settings, ShardMetrics, ShardStatus, TierConfig,
-};
-pub use coracle_engine::hook::{self, HookCall, HookTimes, LeaderHook};
-pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
-pub use coracle_engine::layers::Layer;
-pub use coracle_engine::limits::{
-    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX,
-};
-pub use coracle_engine::members::{MemberRecord, Waiting};
-pub use coracle_engine::raft::quorum::VoteResult;
-pub use coracle_engine::raft::{
-    FollowerStatus, Membership, Readiness, ReconfigureRefusal, Role,
-    StartError as ReplicaStartError, TransferRefusal, membership,
-};
-pub use coracle_engine::session::{self as sessions, ClientSession, Sessions};
-pub use coracle_engine::snapshot::{ChunkFull, ChunkSink, OpenError as SnapshotOpenError};
-pub use coracle_engine::timers::{self, Timers};
+pub use client::{Client, ClientBuilder, Producer};
+pub use coracle_engine::core::{Committed, Consistency, Pending, Position};
 pub use coracle_engine::{
-    AddMemberError, Apply, ApplyRun, Batch, BatchError, BufferedSnapshot, CommittedBatch, CoreId,
-    LogIndex, NodeId, PayloadIter, Payloads, ProposeError, QueryError, ReconfigureError,
-    RemoveMemberError, Replies, Restore, ShardId, SnapshotBuffer, SnapshotError,
-    SnapshotRequestError, SnapshotStream, StateMachine, Term, TransferError, restore_chunks,
-    snapshot_chunks,
+    Apply, ApplyRun, Batch, CommittedBatch, CoreId, LogIndex, NodeId, ShardId, StateMachine, Term,
+    hook, timers,
 };
-#[allow(deprecated)]
-pub use coracle_engine::{Fold, ImageBuffer, WholeImage};
-pub use credentials::{CredentialsError, Secret};
-pub use data_dir::DataDirError;
 /// The version of glommio that the cores run; see [`service::GlommioEnv::enable_glommio`].
 #[cfg(feature = "glommio")]
 pub use glommio;
-pub use local_cluster::{LocalCluster, LocalClusterConfig};
-pub use memory::MemoryLimit;
-pub use node::{Node, NodeBuilder, NodeHandle, StartError, Subscription};
-pub use panics::{abort_on_panic, silence_request_panics};
-pub use runtime::preflight::{KernelVersion, PreflightError};
-pub use runtime::{ResolveError, RuntimeError};
-pub use session::{SessionClient, SessionError};
-pub use tuning::tune_process;
-pub use uring::{SyncMethod, UnknownSyncMethod};
+#[doc(inline)]
+pub use io::{tls, wal};
+#[doc(inline)]
+pub use node::config::{Config, Member};
+#[doc(inline)]
+pub use node::local_cluster::{LocalCluster, LocalClusterConfig};
+#[doc(inline)]
+pub use node::{Node, NodeBuilder, NodeHandle, admin, config, memory};
+
+/// The commands and replies of a [`Batch`].
+///
+/// A batch returns no replies unless [`Batch::with_replies`] asks for them.
+pub mod batch {
+    pub use coracle_engine::{PayloadIter, Payloads, Replies};
+}
 
 /// Failure detectors, for [`NodeBuilder::failure_detector`].
+///
+/// To choose between the built-in detectors, set [`Config::failure_detector`] instead.
 pub mod detector {
     pub use coracle_engine::core::{Detection, FailureDetector, Phi};
 }
 
-/// Per-core interfaces for serving your own protocol; see [`NodeBuilder::service`].
+/// The errors of nodes and clients.
+///
+/// | call | error |
+/// |---|---|
+/// | [`NodeBuilder::start`] | [`StartError`](error::StartError) |
+/// | [`NodeHandle::propose`] | [`ProposeError`](error::ProposeError) |
+/// | [`NodeHandle::propose_batch`] | [`BatchError`](error::BatchError) |
+/// | [`NodeHandle::query`] | [`QueryError`](error::QueryError) |
+/// | any call of a [`Client`] | [`ClientError`](error::ClientError) |
+/// | any call of a [`Producer`] | [`ProducerError`](error::ProducerError) |
+///
+/// The other types are causes of these errors, or belong to administrative calls. A failed proposal
+/// may still have been applied: the [guide](guide#errors) explains when a retry is safe.
+pub mod error {
+    pub use coracle_engine::core::{OpenError, ReplayError, SettingError};
+    pub use coracle_engine::raft::{
+        ReconfigureRefusal, StartError as ReplicaStartError, TransferRefusal,
+    };
+    pub use coracle_engine::snapshot::OpenError as SnapshotOpenError;
+    pub use coracle_engine::{
+        AddMemberError, BatchError, ProposeError, QueryError, ReconfigureError, RemoveMemberError,
+        SnapshotRequestError, TransferError,
+    };
+
+    #[doc(inline)]
+    pub use crate::{
+        client::{ClientError, ProducerError},
+        io::credentials::CredentialsError,
+        io::runtime::preflight::{KernelVersion, PreflightError},
+        io::runtime::{ResolveError, RuntimeError},
+        io::uring::UnknownSyncMethod,
+        node::StartError,
+        node::config::ConfigError,
+        node::data_dir::DataDirError,
+    };
+}
+
+/// The members of the cluster, and the voters and learners of each shard.
+///
+/// To add a replica, pass a [`MemberRecord`](membership::MemberRecord) to
+/// [`NodeHandle::add_member`], and then a [`Reconfiguration`](membership::Reconfiguration) to
+/// [`NodeHandle::reconfigure`] on the shard's leader.
+///
+/// A shard's [`Configuration`](membership::Configuration) has voters, which elect and commit, and
+/// learners, which only receive entries. Only one change may be in progress at a time. A change of
+/// more than one voter goes through a *joint* configuration, in which elections and commits need a
+/// majority of both the old and the new voters.
+///
+/// ```
+/// use coracle::NodeId;
+/// use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
+///
+/// let three = Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)])?;
+/// let replace = Reconfiguration::Change {
+///     changes: vec![Change::Remove(NodeId(1)), Change::AddVoter(NodeId(4))],
+///     transition: Transition::Auto,
+/// };
+/// assert_eq!(three.after(&replace)?.to_string(), "voters=(2 3 4)&&(1 2 3) autoleave");
+/// # Ok::<(), coracle::membership::ChangeError>(())
+/// ```
+pub mod membership {
+    pub use coracle_engine::members::MemberRecord;
+    pub use coracle_engine::raft::membership::*;
+    pub use coracle_engine::raft::quorum::VoteResult;
+    pub use coracle_engine::raft::{Membership, Readiness};
+}
+
+/// Optional settings for the whole process: resource limits, the allocator and panic hooks.
+///
+/// The library changes none of them unless you call these functions, usually at the start of
+/// `main`.
+pub mod process {
+    #[doc(inline)]
+    pub use crate::io::tuning::tune_process;
+    #[doc(inline)]
+    pub use crate::node::panics::{abort_on_panic, silence_request_panics};
+}
+
+/// Per-core interfaces for serving your own protocol.
+///
+/// A service is an async function that runs on every core alongside the shards, with a listener on
+/// the core's client port. Pass it to [`NodeBuilder::service`]. The built-in server is one such
+/// service.
 pub mod service {
     pub use coracle_engine::core::{ClusterView, CoreHandle, CorePending, MemberView, Replicas};
     pub use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
 
-    pub use crate::node::ServiceContext;
     #[doc(inline)]
-    pub use crate::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
+    pub use crate::io::runtime::{GlommioEnv, TcpListener, TcpReader, TcpWriter};
+    #[doc(inline)]
+    pub use crate::node::ServiceContext;
+}
+
+/// Client sessions, which apply a request exactly once however often it is retried.
+///
+/// Wrap the state machine in [`Sessions`](sessions::Sessions) on all nodes, and write with
+/// [`Client::propose_once`] or a [`Producer`]. They open sessions and retry as needed. A session
+/// keeps the reply to each request until the client has received it, so a retry gets the original
+/// reply. Sessions are replicated state, and survive leader changes, restarts and snapshots.
+///
+/// The other types describe the entries and replies of a wrapped shard. You need them only to
+/// change the [limits](sessions::SessionLimits), or to propose through a [`NodeHandle`]. The
+/// [guide](guide#sessions) describes the protocol, expiry and limits.
+pub mod sessions {
+    // The rest, such as `ClientSession`, is kept for compatibility.
+    #[doc(hidden)]
+    pub use coracle_engine::session::*;
+    pub use coracle_engine::session::{
+        Answer, Entry, Malformed, OrderedEntry, Owner, RequestId, SessionId, SessionLimits,
+        SessionReply, Sessions,
+    };
+}
+
+/// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
+///
+/// Without snapshots, a shard's log grows without bound. For a small state, a
+/// [`SnapshotBuffer`](snapshot::SnapshotBuffer) builds and restores the whole snapshot in memory.
+/// For a large state, implement [`SnapshotStream`](snapshot::SnapshotStream), which writes one
+/// chunk at a time while the shard keeps applying entries. The [guide](guide#snapshots) shows both.
+pub mod snapshot {
+    pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
+    pub use coracle_engine::{
+        BufferedSnapshot, Restore, SnapshotBuffer, SnapshotError, SnapshotStream, restore_chunks,
+        snapshot_chunks,
+    };
+}
+
+/// The status, metrics and events that a node reports.
+///
+/// | call | returns |
+/// |---|---|
+/// | [`NodeHandle::status`] | a [`CoreStatus`](status::CoreStatus) per core, as seen locally |
+/// | [`NodeHandle::shard_status`] | a [`ShardStatus`](status::ShardStatus) confirmed by a quorum |
+/// | [`NodeHandle::members`] | a [`MemberStatus`](status::MemberStatus) per member |
+/// | [`NodeHandle::metrics`] | [`CoreMetrics`](status::CoreMetrics) per core |
+/// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`](status::ClusterEvent)s |
+pub mod status {
+    pub use coracle_engine::core::{
+        ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MemberStatus,
+        ShardMetrics, ShardStatus,
+    };
+    pub use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase as ClusterPhase};
+    pub use coracle_engine::layers::Layer;
+    pub use coracle_engine::members::Waiting;
+    pub use coracle_engine::raft::{FollowerStatus, Role};
+
+    #[doc(inline)]
+    pub use crate::node::Subscription;
 }
 
 // The guide's listings are not complete programs, so `tests/embedding/guide.rs` tests them instead.
 #[cfg(all(doc, not(doctest)))]
 #[doc = include_str!(concat!(env!("OUT_DIR"), "/guide.md"))]
 pub mod guide {}
+
+// Internals for the programs of this workspace.
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+#[path = "cli/manual.rs"]
+pub mod manual;
+
+#[doc(hidden)]
+pub use self::{
+    io::{runtime, uring},
+    node::{data_dir, stored_node},
+};
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use client::{ClientEnv, LocalClient};
+
+// Compatibility: names that existing programs import from the crate root. They keep working without
+// warnings, and are documented in their modules. Do not add to this list.
+
+#[doc(hidden)]
+pub use self::{
+    batch::{PayloadIter, Payloads, Replies},
+    config::{FailureDetector, Pin, Secret, Setting, Settings, SyncMethod, TierConfig},
+    error::{
+        AddMemberError, BatchError, ClientError, ConfigError, CredentialsError, DataDirError,
+        KernelVersion, OpenError, PreflightError, ProducerError, ProposeError, QueryError,
+        ReconfigureError, ReconfigureRefusal, RemoveMemberError, ReplayError, ReplicaStartError,
+        ResolveError, RuntimeError, SettingError, SnapshotOpenError, SnapshotRequestError,
+        StartError, TransferError, TransferRefusal, UnknownSyncMethod,
+    },
+    hook::{HookCall, HookTimes, LeaderHook},
+    limits::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, PAYLOAD_BYTES_MAX},
+    membership::{MemberRecord, Membership, Readiness, VoteResult},
+    memory::MemoryLimit,
+    node::session_client::{SessionClient, SessionError},
+    process::{abort_on_panic, silence_request_panics, tune_process},
+    sessions::{ClientSession, Sessions},
+    snapshot::{
+        BufferedSnapshot, ChunkFull, ChunkSink, Restore, SnapshotBuffer, SnapshotError,
+        SnapshotStream, restore_chunks, snapshot_chunks,
+    },
+    status::{
+        ClusterEvent, ClusterIdentity, ClusterPhase, ClusterUuid, CoreCounters, CoreMetrics,
+        CoreStatus, DrainReport, FollowerStatus, Histogram, Layer, MemberStatus, Role,
+        ShardMetrics, ShardStatus, Subscription, Waiting,
+    },
+    timers::Timers,
+};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use coracle_engine::{Fold, ImageBuffer, WholeImage};

@@ -8,7 +8,9 @@ pub const CORES_MAX: u16 = 256;
 /// Maximum number of shards in a cluster. Each needs its own range of Redis Cluster slots.
 pub const SHARDS_MAX: u32 = 16_384;
 
-pub use coracle_engine::limits::MEMBERS_MAX;
+pub use coracle_engine::limits::{
+    BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, BATCH_REPLY_BYTES_MAX, MEMBERS_MAX, PAYLOAD_BYTES_MAX,
+};
 
 /// Interval at which member host names are resolved again, since their addresses may change.
 pub const MEMBERS_RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,9 +91,8 @@ pub const PRODUCER_BATCH_BYTES: usize = 512 << 10;
 
 // A full batch has room for one more command of any size, and for the session header of each.
 const _: () = assert!(
-    PRODUCER_BATCH_BYTES + crate::PAYLOAD_BYTES_MAX + 32 * PRODUCER_BATCH_COMMANDS
-        <= crate::BATCH_BYTES_MAX
-        && PRODUCER_BATCH_COMMANDS <= crate::BATCH_COMMANDS_MAX
+    PRODUCER_BATCH_BYTES + PAYLOAD_BYTES_MAX + 32 * PRODUCER_BATCH_COMMANDS <= BATCH_BYTES_MAX
+        && PRODUCER_BATCH_COMMANDS <= BATCH_COMMANDS_MAX
 );
 
 /// Maximum number of batches that a producer has in flight.

@@ -1,7 +1,8 @@
 //! The configuration file of `coracle serve`: the keys of [`Config`], and `maxmemory`.
 
+use coracle::Config;
+use coracle::error::ConfigError;
 use coracle::memory::{ParseSizeError, parse_size};
-use coracle::{Config, ConfigError};
 use toml::de::{DeTable, DeValue};
 
 /// Parses a configuration file. Returns `maxmemory` separately, in bytes, because [`Config`] has no

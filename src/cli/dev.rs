@@ -57,7 +57,7 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
         port: args.port,
         data_dir,
     };
-    let limits: Vec<_> = (0..args.nodes).map(|_| coracle::MemoryLimit::default()).collect();
+    let limits: Vec<_> = (0..args.nodes).map(|_| coracle::memory::MemoryLimit::default()).collect();
     let cluster = LocalCluster::start_with(&config, |mut node| {
         if args.no_admin {
             node.admin = AdminAddress::Off;

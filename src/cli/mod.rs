@@ -54,7 +54,7 @@ enum Command {
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
-    coracle::tune_process();
+    coracle::process::tune_process();
     let filter = match EnvFilter::try_new(&cli.log) {
         Ok(filter) => filter,
         Err(error) => return fail(&format!("--log '{}': {error}", cli.log)),
@@ -67,7 +67,7 @@ pub fn run() -> ExitCode {
         Ok(log) => log,
         Err(error) => return fail(&format!("cannot start the logging thread: {error}")),
     };
-    coracle::abort_on_panic();
+    coracle::process::abort_on_panic();
     flush_on_panic();
     let admin = AdminOptions { log: Some(Arc::new(log)) };
     let result = match cli.command {

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use coracle::admin::{AdminAddress, AdminOptions};
-use coracle::config::{Config, FailureDetector, Member, Pin, host_port};
+use coracle::config::{Config, DetectorKind, Member, Pin, SyncMethod, host_port};
 use coracle::memory::{MemoryLimit, default_limit, parse_size};
 use coracle::server;
-use coracle::{Node, NodeId, SyncMethod};
+use coracle::{Node, NodeId};
 
 use super::notify::notify;
 use super::security::SecurityArgs;
@@ -90,7 +90,7 @@ pub struct Args {
     /// Failure detector: phi (adapts to how regular a node's heartbeats are), fixed (the election
     /// timeout) [default: phi].
     #[arg(long, value_name = "KIND", value_parser = parse_detector)]
-    failure_detector: Option<FailureDetector>,
+    failure_detector: Option<DetectorKind>,
     /// How writes are made durable: auto, linked (write, then flush), dsync (one durable write)
     /// [default: auto].
     #[arg(long, value_name = "METHOD")]
@@ -199,10 +199,10 @@ fn parse_pin(text: &str) -> Result<Pin, String> {
     }
 }
 
-fn parse_detector(text: &str) -> Result<FailureDetector, String> {
+fn parse_detector(text: &str) -> Result<DetectorKind, String> {
     match text {
-        "phi" => Ok(FailureDetector::Phi),
-        "fixed" => Ok(FailureDetector::Fixed),
+        "phi" => Ok(DetectorKind::Phi),
+        "fixed" => Ok(DetectorKind::Fixed),
         _ => Err("expected phi or fixed".to_owned()),
     }
 }

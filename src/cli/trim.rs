@@ -9,7 +9,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use coracle::MemoryLimit;
+use coracle::memory::MemoryLimit;
 
 /// Interval between checks of the data size.
 const POLL: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use coracle_engine::env::Env;
 use futures_util::FutureExt;
 use futures_util::future::{Either, LocalBoxFuture, select};
 
-use crate::runtime::{self, GlommioEnv};
+use crate::io::runtime::{self, GlommioEnv};
 
 /// An [`Env`] that also has a clock for deadlines and resolves names.
 #[allow(async_fn_in_trait)] // the futures stay on the thread of the client
@@ -28,7 +28,7 @@ impl ClientEnv for GlommioEnv {
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<String>> {
         let name = format!("{host}:{port}");
-        let addresses = crate::executor::unblock(move || runtime::resolve(&name)).await;
+        let addresses = crate::io::executor::unblock(move || runtime::resolve(&name)).await;
         let addresses = addresses.map_err(io::Error::other)?;
         Ok(addresses.iter().map(|address| format!("{host}/{address}")).collect())
     }

@@ -16,6 +16,7 @@ mod pipeline;
 mod producer;
 mod router;
 mod session;
+pub(crate) mod slots;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,12 +37,11 @@ pub use self::local::LocalClient;
 use self::producer::Outlet;
 pub use self::producer::{Producer, ProducerError};
 use self::router::Router;
-use crate::config::host_port;
+use crate::io::runtime::{self, host_port};
+use crate::io::tls::Connector;
 use crate::limits::{
     CLIENT_QUEUE_BYTES_MAX, CLIENT_REQUEST_BYTES, CLIENT_TIMEOUT, CLIENT_TIMEOUT_MAX,
 };
-use crate::tls::Connector;
-use crate::{runtime, slots};
 
 /// A cluster client that works from any process, thread or async runtime. Clones share their
 /// connections.
@@ -56,7 +56,7 @@ use crate::{runtime, slots};
 /// ```no_run
 /// use coracle::{Client, Consistency};
 ///
-/// # fn main() -> Result<(), coracle::ClientError> {
+/// # fn main() -> Result<(), coracle::error::ClientError> {
 /// let client = Client::connect(["db1:8001", "db2:8001", "db3:8001"]).wait()?;
 /// let shard = client.shard_of(b"visits");
 /// client.propose(shard, "visits").wait()?;

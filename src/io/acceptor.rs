@@ -43,7 +43,7 @@ impl Acceptor {
         busy: Vec<u8>,
         serve: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let listener = crate::fork::CloseOnFork::new(listener);
+        let listener = crate::io::fork::CloseOnFork::new(listener);
         let address = listener.local_addr()?;
         let thread = thread::Builder::new().name(name.clone());
         let (stopping, open) = Default::default();

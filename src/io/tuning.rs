@@ -4,7 +4,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::runtime::{IO_MEMORY_BYTES, allowed_cpus, preflight};
+use crate::io::runtime::{IO_MEMORY_BYTES, allowed_cpus, preflight};
 
 /// Tunes the whole process for running nodes. The server calls this at startup; the library never
 /// does.

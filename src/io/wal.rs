@@ -23,12 +23,12 @@ pub use coracle_wal::{
 pub use coracle_wal::{ColdBatch, ColdRecord};
 use thiserror::Error;
 
-use crate::executor;
+use crate::io::executor;
 #[doc(inline)]
-pub use crate::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
-use crate::runtime::{GlommioEnv, RuntimeError};
+pub use crate::io::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
+use crate::io::runtime::{GlommioEnv, RuntimeError};
 #[doc(inline)]
-pub use crate::uring::{SyncChoice, UringDisk, UringFile, UringOptions};
+pub use crate::io::uring::{SyncChoice, UringDisk, UringFile, UringOptions};
 
 /// A log on a local disk. Clones are handles to the same log.
 pub type Log = Wal<UringDisk>;

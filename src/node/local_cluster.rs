@@ -4,10 +4,11 @@ use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
 
-use crate::node::{NodeBuilder, StartError};
-use crate::{
-    Client, ClientBuilder, Config, Member, Node, NodeHandle, NodeId, ShardId, StateMachine,
-};
+use coracle_engine::{NodeId, ShardId, StateMachine};
+
+use crate::client::{Client, ClientBuilder};
+use crate::node::config::{Config, Member};
+use crate::node::{Node, NodeBuilder, NodeHandle, StartError};
 
 /// Offset of the peer ports from the client ports.
 const PEER_PORT_OFFSET: u16 = 1000;
@@ -161,7 +162,7 @@ mod tests {
     where
         T: Send + 'static,
     {
-        crate::wal::run(|_| answer).unwrap()
+        crate::io::wal::run(|_| answer).unwrap()
     }
 
     /// Transfers leadership of `shard` as soon as possible, and returns the new leader.

@@ -9,7 +9,7 @@ pub use coracle_engine::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 use thiserror::Error;
 
-use crate::Config;
+use crate::node::config::Config;
 
 /// Memory set aside for the program and its threads.
 const PROCESS_BYTES: u64 = 32 << 20;

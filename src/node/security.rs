@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use crate::Config;
-use crate::credentials::{self, CredentialsError, Reloaded, Secret};
-use crate::tls::{NodeTls, Port};
+use crate::io::credentials::{self, CredentialsError, Reloaded, Secret};
+use crate::io::tls::{NodeTls, Port};
+use crate::node::config::Config;
 
 #[derive(Clone, Default)]
 pub(crate) struct Security {

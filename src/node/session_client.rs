@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use coracle_engine::layers::Layer;
 use coracle_engine::session::{
     Answer, BeginError, ClientSession, Malformed, OpenError, RequestError, RequestId, SessionReply,
 };
+use coracle_engine::{ProposeError, ShardId};
 use thiserror::Error;
 
-use crate::{Layer, NodeHandle, ProposeError, ShardId};
+use crate::node::NodeHandle;
 
 /// The reason that a session request failed.
 #[derive(Debug, Error)]
@@ -371,7 +373,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cluster = counters(dir.path(), 3);
         let nodes = cluster.handles();
-        crate::wal::run(|_| requests(nodes)).unwrap();
+        crate::io::wal::run(|_| requests(nodes)).unwrap();
         cluster.stop();
     }
 
@@ -381,7 +383,7 @@ mod tests {
         let cluster = counters(dir.path(), 1);
         let nodes = cluster.handles();
         cluster.stop();
-        let opened = crate::wal::run(|_| SessionClient::open(nodes, SHARD, 3, pause)).unwrap();
+        let opened = crate::io::wal::run(|_| SessionClient::open(nodes, SHARD, 3, pause)).unwrap();
         let error = opened.map(drop).unwrap_err();
         assert!(
             matches!(

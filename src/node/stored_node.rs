@@ -12,12 +12,12 @@ use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage
 use coracle_engine::{CoreId, NodeId};
 use thiserror::Error;
 
-use crate::data_dir::{
+use crate::node::data_dir::sealed::Identity;
+use crate::node::data_dir::{
     CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, lock, random_u128,
     read_identity, write_identity,
 };
-use crate::members::stored as members;
-use crate::sealed::Identity;
+use crate::node::members::stored as members;
 
 /// Maximum time to wait for the last writes of a killed process.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -325,7 +325,7 @@ impl Successor {
         let path = &self.node.path;
         let fail = |what| move |source| DataDirError::Io { path: path.clone(), what, source };
         members::write(path, &self.node.identity, &self.node.knowledge)?;
-        crate::layer_record::copy(&self.model, path, &self.node.identity)?;
+        crate::node::data_dir::layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         like(path, &self.model)
             .map_err(fail("change the owner of its files to match the old directory"))?;

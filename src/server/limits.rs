@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_engine::limits::{LONG_ENTRY_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
 /// Hash slots of a Redis Cluster; fixed by its specification.
-pub const SLOTS: u16 = crate::slots::SLOTS;
+pub const SLOTS: u16 = crate::client::slots::SLOTS;
 
 /// Default maximum size of an argument (`proto-max-bulk-len`) and of a stored value, and the fixed
 /// maximum size of a key. The engine's payload limit is the same.

@@ -30,7 +30,7 @@ use super::state::{Asked, Client, Mute, Shared, Slot, add};
 use super::transaction::{self, Transaction};
 use super::upgrade::new_entries_allowed;
 use super::watch::Watching;
-use crate::slots::shard_of_slot;
+use crate::client::slots::shard_of_slot;
 
 /// The reading half's next action after a request.
 pub(super) enum Step {

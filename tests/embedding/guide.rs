@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::detector::FailureDetector;
-use coracle::timers::{Entry, TimerId, TimerReply};
+use coracle::error::{BatchError, ClientError, ProducerError, ProposeError, StartError};
+use coracle::hook::{HookCall, HookTimes, LeaderHook};
+use coracle::timers::{Entry, TimerId, TimerReply, Timers};
 use coracle::{
-    Apply, Batch, BatchError, Client, ClientError, Config, Consistency, HookCall, HookTimes,
-    LeaderHook, LocalCluster, LocalClusterConfig, Member, Node, NodeBuilder, NodeHandle, NodeId,
-    ProducerError, ProposeError, SessionClient, SessionError, ShardId, StartError, StateMachine,
-    Timers, typed,
+    Apply, Batch, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Member, Node,
+    NodeBuilder, NodeHandle, NodeId, SessionClient, SessionError, ShardId, StateMachine, typed,
 };
 use futures_executor::block_on;
 

@@ -39,7 +39,7 @@ use super::session::check_size;
 /// [`flush`](Self::flush) first to learn the outcome.
 ///
 /// ```no_run
-/// # async fn example(client: coracle::Client) -> Result<(), coracle::ProducerError> {
+/// # async fn example(client: coracle::Client) -> Result<(), coracle::error::ProducerError> {
 /// let mut producer = client.producer(coracle::ShardId(0));
 /// for number in 0..1_000_000_u64 {
 ///     producer.send(number.to_le_bytes()).await?;

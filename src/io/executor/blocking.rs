@@ -12,7 +12,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use futures_channel::oneshot;
 
-use crate::affinity;
+use crate::io::affinity;
 
 /// Maximum number of threads per pool: twice the operations that a disk has in flight. Further jobs
 /// wait in the queue.

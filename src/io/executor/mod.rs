@@ -147,7 +147,7 @@ fn resume() {
 /// # Errors
 /// Fails if the required file descriptors cannot be created.
 pub(crate) fn start(spin: Duration, sockets: Sockets) -> io::Result<()> {
-    crate::fork::watch();
+    crate::io::fork::watch();
     let poller = Poller::new(sockets)?;
     let core = Core {
         shared: Arc::new(Shared::new(&poller)?),

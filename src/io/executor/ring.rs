@@ -29,7 +29,7 @@ use io_uring::types::{BufRingEntry, CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode};
 use memmap2::MmapMut;
 
-use crate::fork::CloseOnFork;
+use crate::io::fork::CloseOnFork;
 
 /// Size of the submission queue. More requests in one turn take an extra system call.
 const ENTRIES: u32 = 1024;

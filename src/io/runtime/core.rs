@@ -11,8 +11,8 @@ use thiserror::Error;
 
 use super::GlommioEnv;
 use super::preflight::{self, PreflightError};
-use crate::executor;
-use crate::fork::ProcessLocal;
+use crate::io::executor;
+use crate::io::fork::ProcessLocal;
 
 /// Locked memory that glommio registers per core, three times, for its own file I/O. Coracle's
 /// files go through [`crate::uring`] instead, so this is glommio's minimum.
@@ -179,7 +179,7 @@ where
 fn become_core(spec: &CoreSpec) -> Result<(), RuntimeError> {
     let refused = |reason| RuntimeError::Start { name: spec.name.clone(), reason };
     match spec.cpu {
-        Some(cpu) => crate::affinity::pin(cpu)
+        Some(cpu) => crate::io::affinity::pin(cpu)
             .map_err(|error| refused(format!("{error} (pinned to CPU {cpu})")))?,
         None if spec.spin.is_some() => {
             tracing::warn!(core = spec.name, "an unpinned core does not spin");

@@ -9,7 +9,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
 
-use crate::fork::CloseOnFork;
+use crate::io::fork::CloseOnFork;
 
 /// Keeps other nodes off one CPU until it is dropped.
 pub(crate) type Reservation = CloseOnFork<UnixListener>;

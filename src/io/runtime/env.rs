@@ -15,9 +15,9 @@ use super::net::{self, SocketListener};
 use super::stream::halves;
 use super::tls::Session;
 use super::{TcpListener, TcpReader, TcpWriter};
-use crate::executor::{self, Poller};
-use crate::tls::{Connector, Port};
-use crate::uring::UringDisk;
+use crate::io::executor::{self, Poller};
+use crate::io::tls::{Connector, Port};
+use crate::io::uring::UringDisk;
 
 /// Maximum time to wait for a port that is in use. The kernel tears down a killed process's rings,
 /// and with them its listening sockets, in the background after the process is gone. A node that

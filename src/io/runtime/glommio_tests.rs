@@ -14,8 +14,8 @@ use futures_channel::oneshot;
 use futures_util::StreamExt;
 
 use super::{CoreSpec, GlommioEnv, preflight, spawn_core};
-use crate::executor::{self, host};
-use crate::uring::{SyncMethod, UringDisk};
+use crate::io::executor::{self, host};
+use crate::io::uring::{SyncMethod, UringDisk};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 

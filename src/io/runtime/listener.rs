@@ -29,11 +29,11 @@ use futures_util::stream::FuturesUnordered;
 use super::net::{SocketListener, SocketReader, SocketWriter};
 use super::stream::{TcpReader, TcpWriter, halves};
 use super::tls::{Session, receive};
-use crate::executor;
+use crate::io::executor;
+use crate::io::tls::{HANDSHAKE, Port};
 use crate::limits::{
     TLS_HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_TIMEOUT_CROWDED, TLS_HANDSHAKES_MAX, TLS_REPORT_INTERVAL,
 };
-use crate::tls::{HANDSHAKE, Port};
 
 type Accepted = (TcpReader, TcpWriter, String);
 

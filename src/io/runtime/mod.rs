@@ -15,11 +15,11 @@ mod tls;
 
 pub(crate) use self::core::spawn_network_thread;
 pub use self::core::{CoreHandle, CoreSpec, IO_MEMORY_BYTES, RuntimeError, spawn_core};
-pub use crate::uring::preflight;
+pub use crate::io::uring::preflight;
 pub use env::GlommioEnv;
 pub use listener::TcpListener;
 pub use preflight::allowed_cpus;
-pub use resolve::{ResolveError, resolve};
+pub use resolve::{ResolveError, host_port, resolve};
 pub use stream::{TcpReader, TcpWriter};
 
 #[cfg(all(test, feature = "glommio"))]

@@ -25,8 +25,8 @@ use coracle_wal::AlignedBuf;
 use futures_util::future::{Either, select};
 
 use super::resolve::parse;
-use crate::executor::{self, Poller, RingStream, Watched, Way};
-use crate::fork::CloseOnFork;
+use crate::io::executor::{self, Poller, RingStream, Watched, Way};
+use crate::io::fork::CloseOnFork;
 
 /// The listen backlog. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 1024;

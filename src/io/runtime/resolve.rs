@@ -24,6 +24,13 @@ pub enum ResolveError {
     },
 }
 
+/// Parses `HOST:PORT`. Returns `None` if the text is malformed or the port is 0.
+pub fn host_port(text: &str) -> Option<(String, u16)> {
+    let (host, port) = text.trim().rsplit_once(':')?;
+    let port = port.parse().ok().filter(|port| *port != 0)?;
+    (!host.is_empty()).then(|| (host.to_owned(), port))
+}
+
 /// Resolves `host:port` to a non-empty list of addresses, in the resolver's order. May block on
 /// DNS, so use it only at startup.
 ///

@@ -12,8 +12,8 @@ use coracle_engine::env::{StreamReader as _, StreamWriter as _};
 use rustls::Connection;
 
 use super::net::{SocketReader, SocketWriter};
+use crate::io::tls::{closed_in_handshake, explain, is_valid_for};
 use crate::limits::{TLS_BATCH_BYTES, TLS_RECEIVE_BYTES_MIN};
-use crate::tls::{closed_in_handshake, explain, is_valid_for};
 
 /// The state that the two halves of a stream share.
 pub(super) struct Session {

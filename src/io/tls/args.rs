@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::Connector;
-use crate::CredentialsError;
+use crate::io::credentials::CredentialsError;
 
 /// The flags for TLS.
 #[derive(Clone, Debug, Default, clap::Args)]

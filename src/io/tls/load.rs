@@ -18,7 +18,7 @@ use rustls::{
 
 use super::explain::{explain, flaw_of};
 use super::{TlsConfig, TlsMode};
-use crate::credentials::{self, CredentialsError, Reloaded, read_text};
+use crate::io::credentials::{self, CredentialsError, Reloaded, read_text};
 
 /// Client-side TLS settings: the trusted CAs and an optional client certificate.
 #[derive(Clone, Debug)]

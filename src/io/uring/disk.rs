@@ -16,8 +16,8 @@ use super::preflight::{self, Io};
 use super::ring::Ring;
 use super::threads::Threads;
 use super::{DeviceFacts, SyncChoice, SyncMethod, choose_sync_method, files};
-use crate::executor;
-use crate::fork::CloseOnFork;
+use crate::io::executor;
+use crate::io::fork::CloseOnFork;
 
 /// Maximum time to wait for a directory's lock. Longer than a typical disk stall.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,7 +97,7 @@ impl Operations {
             }
         };
         ring.hold(lock.as_raw_fd())?;
-        if let Some(cpus) = crate::affinity::worker_cpus()
+        if let Some(cpus) = crate::io::affinity::worker_cpus()
             && let Err(error) = ring.spread_workers(&cpus)
         {
             // Before Linux 5.14, flushes may be delayed while the core is busy.

@@ -20,8 +20,8 @@ use std::sync::OnceLock;
 use io_uring::{IoUring, Probe, opcode};
 use thiserror::Error;
 
-pub use crate::affinity::allowed_cpus;
-use crate::executor::Sockets;
+pub use crate::io::affinity::allowed_cpus;
+use crate::io::executor::Sockets;
 
 /// The oldest kernel that has every operation used here (`renameat` and `unlinkat` came last).
 pub const KERNEL_MIN: KernelVersion = KernelVersion { major: 5, minor: 11 };
@@ -524,6 +524,6 @@ mod tests {
     fn this_host_is_seen() {
         let facts = probe();
         assert!(facts.kernel.is_some());
-        assert!(crate::affinity::process_cpus().is_some());
+        assert!(crate::io::affinity::process_cpus().is_some());
     }
 }

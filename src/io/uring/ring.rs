@@ -36,8 +36,8 @@ use io_uring::{IoUring, opcode, types};
 
 use super::operation::{Entries, Kind, Outcome, Payload, Request};
 use super::pace::Pace;
-use crate::executor::{self, Completions, Found};
-use crate::fork::CloseOnFork;
+use crate::io::executor::{self, Completions, Found};
+use crate::io::fork::CloseOnFork;
 
 /// Maximum number of operations in flight on one ring. Further operations wait for a slot. A log
 /// keeps four writes in flight, recovery reads sixteen blocks ahead, and segments are prefilled

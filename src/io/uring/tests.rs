@@ -10,8 +10,8 @@ use futures_util::FutureExt;
 
 use super::preflight::{self, Io};
 use super::{SyncMethod, UringDisk, UringOptions};
-use crate::runtime::{CoreSpec, spawn_core};
-use crate::wal;
+use crate::io::runtime::{CoreSpec, spawn_core};
+use crate::io::wal;
 use coracle_engine::env::Env;
 
 const BLOCK: usize = coracle_wal::limits::BLOCK_BYTES;
@@ -164,7 +164,7 @@ fn an_abandoned_creation_stays_in_its_own_directory() {
             drop(disk.open(&format!("f{round}"), OpenMode::CreateNew).now_or_never());
             drop(disk);
             let reused = std::fs::File::open(&other).unwrap();
-            crate::executor::sleep(Duration::from_micros(200)).await;
+            crate::io::executor::sleep(Duration::from_micros(200)).await;
             drop(reused);
         }
         assert_eq!(std::fs::read_dir(&other).unwrap().count(), 0);
@@ -329,7 +329,7 @@ fn a_full_disk_is_storage_full_and_works_again_when_space_returns() {
             if result.is_ok() {
                 break;
             }
-            crate::executor::sleep(Duration::from_millis(5)).await;
+            crate::io::executor::sleep(Duration::from_millis(5)).await;
             result = file.write_durable(0, filled(2, BLOCK), BLOCK).await.0;
         }
         assert_eq!(result.unwrap(), BLOCK);

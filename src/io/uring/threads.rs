@@ -67,7 +67,7 @@ impl Threads {
                 drop(unsafe { OwnedFd::from_raw_fd(outcome.result) });
             }
         };
-        crate::executor::spawn_blocking(carry_out);
+        crate::io::executor::spawn_blocking(carry_out);
         receiver.await.expect("a thread replies before it exits")
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use coracle_engine::core::{CoreStatus, ShardStatus};
 use coracle_engine::raft::membership::{Change, NodeSet, Reconfiguration, Transition};
 use coracle_engine::raft::{self, FollowerStatus, ReconfigureRefusal, TransferRefusal};
+use coracle_engine::{NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError};
 
 use super::AdminOptions;
 use super::copy::SnapshotCopy;
@@ -16,11 +17,9 @@ use super::protocol::{
     NodeStatus, PROTOCOL, ReplicaInfo, Reply, Request, Role,
 };
 use super::settings::{self, LOG};
-use crate::monitor;
-use crate::wait::wait_until;
-use crate::{
-    Member, NodeHandle, NodeId, ReconfigureError, ShardId, SnapshotRequestError, TransferError,
-};
+use crate::io::wait::wait_until;
+use crate::node::config::Member;
+use crate::node::{NodeHandle, monitor};
 
 /// The node that an admin port operates on.
 pub(super) struct Administered {

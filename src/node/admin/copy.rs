@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use coracle_engine::core::RemoteCore;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
+use coracle_engine::{CoreId, QueryError, ShardId};
 
 use super::answer::{Administered, snapshot_failure, within};
 use super::protocol::{Answer, Failure, FailureKind};
-use crate::{CoreId, QueryError, ShardId};
 
 /// The open files of a snapshot. They stay readable when the core deletes them.
 pub(super) struct SnapshotCopy {

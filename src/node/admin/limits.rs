@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-pub use crate::acceptor::{ACCEPT_RETRY, CONNECTIONS_MAX, WRITE_MAX};
-pub use crate::admin_address::ADMIN_PORT_OFFSET;
+pub use crate::io::acceptor::{ACCEPT_RETRY, CONNECTIONS_MAX, WRITE_MAX};
+pub use crate::node::config::admin_address::ADMIN_PORT_OFFSET;
 
 /// Maximum length of a request line. The largest membership change takes a few hundred bytes.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;

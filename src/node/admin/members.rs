@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use coracle_engine::core::MemberStatus;
 use coracle_engine::members::MemberRecord;
-use coracle_engine::{AddMemberError, RemoveMemberError};
+use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 
 use super::answer::{Administered, refused, within};
 use super::protocol::{Answer, Failure, FailureKind, MemberInfo};
-use crate::{Member, NodeId};
+use crate::node::config::Member;
 
 impl Administered {
     /// Returns the members known to this node, including removed ones.

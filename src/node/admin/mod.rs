@@ -25,7 +25,8 @@ use std::sync::Arc;
 pub(crate) use server::start;
 pub use settings::SETTINGS;
 
-pub use crate::admin_address::AdminAddress;
+#[doc(inline)]
+pub use crate::node::config::admin_address::AdminAddress;
 
 /// Lets the admin port read and change the log filter of the process.
 pub trait LogFilter: Send + Sync {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Secret;
+use crate::io::credentials::Secret;
 
 /// The protocol version. Requests with any other version are rejected.
 pub const PROTOCOL: u32 = 1;

@@ -18,10 +18,10 @@ use super::AdminOptions;
 use super::answer::Administered;
 use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Envelope, Failure, FailureKind, Reply};
-use crate::NodeHandle;
-use crate::acceptor::{Acceptor, Timed, receive};
-use crate::security::Security;
-use crate::tls::{HANDSHAKE, Stream};
+use crate::io::acceptor::{Acceptor, Timed, receive};
+use crate::io::tls::{HANDSHAKE, Stream};
+use crate::node::NodeHandle;
+use crate::node::security::Security;
 
 /// Serves admin requests for `handle` on `listener` until the returned value is dropped.
 pub(crate) fn start(

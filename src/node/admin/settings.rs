@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_engine::core::{Setting, Settings};
 
-use crate::config::{MIB_MAX, SECONDS_MAX, STALENESS_MS_MAX};
+use crate::node::config::{MIB_MAX, SECONDS_MAX, STALENESS_MS_MAX};
 
 /// Name of the log filter setting, which applies to the whole process.
 pub const LOG: &str = "log";

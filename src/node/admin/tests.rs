@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::limits::{CONNECTIONS_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Answer, Envelope, FailureKind, MemberChange, Reply, Request, Role};
 use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
-use crate::wait::wait_until;
+use crate::io::wait::wait_until;
 use crate::{Apply, LocalClusterConfig, Node, ShardId, StateMachine};
 
 /// Timeout for every wait. Generous, because the machine may be slow and busy.

@@ -1,5 +1,7 @@
 //! Node configuration. The command line, the TOML file and embedders all use the same struct.
 
+pub(super) mod admin_address;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
@@ -7,18 +9,22 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection, TierConfig};
+use coracle_engine::core::{DISK_SEGMENTS_MIN, Detection};
+pub use coracle_engine::core::{Setting, Settings, TierConfig};
 use coracle_engine::limits::{PRIORITY_MAX, VOTERS_MAX};
 use coracle_engine::members::MemberRecord;
+use coracle_engine::{NodeId, ShardId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
-use crate::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
-use crate::credentials::Secret;
+use self::admin_address::{ADMIN_PORT_OFFSET, AdminAddress};
+pub use crate::io::credentials::Secret;
+#[doc(inline)]
+pub use crate::io::runtime::host_port;
+use crate::io::tls::TlsConfig;
+#[doc(inline)]
+pub use crate::io::uring::SyncMethod;
 use crate::limits::{CORES_MAX, MEMBERS_MAX, SHARDS_MAX};
-use crate::tls::TlsConfig;
-use crate::uring::SyncMethod;
-use crate::{NodeId, ShardId};
 
 /// A cluster member and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -81,13 +87,6 @@ impl TryFrom<String> for Member {
     }
 }
 
-/// Parses `HOST:PORT`. Returns `None` if the text is malformed or the port is 0.
-pub fn host_port(text: &str) -> Option<(String, u16)> {
-    let (host, port) = text.trim().rsplit_once(':')?;
-    let port = port.parse().ok().filter(|port| *port != 0)?;
-    (!host.is_empty()).then(|| (host.to_owned(), port))
-}
-
 /// Policy for pinning cores to CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -102,10 +101,12 @@ pub enum Pin {
     Never,
 }
 
-/// The method for detecting that another node has failed.
+/// The built-in methods for detecting that another node has failed.
+///
+/// To use your own, implement [`FailureDetector`](crate::detector::FailureDetector).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum FailureDetector {
+pub enum DetectorKind {
     /// Phi accrual detection, which adapts to how regularly the node's heartbeats have arrived.
     /// Never waits longer than the election timeout.
     #[default]
@@ -114,11 +115,15 @@ pub enum FailureDetector {
     Fixed,
 }
 
-impl From<FailureDetector> for Detection {
-    fn from(detector: FailureDetector) -> Self {
+// The released name of the enum. A type alias would not allow importing the variants.
+#[doc(hidden)]
+pub use DetectorKind as FailureDetector;
+
+impl From<DetectorKind> for Detection {
+    fn from(detector: DetectorKind) -> Self {
         match detector {
-            FailureDetector::Phi => Self::Phi,
-            FailureDetector::Fixed => Self::Fixed,
+            DetectorKind::Phi => Self::Phi,
+            DetectorKind::Fixed => Self::Fixed,
         }
     }
 }
@@ -214,7 +219,7 @@ pub struct Config {
     /// The method for detecting that another node has failed. Quiescent shards exchange no
     /// heartbeats, so their replicas rely on it.
     #[serde(default)]
-    pub failure_detector: FailureDetector,
+    pub failure_detector: DetectorKind,
     /// How writes are made durable.
     #[serde(default)]
     pub sync_method: SyncMethod,
@@ -498,7 +503,7 @@ impl Config {
             priority: 0,
             spread_leaders: false,
             replica_read_staleness_ms: 0,
-            failure_detector: FailureDetector::default(),
+            failure_detector: DetectorKind::default(),
             sync_method: SyncMethod::default(),
             segment_mib: default_segment_mib(),
             log_memory_mib: default_log_memory_mib(),
@@ -788,9 +793,9 @@ mod tests {
         assert_eq!((config.id, config.cores, config.shards), (NodeId(2), 2, 16));
         assert_eq!(config.own_member().unwrap().client_host, "10.0.0.2");
         assert_eq!(config.sync_method, SyncMethod::Linked);
-        assert_eq!(config.failure_detector, FailureDetector::Phi);
+        assert_eq!(config.failure_detector, DetectorKind::Phi);
         let config = Config::from_toml(&format!("{FILE}\nfailure_detector = 'fixed'")).unwrap();
-        assert_eq!(config.failure_detector, FailureDetector::Fixed);
+        assert_eq!(config.failure_detector, DetectorKind::Fixed);
     }
 
     #[test]

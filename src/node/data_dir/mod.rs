@@ -21,17 +21,21 @@
 //!
 //! The directory is opened before any core runs, so blocking file operations are fine here.
 
+pub(super) mod layer_record;
+pub(super) mod sealed;
+
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use coracle_engine::CoreId;
 use coracle_wal::limits::BLOCK_BYTES;
 use serde::Deserialize;
 use thiserror::Error;
 
-use crate::sealed::{self, Identity, Seal, Text, Unusable};
-use crate::uring::LOCKS_NEEDED;
-use crate::{Config, CoreId};
+use self::sealed::{Identity, Seal, Text, Unusable};
+use crate::io::uring::LOCKS_NEEDED;
+use crate::node::config::Config;
 
 /// The newest supported data directory format. Later formats are rejected. Format 2 has the same
 /// layout as format 1, but its logs and snapshots may contain data that only releases with peer
@@ -143,7 +147,7 @@ pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     incarnation: u128,
-    _lock: crate::fork::CloseOnFork<File>,
+    _lock: crate::io::fork::CloseOnFork<File>,
 }
 
 impl DataDir {
@@ -161,7 +165,7 @@ impl DataDir {
             move |source| DataDirError::Io { path, what, source }
         };
         fs::create_dir_all(&path).map_err(fail("create it"))?;
-        let lock = crate::fork::CloseOnFork::new(lock(&path)?);
+        let lock = crate::io::fork::CloseOnFork::new(lock(&path)?);
         let cores = (0..config.cores).map(|core| core_dir(&path, CoreId(core)));
         let identity = match read_identity(&path)? {
             Some((identity, is_whole)) => {

@@ -50,13 +50,13 @@ use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
 use serde::{Deserialize, Serialize};
 
-use crate::config::host_port;
-use crate::data_dir::{
+use crate::node::config::host_port;
+use crate::node::data_dir::sealed::Identity;
+use crate::node::data_dir::sealed::{self, Found, Seal, Text, Unusable};
+use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
     REVERSIBLE_FORMAT, random_u128, write_identity,
 };
-use crate::sealed::Identity;
-use crate::sealed::{self, Found, Seal, Text, Unusable};
 
 /// Maximum file size, far more than a full member table needs.
 const BYTES_MAX: u64 = (MEMBER_RECORDS_MAX * (256 + 3 * HOST_BYTES_MAX)) as u64;
@@ -478,7 +478,7 @@ mod tests {
                 let text = fs::read_to_string(file.unwrap().path()).unwrap();
                 assert!(text.contains(&format!("\nformat = {format}\n")), "{stage:?}: {text}");
             }
-            let (owner, _) = crate::data_dir::read_identity(dir.path()).unwrap().unwrap();
+            let (owner, _) = crate::node::data_dir::read_identity(dir.path()).unwrap().unwrap();
             let found = read(dir.path(), &owner).unwrap().unwrap();
             assert!(found.whole && found.knowledge == now, "{stage:?}: {found:?}");
             before = Some(now);

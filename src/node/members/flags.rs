@@ -20,9 +20,8 @@ use std::path::Path;
 use coracle_engine::members::{Knowledge, MemberRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::config::host_port;
-use crate::data_dir::DataDirError;
-use crate::{Config, Member};
+use crate::node::config::{Config, Member, host_port};
+use crate::node::data_dir::DataDirError;
 
 const FILE: &str = "last-start.toml";
 

@@ -14,7 +14,8 @@ use coracle_engine::members::{Alone, MemberRecord};
 
 use super::file;
 use crate::limits::{FOUND_AFTER, FOUND_AFTER_LOCAL, NEIGHBOURS_MAX};
-use crate::{Config, data_dir};
+use crate::node::config::Config;
+use crate::node::data_dir;
 
 /// The information that a node without data has about other nodes before it contacts any.
 pub(super) struct Prospects {

@@ -39,14 +39,14 @@ use coracle_engine::members::{
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
-use crate::config::host_port;
-use crate::data_dir::{DataDir, random_u128};
 use crate::limits::{
     FOUND_LOOK_INTERVAL, FOUND_REPORT_AFTER, MEMBERS_RESOLVE_INTERVAL, MEMBERS_RETRY_INTERVAL,
     MEMBERS_TELL_INTERVAL,
 };
-use crate::sealed::Identity;
-use crate::{Config, StartError};
+use crate::node::StartError;
+use crate::node::config::{Config, host_port};
+use crate::node::data_dir::sealed::Identity;
+use crate::node::data_dir::{DataDir, random_u128};
 
 use founding::Prospects;
 use names::Names;
@@ -136,7 +136,10 @@ impl MembershipHandle {
                 if is_blank { "after this start" } else { "now that the cluster exists" }
             );
         }
-        let own = config.own_member().ok_or(crate::ConfigError::NotAMember(config.id))?.record();
+        let own = config
+            .own_member()
+            .ok_or(crate::node::config::ConfigError::NotAMember(config.id))?
+            .record();
         let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
         let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
         let replaced = flags::replaced_versions(config, &dir, found.as_ref(), &named);

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use crate::data_dir::DataDirError;
+use crate::node::data_dir::DataDirError;
 
 /// An empty file that exists while the move is unconfirmed. Older releases ignore it.
 const FILE: &str = "MOVING";

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use coracle_engine::members::MemberRecord;
 
-use crate::runtime::{self, ResolveError};
+use crate::io::runtime::{self, ResolveError};
 
 /// Host names and their last known addresses.
 #[derive(Default)]

@@ -5,8 +5,8 @@ use std::path::Path;
 use coracle_engine::members::Knowledge;
 
 use super::file;
-use crate::data_dir::DataDirError;
-use crate::sealed::Identity;
+use crate::node::data_dir::DataDirError;
+use crate::node::data_dir::sealed::Identity;
 
 /// Reads both files in `dir`, which must belong to `owner`. Returns `None` if the node has never
 /// run. The result has no identity if the files were written by a version without cluster

@@ -1,9 +1,10 @@
 //! Detects problems in a sample and attaches advice to each.
 
+use coracle_engine::core::CoreMetrics;
+use coracle_engine::members::MemberRecord;
 use serde::Serialize;
 
 use super::sample::{Sample, behind, led_by};
-use crate::{CoreMetrics, MemberRecord};
 
 /// Disk usage of a core, as a percentage of its limit, above which a warning is raised.
 const DISK_WARNING_PERCENT: u64 = 85;

@@ -22,9 +22,9 @@ use self::http::Response;
 use self::overview::History;
 pub(crate) use self::overview::measure;
 use self::sample::Sample;
-use crate::NodeHandle;
-use crate::acceptor::Acceptor;
+use crate::io::acceptor::Acceptor;
 use crate::limits::MONITOR_INTERVAL;
+use crate::node::NodeHandle;
 
 /// A running monitoring port. Dropping it stops its threads.
 pub(crate) struct Monitor {

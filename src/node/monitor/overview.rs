@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use coracle_engine::core::{CoreMetrics, Histogram};
 use serde_json::{Value, json};
 
 use super::health;
 use super::sample::{LATENCIES, Sample, led_by};
 use crate::limits::{MONITOR_HISTORY, MONITOR_INTERVAL};
-use crate::{CoreMetrics, Histogram, NodeHandle};
+use crate::node::NodeHandle;
 
 #[derive(Default)]
 pub(super) struct History {

@@ -2,10 +2,11 @@
 
 use std::fmt::{Arguments, Display, Write as _};
 
+use coracle_engine::core::{Histogram, ShardMetrics};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::sample::{LATENCIES, Reading, Sample, behind, led_by};
-use crate::{Histogram, NodeHandle, ShardMetrics};
+use crate::node::NodeHandle;
 
 pub(super) const TYPE: &str = "text/plain; version=0.0.4";
 

@@ -2,11 +2,14 @@
 
 use std::time::Instant;
 
+use coracle_engine::NodeId;
+use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ShardMetrics};
+use coracle_engine::members::Waiting;
 use futures_util::FutureExt as _;
 
+use crate::io::wait::wait_until;
 use crate::limits::MONITOR_ANSWER_TIMEOUT;
-use crate::wait::wait_until;
-use crate::{CoreMetrics, Histogram, MemberStatus, NodeHandle, NodeId, ShardMetrics, Waiting};
+use crate::node::NodeHandle;
 
 #[derive(Clone)]
 pub(super) struct Sample {

@@ -15,11 +15,11 @@ use futures_channel::oneshot;
 
 use super::user::User;
 use super::{AclError, DEFAULT, Table};
-use crate::credentials::{self, CredentialsError, Reloaded, read_text};
+use crate::io::credentials::{self, CredentialsError, Reloaded, read_text};
+use crate::io::wait::wait_until;
 use crate::server::limits::{
     USER_JOBS_MAX, USERS_CHANGE_TIMEOUT, USERS_POLL_INTERVAL, USERS_READ_TIMEOUT,
 };
-use crate::wait::wait_until;
 use crate::{Client, ClientBuilder, Config, Consistency, Secret, ShardId, StartError};
 
 const SHARD: ShardId = ShardId(0);

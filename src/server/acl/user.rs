@@ -6,7 +6,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::AclError;
 use super::rights::{Commands, Keys, Operation, is_word, needed};
-use crate::credentials::sha256_hex;
+use crate::io::credentials::sha256_hex;
 use crate::server::commands::{self, Handler, Spec, quoted};
 use crate::server::limits::USER_BYTES_MAX;
 use crate::server::resp::Args;

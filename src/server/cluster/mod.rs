@@ -11,7 +11,7 @@ mod topology;
 #[cfg(test)]
 mod tests;
 
-pub use crate::slots::{key_hash_slot as slot_of, shard_of_slot, slots_of_shard};
+pub use crate::client::slots::{key_hash_slot as slot_of, shard_of_slot, slots_of_shard};
 pub use commands::{ClusterCommand, reply as cluster_reply};
 pub(super) use topology::moved;
 pub use topology::{ClusterNode, Route, SlotRange, Topology, node_id, route};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_engine::core::{ClusterView, MemberView};
 use coracle_engine::{CoreId, NodeId, ShardId};
 
-use crate::slots::{shard_of_slot, slots_of_shard};
+use crate::client::slots::{shard_of_slot, slots_of_shard};
 
 /// The location at which a slot is served.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -270,7 +270,7 @@ fn free_elsewhere(pages: Vec<Vec<Record>>) {
     static FREER: LazyLock<Option<SyncSender<Vec<Vec<Record>>>>> = LazyLock::new(|| {
         let (sender, given_up) = sync_channel(FREEING_MAX);
         let run = move || {
-            crate::affinity::unpin();
+            crate::io::affinity::unpin();
             given_up.into_iter().for_each(drop);
         };
         std::thread::Builder::new().name("free-memory".to_owned()).spawn(run).ok()?;

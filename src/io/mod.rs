@@ -1,0 +1,16 @@
+//! The interface to the operating system: the executor, io_uring, sockets, TLS and threads.
+//!
+//! `runtime` combines them into the `Env` that the engine runs on in production, and `uring`
+//! provides its `Disk`. Nothing here depends on nodes or clients.
+
+pub(crate) mod acceptor;
+pub(crate) mod affinity;
+pub(crate) mod credentials;
+pub(crate) mod executor;
+pub(crate) mod fork;
+pub mod runtime;
+pub mod tls;
+pub(crate) mod tuning;
+pub mod uring;
+pub(crate) mod wait;
+pub mod wal;

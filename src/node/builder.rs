@@ -1,0 +1,263 @@
+//! [`NodeBuilder`] collects the options of a node and starts its parts in order.
+
+use std::error::Error as StdError;
+use std::io;
+use std::net::TcpListener as AdminListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_engine::core::{DetectorFactory, FailureDetector, Mailbox};
+use coracle_engine::{MemoryLimit, NodeId, ShardId, StateMachine};
+
+use super::admin::{self, AdminOptions};
+use super::config::{Config, ConfigError};
+use super::cores::{CoreStart, TryFactory, choose_cpus, core_config, listen_hosts, start_cores};
+use super::data_dir::{DataDir, layer_record};
+use super::members::MembershipHandle;
+use super::monitor::Monitor;
+use super::security::Security;
+use super::service::{LocalFuture, Service, ServiceContext, ServiceFactory};
+use super::{Node, StartError};
+use crate::client::{Client, ClientBuilder};
+use crate::io::runtime;
+use crate::limits::FOUND_AFTER;
+
+/// Creates the state machine of a shard. Called once per shard, on its core's thread.
+pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync>;
+
+impl Node {
+    /// Returns a builder for a node with `config`, whose state machines are created by `machines`.
+    ///
+    /// The [layers](crate::status::Layer) that `machines` constructs are recorded in the data directory. A later
+    /// start with different layers fails, unless it only adds `over_old_log` forms.
+    pub fn builder(
+        config: Config,
+        machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
+    ) -> NodeBuilder {
+        Self::try_builder(config, move |shard| Ok(machines(shard)))
+    }
+
+    /// Like [`Node::builder`], but the factory can fail. [`NodeBuilder::start`] then returns
+    /// [`StartError::Core`] with the messages of the error and its sources.
+    pub fn try_builder(
+        config: Config,
+        machines: impl Fn(ShardId) -> Result<Box<dyn StateMachine>, Box<dyn StdError + Send + Sync>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> NodeBuilder {
+        NodeBuilder {
+            config,
+            machines: Arc::new(move |shard| machines(shard).map_err(|error| with_sources(&*error))),
+            service: None,
+            admin: None,
+            admin_options: AdminOptions::default(),
+            memory_limit: None,
+            detectors: None,
+        }
+    }
+}
+
+/// A builder for a node, created by [`Node::builder`].
+#[must_use = "a builder does nothing until it is started"]
+pub struct NodeBuilder {
+    config: Config,
+    machines: TryFactory,
+    service: Option<ServiceFactory>,
+    admin: Option<String>,
+    admin_options: AdminOptions,
+    memory_limit: Option<MemoryLimit>,
+    detectors: Option<DetectorFactory>,
+}
+
+impl NodeBuilder {
+    /// Opens an [admin port](crate::admin) at `host:port`. Port 0 selects a free port, which is
+    /// logged. [`Config::tls`] and [`Config::admin_token_file`] protect it. By default there is no
+    /// admin port.
+    pub fn admin(mut self, address: impl Into<String>) -> Self {
+        self.admin = Some(address.into());
+        self
+    }
+
+    /// Sets admin port options, such as log control.
+    pub fn admin_options(mut self, options: AdminOptions) -> Self {
+        self.admin_options = options;
+        self
+    }
+
+    /// Limits the memory of the node's state machines, which report their size with
+    /// [`StateMachine::memory_bytes`]. Keep a clone of `limit` to read the usage or to change the
+    /// limit. [`default_limit`](crate::memory::default_limit) suggests a value. By default there is
+    /// no limit.
+    pub fn memory_limit(mut self, limit: MemoryLimit) -> Self {
+        self.memory_limit = Some(limit);
+        self
+    }
+
+    /// Overrides the configured failure detector. `make` is called on a core's thread for each new
+    /// peer connection, with the peer's ID and the current time on the core's clock. An inaccurate
+    /// detector causes delays but never compromises safety.
+    pub fn failure_detector(
+        mut self,
+        make: impl Fn(NodeId, Duration) -> Box<dyn FailureDetector> + Send + Sync + 'static,
+    ) -> Self {
+        self.detectors = Some(Arc::new(make));
+        self
+    }
+
+    /// Runs `service` on every core, with a listener on the core's client port. Once
+    /// [`CoreHandle::stopping`](crate::service::CoreHandle::stopping) resolves, the service has a
+    /// bounded time to finish its in-flight requests and return. Without a service, the client
+    /// ports stay closed.
+    pub fn service<F, S>(self, service: S) -> Self
+    where
+        S: Fn(ServiceContext) -> F + Send + Sync + 'static,
+        F: Future<Output = ()> + 'static,
+    {
+        self.service_from(|_| Ok(service))
+    }
+
+    /// Like [`NodeBuilder::service`], for a service whose setup can fail.
+    pub(crate) fn service_from<F, S>(
+        mut self,
+        make: impl FnOnce(ClientBuilder) -> Result<S, StartError> + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Fn(ServiceContext) -> F + Send + Sync + 'static,
+        F: Future<Output = ()> + 'static,
+    {
+        self.service = Some(Box::new(|client| {
+            let service = make(client)?;
+            Ok(Arc::new(move |context| Box::pin(service(context)) as LocalFuture))
+        }));
+        self
+    }
+
+    /// Validates the configuration and the files that it refers to, without touching the data
+    /// directory or any port.
+    ///
+    /// # Errors
+    /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
+    /// return.
+    pub fn check(self) -> Result<(), StartError> {
+        prepare(&self.config, self.service).map(drop)
+    }
+
+    /// Starts the node. Returns once all cores have read their logs and are listening and running.
+    ///
+    /// # Errors
+    /// [`StartError`], whose message suggests a remedy. Nothing is left running.
+    pub fn start(self) -> Result<Node, StartError> {
+        let Self { config, machines, service, admin, admin_options, memory_limit, detectors } =
+            self;
+        let (security, client, service) = prepare(&config, service)?;
+        runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
+        let data_dir = Arc::new(DataDir::open(&config)?);
+        let given = admin.clone().unwrap_or_default();
+        let admin = admin.map(|address| {
+            listen_beside_cores(&config, &address)
+                .map_err(|source| StartError::Admin { address, source })
+        });
+        let admin = admin.transpose()?;
+        let admin_address =
+            admin.as_ref().and_then(|listener| advertised(&config, &given, listener));
+        let metrics = config.metrics.clone().unwrap_or_default();
+        let no_metrics = |source| StartError::Metrics { address: metrics.clone(), source };
+        let monitor = config.metrics.as_ref().map(|address| listen_beside_cores(&config, address));
+        let monitor = monitor.transpose().map_err(no_metrics)?;
+        let mailboxes: Vec<Mailbox> = (0..config.cores).map(|_| Mailbox::new()).collect();
+        let (mut membership, membership_queue) =
+            MembershipHandle::open(&config, &data_dir, admin_address.clone(), mailboxes.clone())?;
+        let (cpus, held_cpus) = choose_cpus(&config, &membership);
+        let shared = Arc::new(CoreStart {
+            listen: listen_hosts(&config)?,
+            core_config: core_config(&config, &membership, membership_queue.clone(), mailboxes)?,
+            recorded: layer_record::read(data_dir.path())?,
+            cpus,
+            memory_limit,
+            config,
+            data_dir,
+            machines,
+            service,
+            detectors,
+            security,
+            client,
+        });
+        shared.security.warn_of_peer_port(&shared.listen[1]);
+        let mut node = start_cores(&shared, membership_queue.clone())?;
+        node._cpus = held_cpus;
+        let founding = membership.founds_alone();
+        let started = membership.start(membership_queue).map_err(StartError::Keeper)?;
+        node.membership = Some(started);
+        if let Some(listener) = monitor {
+            let log = admin_options.log.clone();
+            let started = Monitor::start(listener, node.handle(), move || {
+                Some(log.as_ref()?.dropped_lines())
+            });
+            node.monitor = Some(started.map_err(no_metrics)?);
+        }
+        if let Some(listener) = admin {
+            let server =
+                admin::start(listener, node.handle(), admin_options, shared.security.clone());
+            let server = server.map_err(|source| StartError::Admin {
+                address: admin_address.unwrap_or_default(),
+                source,
+            })?;
+            node.admin = Some(server);
+        }
+        if let Some(founding) = founding {
+            // Wait until the cluster is created, so that a new single-node store accepts requests
+            // immediately.
+            let _ = founding.recv_timeout(FOUND_AFTER);
+        }
+        Ok(node)
+    }
+}
+
+/// Runs the startup steps that have no side effects.
+fn prepare(
+    config: &Config,
+    service: Option<ServiceFactory>,
+) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
+    config.validate()?;
+    let security = Security::load(config)?;
+    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
+    let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])
+        .tls(security.tls.connector.clone());
+    let service = service.map(|make| make(client.clone())).transpose()?;
+    Ok((security, client, service))
+}
+
+/// Formats an error, followed by any of its sources that the message does not already include.
+fn with_sources(error: &(dyn StdError + 'static)) -> String {
+    let sources = std::iter::successors(error.source(), |&error| error.source());
+    sources.map(ToString::to_string).fold(error.to_string(), |text, source| {
+        if text.contains(&source) { text } else { format!("{text}: {source}") }
+    })
+}
+
+/// Binds `address`, unless its port belongs to one of the node's cores.
+fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
+    // Report the conflict here. Otherwise it would surface later as a failure of the client or peer
+    // port.
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
+    let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));
+    match own {
+        true => Err(std::io::Error::other("this node uses the port for its clients or its peers")),
+        false => AdminListener::bind(address),
+    }
+}
+
+/// Returns the admin address to advertise. Uses the peer host if the port listens on all
+/// interfaces.
+fn advertised(config: &Config, given: &str, listener: &AdminListener) -> Option<String> {
+    let address = listener.local_addr().ok()?;
+    // Keep host names unresolved, since certificates are checked against them.
+    let host = if address.ip().is_unspecified() {
+        &config.own_member()?.peer_host
+    } else {
+        given.rsplit_once(':')?.0
+    };
+    Some(format!("{host}:{}", address.port()))
+}

@@ -1,0 +1,317 @@
+//! Starts the thread of each core, which opens the core's log and ports and runs its event loop.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, mpsc};
+
+use coracle_engine::core::{
+    CheckedOpenError, Core, CoreConfig, CoreLayers, DetectorFactory, Mailbox, MembershipQueue,
+    RemoteCore,
+};
+use coracle_engine::env::Env;
+use coracle_engine::layers::LayerMap;
+use coracle_engine::limits::Limits;
+use coracle_engine::raft::LeaseConfig;
+use coracle_engine::{CoreId, MemoryLimit, ShardId, StateMachine};
+use futures_channel::oneshot;
+use futures_util::future::select;
+
+use super::config::{Config, ConfigError, Pin};
+use super::data_dir::{DataDir, layer_record, random_u128};
+use super::handle::HandleInner;
+use super::members::{self, MembershipHandle};
+use super::security::Security;
+use super::service::{LocalFuture, Service, ServiceContext};
+use super::{Node, NodeHandle, StartError};
+use crate::client::ClientBuilder;
+use crate::io::runtime::{self, CoreSpec, GlommioEnv};
+use crate::io::uring::{SyncMethod, UringDisk};
+use crate::limits::{DRAIN_TIMEOUT, EARLIER_WRITES_WAITS};
+
+/// A fallible state machine factory. The error is a message.
+pub(super) type TryFactory =
+    Arc<dyn Fn(ShardId) -> Result<Box<dyn StateMachine>, String> + Send + Sync>;
+
+/// The reply to a plain-text connection on a client port that requires TLS.
+const CLIENT_REFUSAL: &[u8] = b"-ERR this port requires TLS: use rediss://, or redis-cli --tls\r\n";
+
+/// The inputs for starting each core, shared until all cores have started.
+pub(super) struct CoreStart {
+    pub(super) config: Config,
+    /// The hosts to listen on for clients and for peers.
+    pub(super) listen: [String; 2],
+    /// The configuration of core 0. The others differ in `core` and ports.
+    pub(super) core_config: CoreConfig,
+    pub(super) cpus: Option<Vec<usize>>,
+    pub(super) memory_limit: Option<MemoryLimit>,
+    pub(super) data_dir: Arc<DataDir>,
+    pub(super) machines: TryFactory,
+    /// The recorded layers, and whether both copies of the file are intact.
+    pub(super) recorded: (LayerMap, bool),
+    pub(super) service: Option<Service>,
+    pub(super) detectors: Option<DetectorFactory>,
+    pub(super) security: Security,
+    pub(super) client: ClientBuilder,
+}
+
+/// Builds the engine configuration of core 0.
+pub(super) fn core_config(
+    config: &Config,
+    membership: &MembershipHandle,
+    membership_queue: MembershipQueue,
+    mailboxes: Vec<Mailbox>,
+) -> Result<CoreConfig, StartError> {
+    let mut wal = coracle_wal::Options::default();
+    wal.segment_bytes = u64::from(config.segment_mib) << 20;
+    wal.start_on_damage = config.start_on_damage;
+    Ok(CoreConfig {
+        cluster_id: config.cluster_id.clone(),
+        identity: membership.update().identity,
+        node: config.id,
+        core: CoreId(0),
+        cores: config.cores,
+        shards: config.shards,
+        members: membership.update().members.clone(),
+        book: membership.update().book.clone(),
+        news: Some(membership_queue),
+        join: membership.join(),
+        voters: membership.voters(),
+        instance: random_u128().map_err(|source| StartError::Core {
+            core: CoreId(0),
+            reason: format!("cannot generate random numbers: {source}"),
+        })?,
+        election_timeout: config.election_timeout(),
+        lease: config.lease_drift_ppm.map(|drift_ppm| LeaseConfig { drift_ppm }),
+        quiesce: true,
+        detection: config.failure_detector.into(),
+        priority: config.priority,
+        spread_leaders: config.spread_leaders,
+        replica_read_staleness: config.replica_read_staleness(),
+        heartbeat_interval: config.heartbeat_interval(),
+        peer_listen: String::new(),
+        wal,
+        limits: Limits::default(),
+        tiers: config.tiers(),
+        mailboxes,
+    })
+}
+
+/// Chooses one CPU per core, or `None` to run unpinned. Also returns the reservations that keep
+/// other nodes off those CPUs.
+pub(super) fn choose_cpus(
+    config: &Config,
+    membership: &MembershipHandle,
+) -> (Option<Vec<usize>>, Vec<runtime::cpus::Reservation>) {
+    let cpus = runtime::allowed_cpus();
+    let cores = usize::from(config.cores);
+    // Other members on this host need CPUs too, even if they are not running now.
+    let needed = membership.members_here().len() * cores;
+    match config.pin {
+        Pin::Never => (None, Vec::new()),
+        Pin::Always => (Some((0..cores).map(|core| cpus[core % cpus.len()]).collect()), Vec::new()),
+        Pin::Auto if needed > cpus.len() => {
+            tracing::info!("{needed} cores for {} CPUs: running unpinned", cpus.len());
+            (None, Vec::new())
+        }
+        Pin::Auto => match runtime::cpus::reserve(&cpus, cores) {
+            Ok((chosen, held)) => (Some(chosen), held),
+            Err(reason) => {
+                tracing::info!("{reason}: running unpinned");
+                (None, Vec::new())
+            }
+        },
+    }
+}
+
+/// Starts all cores, and returns once each of them has read its log.
+pub(super) fn start_cores(
+    shared: &Arc<CoreStart>,
+    membership_queue: MembershipQueue,
+) -> Result<Node, StartError> {
+    let mailboxes = shared.core_config.mailboxes.clone();
+    let cores = mailboxes.iter().cloned().map(RemoteCore::new).collect();
+    let inner = HandleInner {
+        client: shared.client.clone(),
+        core_dirs: (0..shared.config.cores)
+            .map(|core| shared.data_dir.core_dir(CoreId(core)))
+            .collect(),
+        layers: OnceLock::new(),
+        id: shared.config.id,
+        cluster_id: shared.config.cluster_id.clone(),
+        shards: shared.config.shards,
+        election_timeout: shared.config.election_timeout(),
+        cores,
+        membership_queue,
+        subscribers: Arc::default(),
+    };
+    let mut node = Node {
+        handle: NodeHandle(Arc::new(inner)),
+        mailboxes,
+        threads: Vec::new(),
+        membership: None,
+        monitor: None,
+        admin: None,
+        _data_dir: shared.data_dir.clone(),
+        _cpus: Vec::new(),
+    };
+    let (ready, started) = mpsc::channel();
+    for core in (0..shared.config.cores).map(CoreId) {
+        let spec = CoreSpec {
+            cpu: shared.cpus.as_ref().map(|cpus| cpus[usize::from(core.0)]),
+            ..CoreSpec::new(format!("coracle-{}-{}", shared.config.id, core))
+        };
+        let (shared, ready_here) = (shared.clone(), ready.clone());
+        let thread = runtime::spawn_core(spec, move |env| run_core(shared, core, env, ready_here))
+            .map_err(|error| StartError::Core { core, reason: error.to_string() })?;
+        node.threads.push(thread);
+    }
+    drop(ready);
+    // Dropped before `node`, which waits for the cores.
+    let mut opened = Vec::new();
+    let mut failure = None;
+    for _ in 0..shared.config.cores {
+        match started.recv() {
+            Ok(Ok(core)) => opened.push(core),
+            Ok(Err(error)) => drop(failure.get_or_insert(error)),
+            Err(mpsc::RecvError) => {
+                let reason = "its thread exited before it was ready".to_owned();
+                failure.get_or_insert(StartError::Core { core: CoreId(0), reason });
+            }
+        }
+    }
+    failure.map_or(Ok(()), Err)?;
+    let layers = record_layers(shared, opened)?;
+    node.handle.0.layers.get_or_init(|| layers);
+    Ok(node)
+}
+
+/// A core that has read its log.
+struct OpenedCore {
+    layers: CoreLayers,
+    /// Releases the core if it is waiting for its layers to be recorded.
+    recorded: oneshot::Sender<()>,
+}
+
+/// Records and returns the layers of all cores. Must run only after every core has accepted its
+/// data, because a core with empty shards accepts any layers.
+fn record_layers(shared: &CoreStart, cores: Vec<OpenedCore>) -> Result<LayerMap, StartError> {
+    let merge = |part: fn(&CoreLayers) -> &LayerMap| {
+        let runs = cores.iter().flat_map(|core| part(&core.layers).runs().iter().cloned());
+        LayerMap::new(runs).expect("each shard is on one core")
+    };
+    let (record, current) = (merge(|layers| &layers.record), merge(|layers| &layers.current));
+    let (old, is_whole) = &shared.recorded;
+    if record != *old || !is_whole {
+        layer_record::write(shared.data_dir.path(), shared.data_dir.identity(), &record)?;
+    }
+    for core in cores {
+        let _ = core.recorded.send(());
+    }
+    Ok(current)
+}
+
+/// The main task of a core's thread.
+async fn run_core(
+    shared: Arc<CoreStart>,
+    core: CoreId,
+    env: GlommioEnv,
+    ready: mpsc::Sender<Result<OpenedCore, StartError>>,
+) {
+    let (opened, layers, service) = match open_core(&shared, core, &env).await {
+        Ok(opened) => opened,
+        Err(error) => return drop(ready.send(Err(error))),
+    };
+    drop(shared);
+    let (is_changed, (recorded, may_run)) = (layers.is_changed, oneshot::channel());
+    let _ = ready.send(Ok(OpenedCore { layers, recorded }));
+    drop(ready);
+    if is_changed && may_run.await.is_err() {
+        return opened.close().await;
+    }
+    // Run the service in its own task, because the core's loop wakes far more often than the
+    // service needs to be polled.
+    let service_ended = service.map(|service| {
+        let (ended, service_ended) = oneshot::channel();
+        env.spawn(async move {
+            service.await;
+            let _ = ended.send(());
+        });
+        service_ended
+    });
+    opened.run().await;
+    if let Some(ended) = service_ended {
+        // The core has answered all requests. Give the service time to send the replies.
+        select(ended, std::pin::pin!(env.sleep(DRAIN_TIMEOUT))).await;
+    }
+}
+
+/// Opens the directory of a core's log, waiting while the log is locked. The data directory lock
+/// excludes other live processes, so a locked log belongs to a killed process whose last writes the
+/// kernel is still finishing. That takes as long as the disk is stalled.
+async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
+    for _ in 1..EARLIER_WRITES_WAITS {
+        match UringDisk::open(dir, method).await {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                tracing::warn!(dir = %dir.display(), "waiting for the disk to finish the writes of a process that was killed");
+            }
+            opened => return opened,
+        }
+    }
+    UringDisk::open(dir, method).await
+}
+
+async fn open_core(
+    shared: &CoreStart,
+    core: CoreId,
+    env: &GlommioEnv,
+) -> Result<(Core<GlommioEnv>, CoreLayers, Option<LocalFuture>), StartError> {
+    let config = &shared.config;
+    let dir: PathBuf = shared.data_dir.core_dir(core);
+    let disk = open_disk(&dir, config.sync_method).await.map_err(|error| StartError::Core {
+        core,
+        reason: format!("its log directory {}: {error}", dir.display()),
+    })?;
+    let mut core_config = shared.core_config.clone();
+    core_config.core = core;
+    core_config.wal.log_id = shared.data_dir.log_id(core);
+    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
+    let [client_host, peer_host] = &shared.listen;
+    core_config.peer_listen = format!("{peer_host}:{}", own.peer_port + core.0);
+    let client = format!("{client_host}:{}", own.client_port + core.0);
+
+    let tls = shared.security.tls.clone();
+    // Bind the client port first, so that a port conflict is detected before anything is written.
+    let listener = match &shared.service {
+        None => None,
+        Some(service) => Some((
+            service,
+            env.listen_as(&client, tls.clients, CLIENT_REFUSAL)
+                .await
+                .map_err(|source| StartError::Listen { core, address: client.clone(), source })?,
+        )),
+    };
+    let peers = env.with_tls(tls.peers, tls.connector);
+    let opened =
+        Core::open_checked(peers, disk, core_config, &*shared.machines, &shared.recorded.0);
+    let (mut opened, layers) = opened.await.map_err(|error| match error {
+        CheckedOpenError::Open(error) => StartError::Open(error),
+        error => StartError::Core { core, reason: error.to_string() },
+    })?;
+    if let Some(detectors) = &shared.detectors {
+        opened.detect_failures_with(detectors.clone());
+    }
+    if let Some(limit) = &shared.memory_limit {
+        opened.limit_memory(limit.clone());
+    }
+    let service = listener.map(|(service, listener)| {
+        service(ServiceContext { env: env.clone(), core: opened.handle(), listener })
+    });
+    Ok((opened, layers, service))
+}
+
+/// Returns the resolved hosts to listen on for clients and for peers.
+pub(super) fn listen_hosts(config: &Config) -> Result<[String; 2], StartError> {
+    let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
+    let address = |host| members::resolve(config.listen.as_deref().unwrap_or(host));
+    Ok([address(&own.client_host)?, address(&own.peer_host)?])
+}

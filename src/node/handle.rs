@@ -1,0 +1,423 @@
+//! [`NodeHandle`] gives access to a node from any thread and any runtime.
+
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_engine::core::{
+    ClusterEvent, ClusterEvents, Committed, Consistency, CoreMetrics, CoreStatus, DrainReport,
+    MemberStatus, MembershipQueue, Pending, Position, RemoteCore, Setting, SettingError,
+    ShardStatus,
+};
+use coracle_engine::identity::ClusterUuid;
+use coracle_engine::layers::{Layer, LayerMap};
+use coracle_engine::limits::SUBSCRIBERS_MAX;
+use coracle_engine::members::{MemberRecord, Waiting};
+use coracle_engine::raft::membership::Reconfiguration;
+use coracle_engine::{
+    AddMemberError, Batch, BatchError, CommittedBatch, CoreId, LogIndex, NodeId, ProposeError,
+    QueryError, ReconfigureError, RemoveMemberError, ShardId, SnapshotRequestError, TransferError,
+};
+use futures_util::Stream;
+
+use crate::client::{ClientBuilder, slots};
+
+/// A handle for using a node from any thread and any runtime. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct NodeHandle(pub(super) Arc<HandleInner>);
+
+#[derive(Debug)]
+pub(super) struct HandleInner {
+    pub(super) id: NodeId,
+    pub(super) cluster_id: String,
+    pub(super) shards: u32,
+    pub(super) election_timeout: Duration,
+    pub(super) cores: Vec<RemoteCore>,
+    pub(super) membership_queue: MembershipQueue,
+    pub(super) client: ClientBuilder,
+    pub(super) core_dirs: Vec<PathBuf>,
+    /// Set once the cores have created their state machines.
+    pub(super) layers: OnceLock<LayerMap>,
+    /// Its reference count tracks the number of subscriptions.
+    pub(super) subscribers: Arc<()>,
+}
+
+impl NodeHandle {
+    /// Returns the node's ID.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.0.id
+    }
+
+    /// Returns the cluster name.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        &self.0.cluster_id
+    }
+
+    /// Returns the UUID assigned to the cluster at creation. Returns `None` if the node does not
+    /// belong to a cluster yet, or has stopped.
+    pub async fn cluster_uuid(&self) -> Option<ClusterUuid> {
+        Some(self.0.cores.first()?.status().await?.identity?.uuid)
+    }
+
+    /// If the node does not belong to a cluster yet, returns what it is waiting for and what an
+    /// operator can do.
+    pub async fn waits_for(&self) -> Option<Waiting> {
+        self.0.membership_queue.waits_for().await
+    }
+
+    /// Returns the number of shards in the cluster.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.0.shards
+    }
+
+    /// Returns the layers of the state machine of `shard`, outermost first, or `None` if there is
+    /// no such shard.
+    #[must_use]
+    pub fn layers(&self, shard: ShardId) -> Option<&[Layer]> {
+        self.0.layers.get()?.get(shard)
+    }
+
+    /// Returns the minimum time without a leader before an election.
+    #[must_use]
+    pub fn election_timeout(&self) -> Duration {
+        self.0.election_timeout
+    }
+
+    /// Returns a builder for a [`Client`](crate::Client) of this node's cluster. A client routes
+    /// proposals and queries to the leader in cases where this handle would return `NotLeader`.
+    /// Connect once and clone the client.
+    pub fn client(&self) -> ClientBuilder {
+        self.0.client.clone()
+    }
+
+    /// Proposes `payload` to `shard`. Resolves once it is durably committed and applied on this
+    /// node.
+    ///
+    /// # Errors
+    /// [`ProposeError`]: `NotLeader` includes a leader hint, `Overloaded` is returned
+    /// immediately when a limit is reached, and `OutcomeUnknown` means that leadership was lost
+    /// with the proposal in flight. A payload that the shard's sessions or timers cannot decode
+    /// fails with a [rejection](ProposeError::rejection).
+    pub fn propose(
+        &self,
+        shard: ShardId,
+        payload: impl Into<Bytes>,
+    ) -> Pending<Committed, ProposeError> {
+        match self.core_of(shard) {
+            Some(core) => core.propose(shard, payload.into()),
+            None => Pending::ready(Err(ProposeError::UnknownShard(shard))),
+        }
+    }
+
+    /// Proposes all commands of `batch` to `shard`, which this node must lead. This is the fastest
+    /// way to write, because the batch is submitted, logged, replicated and applied as a unit. Its
+    /// commands get consecutive indexes. Resolves when the last one is durable on a majority and
+    /// applied on this node.
+    ///
+    /// # Errors
+    /// [`BatchError`]. A batch that is empty, is too large or hits a limit is rejected as a whole.
+    /// After a leader change, possibly only a prefix is applied, and the error reports what is
+    /// known.
+    pub fn propose_batch(
+        &self,
+        shard: ShardId,
+        batch: Batch,
+    ) -> Pending<CommittedBatch, BatchError> {
+        match self.core_of(shard) {
+            Some(core) => core.propose_batch(shard, batch),
+            None => Pending::ready(Err(BatchError::Failed(ProposeError::UnknownShard(shard)))),
+        }
+    }
+
+    /// Proposes several payloads to `shard` in order. Each has its own result, so some may be
+    /// rejected while others are applied. Payloads that arrive together share messages and durable
+    /// writes.
+    ///
+    /// # Errors
+    /// Each proposal can fail like [`NodeHandle::propose`].
+    pub fn propose_many<P: Into<Bytes>>(
+        &self,
+        shard: ShardId,
+        payloads: impl IntoIterator<Item = P>,
+    ) -> Vec<Pending<Committed, ProposeError>> {
+        payloads.into_iter().map(|payload| self.propose(shard, payload)).collect()
+    }
+
+    /// Returns the shard that owns `key`. Like the server, it uses Redis Cluster hash slots, so
+    /// keys with the same hash tag (the part in braces) map to the same shard.
+    #[must_use]
+    pub fn shard_of(&self, key: &[u8]) -> ShardId {
+        slots::shard_of_slot(slots::key_hash_slot(key), self.0.shards)
+    }
+
+    /// Like [`NodeHandle::propose`], but returns two futures: one for the entry's position in the
+    /// leader's log, and one for its result.
+    ///
+    /// # Errors
+    /// Each future can fail like [`NodeHandle::propose`].
+    pub fn propose_in_steps(
+        &self,
+        shard: ShardId,
+        payload: impl Into<Bytes>,
+    ) -> (Pending<Position, ProposeError>, Pending<Committed, ProposeError>) {
+        match self.core_of(shard) {
+            Some(core) => core.propose_in_steps(shard, payload.into()),
+            None => {
+                let error = ProposeError::UnknownShard(shard);
+                (Pending::ready(Err(error.clone())), Pending::ready(Err(error)))
+            }
+        }
+    }
+
+    /// Queries the state machine of `shard`.
+    ///
+    /// With [`Consistency::Linearizable`], this node must lead the shard. With
+    /// [`Consistency::Bounded`], any replica can respond from a state that is proven recent enough.
+    /// With [`Consistency::Stale`], any replica responds from its current state.
+    ///
+    /// # Errors
+    /// [`QueryError`]. Queries are always safe to retry.
+    pub fn query(
+        &self,
+        shard: ShardId,
+        request: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Pending<Bytes, QueryError> {
+        match self.core_of(shard) {
+            Some(core) => core.query(shard, request.into(), consistency),
+            None => Pending::ready(Err(QueryError::UnknownShard(shard))),
+        }
+    }
+
+    /// Returns the quorum-confirmed status of `shard`, which this node must lead.
+    ///
+    /// The status is from some point between the call and the response. It includes the leader and
+    /// term, the commit and applied indexes, and the members and their progress. In contrast,
+    /// [`NodeHandle::status`] works on any node and returns its local view immediately, which may
+    /// be stale.
+    ///
+    /// # Errors
+    /// [`QueryError`]. `NotLeader` names the node to ask instead. The call is always safe to retry.
+    pub fn shard_status(&self, shard: ShardId) -> Pending<ShardStatus, QueryError> {
+        match self.core_of(shard) {
+            Some(core) => core.shard_status(shard),
+            None => Pending::ready(Err(QueryError::UnknownShard(shard))),
+        }
+    }
+
+    /// Takes a snapshot of this node's replica of `shard`, even if none is due. Resolves to the
+    /// index of the snapshot's last entry once the snapshot is durable.
+    ///
+    /// # Errors
+    /// [`SnapshotRequestError`]. On error, the state and the log are unchanged.
+    pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
+        match self.core_of(shard) {
+            Some(core) => core.snapshot(shard),
+            None => Pending::ready(Err(SnapshotRequestError::UnknownShard(shard))),
+        }
+    }
+
+    /// Changes the membership of `shard`, which this node must lead; see
+    /// [`CoreHandle::reconfigure`](coracle_engine::core::CoreHandle::reconfigure). Resolves when
+    /// the change is committed. If the change uses a joint configuration, the leader leaves it
+    /// afterwards, which you can observe with [`NodeHandle::status`].
+    ///
+    /// # Errors
+    /// [`ReconfigureError`]: `Refused` explains why nothing was changed and what to do, and
+    /// `OutcomeUnknown` means that leadership was lost during the change.
+    pub fn reconfigure(
+        &self,
+        shard: ShardId,
+        change: Reconfiguration,
+    ) -> Pending<Position, ReconfigureError> {
+        match self.core_of(shard) {
+            Some(core) => core.reconfigure(shard, change),
+            None => Pending::ready(Err(ReconfigureError::UnknownShard(shard))),
+        }
+    }
+
+    /// Transfers leadership of `shard`, which this node must lead, to node `to`, or to the node
+    /// that can take over soonest. Resolves to the new leader within about one election timeout.
+    /// Requests wait during the transfer and then fail with `NotLeader`, naming the new leader.
+    ///
+    /// # Errors
+    /// [`TransferError`]. Either this node remains the leader, or a node other than the target
+    /// became leader.
+    pub fn transfer_leadership(
+        &self,
+        shard: ShardId,
+        to: Option<NodeId>,
+    ) -> Pending<NodeId, TransferError> {
+        match self.core_of(shard) {
+            Some(core) => core.transfer_leadership(shard, to),
+            None => Pending::ready(Err(TransferError::UnknownShard(shard))),
+        }
+    }
+
+    /// Transfers leadership of all shards away from this node, and returns a report for each core
+    /// that is still running. Takes at most two election timeouts. The node then declines to lead
+    /// until it restarts, but continues to vote and store entries.
+    pub async fn drain(&self) -> Vec<DrainReport> {
+        let all = futures_util::future::join_all(self.0.cores.iter().map(RemoteCore::drain));
+        all.await.into_iter().flatten().collect()
+    }
+
+    /// Returns all members of the cluster, including removed ones, ordered by ID. Each item has the
+    /// member's addresses and its status as seen by this node. The list is empty if the node has
+    /// stopped.
+    pub async fn members(&self) -> Vec<MemberStatus> {
+        match self.0.cores.first() {
+            Some(first) => first.members().await.unwrap_or_default(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Adds a member to the cluster, changes a member's addresses, or re-adds a removed member.
+    ///
+    /// The version and `removed` flag of `record` are ignored, and unset fields keep their known
+    /// values. Resolves to the new record once this node has stored it. Other nodes receive it
+    /// immediately, or when they reconnect. A new member belongs to no shard until
+    /// [`NodeHandle::reconfigure`] adds it.
+    ///
+    /// # Errors
+    /// [`AddMemberError`]. On error, nothing has changed.
+    pub fn add_member(&self, record: MemberRecord) -> Pending<MemberRecord, AddMemberError> {
+        self.0.membership_queue.add(record)
+    }
+
+    /// Removes a member from the cluster. Nodes stop communicating with it, except to notify it of
+    /// the removal. Resolves to its record once this node has stored the change.
+    ///
+    /// Without `force`, the call fails if the member belongs to any shard in this node's view. With
+    /// `force`, the shard leaders remove the member afterwards, one shard at a time, wherever other
+    /// voters remain.
+    ///
+    /// # Errors
+    /// [`RemoveMemberError`]. On error, nothing has changed.
+    pub async fn remove_member(
+        &self,
+        id: NodeId,
+        force: bool,
+    ) -> Result<MemberRecord, RemoveMemberError> {
+        if !force {
+            let status = self.status().await;
+            let shards = status.iter().flat_map(|core| &core.shards);
+            let of = shards.filter(|shard| shard.configuration.is_member(id));
+            let of: Vec<ShardId> = of.map(|shard| shard.shard).collect();
+            if let Some(&example) = of.first() {
+                return Err(RemoveMemberError::InUse { id, shards: of.len(), example });
+            }
+        }
+        self.0.membership_queue.remove(id).await
+    }
+
+    /// Changes a setting on all cores until the node stops.
+    ///
+    /// # Errors
+    /// [`SettingError`]. An invalid value is rejected by all cores. After any other error, the call
+    /// can be retried.
+    pub async fn set(&self, setting: Setting) -> Result<(), SettingError> {
+        for core in &self.0.cores {
+            core.set(setting).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the leader of `shard`, as last known to this node.
+    pub async fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        let status = self.core_of(shard)?.status().await?;
+        status.shards.iter().find(|found| found.shard == shard)?.leader
+    }
+
+    /// Subscribes to this node's events: changes of leaders, members, snapshots and health. Returns
+    /// `None` if there are already [`SUBSCRIBERS_MAX`] subscriptions, or if a core has stopped or
+    /// is overloaded.
+    ///
+    /// See the [event stream](coracle_engine::core::ClusterEvents) for the events and their order.
+    /// A slow subscriber never blocks the node.
+    ///
+    /// ```no_run
+    /// # async fn watch(node: coracle::NodeHandle) {
+    /// use coracle::status::ClusterEvent;
+    ///
+    /// let Some(mut events) = node.subscribe() else { return };
+    /// while let Some(event) = events.next().await {
+    ///     if let ClusterEvent::Leader { shard, leader: None, .. } = event {
+    ///         println!("shard {shard} has no leader");
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn subscribe(&self) -> Option<Subscription> {
+        let counted = self.0.subscribers.clone();
+        // Exclude `counted` and the node's own reference.
+        let taken = Arc::strong_count(&counted) - 2;
+        let events = (taken < SUBSCRIBERS_MAX).then(|| RemoteCore::subscribe(&self.0.cores))??;
+        Some(Subscription { events, _counted: counted })
+    }
+
+    /// Returns the local status of each running core and its shards, without contacting other
+    /// nodes. Use [`NodeHandle::shard_status`] for a view that a quorum has confirmed.
+    pub async fn status(&self) -> Vec<CoreStatus> {
+        let mut all = Vec::with_capacity(self.0.cores.len());
+        for core in &self.0.cores {
+            all.extend(core.status().await);
+        }
+        all
+    }
+
+    /// Returns the latencies, queue depths and sizes of each running core and its shards, for use
+    /// in a custom exporter.
+    pub async fn metrics(&self) -> Vec<CoreMetrics> {
+        let all =
+            futures_util::future::join_all(self.cores().iter().map(|core| core.metrics(true)));
+        all.await.into_iter().flatten().collect()
+    }
+
+    pub(crate) fn cores(&self) -> &[RemoteCore] {
+        &self.0.cores
+    }
+
+    /// Returns the directory that holds the log and snapshots of `shard`, which must exist.
+    pub(crate) fn dir_of(&self, shard: ShardId) -> &Path {
+        let dirs = &self.0.core_dirs;
+        &dirs[usize::from(CoreId::hosting(shard, self.0.shards, dirs.len() as u16).0)]
+    }
+
+    fn core_of(&self, shard: ShardId) -> Option<&RemoteCore> {
+        let cores = u16::try_from(self.0.cores.len()).ok()?;
+        if shard.0 >= self.0.shards {
+            return None;
+        }
+        self.0.cores.get(usize::from(CoreId::hosting(shard, self.0.shards, cores).0))
+    }
+}
+
+/// A stream of a node's events; see [`NodeHandle::subscribe`].
+#[derive(Debug)]
+pub struct Subscription {
+    events: ClusterEvents,
+    _counted: Arc<()>,
+}
+
+impl Subscription {
+    /// Returns the next event, or `None` once the node has stopped.
+    pub async fn next(&mut self) -> Option<ClusterEvent> {
+        self.events.next().await
+    }
+}
+
+impl Stream for Subscription {
+    type Item = ClusterEvent;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
+        self.events.poll_next(cx)
+    }
+}

@@ -1,0 +1,71 @@
+//! [`Node`] owns the threads of a running node and stops them.
+
+use std::sync::Arc;
+
+use coracle_engine::core::Mailbox;
+
+use super::NodeHandle;
+use super::data_dir::DataDir;
+use super::members::MembershipThread;
+use super::monitor::Monitor;
+use crate::io::acceptor::Acceptor;
+use crate::io::runtime::{self, CoreHandle as CoreThread};
+
+/// A running node. Dropping it also stops it, but only [`Node::stop`] transfers leadership first.
+pub struct Node {
+    pub(super) handle: NodeHandle,
+    pub(super) mailboxes: Vec<Mailbox>,
+    pub(super) threads: Vec<CoreThread<()>>,
+    /// Must stop before the directory lock is released, because it writes to the directory.
+    pub(super) membership: Option<MembershipThread>,
+    /// Dropped after the cores exit, so that their status can be queried until then.
+    pub(super) admin: Option<Acceptor>,
+    pub(super) monitor: Option<Monitor>,
+    /// Keeps the directory locked until all cores have exited.
+    pub(super) _data_dir: Arc<DataDir>,
+    /// The CPU reservations of the cores.
+    pub(super) _cpus: Vec<runtime::cpus::Reservation>,
+}
+
+impl Node {
+    /// Returns a handle to the node. The handle is cheap to clone and may outlive the node, after
+    /// which requests fail with `ShuttingDown`.
+    #[must_use]
+    pub fn handle(&self) -> NodeHandle {
+        self.handle.clone()
+    }
+
+    /// Stops the node gracefully and blocks until it has stopped.
+    ///
+    /// The node first transfers leadership, which takes at most two election timeouts. It then
+    /// stops accepting requests, finishes in-flight requests within a bounded time, and makes the
+    /// logs durable.
+    pub fn stop(mut self) {
+        self.stop_cores(Mailbox::drain_and_stop);
+    }
+
+    fn stop_cores(&mut self, stop: fn(&Mailbox) -> bool) {
+        if self.threads.iter().any(CoreThread::is_inherited) {
+            // Dropping these would wait for threads that exist only in the parent process.
+            std::mem::forget((self.membership.take(), self.admin.take(), self.monitor.take()));
+            return self.threads.clear();
+        }
+        self.membership = None;
+        for (mailbox, thread) in self.mailboxes.iter().zip(&self.threads) {
+            while !thread.is_finished() && !stop(mailbox) {
+                std::thread::yield_now(); // the mailbox is full and being drained
+            }
+        }
+        for thread in self.threads.drain(..) {
+            if let Err(error) = thread.join() {
+                tracing::error!("{error}");
+            }
+        }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.stop_cores(Mailbox::stop);
+    }
+}
