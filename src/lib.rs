@@ -113,12 +113,12 @@ pub mod detector {
 ///
 /// | call | error |
 /// |---|---|
-/// | [`NodeBuilder::start`] | [`StartError`](error::StartError) |
-/// | [`NodeHandle::propose`] | [`ProposeError`](error::ProposeError) |
-/// | [`NodeHandle::propose_batch`] | [`BatchError`](error::BatchError) |
-/// | [`NodeHandle::query`] | [`QueryError`](error::QueryError) |
-/// | any call of a [`Client`] | [`ClientError`](error::ClientError) |
-/// | any call of a [`Producer`] | [`ProducerError`](error::ProducerError) |
+/// | [`NodeBuilder::start`] | [`StartError`] |
+/// | [`NodeHandle::propose`] | [`ProposeError`] |
+/// | [`NodeHandle::propose_batch`] | [`BatchError`] |
+/// | [`NodeHandle::query`] | [`QueryError`] |
+/// | any call of a [`Client`] | [`ClientError`] |
+/// | any call of a [`Producer`] | [`ProducerError`] |
 ///
 /// The other types are causes of these errors, or belong to administrative calls. A failed proposal
 /// may still have been applied: the [guide](guide#errors) explains when a retry is safe.
@@ -148,9 +148,9 @@ pub mod error {
 
 /// The members of the cluster, and the voters and learners of each shard.
 ///
-/// To add a replica, pass a [`MemberRecord`](membership::MemberRecord) to
-/// [`NodeHandle::add_member`], and then a [`Reconfiguration`](membership::Reconfiguration) to
-/// [`NodeHandle::reconfigure`] on the shard's leader.
+/// To add a replica, pass a [`MemberRecord`] to [`NodeHandle::add_member`], and then a
+/// [`Reconfiguration`](membership::Reconfiguration) to [`NodeHandle::reconfigure`] on the shard's
+/// leader.
 ///
 /// A shard's [`Configuration`](membership::Configuration) has voters, which elect and commit, and
 /// learners, which only receive entries. Only one change may be in progress at a time. A change of
@@ -204,10 +204,10 @@ pub mod service {
 
 /// Client sessions, which apply a request exactly once however often it is retried.
 ///
-/// Wrap the state machine in [`Sessions`](sessions::Sessions) on all nodes, and write with
-/// [`Client::propose_once`] or a [`Producer`]. They open sessions and retry as needed. A session
-/// keeps the reply to each request until the client has received it, so a retry gets the original
-/// reply. Sessions are replicated state, and survive leader changes, restarts and snapshots.
+/// Wrap the state machine in [`Sessions`] on all nodes, and write with [`Client::propose_once`] or
+/// a [`Producer`]. They open sessions and retry as needed. A session keeps the reply to each
+/// request until the client has received it, so a retry gets the original reply. Sessions are
+/// replicated state, and survive leader changes, restarts and snapshots.
 ///
 /// The other types describe the entries and replies of a wrapped shard. You need them only to
 /// change the [limits](sessions::SessionLimits), or to propose through a [`NodeHandle`]. The
@@ -224,10 +224,10 @@ pub mod sessions {
 
 /// Types for implementing [`StateMachine::snapshot`] and [`StateMachine::restore`].
 ///
-/// Without snapshots, a shard's log grows without bound. For a small state, a
-/// [`SnapshotBuffer`](snapshot::SnapshotBuffer) builds and restores the whole snapshot in memory.
-/// For a large state, implement [`SnapshotStream`](snapshot::SnapshotStream), which writes one
-/// chunk at a time while the shard keeps applying entries. The [guide](guide#snapshots) shows both.
+/// Without snapshots, a shard's log grows without bound. For a small state, a [`SnapshotBuffer`]
+/// builds and restores the whole snapshot in memory. For a large state, implement
+/// [`SnapshotStream`], which writes one chunk at a time while the shard keeps applying entries. The
+/// [guide](guide#snapshots) shows both.
 pub mod snapshot {
     pub use coracle_engine::snapshot::{ChunkFull, ChunkSink};
     pub use coracle_engine::{
@@ -240,11 +240,11 @@ pub mod snapshot {
 ///
 /// | call | returns |
 /// |---|---|
-/// | [`NodeHandle::status`] | a [`CoreStatus`](status::CoreStatus) per core, as seen locally |
-/// | [`NodeHandle::shard_status`] | a [`ShardStatus`](status::ShardStatus) confirmed by a quorum |
-/// | [`NodeHandle::members`] | a [`MemberStatus`](status::MemberStatus) per member |
-/// | [`NodeHandle::metrics`] | [`CoreMetrics`](status::CoreMetrics) per core |
-/// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`](status::ClusterEvent)s |
+/// | [`NodeHandle::status`] | a [`CoreStatus`] per core, as seen locally |
+/// | [`NodeHandle::shard_status`] | a [`ShardStatus`] confirmed by a quorum |
+/// | [`NodeHandle::members`] | a [`MemberStatus`] per member |
+/// | [`NodeHandle::metrics`] | [`CoreMetrics`] per core |
+/// | [`NodeHandle::subscribe`] | a stream of [`ClusterEvent`]s |
 pub mod status {
     pub use coracle_engine::core::{
         ClusterEvent, CoreCounters, CoreMetrics, CoreStatus, DrainReport, Histogram, MemberStatus,

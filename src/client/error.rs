@@ -61,7 +61,10 @@ pub enum ClientError {
     },
     /// The state machine does not use sessions. If the node runs an older version, the state
     /// machine has received the request to open a session as an ordinary payload.
-    #[error("shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose`")]
+    #[error(
+        "shard {0} has no sessions: wrap its state machine in `Sessions`, or use `propose` or \
+         `propose_batch`"
+    )]
     NoSessions(ShardId),
     /// The state machine panicked on this query, or the payload is not in the format of the shard's
     /// sessions or timers. The shard keeps serving, and retrying does not help.

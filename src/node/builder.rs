@@ -28,8 +28,9 @@ pub type MachineFactory = Arc<dyn Fn(ShardId) -> Box<dyn StateMachine> + Send + 
 impl Node {
     /// Returns a builder for a node with `config`, whose state machines are created by `machines`.
     ///
-    /// The [layers](crate::status::Layer) that `machines` constructs are recorded in the data directory. A later
-    /// start with different layers fails, unless it only adds `over_old_log` forms.
+    /// The [layers](crate::status::Layer) that `machines` constructs are recorded in the data
+    /// directory. A later start with different layers fails, unless it only adds `over_old_log`
+    /// forms.
     pub fn builder(
         config: Config,
         machines: impl Fn(ShardId) -> Box<dyn StateMachine> + Send + Sync + 'static,
@@ -134,13 +135,14 @@ impl NodeBuilder {
     }
 
     /// Validates the configuration and the files that it refers to, without touching the data
-    /// directory or any port.
+    /// directory or any port. Like [`NodeBuilder::start`], it logs a warning for each
+    /// [server setting](Config#server-settings) that the node would ignore.
     ///
     /// # Errors
     /// The same [`StartError::Config`] or [`StartError::Credentials`] that starting the node would
     /// return.
     pub fn check(self) -> Result<(), StartError> {
-        prepare(&self.config, self.service).map(drop)
+        prepare(&self.config, self.admin.as_deref(), self.service).map(drop)
     }
 
     /// Starts the node. Returns once all cores have read their logs and are listening and running.
@@ -150,7 +152,7 @@ impl NodeBuilder {
     pub fn start(self) -> Result<Node, StartError> {
         let Self { config, machines, service, admin, admin_options, memory_limit, detectors } =
             self;
-        let (security, client, service) = prepare(&config, service)?;
+        let (security, client, service) = prepare(&config, admin.as_deref(), service)?;
         runtime::preflight::prepare(usize::from(config.cores), runtime::IO_MEMORY_BYTES)?;
         let data_dir = Arc::new(DataDir::open(&config)?);
         let given = admin.clone().unwrap_or_default();
@@ -214,12 +216,16 @@ impl NodeBuilder {
     }
 }
 
-/// Runs the startup steps that have no side effects.
+/// Runs the startup steps that touch neither the data directory nor a port.
 fn prepare(
     config: &Config,
+    admin: Option<&str>,
     service: Option<ServiceFactory>,
 ) -> Result<(Security, ClientBuilder, Option<Service>), StartError> {
     config.validate()?;
+    for (name, reason) in config.ignored_settings(admin, service.is_some()) {
+        tracing::warn!("the setting `{name}` has no effect on this node: {reason}");
+    }
     let security = Security::load(config)?;
     let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?;
     let client = Client::builder([format!("{}:{}", own.peer_host, own.peer_port)])

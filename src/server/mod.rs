@@ -76,4 +76,5 @@ pub use cluster::{node_id, shard_of_slot, slot_of, slots_of_shard};
 pub use kv::Kv;
 pub use listen::{ServeError, Server, ServerOptions};
 pub use machine::KvSessions;
-pub use node::{builder, start};
+pub use node::{builder, builder_with, start};
+pub use settings::ServerConfig;

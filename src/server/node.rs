@@ -5,25 +5,37 @@ use std::net::SocketAddr;
 
 use super::acl::Directory;
 use super::limits::FILES_KEPT_PER_CORE;
-use super::{KvSessions, Server, ServerOptions};
+use super::{KvSessions, Server, ServerConfig, ServerOptions};
 use crate::memory::{MemoryLimit, default_limit};
 use crate::node::{NodeBuilder, ServiceContext};
 use crate::runtime::preflight::open_files_max;
 use crate::tls::TlsMode;
 use crate::{Config, CoreId, Node, StartError};
 
+/// Like [`builder_with`], but takes the [server settings](Config#server-settings) from `config`, as
+/// in a configuration file.
+pub fn builder(mut config: Config) -> NodeBuilder {
+    let server = ServerConfig::take_from(&mut config);
+    builder_with(config, server)
+}
+
 /// Returns a builder for a node that serves Redis clients and the configured admin port. The
 /// builder can be customized further before it is started.
 ///
+/// The [server settings](Config#server-settings) come from `server` alone. Any that are set in
+/// `config`, including a password, are ignored with a warning.
+///
 /// The node uses the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`]
 /// sets another.
-pub fn builder(config: Config) -> NodeBuilder {
-    let admin = config.admin_address();
+pub fn builder_with(config: Config, server: ServerConfig) -> NodeBuilder {
+    let merged = server.merged_with(&config);
+    let admin = merged.admin_address();
     let limit = MemoryLimit::new(default_limit(&config));
-    let node = Node::builder(config.clone(), |shard| Box::new(KvSessions::of(shard))).service_from(
+    let node = Node::builder(config, |shard| Box::new(KvSessions::of(shard))).service_from(
         move |cluster| {
-            let directory = Directory::start(&config, cluster)?;
-            Ok(move |context| serve_core(context, config.clone(), directory.clone()))
+            merged.validate()?;
+            let directory = Directory::start(&merged, cluster)?;
+            Ok(move |context| serve_core(context, merged.clone(), directory.clone()))
         },
     );
     let node = node.memory_limit(limit);

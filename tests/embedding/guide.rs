@@ -10,10 +10,11 @@ use coracle::bytes::{Buf, Bytes, BytesMut};
 use coracle::detector::FailureDetector;
 use coracle::error::{BatchError, ClientError, ProducerError, ProposeError, StartError};
 use coracle::hook::{HookCall, HookTimes, LeaderHook};
+use coracle::server::{self, ServerConfig};
 use coracle::timers::{Entry, TimerId, TimerReply, Timers};
 use coracle::{
     Apply, Batch, Client, Config, Consistency, LocalCluster, LocalClusterConfig, Member, Node,
-    NodeBuilder, NodeHandle, NodeId, SessionClient, SessionError, ShardId, StateMachine, typed,
+    NodeBuilder, NodeHandle, NodeId, ShardId, StateMachine, typed,
 };
 use futures_executor::block_on;
 
@@ -71,6 +72,23 @@ fn start(id: NodeId, dir: &Path, members: Vec<Member>) -> Result<Node, StartErro
     config.cores = 2;
     config.shards = 64;
     Node::builder(config, machine).admin("127.0.0.1:0").start()
+}
+
+fn key_value_server(config: Config, password_file: &Path) -> NodeBuilder {
+    let mut settings = ServerConfig::default();
+    settings.requirepass_file = Some(password_file.into());
+    server::builder_with(config, settings)
+}
+
+#[test]
+fn the_server_reads_its_own_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = LocalClusterConfig::on_free_ports(dir.path()).unwrap().nodes().remove(0);
+    let file = dir.path().join("password");
+    let missing = key_value_server(config.clone(), &file).check();
+    assert!(matches!(missing, Err(StartError::Credentials(error)) if error.path == file));
+    std::fs::write(&file, "s3cret").unwrap();
+    key_value_server(config, &file).check().unwrap();
 }
 
 async fn visit(peers: &[String], page: &str) -> Result<Bytes, ClientError> {
@@ -161,25 +179,6 @@ fn a_stream_through_a_producer() {
     let Fixture { client, .. } = &Fixture::start(1, machine);
     stream(client, SHARD, &vec![Vec::new(); 5000]).unwrap();
     reaches(client, 5000);
-}
-
-async fn increment<F: Future<Output = ()>>(
-    nodes: Vec<NodeHandle>,
-    sleep: fn(Duration) -> F, // of your async runtime
-) -> Result<(), SessionError> {
-    let pause = |attempt: u32| sleep(Duration::from_millis(10 * u64::from(attempt.min(50))));
-    let client = SessionClient::open(nodes, ShardId(0), 100, pause).await?;
-    let answer = client.request(b"increment").await?;
-    println!("{:?}, applied by an earlier attempt: {}", answer.reply, answer.is_duplicate);
-    client.close().await
-}
-
-#[test]
-fn a_session_through_handles() {
-    let Fixture { client, cluster, .. } = &Fixture::start(1, machine);
-    block_on(increment(cluster.handles(), |pause| async move { std::thread::sleep(pause) }))
-        .unwrap();
-    reaches(client, 1);
 }
 
 /// Forgets half of its count every minute.

@@ -133,6 +133,13 @@ impl From<DetectorKind> for Detection {
 /// [`Config::new`] fills in the defaults. In a TOML file, any key with a default may be omitted,
 /// and unknown keys are an error. Nodes can share a file that omits `id` and `data_dir`, which are
 /// then set per node.
+///
+/// # Server settings
+///
+/// The fields marked *server only* belong to the key-value server, and are here for compatibility
+/// and for its configuration file. `server::builder` reads them; in new code, set them in a
+/// `server::ServerConfig`. Any other node ignores them, and logs a warning for each one that is
+/// set.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
@@ -214,6 +221,9 @@ pub struct Config {
     /// Maximum staleness of follower reads in milliseconds, for connections that have sent
     /// `READONLY`. A follower that cannot prove that its state is recent enough asks the leader
     /// and, failing that, redirects the client there. 0 means no limit.
+    ///
+    /// Only a [service](crate::service) such as the server can use this setting. Other queries
+    /// choose their own [`Consistency`](crate::Consistency).
     #[serde(default)]
     pub replica_read_staleness_ms: u64,
     /// The method for detecting that another node has failed. Quiescent shards exchange no
@@ -264,31 +274,35 @@ pub struct Config {
     /// Policy for pinning cores to CPUs.
     #[serde(default)]
     pub pin: Pin,
-    /// The admin address: `HOST:PORT` or `off`. Defaults to 127.0.0.1, at the client port of this
-    /// node's core 0 plus 2000.
+    /// *Server only.* The admin address: `HOST:PORT` or `off`. Defaults to 127.0.0.1, at the client
+    /// port of this node's core 0 plus 2000. Other nodes use
+    /// [`NodeBuilder::admin`](crate::NodeBuilder::admin).
     #[serde(default, skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
     /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. Disabled by
     /// default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<String>,
-    /// Maximum number of concurrent client connections per core.
+    /// *Server only.* Maximum number of concurrent client connections per core.
     #[serde(default = "default_clients_max")]
     pub clients_max: usize,
-    /// Idle time in seconds before TCP keepalive probes a client. 0 disables keepalive.
+    /// *Server only.* Idle time in seconds before TCP keepalive probes a client. 0 disables
+    /// keepalive.
     #[serde(default = "default_tcp_keepalive_s")]
     pub tcp_keepalive_s: u64,
-    /// Time in seconds after which an idle client is disconnected. 0 disables the timeout.
+    /// *Server only.* Time in seconds after which an idle client is disconnected. 0 disables the
+    /// timeout.
     #[serde(default)]
     pub client_timeout_s: u64,
-    /// Maximum size of a stored value in MiB, from 1 to 16. Use the same value on all nodes.
+    /// *Server only.* Maximum size of a stored value in MiB, from 1 to 16. Use the same value on
+    /// all nodes.
     #[serde(default = "default_value_mib")]
     pub value_mib: u64,
     /// Starts even if the log is damaged before a position known to be durable. The damaged data is
     /// lost on this node, so use this only if the peers have the data or you accept the loss.
     #[serde(default)]
     pub start_on_damage: bool,
-    /// The password of the server's default user. It is serialized as a placeholder.
+    /// *Server only.* The password of the server's default user. It is serialized as a placeholder.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -296,10 +310,10 @@ pub struct Config {
         deserialize_with = "password"
     )]
     pub requirepass: Option<Secret>,
-    /// A file that contains the password, as an alternative to `requirepass`.
+    /// *Server only.* A file that contains the password, as an alternative to `requirepass`.
     #[serde(default)]
     pub requirepass_file: Option<PathBuf>,
-    /// A file that defines the server's users, in the ACL syntax of Redis.
+    /// *Server only.* A file that defines the server's users, in the ACL syntax of Redis.
     #[serde(default)]
     pub acl_file: Option<PathBuf>,
     /// A file with the token that grants access to the admin port.
@@ -363,13 +377,13 @@ fn default_keep_log_mib() -> u64 {
 fn default_keep_log_s() -> u64 {
     60
 }
-fn default_clients_max() -> usize {
+pub(crate) fn default_clients_max() -> usize {
     10_000
 }
-fn default_tcp_keepalive_s() -> u64 {
+pub(crate) fn default_tcp_keepalive_s() -> u64 {
     300
 }
-fn default_value_mib() -> u64 {
+pub(crate) fn default_value_mib() -> u64 {
     1
 }
 
@@ -739,6 +753,35 @@ impl Config {
     pub(crate) fn replica_read_staleness(&self) -> Option<Duration> {
         let ms = self.replica_read_staleness_ms;
         (ms != 0).then(|| Duration::from_millis(ms))
+    }
+
+    /// Returns the name of each setting that has no effect on a node with the admin port `admin`,
+    /// together with the reason. The server resets its own settings before it creates the node.
+    pub(super) fn ignored_settings(
+        &self,
+        admin: Option<&str>,
+        has_service: bool,
+    ) -> impl Iterator<Item = (&'static str, &'static str)> {
+        const SERVER: &str = "it belongs to the key-value server; remove it, or pass it to \
+                              `coracle::server` in a `ServerConfig`";
+        const ADMIN: &str = "set the admin address with `NodeBuilder::admin`";
+        const SERVICE: &str =
+            "only a service can use it; query with `Consistency::Bounded` instead";
+        let other_admin = !self.admin.is_default() && self.admin_address().as_deref() != admin;
+        let unused_staleness = self.replica_read_staleness_ms != 0 && !has_service;
+        [
+            (other_admin, "admin", ADMIN),
+            (self.clients_max != default_clients_max(), "clients_max", SERVER),
+            (self.tcp_keepalive_s != default_tcp_keepalive_s(), "tcp_keepalive_s", SERVER),
+            (self.client_timeout_s != 0, "client_timeout_s", SERVER),
+            (self.value_mib != default_value_mib(), "value_mib", SERVER),
+            (self.requirepass.is_some(), "requirepass", SERVER),
+            (self.requirepass_file.is_some(), "requirepass_file", SERVER),
+            (self.acl_file.is_some(), "acl_file", SERVER),
+            (unused_staleness, "replica_read_staleness_ms", SERVICE),
+        ]
+        .into_iter()
+        .filter_map(|(is_ignored, name, reason)| is_ignored.then_some((name, reason)))
     }
 
     /// Returns the IDs of all shards in the cluster.

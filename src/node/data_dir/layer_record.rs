@@ -19,8 +19,8 @@ use std::path::Path;
 use coracle_engine::layers::{Layer, LayerMap};
 use serde::{Deserialize, Serialize};
 
-use crate::node::data_dir::DataDirError;
-use crate::node::data_dir::sealed::{self, Identity, Seal, Unusable};
+use super::DataDirError;
+use super::sealed::{self, Identity, Seal, Unusable};
 
 const FILE: &str = "layers.toml";
 const FORMAT: u32 = 1;

@@ -51,8 +51,7 @@ use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTabl
 use serde::{Deserialize, Serialize};
 
 use crate::node::config::host_port;
-use crate::node::data_dir::sealed::Identity;
-use crate::node::data_dir::sealed::{self, Found, Seal, Text, Unusable};
+use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text, Unusable};
 use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
     REVERSIBLE_FORMAT, random_u128, write_identity,

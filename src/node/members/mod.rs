@@ -44,7 +44,7 @@ use crate::limits::{
     MEMBERS_TELL_INTERVAL,
 };
 use crate::node::StartError;
-use crate::node::config::{Config, host_port};
+use crate::node::config::{Config, ConfigError, host_port};
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{DataDir, random_u128};
 
@@ -136,10 +136,7 @@ impl MembershipHandle {
                 if is_blank { "after this start" } else { "now that the cluster exists" }
             );
         }
-        let own = config
-            .own_member()
-            .ok_or(crate::node::config::ConfigError::NotAMember(config.id))?
-            .record();
+        let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?.record();
         let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
         let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
         let replaced = flags::replaced_versions(config, &dir, found.as_ref(), &named);

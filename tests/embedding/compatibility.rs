@@ -1,0 +1,39 @@
+//! Tests of names that are kept only for compatibility.
+
+use std::time::Duration;
+
+use bytes::Buf;
+use coracle::config::DetectorKind;
+use coracle::{Consistency, NodeHandle, SessionClient, SessionError, ShardId};
+use futures_executor::block_on;
+
+use crate::client::{Fixture, SHARD};
+use crate::counter::machine;
+
+async fn increment<F: Future<Output = ()>>(
+    nodes: Vec<NodeHandle>,
+    sleep: fn(Duration) -> F,
+) -> Result<(), SessionError> {
+    let pause = |attempt: u32| sleep(Duration::from_millis(10 * u64::from(attempt.min(50))));
+    let client = SessionClient::open(nodes, ShardId(0), 100, pause).await?;
+    let answer = client.request(b"increment").await?;
+    println!("{:?}, applied by an earlier attempt: {}", answer.reply, answer.is_duplicate);
+    client.close().await
+}
+
+#[test]
+fn a_session_through_handles() {
+    let Fixture { client, cluster, .. } = &Fixture::start(1, machine);
+    block_on(increment(cluster.handles(), |pause| async move { std::thread::sleep(pause) }))
+        .unwrap();
+    let mut total = client.query(SHARD, "", Consistency::Linearizable).wait().unwrap();
+    assert_eq!(total.get_u64(), 1);
+}
+
+#[test]
+fn the_kind_of_detector_keeps_its_former_name() {
+    use coracle::FailureDetector::Fixed;
+
+    assert_eq!(Fixed, DetectorKind::Fixed);
+    assert_eq!(coracle::config::FailureDetector::Phi, DetectorKind::Phi);
+}
