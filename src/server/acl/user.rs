@@ -5,7 +5,7 @@ use std::fmt;
 use subtle::ConstantTimeEq as _;
 
 use super::rights::{Commands, Keys, Operation, is_word, needed};
-use crate::credentials::sha256_hex;
+use crate::io::credentials::sha256_hex;
 use crate::server::commands::{self, AclError, Handler, Spec, quoted};
 use crate::server::limits::USER_BYTES_MAX;
 use crate::server::resp::{Args, Writer};

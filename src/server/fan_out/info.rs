@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes};
 use coracle_engine::core::Consistency;
 use coracle_engine::env::Env;
 
-use crate::runtime::preflight::used;
+use crate::io::runtime::preflight::used;
 use crate::server::cluster::Topology;
 use crate::server::command_stats::Calls;
 use crate::server::commands::info::REDIS_VERSION;

@@ -1,0 +1,216 @@
+//! The write-ahead log without Raft: segmented, group-committed and verified on recovery. It runs
+//! on any core started by [`run`] or [`spawn_core`].
+//!
+//! A directory holds one log, which is written by one core. [`open`] replays the existing records,
+//! starts a new generation and spawns the log's driver. [`Log::append`](coracle_wal::Wal::append)
+//! then accepts groups of records immediately and in order, and [`until_durable`] waits for a
+//! record to become durable. Records appended in the meantime, by any number of tasks, share one
+//! durable write.
+//!
+//! See `examples/wal.rs` for a complete program.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use coracle_wal::recovery::{Extent, Label};
+pub use coracle_wal::{
+    AlignedBuf, AppendError, Appended, Disk, DiskFile, Driver, DurableBatch, DurableBeyond,
+    DurableRecord, LogReader, Lsn, OpenError, OpenMode, Options, ReadError, Record, RecordView,
+    Recovery, Replay, SegmentInfo, Stats, Wal, WalFailure,
+};
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use coracle_wal::{ColdBatch, ColdRecord};
+use thiserror::Error;
+
+use crate::io::executor;
+#[doc(inline)]
+pub use crate::io::runtime::{CoreHandle as CoreThread, CoreSpec, spawn_core};
+use crate::io::runtime::{GlommioEnv, RuntimeError};
+#[doc(inline)]
+pub use crate::io::uring::{SyncChoice, UringDisk, UringFile, UringOptions};
+
+/// A log on a local disk. Clones are handles to the same log.
+pub type Log = Wal<UringDisk>;
+
+/// An error from opening a log.
+#[derive(Debug, Error)]
+pub enum OpenLogError {
+    /// The directory could not be created or opened.
+    #[error("cannot open the log's directory {dir}: {source}")]
+    Directory {
+        /// The directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The directory does not contain a compatible log, or the log is damaged.
+    #[error("cannot open the log in {dir}: {source}")]
+    Log {
+        /// The directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: OpenError,
+    },
+}
+
+/// Opens or creates the log in `dir` on this core, creating the directory if necessary. Passes the
+/// existing records to `replay`, oldest first, and spawns the log's driver on this core.
+///
+/// Close the log with [`Log::close`](coracle_wal::Wal::close) before the core ends. If you do not,
+/// no acknowledged record is lost, but the next open may find a torn tail.
+///
+/// # Errors
+/// See [`OpenLogError`]. On error, discard any records already passed to `replay`.
+///
+/// # Panics
+/// Panics if called outside a core.
+pub async fn open(
+    dir: &Path,
+    disk: UringOptions,
+    options: Options,
+    replay: &mut dyn Replay,
+) -> Result<(Log, Recovery), OpenLogError> {
+    let at = |source| OpenLogError::Directory { dir: dir.to_owned(), source };
+    make_dir(dir).map_err(at)?;
+    let disk = UringDisk::open_with(dir, disk).await.map_err(at)?;
+    let (log, driver, recovery) = Wal::open(disk, options, replay)
+        .await
+        .map_err(|source| OpenLogError::Log { dir: dir.to_owned(), source })?;
+    let run = async {
+        if let Err(failure) = driver.run().await {
+            // The failure is latched, so all later appends and waits also report it.
+            tracing::error!(%failure, "the log failed");
+        }
+    };
+    executor::spawn_first(run);
+    Ok((log, recovery))
+}
+
+/// Waits until the record at `lsn`, as returned by [`Log::append`](coracle_wal::Wal::append), is
+/// durable.
+///
+/// # Errors
+/// [`WalFailure`] if the log stops first.
+pub async fn until_durable(log: &Log, lsn: Lsn) -> Result<(), WalFailure> {
+    // An LSN points just past its record, so the record is durable once the log is durable beyond
+    // `lsn - 1`.
+    log.durable_beyond(Lsn(lsn.0.saturating_sub(1))).await?;
+    Ok(())
+}
+
+/// Runs `task` on a new, unpinned core and waits for it to finish. Intended for programs that need
+/// only the log. Other programs should call [`spawn_core`] and keep the handle.
+///
+/// # Errors
+/// Fails if the host cannot run a core (the message gives the cause and the remedy), or if the task
+/// panics.
+pub fn run<T, F, Fut>(task: F) -> Result<T, RuntimeError>
+where
+    F: FnOnce(GlommioEnv) -> Fut + Send + 'static,
+    Fut: Future<Output = T> + 'static,
+    T: Send + 'static,
+{
+    spawn_core(CoreSpec::new("coracle-log"), task)?.join()
+}
+
+/// Durably creates the directory `dir` and its parents. Blocking.
+fn make_dir(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    if let Some(parent) = parent {
+        make_dir(parent)?;
+    }
+    match std::fs::create_dir(dir) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+    std::fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use std::rc::Rc;
+
+    fn record(body: &[u8]) -> [Record<'_>; 1] {
+        [Record { stream: 7, kind: 1, head: b"#", body }]
+    }
+
+    async fn reopen(dir: &Path) -> (Log, Vec<Vec<u8>>) {
+        let mut found = Vec::new();
+        let mut visit = |record: RecordView<'_>| found.push(record.payload.to_vec());
+        let opened = open(dir, UringOptions::default(), Options::default(), &mut visit).await;
+        (opened.unwrap().0, found)
+    }
+
+    #[test]
+    fn what_was_durable_is_read_back_after_a_close_and_after_none() {
+        let dir = tempfile::tempdir().unwrap();
+        for close in [true, false] {
+            let path = dir.path().join(format!("new/log-{close}"));
+            let writer = path.clone();
+            run(move |_| async move {
+                let (log, found) = reopen(&writer).await;
+                assert!(found.is_empty());
+                let mut last = Lsn(0);
+                for i in 0..100_u8 {
+                    last = log.append(&record(&[i; 300])).unwrap().end;
+                }
+                until_durable(&log, last).await.unwrap();
+                if close {
+                    log.close().await;
+                }
+            })
+            .unwrap();
+            run(move |_| async move {
+                let (log, found) = reopen(&path).await;
+                assert_eq!(found.len(), 100);
+                for (i, payload) in found.iter().enumerate() {
+                    assert_eq!(payload[0], b'#');
+                    assert!(payload.len() == 301 && payload[1..].iter().all(|b| *b == i as u8));
+                }
+                log.close().await;
+            })
+            .unwrap();
+        }
+    }
+
+    #[test]
+    fn many_tasks_share_durable_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_owned();
+        run(move |_| async move {
+            let (log, _) = reopen(&path).await;
+            let log = Rc::new(log);
+            let tasks = (0..500_u32).map(|i| {
+                let log = log.clone();
+                async move {
+                    let lsn = log.append(&record(&i.to_le_bytes())).unwrap().end;
+                    until_durable(&log, lsn).await.unwrap();
+                }
+            });
+            futures_util::future::join_all(tasks).await;
+            let stats = log.stats();
+            assert_eq!(stats.records, 500);
+            assert!(stats.batches < 250, "{} batches for 500 records", stats.batches);
+            log.close().await;
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_made_is_named() {
+        let error = run(|_| async {
+            let dir = Path::new("/proc/no-such/log");
+            open(dir, UringOptions::default(), Options::default(), &mut |_: RecordView<'_>| {})
+                .await
+                .err()
+        });
+        let error = error.unwrap().unwrap().to_string();
+        assert!(error.contains("/proc/no-such"), "{error}");
+    }
+}

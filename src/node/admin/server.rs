@@ -1,0 +1,179 @@
+//! Connection handling for the admin port.
+//!
+//! | input | response |
+//! |---|---|
+//! | a valid request line | reply, in order |
+//! | an invalid or overlong line | send an error and close |
+//! | no complete line for [`IDLE_MAX`] | close |
+//! | plain text where TLS is required, or a request without certificate or token | send an error and close |
+//! | no certificate or token within [`LOGIN_MAX`] | close |
+//! | a connection over the limit | send an error and close |
+
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Mutex;
+use std::time::Instant;
+
+use super::AdminOptions;
+use super::answer::Administered;
+use super::limits::{CONNECTIONS_MAX, IDLE_MAX, LOGIN_MAX, REQUEST_BYTES_MAX};
+use super::protocol::{Envelope, Failure, FailureKind, Reply};
+use crate::io::acceptor::{Acceptor, Timed, receive};
+use crate::io::tls::{HANDSHAKE, Stream};
+use crate::node::NodeHandle;
+use crate::node::security::Security;
+
+/// Serves admin requests for `handle` on `listener` until the returned value is dropped.
+pub(crate) fn start(
+    listener: TcpListener,
+    handle: NodeHandle,
+    options: AdminOptions,
+    security: Security,
+) -> io::Result<Acceptor> {
+    let (id, address) = (handle.id(), listener.local_addr()?);
+    tracing::info!("node {id}: admin port at {address}");
+    security.warn_of_admin_port(address);
+    let full = format!("{CONNECTIONS_MAX} admin connections are already open; close one");
+    let busy = encode(&Reply::Error(Failure::new(FailureKind::NotYet, full)))?;
+    let node = Administered { handle, options, tracing: Mutex::default() };
+    Acceptor::start(format!("admin-{id}"), listener, busy, move |socket| {
+        match Connection::open(&socket, &security)
+            .and_then(|connection| serve(connection, &security, &node))
+        {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::warn!(
+                    from = socket.peer_addr().ok().map(display),
+                    "refused an admin connection: {error}"
+                );
+                // Closing with unread bytes would reset the connection, and the error reply might
+                // be lost.
+                socket.shutdown(Shutdown::Write)?;
+                io::copy(
+                    &mut Timed { stream: &socket, deadline: Instant::now() + LOGIN_MAX },
+                    &mut io::sink(),
+                )
+                .map(drop)
+            }
+            ended => ended,
+        }
+    })
+}
+
+/// Serves requests until the client closes the connection or sends an invalid request.
+fn serve(
+    mut connection: Connection<'_>,
+    security: &Security,
+    node: &Administered,
+) -> io::Result<()> {
+    let invalid = |message| Reply::Error(Failure::new(FailureKind::Invalid, message));
+    let token = security.admin_token.as_ref().filter(|_| !connection.stream.is_certified());
+    let mut is_admitted = token.is_none();
+    loop {
+        if is_admitted {
+            connection.stream.socket().deadline = Instant::now() + IDLE_MAX;
+        }
+        let line = match connection.line()? {
+            Line::Whole(line) => line,
+            Line::End => return Ok(()),
+            Line::TooLong => {
+                return connection.reply(&invalid(format!(
+                    "the request exceeds the limit of {REQUEST_BYTES_MAX} bytes"
+                )));
+            }
+        };
+        let envelope: Envelope = match serde_json::from_slice(&line) {
+            Ok(envelope) => envelope,
+            Err(error) => {
+                return connection
+                    .reply(&invalid(format!("this is no request of the admin protocol: {error}")));
+            }
+        };
+        match (token, &envelope.token) {
+            (Some(_), None) => {
+                return connection.refuse("this port needs the admin token: pass --token-file");
+            }
+            (Some(ours), Some(theirs)) if **ours.load() != *theirs => {
+                return connection.refuse("the admin token is wrong");
+            }
+            _ => is_admitted = true,
+        }
+        let mut follows = None;
+        let reply = node.answer(envelope, &mut follows);
+        connection.reply(&reply)?;
+        follows.map_or(Ok(()), |copy| copy.send(&mut connection.stream))?;
+        if matches!(&reply, Reply::Error(failure) if failure.kind == FailureKind::Invalid) {
+            return Ok(());
+        }
+    }
+}
+
+enum Line {
+    Whole(Vec<u8>),
+    TooLong,
+    End,
+}
+
+struct Connection<'a> {
+    stream: Stream<Timed<'a>>,
+    /// Bytes received after the last complete line.
+    buffer: Vec<u8>,
+}
+
+impl<'a> Connection<'a> {
+    fn open(socket: &'a TcpStream, security: &Security) -> io::Result<Self> {
+        let port = security.tls.admin.as_ref();
+        let timeout =
+            if port.is_some() || security.admin_token.is_some() { LOGIN_MAX } else { IDLE_MAX };
+        let timed = Timed { stream: socket, deadline: Instant::now() + timeout };
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(timeout))?;
+        let mut first = [0];
+        if socket.peek(&mut first)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let over = |stream| Self { stream, buffer: Vec::new() };
+        match (port, first) {
+            (Some(port), [HANDSHAKE]) => Stream::accept(timed, port).map(over),
+            (None, [HANDSHAKE]) => over(Stream::plain(timed)).refuse("this port does not use TLS"),
+            (Some(port), _) if !port.takes_plain_text => over(Stream::plain(timed))
+                .refuse("this port requires TLS: give --tls-ca, and a certificate or the token"),
+            _ => Ok(over(Stream::plain(timed))),
+        }
+    }
+
+    fn refuse<T>(mut self, message: &str) -> io::Result<T> {
+        self.reply(&Reply::Error(Failure::new(FailureKind::Invalid, message)))?;
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
+    }
+
+    fn line(&mut self) -> io::Result<Line> {
+        let mut looked_at = 0;
+        loop {
+            let end = self.buffer[looked_at..].iter().position(|byte| *byte == b'\n');
+            if let Some(end) = end.map(|end| looked_at + end) {
+                let rest = self.buffer.split_off(end + 1);
+                let mut line = std::mem::replace(&mut self.buffer, rest);
+                line.truncate(end);
+                return Ok(Line::Whole(line));
+            }
+            looked_at = self.buffer.len();
+            if looked_at >= REQUEST_BYTES_MAX {
+                return Ok(Line::TooLong);
+            }
+            if !receive(&mut self.stream, &mut self.buffer)? {
+                return Ok(Line::End);
+            }
+        }
+    }
+
+    fn reply(&mut self, reply: &Reply) -> io::Result<()> {
+        self.stream.write_all(&encode(reply)?)?;
+        self.stream.flush()
+    }
+}
+
+fn encode(reply: &Reply) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(reply)?;
+    line.push(b'\n');
+    Ok(line)
+}

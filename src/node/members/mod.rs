@@ -1,0 +1,630 @@
+//! The membership thread, which tracks the node's cluster identity and member table.
+//!
+//! The thread owns a [`MembershipService`], which makes the decisions. It also writes the
+//! membership files and resolves host names, since cores must not block on either. It receives
+//! reports from other nodes and requests from operators as [`MembershipEvent`]s, stores each
+//! change, and then sends the change to all cores.
+//!
+//! | case | handling |
+//! |---|---|
+//! | this node's configured addresses or data directory differ from its record in the member table | announce the record with a higher version |
+//! | this node was removed | announce nothing; the node may be added again |
+//! | the member table cannot be written | reject operator requests; apply reports from other nodes anyway and store them later |
+//! | the identity cannot be written | continue without it, and adopt it when it is next received |
+//! | the upgrade stage cannot be written | cores keep the stored stage; store it later |
+//! | a name cannot be resolved | at startup, fail if the name is in the configuration; later, use the last address |
+//! | a core's mailbox is full | retry shortly |
+
+mod file;
+mod flags;
+mod founding;
+mod moves;
+mod names;
+pub(crate) mod stored;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, JoinHandle, Thread};
+use std::time::{Duration, Instant};
+
+use coracle_engine::core::{
+    Mailbox, MemberUpdate, MemberView, MembershipEvent, MembershipEvents, MembershipQueue,
+};
+use coracle_engine::members::{
+    Alone, Knowledge, MemberRecord, MemberTable, MemberTableError, MembershipService, Start,
+    UpgradeStage, Waiting,
+};
+use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
+
+use crate::limits::{
+    FOUND_LOOK_INTERVAL, FOUND_REPORT_AFTER, MEMBERS_RESOLVE_INTERVAL, MEMBERS_RETRY_INTERVAL,
+    MEMBERS_TELL_INTERVAL,
+};
+use crate::node::StartError;
+use crate::node::config::{Config, ConfigError, host_port};
+use crate::node::data_dir::sealed::Identity;
+use crate::node::data_dir::{DataDir, random_u128};
+
+use founding::Prospects;
+use names::Names;
+pub(crate) use names::resolve;
+
+/// The membership service and its I/O state, before the thread starts.
+pub(crate) struct MembershipHandle {
+    dir: PathBuf,
+    owner: Identity,
+    service: MembershipService,
+    /// The state that is on disk.
+    stored: Knowledge,
+    names: Names,
+    events: MembershipEvents,
+    mailboxes: Vec<Mailbox>,
+    /// The latest update for the cores.
+    update: Arc<MemberUpdate>,
+    /// Mailboxes of the cores that have not yet received `update`.
+    untold: Vec<Mailbox>,
+    /// Cores that have no blank replicas left.
+    formed: BTreeSet<CoreId>,
+    /// Whether the last write of the files failed and the failure was logged.
+    failing: bool,
+    /// Earliest time for the next retry or name resolution.
+    next_at: Instant,
+    /// The start time, which is the origin of the service's clock.
+    began: Instant,
+    /// The last logged reason that the node has no cluster yet.
+    reported: Option<Waiting>,
+    /// Dropped as soon as the node belongs to a cluster, which notifies the receiver.
+    found: Option<mpsc::Sender<()>>,
+}
+
+/// A running membership thread. Dropping it stops the thread.
+pub(crate) struct MembershipThread {
+    queue: MembershipQueue,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for MembershipThread {
+    fn drop(&mut self) {
+        while !self.queue.post(MembershipEvent::Stop) {
+            thread::sleep(MEMBERS_TELL_INTERVAL); // the queue is full and being drained
+        }
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the membership thread panicked");
+        }
+    }
+}
+
+impl MembershipHandle {
+    /// Loads the stored cluster state, merges the configuration into it, and stores the result.
+    /// `admin` is this node's admin address, if any. Blocks, so call it before any core runs.
+    ///
+    /// # Errors
+    /// Fails if a file or host name is unusable, or if the configured voters differ from those of
+    /// the first start.
+    pub(crate) fn open(
+        config: &Config,
+        data_dir: &DataDir,
+        admin: Option<String>,
+        mailboxes: Vec<Mailbox>,
+    ) -> Result<(Self, MembershipQueue), StartError> {
+        let dir = data_dir.path().to_owned();
+        let owner = data_dir.identity().clone();
+        let stored = file::read(&dir, &owner)?;
+        let whole = stored.as_ref().is_some_and(|stored| stored.whole);
+        let is_drawn = stored.as_ref().is_some_and(|stored| stored.is_drawn);
+        let found = stored.map(|stored| stored.knowledge);
+        let is_known = |found: &&Knowledge| !found.book.is_empty() || found.identity.is_some();
+        let voters = match found.as_ref().filter(is_known) {
+            Some(found) => voters(config, &found.voters)?,
+            None => config.initial_voters(),
+        };
+        let is_blank = found.as_ref().is_none_or(|found| found.identity.is_none());
+        let prospects = match is_blank {
+            true => founding::prospects(config, &dir),
+            false => {
+                let alone = if config.new_cluster { Alone::Ordered } else { Alone::Waits };
+                Prospects { alone, wait: Duration::ZERO, neighbours: Vec::new() }
+            }
+        };
+        if config.new_cluster {
+            tracing::warn!(
+                "remove --new-cluster (`new_cluster`) {}: if this node loses its disk, that setting makes it create a \
+                 second, empty cluster",
+                if is_blank { "after this start" } else { "now that the cluster exists" }
+            );
+        }
+        let own = config.own_member().ok_or(ConfigError::NotAMember(config.id))?.record();
+        let own = MemberRecord { admin, incarnation: Some(data_dir.incarnation()), ..own };
+        let mut named = flags::members_to_obey(config, &dir, found.as_ref())?;
+        let replaced = flags::replaced_versions(config, &dir, found.as_ref(), &named);
+        named.extend(prospects.neighbours);
+        let start = Start { own, named, alone: prospects.alone, found_after: prospects.wait };
+        let mut service = MembershipService::new(found.clone(), voters, start);
+        let join = config.join.as_deref().and_then(host_port);
+        service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
+        replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
+        // Record the move before the member table loses the old address.
+        if moves::is_marked(&dir) {
+            service.resume_move();
+        } else if service.is_move_unconfirmed() {
+            moves::mark(&dir)?;
+        }
+        if is_removed(service.knowledge(), config.id) {
+            tracing::error!(
+                "this node, {}, was removed from the cluster; it is inactive until it is added \
+                 again",
+                config.id
+            );
+        }
+        let (queue, events) = MembershipQueue::new();
+        let mut handle = Self {
+            dir,
+            owner,
+            stored: service.knowledge().clone(),
+            service,
+            names: Names::default(),
+            events,
+            mailboxes,
+            update: Arc::default(),
+            untold: Vec::new(),
+            formed: BTreeSet::new(),
+            failing: false,
+            next_at: Instant::now(),
+            began: Instant::now(),
+            reported: None,
+            found: None,
+        };
+        handle.resolve_join()?;
+        let before = found.as_ref().filter(|_| whole);
+        if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
+            // The disk may be full. Continue with the stored state and write the changes later.
+            let Some(found) = found.filter(|found| {
+                !is_drawn && found.identity.is_some() && found.identity == handle.stored.identity
+            }) else {
+                return Err(error.into());
+            };
+            tracing::warn!("changes to the member table are not stored yet: {error}");
+            handle.stored = found;
+        } else {
+            flags::remember(config, &handle.dir, replaced);
+        }
+        handle.update = Arc::new(handle.current());
+        Ok((handle, queue))
+    }
+
+    /// Returns the voters of every shard before its first entry.
+    pub(crate) fn voters(&self) -> Vec<NodeId> {
+        self.stored.voters.clone()
+    }
+
+    /// Returns the initial membership state for the cores.
+    pub(crate) fn update(&self) -> &MemberUpdate {
+        &self.update
+    }
+
+    /// Returns the resolved join address, if any.
+    pub(crate) fn join(&self) -> Option<String> {
+        let (host, port) = self.stored.join.as_deref().and_then(host_port)?;
+        match resolve(&host) {
+            Ok(address) if address == host => Some(format!("{address}:{port}")),
+            Ok(address) => Some(format!("{host}/{address}:{port}")),
+            Err(error) => {
+                tracing::warn!("--join: {error}; contacting the known members instead");
+                None
+            }
+        }
+    }
+
+    /// Returns the known nodes on this host. If the node joins through this host, a placeholder for
+    /// that node comes first.
+    pub(crate) fn members_here(&self) -> Vec<NodeId> {
+        let own_id = self.service.own().id;
+        let members = &self.update.members;
+        let own = members.iter().find(|member| member.id == own_id);
+        let host = own.map(|own| own.peer_host.as_str());
+        let mut here: Vec<NodeId> = members
+            .iter()
+            .filter(|member| Some(member.peer_host.as_str()) == host)
+            .map(|member| member.id)
+            .collect();
+        here.sort();
+        let joined = self.stored.join.as_ref().and_then(|join| join.rsplit_once(':'));
+        if members.len() == 1 && joined.map(|(host, _)| host) == host {
+            here.insert(0, NodeId(0));
+        }
+        here
+    }
+
+    /// If this node is about to create a cluster on its own, returns a receiver that disconnects
+    /// once it has.
+    pub(crate) fn founds_alone(&mut self) -> Option<mpsc::Receiver<()>> {
+        let waits = self.stored.identity.is_none()
+            && self.service.waits_for(Duration::ZERO) == Some(Waiting::ForCallers);
+        let (found, told) = mpsc::channel();
+        self.found = Some(found).filter(|_| waits);
+        waits.then_some(told)
+    }
+
+    /// Starts the thread. Call it only after the cores are open, because a failed start must not
+    /// complete an upgrade.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub(crate) fn start(mut self, queue: MembershipQueue) -> std::io::Result<MembershipThread> {
+        self.decide(|_, _| {});
+        let name = format!("coracle-{}-book", self.service.own().id);
+        let thread = thread::Builder::new().name(name).spawn(move || self.run())?;
+        Ok(MembershipThread { queue, thread: Some(thread) })
+    }
+
+    fn run(mut self) {
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let cx = Context::from_waker(&waker);
+        self.began = Instant::now(); // others can reach this node from now on
+        loop {
+            let event = self.events.poll_next(&cx);
+            while let Some(report) = self.events.next_report() {
+                let was_unconfirmed = self.service.is_move_unconfirmed();
+                self.decide(|service, _| service.report(report));
+                if was_unconfirmed && !self.service.is_move_unconfirmed() {
+                    moves::unmark(&self.dir);
+                }
+            }
+            match event {
+                Poll::Ready(MembershipEvent::Stop) => return,
+                Poll::Ready(MembershipEvent::Heard { from, protocol, list }) => {
+                    let now = self.began.elapsed();
+                    self.decide(|service, random| {
+                        service.hear(now, (from, protocol), list, || random);
+                    });
+                }
+                Poll::Ready(MembershipEvent::Formed(core)) => {
+                    self.formed.insert(core);
+                    if self.formed.len() == self.mailboxes.len() {
+                        self.decide(|service, _| service.note_formed());
+                    }
+                }
+                Poll::Ready(MembershipEvent::Add { record, answer }) => {
+                    drop(answer.send(self.add(record)));
+                }
+                Poll::Ready(MembershipEvent::Remove { id, answer }) => {
+                    drop(answer.send(self.remove(id)));
+                    // The removed member may have been the last one on an older version.
+                    self.decide(|_, _| {});
+                }
+                Poll::Ready(MembershipEvent::AskWaiting(answer)) => {
+                    let waiting = match self.stored.identity {
+                        None => self.service.waits_for(self.began.elapsed()),
+                        Some(_) => None,
+                    };
+                    drop(answer.send(waiting));
+                }
+                Poll::Pending => {
+                    self.look_after();
+                    match self.pause() {
+                        Some(pause) => thread::park_timeout(pause),
+                        None => thread::park(),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns how long the thread may sleep unless an event arrives.
+    fn pause(&self) -> Option<Duration> {
+        let wait = self.next_at.saturating_duration_since(Instant::now());
+        if !self.untold.is_empty() {
+            Some(MEMBERS_TELL_INTERVAL)
+        } else if self.stored.identity.is_none() {
+            Some(FOUND_LOOK_INTERVAL)
+        } else if self.is_unsaved() || self.service.is_misknown() {
+            Some(wait.min(MEMBERS_RETRY_INTERVAL))
+        } else {
+            self.names.any().then_some(wait)
+        }
+    }
+
+    fn is_unsaved(&self) -> bool {
+        self.stored != *self.service.knowledge()
+    }
+
+    /// Runs periodic work: retries, name resolution, and the check whether to create a cluster.
+    fn look_after(&mut self) {
+        self.tell_untold();
+        if self.stored.identity.is_none() {
+            let now = self.began.elapsed();
+            self.decide(|service, random| service.look(now, || random));
+            self.report(now);
+        }
+        let now = Instant::now();
+        if now < self.next_at {
+            return;
+        }
+        let misknown = self.service.is_misknown();
+        self.next_at = now
+            + if misknown || self.is_unsaved() {
+                MEMBERS_RETRY_INTERVAL
+            } else {
+                MEMBERS_RESOLVE_INTERVAL
+            };
+        if misknown && let Some(error) = self.service.announce() {
+            // Announcements are rate-limited. Otherwise two processes with the same ID would
+            // override each other in a tight loop.
+            tracing::warn!("this node's addresses were not sent to the other nodes: {error:?}");
+        }
+        self.save();
+        self.tell();
+    }
+
+    /// Calls `decide` with the service and 128 random bits, then stores any changes and sends them
+    /// to the cores.
+    fn decide(&mut self, decide: impl FnOnce(&mut MembershipService, u128)) {
+        let random = match random_u128() {
+            Ok(random) => random,
+            Err(error) => return tracing::warn!("cannot generate a random identity: {error}"),
+        };
+        let before = self.service.knowledge().clone();
+        decide(&mut self.service, random);
+        self.service.advance_upgrade();
+        let now = self.service.knowledge();
+        if *now == before {
+            return;
+        }
+        let is_saved = self.save();
+        if !is_saved && self.stored.identity != self.service.knowledge().identity {
+            // Roll back. If the node acted under an identity that is not stored, its work would be
+            // lost along with the identity.
+            return self.service.restore(before);
+        }
+        self.note_changes(&before);
+        self.tell();
+        if !is_saved || self.service.is_misknown() {
+            self.next_at = self.next_at.min(Instant::now() + MEMBERS_RETRY_INTERVAL);
+        }
+    }
+
+    /// Logs once why the node has no cluster yet, unless the wait is brief.
+    fn report(&mut self, now: Duration) {
+        let waiting = self.service.waits_for(now);
+        let soon = now < FOUND_REPORT_AFTER && waiting != Some(Waiting::ForOrder);
+        if soon || self.reported == waiting {
+            return;
+        }
+        let id = self.service.own().id;
+        match &waiting {
+            Some(Waiting::ForOrder) => tracing::error!(
+                "node {id} has no data and knows no other node, so it cannot determine whether a \
+                 cluster already exists. It serves no requests until another node contacts it. To \
+                 create a new cluster, start it once with --new-cluster (`new_cluster`); to join \
+                 one, use --join HOST:PORT"
+            ),
+            Some(Waiting::ForOthers(missing)) => {
+                let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
+                tracing::warn!(
+                    "node {id} has no data. It founds a new cluster when all nodes that it knows \
+                     are there and have no data either, and is still missing: {}. If there is no \
+                     cluster and those nodes are not initial voters, start it once with \
+                     --new-cluster",
+                    missing.join(", ")
+                );
+            }
+            Some(Waiting::ForFounder(founder)) => tracing::warn!(
+                "node {id} has no data, and waits for node {founder} to create a new cluster, or \
+                 for any node of an existing one"
+            ),
+            // The core that contacts the join address logs the problem.
+            Some(Waiting::ForJoin | Waiting::ForCallers) | None => {}
+        }
+        self.reported = waiting;
+    }
+
+    /// Logs the changes since `before` for the operator.
+    fn note_changes(&self, before: &Knowledge) {
+        let now = self.service.knowledge();
+        if let Some(identity) =
+            now.identity.filter(|now| Some(now.uuid) != before.identity.map(|b| b.uuid))
+        {
+            let id = self.service.own().id;
+            match before.identity {
+                None => tracing::info!("node {id} belongs to cluster {}", identity.uuid),
+                Some(_) => {
+                    tracing::info!("the cluster identity of node {id} is now {}", identity.uuid)
+                }
+            }
+        }
+        if let (None, Some(fence)) = (before.book.fence(), now.book.fence()) {
+            tracing::error!("this node stops serving: {fence}");
+        }
+        let is_reversible =
+            |knowledge: &Knowledge| knowledge.book.stage() == UpgradeStage::Reversible;
+        if before.identity.is_some() && is_reversible(before) && !is_reversible(now) {
+            tracing::info!("all members have been upgraded; this node can no longer be downgraded");
+        }
+        for record in now.book.records() {
+            let known = before.book.get(record.id);
+            if known != Some(record) {
+                self.note_change(record, known);
+            }
+        }
+    }
+
+    fn note_change(&self, now: &MemberRecord, before: Option<&MemberRecord>) {
+        let id = now.id;
+        let was_member = before.is_some_and(|before| !before.removed);
+        let lost = |before: &MemberRecord| {
+            before.incarnation.zip(now.incarnation).is_some_and(|(old, new)| old != new)
+        };
+        if id == self.service.own().id {
+            if now.removed && was_member {
+                tracing::error!(
+                    "this node, {id}, was removed from the cluster: the other nodes no longer \
+                     communicate with it; stop it, or add it again"
+                );
+            } else if !now.removed && before.is_some() && !was_member {
+                tracing::info!("this node, {id}, was added to the cluster again");
+            }
+        } else if now.removed {
+            tracing::info!("node {id} was removed from the cluster");
+        } else if !was_member {
+            tracing::info!("node {id} is a member of the cluster: {now}");
+        } else if before.is_some_and(lost) {
+            tracing::warn!(
+                "node {id} has another data directory than before: its data was lost or replaced; \
+                 it will vote again once it has caught up"
+            );
+        } else if before.is_some_and(|before| before.to_string() != now.to_string()) {
+            tracing::info!("a member is reached at other addresses: {now}");
+        }
+    }
+
+    fn add(&mut self, record: MemberRecord) -> Result<MemberRecord, AddMemberError> {
+        let (id, before) = (record.id, self.service.knowledge().clone());
+        let added = self.service.add(record).map_err(|error| match error {
+            MemberTableError::Full => AddMemberError::Full,
+            MemberTableError::Flaw(flaw) => AddMemberError::Flaw { id, flaw },
+        })?;
+        self.carry_out(before).map_err(|reason| AddMemberError::Storage { id, reason })?;
+        Ok(added)
+    }
+
+    fn remove(&mut self, id: NodeId) -> Result<MemberRecord, RemoveMemberError> {
+        let before = self.service.knowledge().clone();
+        let removed = self.service.remove(id).ok_or(RemoveMemberError::Unknown(id))?;
+        self.carry_out(before).map_err(|reason| RemoveMemberError::Storage { id, reason })?;
+        Ok(removed)
+    }
+
+    /// Stores an operator's change and sends it to the cores. Rolls back to `before` if it cannot
+    /// be stored.
+    fn carry_out(&mut self, before: Knowledge) -> Result<(), String> {
+        if let Err(error) =
+            file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())
+        {
+            self.service.restore(before);
+            return Err(error.to_string());
+        }
+        self.stored = self.service.knowledge().clone();
+        self.note_changes(&before);
+        self.tell();
+        Ok(())
+    }
+
+    /// Stores any changes. Returns true if none remain unsaved.
+    fn save(&mut self) -> bool {
+        if !self.is_unsaved() {
+            return true;
+        }
+        match file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge()) {
+            Ok(()) => {
+                self.stored = self.service.knowledge().clone();
+                self.failing = false;
+                true
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.failing, true) {
+                    tracing::warn!("changes to the member table are not stored yet: {error}");
+                }
+                false
+            }
+        }
+    }
+
+    /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
+    fn current(&mut self) -> MemberUpdate {
+        let mut table: MemberTable = self.service.knowledge().book.clone();
+        table.set_stage(self.stored.book.stage());
+        MemberUpdate {
+            identity: self.stored.identity,
+            book: Arc::new(table),
+            members: self.views(),
+        }
+    }
+
+    /// Sends the cores an update if anything has changed.
+    fn tell(&mut self) {
+        let now = self.current();
+        if self.update.identity == now.identity
+            && self.update.book == now.book
+            && self.update.members == now.members
+        {
+            return;
+        }
+        self.update = Arc::new(now);
+        self.untold.clone_from(&self.mailboxes);
+        self.tell_untold();
+    }
+
+    fn tell_untold(&mut self) {
+        self.untold.retain(|mailbox| !mailbox.update_members(self.update.clone()));
+        if self.update.identity.is_some() && self.untold.is_empty() {
+            self.found = None;
+        }
+    }
+
+    /// Returns the members with their peer hosts resolved to IP addresses. Always includes this
+    /// node.
+    fn views(&mut self) -> Vec<MemberView> {
+        let own = self.service.own();
+        let others = self.service.knowledge().book.members().filter(|record| record.id != own.id);
+        let shown: Vec<&MemberRecord> = others.chain([own]).collect();
+        self.names.keep(&shown);
+        shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
+    }
+
+    /// Checks that the join host resolves, in order to fail early. Members may resolve later, as in
+    /// Kubernetes, where a pod has no address before it runs.
+    fn resolve_join(&self) -> Result<(), StartError> {
+        if let Some((host, _)) = self.service.knowledge().join.as_deref().and_then(host_port) {
+            resolve(&host)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
+    knowledge.book.get(id).is_some_and(|known| known.removed)
+}
+
+/// Returns the voters of the first start, or an error if the configuration contradicts them.
+fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> {
+    let sorted = |ids: &[NodeId]| {
+        let mut ids = ids.to_vec();
+        ids.sort();
+        ids
+    };
+    match &config.voters {
+        Some(_) if sorted(&config.initial_voters()) != sorted(first) => {
+            let list =
+                |ids: &[NodeId]| format!("{:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>());
+            Err(StartError::Voters { first: list(first), now: list(&config.initial_voters()) })
+        }
+        _ => Ok(first.to_vec()),
+    }
+}
+
+/// Resolves only the peer host, which this node connects to. Clients receive the client host as
+/// configured.
+fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
+    MemberView {
+        id: record.id,
+        client_host: record.client_host.clone(),
+        client_port: record.client_port,
+        peer_host: address(&record.peer_host),
+        peer_port: record.peer_port,
+        cores: None,
+        protocol: None,
+        up: false,
+    }
+}
+
+/// A waker that unparks a thread.
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,30 @@
+//! Reads and writes a data directory's cluster state without a running node.
+
+use std::path::Path;
+
+use coracle_engine::members::Knowledge;
+
+use super::file;
+use crate::node::data_dir::DataDirError;
+use crate::node::data_dir::sealed::Identity;
+
+/// Reads both files in `dir`, which must belong to `owner`. Returns `None` if the node has never
+/// run. The result has no identity if the files were written by a version without cluster
+/// identities.
+pub(crate) fn read(dir: &Path, owner: &Identity) -> Result<Option<Knowledge>, DataDirError> {
+    let found = file::read(dir, owner)?;
+    // Discard a newly generated identity, since it is not part of the stored state.
+    Ok(found.map(|found| match found.is_drawn {
+        false => found.knowledge,
+        true => Knowledge { identity: None, ..found.knowledge },
+    }))
+}
+
+/// Writes both files for `owner` to `dir`, which must not contain them yet.
+pub(crate) fn write(
+    dir: &Path,
+    owner: &Identity,
+    knowledge: &Knowledge,
+) -> Result<(), DataDirError> {
+    file::write((dir, owner), None, knowledge)
+}

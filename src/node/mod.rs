@@ -1,0 +1,33 @@
+//! A node: its configuration, data directory, cores, members, and admin and monitoring ports.
+//!
+//! `builder` checks the configuration and starts the parts in order, `cores` starts the thread of
+//! each core, `running` stops them again, and `handle` passes requests to them.
+
+// Hiding this module from the documentation turns the lint off, but its items are documented under
+// the paths that the crate root gives them.
+#![warn(missing_docs)]
+
+pub mod admin;
+mod builder;
+pub mod config;
+mod cores;
+pub mod data_dir;
+mod error;
+mod handle;
+pub(crate) mod local_cluster;
+mod members;
+pub mod memory;
+mod monitor;
+pub(crate) mod panics;
+mod running;
+mod security;
+mod service;
+pub(crate) mod session_client;
+#[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
+pub mod stored_node;
+
+pub use builder::{MachineFactory, NodeBuilder};
+pub use error::StartError;
+pub use handle::{NodeHandle, Subscription};
+pub use running::Node;
+pub use service::ServiceContext;

@@ -1,0 +1,86 @@
+//! A point-in-time view of a node, from the cores that respond in time.
+
+use std::time::Instant;
+
+use coracle_engine::NodeId;
+use coracle_engine::core::{CoreMetrics, Histogram, MemberStatus, ShardMetrics};
+use coracle_engine::members::Waiting;
+use futures_util::FutureExt as _;
+
+use crate::io::wait::wait_until;
+use crate::limits::MONITOR_ANSWER_TIMEOUT;
+use crate::node::NodeHandle;
+
+#[derive(Clone)]
+pub(super) struct Sample {
+    pub(super) taken: Instant,
+    pub(super) node: NodeId,
+    /// Metrics by core index, or `None` for a core that did not respond.
+    pub(super) answers: Vec<Option<CoreMetrics>>,
+    pub(super) members: Vec<MemberStatus>,
+    pub(super) is_removed: bool,
+    pub(super) waiting: Option<Waiting>,
+}
+
+impl Sample {
+    pub(super) fn take(node: &NodeHandle, with_sizes: bool) -> Self {
+        let taken = Instant::now();
+        let deadline = taken + MONITOR_ANSWER_TIMEOUT;
+        let cores: Vec<_> =
+            node.cores().iter().map(|core| ask(core.metrics(with_sizes), deadline)).collect();
+        let (members, waiting) = (ask(node.members(), deadline), ask(node.waits_for(), deadline));
+        let answers = cores.into_iter().map(|answer| answer().flatten()).collect();
+        let (removed, members): (Vec<_>, Vec<_>) =
+            members().into_iter().flatten().partition(|member| member.record.removed);
+        Self {
+            taken,
+            node: node.id(),
+            answers,
+            members,
+            is_removed: removed.iter().any(|member| member.record.id == node.id()),
+            waiting: waiting().flatten(),
+        }
+    }
+
+    pub(super) fn cores(&self) -> impl Iterator<Item = &CoreMetrics> + Clone {
+        self.answers.iter().flatten()
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = &ShardMetrics> + Clone {
+        self.cores().flat_map(|core| &core.shards)
+    }
+}
+
+/// Starts a query and returns a closure that waits for its result, so that one unresponsive core
+/// does not use up the time of the others.
+fn ask<T>(question: impl Future<Output = T>, deadline: Instant) -> impl FnOnce() -> Option<T> {
+    let mut question = Box::pin(question);
+    let ready = question.as_mut().now_or_never();
+    move || ready.or_else(|| wait_until(deadline, question))
+}
+
+/// Returns the number of replicas on `core` whose leader is `leader`.
+pub(super) fn led_by(core: &CoreMetrics, leader: Option<NodeId>) -> u64 {
+    core.shards.iter().filter(|shard| shard.leader == leader).count() as u64
+}
+
+/// Returns the number of replicas on `core` that have a leader but have not caught up with it.
+pub(super) fn behind(core: &CoreMetrics) -> u64 {
+    core.shards.iter().filter(|shard| shard.leader.is_some() && !shard.is_caught_up).count() as u64
+}
+
+/// A metric's name, help text and accessor.
+pub(super) type Reading<T> = (&'static str, &'static str, fn(&CoreMetrics) -> T);
+
+pub(super) const LATENCIES: [Reading<Histogram>; 4] = [
+    ("request", "Time from reading a client's request until its reply is ready.", |core| {
+        core.request
+    }),
+    ("commit", "Time from appending a proposal until the leader has applied it.", |core| {
+        core.commit
+    }),
+    ("flush", "Time from appending to the log until the write is durable.", |core| core.flush),
+    ("apply", "Time to apply the committed entries of one event loop iteration.", |core| {
+        core.apply
+    }),
+];

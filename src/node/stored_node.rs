@@ -1,0 +1,359 @@
+//! [`StoredNode`] gives offline access to a node's data directory, for tools that inspect it or
+//! derive a new one from it.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
+use coracle_engine::members::{Knowledge, MemberRecord, MemberTable, UpgradeStage};
+use coracle_engine::{CoreId, NodeId};
+use thiserror::Error;
+
+use crate::node::data_dir::sealed::Identity;
+use crate::node::data_dir::{
+    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, lock, random_u128,
+    read_identity, write_identity,
+};
+use crate::node::members::stored as members;
+
+/// Maximum time to wait for the last writes of a killed process.
+const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+const WRITES_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maximum number of data directories to suggest when the user names their parent.
+const NAMED_MAX: usize = 8;
+
+/// The reason that a path is not a readable data directory.
+#[derive(Debug, Error)]
+pub enum StoredNodeError {
+    /// The path does not exist.
+    #[error("{} does not exist", .0.display())]
+    NotThere(PathBuf),
+    /// The path is a file.
+    #[error("{} is a file: specify the data directory of a node (serve --data-dir)", .0.display())]
+    File(PathBuf),
+    /// The directory is empty.
+    #[error("{} is empty: no node has stored anything there yet", .0.display())]
+    Empty(PathBuf),
+    /// The path is the directory of a single core.
+    #[error(
+        "{} is the directory of one core: specify the data directory that contains it", .0.display()
+    )]
+    Core(PathBuf),
+    /// The path is the parent of one or more data directories.
+    #[error(
+        "{} is not a data directory, but has some in it: {}", path.display(), found.join(", ")
+    )]
+    Above {
+        /// The path.
+        path: PathBuf,
+        /// Names of some of the data directories.
+        found: Vec<String>,
+    },
+    /// The path is an unrelated directory.
+    #[error("{} is not a data directory: it has no {IDENTITY_FILE}", .0.display())]
+    NotOurs(PathBuf),
+    /// The directory's files are unusable.
+    #[error(transparent)]
+    Unusable(#[from] DataDirError),
+}
+
+/// The node metadata stored in a data directory.
+#[derive(Clone, Debug)]
+pub struct StoredNode {
+    path: PathBuf,
+    identity: Identity,
+    incarnation: u128,
+    knowledge: Knowledge,
+}
+
+impl StoredNode {
+    /// Reads the directory `path` without modifying it. The node may be running. Blocking.
+    ///
+    /// # Errors
+    /// [`StoredNodeError`] with the reason.
+    pub fn read(path: &Path) -> Result<Self, StoredNodeError> {
+        let fail = |path: PathBuf, source| DataDirError::Io { path, what: "read it", source };
+        match fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(StoredNodeError::NotThere(path.to_owned()));
+            }
+            Err(error) => return Err(fail(path.to_owned(), error).into()),
+            Ok(found) if !found.is_dir() => return Err(StoredNodeError::File(path.to_owned())),
+            Ok(_) => {}
+        }
+        let identity = match read_identity(path) {
+            Ok(Some((identity, _))) => identity,
+            Ok(None) | Err(DataDirError::NotOurs(_)) => return Err(no_identity(path)),
+            Err(error) => return Err(error.into()),
+        };
+        let file = path.join(IDENTITY_FILE);
+        let damaged = |reason: String| DataDirError::Damaged { path: file.clone(), reason };
+        let incarnation = u128::from_str_radix(&identity.incarnation, 16)
+            .map_err(|error| damaged(format!("incarnation: {error}")))?;
+        let in_range = |count: u64, max: u64| (1..=max).contains(&count);
+        if !in_range(identity.cores.into(), crate::limits::CORES_MAX.into())
+            || !in_range(identity.shards.into(), crate::limits::SHARDS_MAX.into())
+        {
+            return Err(damaged("its core or shard count is out of range".to_owned()).into());
+        }
+        let knowledge = members::read(path, &identity)?.unwrap_or_default();
+        Ok(Self { path: path.to_owned(), identity, incarnation, knowledge })
+    }
+
+    /// Returns the directory's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the directory's format version.
+    #[must_use]
+    pub fn format(&self) -> u32 {
+        self.identity.format
+    }
+
+    /// Returns the cluster name.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        &self.identity.cluster_id
+    }
+
+    /// Returns the identity of the node's cluster. Returns `None` if the node has no cluster yet,
+    /// or if only versions without cluster identities have used this directory.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterIdentity> {
+        self.knowledge.identity
+    }
+
+    /// Returns the node ID.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        NodeId(self.identity.node)
+    }
+
+    /// Returns the node's number of cores.
+    #[must_use]
+    pub fn cores(&self) -> u16 {
+        self.identity.cores
+    }
+
+    /// Returns the number of shards in the cluster.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.identity.shards
+    }
+
+    /// Returns the node's last known member table, including removed members.
+    #[must_use]
+    pub fn member_table(&self) -> &MemberTable {
+        &self.knowledge.book
+    }
+
+    /// Former name of [`Self::member_table`].
+    #[deprecated = "renamed to member_table"]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn book(&self) -> &MemberTable {
+        self.member_table()
+    }
+
+    /// Returns the voters of every shard before its first entry.
+    #[must_use]
+    pub fn first_voters(&self) -> &[NodeId] {
+        &self.knowledge.voters
+    }
+
+    /// Returns the directory of a core's log.
+    #[must_use]
+    pub fn core_dir(&self, core: CoreId) -> PathBuf {
+        core_dir(&self.path, core)
+    }
+
+    /// Returns the unique ID of a core's log.
+    #[must_use]
+    pub fn log_id(&self, core: CoreId) -> [u8; 16] {
+        (self.incarnation ^ u128::from(core.0)).to_be_bytes()
+    }
+
+    /// Locks the directory against use by a node until the result is dropped. Waits for the last
+    /// writes of a killed node. Blocking.
+    ///
+    /// # Errors
+    /// [`DataDirError::InUse`] if a node is running in the directory.
+    pub fn lock(&self) -> Result<StoredNodeLock, DataDirError> {
+        let fail = |source| DataDirError::Io { path: self.path.clone(), what: "lock it", source };
+        let in_use = || DataDirError::InUse(self.path.clone());
+        let own = match File::open(self.path.join(LOCK_FILE)) {
+            Ok(file) => match file.try_lock() {
+                Ok(()) => file,
+                Err(TryLockError::WouldBlock) => return Err(in_use()),
+                Err(TryLockError::Error(source)) => return Err(fail(source)),
+            },
+            // The directory is a copy that was made without the lock file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => lock(&self.path)?,
+            Err(error) => return Err(fail(error)),
+        };
+        let mut files = vec![own];
+        let began = Instant::now();
+        for core in (0..self.cores()).map(CoreId) {
+            let dir = self.core_dir(core);
+            let opened = File::open(&dir);
+            let file = opened.map_err(|_| DataDirError::CoreMissing(dir))?;
+            loop {
+                match file.try_lock() {
+                    Ok(()) => break,
+                    Err(TryLockError::WouldBlock) if began.elapsed() < WRITES_TIMEOUT => {
+                        std::thread::sleep(WRITES_PAUSE);
+                    }
+                    Err(TryLockError::WouldBlock) => return Err(in_use()),
+                    Err(TryLockError::Error(source)) => return Err(fail(source)),
+                }
+            }
+            files.push(file);
+        }
+        Ok(StoredNodeLock { _files: files })
+    }
+
+    /// Starts creating a data directory for the same node in the empty directory `path`. The node
+    /// becomes the only member of the new cluster `cluster`, which keeps the old name. All other
+    /// known nodes are marked as removed. Blocking.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn begin_successor(
+        &self,
+        path: &Path,
+        cluster: ClusterUuid,
+    ) -> Result<Successor, DataDirError> {
+        let fail = |what| move |source| DataDirError::Io { path: path.to_owned(), what, source };
+        let incarnation = random_u128().map_err(fail("generate random numbers"))?;
+        // Use the newest format, because the directory may receive entries from nodes with a newer
+        // format than this one.
+        let identity = Identity {
+            format: FORMAT,
+            incarnation: format!("{incarnation:032x}"),
+            ..self.identity.clone()
+        };
+        let mut table = self.member_table().clone();
+        table.set_stage(UpgradeStage::Complete);
+        let others: Vec<MemberRecord> =
+            table.members().filter(|record| record.id != self.node()).cloned().collect();
+        for record in others {
+            // Validation and capacity errors do not matter, since the record was already in the
+            // table.
+            let _ = table.put(MemberRecord { removed: true, ..record });
+        }
+        let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
+        let voters = self.knowledge.voters.clone();
+        let knowledge = Knowledge { identity: Some(own), voters, join: None, book: table };
+        let node = Self { path: path.to_owned(), identity, incarnation, knowledge };
+        for core in (0..self.cores()).map(CoreId) {
+            fs::create_dir(node.core_dir(core))
+                .map_err(fail("create the directory of a core in it"))?;
+        }
+        Ok(Successor { node, model: self.path.clone() })
+    }
+}
+
+/// Generates a UUID for a new cluster.
+///
+/// # Errors
+/// Fails if the system provides no random numbers.
+pub fn random_cluster_uuid() -> io::Result<ClusterUuid> {
+    random_u128().map(ClusterUuid::from_random)
+}
+
+/// Determines why the directory `path` has no identity file.
+fn no_identity(path: &Path) -> StoredNodeError {
+    let entries = fs::read_dir(path).into_iter().flatten().filter_map(Result::ok);
+    let (mut is_empty, mut found, mut is_core) = (true, Vec::new(), false);
+    for entry in entries {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let ours = name == LOCK_FILE || name == "lost+found" || name.starts_with(".tmp");
+        is_empty &= ours;
+        is_core |= name.starts_with("seg-") || name.starts_with("tail-");
+        if found.len() < NAMED_MAX && entry.path().join(IDENTITY_FILE).is_file() {
+            found.push(name);
+        }
+    }
+    let in_node = path.file_name().is_some_and(|it| it.to_string_lossy().starts_with(CORE_PREFIX));
+    let path = path.to_owned();
+    if !found.is_empty() {
+        found.sort();
+        StoredNodeError::Above { path, found }
+    } else if is_core || (in_node && is_empty) {
+        StoredNodeError::Core(path)
+    } else if is_empty {
+        StoredNodeError::Empty(path)
+    } else {
+        StoredNodeError::NotOurs(path)
+    }
+}
+
+/// A lock that keeps nodes from using a data directory until it is dropped.
+#[derive(Debug)]
+pub struct StoredNodeLock {
+    _files: Vec<File>,
+}
+
+/// A data directory under construction; see [`StoredNode::begin_successor`]. No node can start on
+/// it until it is finished.
+#[derive(Debug)]
+pub struct Successor {
+    node: StoredNode,
+    /// The directory whose owner the new files inherit.
+    model: PathBuf,
+}
+
+impl Successor {
+    /// Returns the metadata that the finished directory will have.
+    #[must_use]
+    pub fn node(&self) -> &StoredNode {
+        &self.node
+    }
+
+    /// Writes the metadata files that complete the data directory. Call it once the core
+    /// directories are complete and durable. Blocking.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn finish(self) -> Result<StoredNode, DataDirError> {
+        let path = &self.node.path;
+        let fail = |what| move |source| DataDirError::Io { path: path.clone(), what, source };
+        members::write(path, &self.node.identity, &self.node.knowledge)?;
+        crate::node::data_dir::layer_record::copy(&self.model, path, &self.node.identity)?;
+        write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
+        like(path, &self.model)
+            .map_err(fail("change the owner of its files to match the old directory"))?;
+        Ok(self.node)
+    }
+}
+
+/// Copies the owner of `model` to all files in `path`, and its permissions to the directory. The
+/// tool may run as a different user than the node.
+fn like(path: &Path, model: &Path) -> io::Result<()> {
+    let wanted = fs::metadata(model)?;
+    let give = |path: &Path| {
+        let found = fs::metadata(path)?;
+        if (found.uid(), found.gid()) != (wanted.uid(), wanted.gid()) {
+            chown(path, Some(wanted.uid()), Some(wanted.gid()))?;
+            File::open(path)?.sync_all()?;
+        }
+        Ok::<_, io::Error>(found.is_dir())
+    };
+    for entry in fs::read_dir(path)? {
+        let entry = entry?.path();
+        if give(&entry)? {
+            for inner in fs::read_dir(&entry)? {
+                give(&inner?.path())?;
+            }
+        }
+    }
+    give(path)?;
+    fs::set_permissions(path, wanted.permissions())?;
+    File::open(path)?.sync_all()
+}
