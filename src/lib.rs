@@ -56,6 +56,7 @@
 //! | act later or periodically | [`timers`], [`hook`] |
 //! | observe or change the cluster | [`status`], [`membership`], [`admin`] |
 //! | serve your own protocol on the cores | [`service`] |
+//! | unit-test a state machine | [`testing::MemoryCluster`] |
 //! | run a whole cluster in one process | [`LocalCluster`] |
 //!
 //! The `server` module is a ready-made key-value server built on this interface, and [`wal`]

@@ -498,7 +498,7 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::Tick) => {
                     self.on_tick();
-                    // This turn visits all active shards, so later events cost no further visit.
+                    // This turn visits all active leaders, so later events cost few extra visits.
                     may_be_short = false;
                 }
                 Some(Event::LogRead(read)) => {

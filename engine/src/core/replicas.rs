@@ -166,11 +166,17 @@ impl<E: Env> ReplicaSet<E> {
         if shard.needs_visit() {
             self.touch(slot);
         } else {
-            sometimes!(visit_skipped);
-            shard.return_outputs();
-            if let Some(unvisited) = &mut self.unvisited {
-                unvisited.push(slot);
-            }
+            self.skip_visit(slot);
+        }
+    }
+
+    /// Ends the steps of a replica that left nothing to do, without a visit.
+    #[inline]
+    fn skip_visit(&mut self, slot: usize) {
+        sometimes!(visit_skipped);
+        self.shards[slot].return_outputs();
+        if let Some(unvisited) = &mut self.unvisited {
+            unvisited.push(slot);
         }
     }
 
@@ -291,11 +297,18 @@ impl<E: Env> ReplicaSet<E> {
                 shard.ticking = false;
                 return false;
             }
+            let may_skip_visit = shard.is_passive();
             shard.borrow_outputs();
             shard.step(raft::Event::Tick { now });
             shard.give_up_on_lost(now, 2 * election_timeout);
             shard.refuse_late_reads(now);
             shard.track_lag(now);
+            // Thousands of replicas wait for an election after a start or a node failure. Visiting
+            // them at every tick would leave no time for the elections.
+            if may_skip_visit && shard.is_passive() && !shard.needs_visit() {
+                self.skip_visit(slot);
+                return true;
+            }
             self.touch(slot);
             let shard = &mut self.shards[slot];
             shard.ticking = shard.raft.needs_ticks() || shard.is_busy();

@@ -7,7 +7,7 @@
 use super::{Buffers, Replica};
 use crate::on_demand::OnDemand;
 use crate::prefetch::{Depth, prefetch, prefetch_ends};
-use crate::raft::{Ready, Runs};
+use crate::raft::{Ready, Role, Runs};
 
 /// Empty buffers for the outputs of Raft's steps.
 pub(super) struct Outputs {
@@ -26,11 +26,22 @@ impl Buffers {
 }
 
 impl Replica {
-    /// Returns true if the replica is awake, so that the next tick visits it, and this turn has not
-    /// touched it.
+    /// Returns true if the replica receives ticks, is not quiescent, and has not been touched in
+    /// this turn.
     #[inline]
     pub(crate) fn is_between_visits(&self) -> bool {
         !self.touched && self.ticking && self.sleepers.is_empty() && !self.raft.is_asleep()
+    }
+
+    /// Returns true if the replica only waits for a leader or its messages. A tick then needs a
+    /// visit only if it produces output.
+    pub(crate) fn is_passive(&self) -> bool {
+        let serves_clients = self.is_busy() || self.unpublished || self.freshness.is_some();
+        self.is_between_visits()
+            && self.raft.role() != Role::Leader
+            && self.raft.needs_ticks()
+            && !serves_clients
+            && self.machine.stopped().is_none()
     }
 
     /// Returns true if the steps since the last visit left something to send, store, apply or
