@@ -97,7 +97,7 @@ fn stop_all(nodes: Vec<Node>) {
 }
 
 /// Polls `look` until it returns a value.
-fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
         if let Some(found) = look() {

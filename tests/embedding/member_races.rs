@@ -1,96 +1,25 @@
 //! Tests that cluster membership and shard membership converge when they are changed concurrently
 //! or in the wrong order, on in-process nodes.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
 use std::time::Duration;
 
 use coracle::membership::{Change, Configuration, Reconfiguration, Transition};
 use coracle::{
-    Config, Consistency, Member, Node, NodeHandle, NodeId, QueryError, ReconfigureError,
-    RemoveMemberError, ShardId, Subscription, server,
+    Consistency, NodeHandle, NodeId, QueryError, ReconfigureError, RemoveMemberError, ShardId,
+    Subscription,
 };
 use coracle_engine::core::ClusterEvent;
 use coracle_engine::raft::ReconfigureRefusal;
 use futures_executor::block_on;
 use futures_util::FutureExt as _;
-use tempfile::TempDir;
 
-use crate::support::client::{Client, Outcome};
-use crate::support::cluster::REPLY_TIMEOUT;
-use crate::support::ports::Ports;
+use crate::members::{SHARDS, World};
+use crate::support::Reply;
+use crate::support::cluster::read_replica;
 use crate::support::wait::{self, SOON};
-use crate::support::{Connection, Reply};
 
-const SHARDS: u32 = 4;
-const NODES: u64 = 3;
 const THIRD: NodeId = NodeId(3);
-
-/// Three nodes that bootstrapped a cluster together. Each is a voter in every shard.
-struct World {
-    nodes: Vec<Node>,
-    members: Vec<Member>,
-    _ports: Ports,
-    _directory: TempDir,
-}
-
-impl World {
-    fn start() -> Self {
-        let directory = tempfile::Builder::new().prefix("coracle-test-").tempdir().unwrap();
-        let ports = Ports::reserve();
-        let member = |id| {
-            let (client, peer) = (ports.client(id), ports.peer(id));
-            format!("{id}=127.0.0.1:{client},127.0.0.1:{peer}").parse().unwrap()
-        };
-        let members: Vec<Member> = (1..=NODES).map(member).collect();
-        let start = |member: &Member| {
-            let dir = directory.path().join(format!("node-{}", member.id));
-            let mut config = Config::new(member.id, dir, members.clone());
-            (config.shards, config.segment_mib) = (SHARDS, 16);
-            server::start(config).unwrap()
-        };
-        let nodes = members.iter().map(start).collect();
-        Self { nodes, members, _ports: ports, _directory: directory }
-    }
-
-    fn handle(&self, id: u64) -> NodeHandle {
-        self.nodes[id as usize - 1].handle()
-    }
-
-    fn address(&self, id: u64) -> SocketAddr {
-        (Ipv4Addr::LOCALHOST, self.members[id as usize - 1].client_port).into()
-    }
-
-    #[track_caller]
-    fn set(&self, key: &str, value: &str) {
-        let addresses = (1..=NODES).map(|id| self.address(id)).collect();
-        let mut client = Client::new(addresses, REPLY_TIMEOUT);
-        wait::until(&format!("{key} to be set"), SOON, || match client.set(key, value, SOON) {
-            Outcome::Done(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
-    }
-
-    /// Reads `key` from node `id` over a `READONLY` connection.
-    fn old_value(&self, id: u64, key: &str) -> Result<Reply, String> {
-        let run = || {
-            let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
-            connection.command("READONLY")?;
-            connection.call(&[b"GET", key.as_bytes()])
-        };
-        run().map_err(|error| error.to_string())
-    }
-
-    #[track_caller]
-    fn serves(&self, id: u64, key: &str, value: &str) {
-        wait::until(&format!("node {id} to have {key}"), SOON, || {
-            match self.old_value(id, key)? {
-                Reply::Bulk(found) if found == value.as_bytes() => Ok(()),
-                other => Err(other.to_string()),
-            }
-        });
-    }
-}
 
 /// Makes one attempt to reconfigure a shard through its leader.
 fn change(handles: &[NodeHandle], shard: ShardId, change: Change) -> Result<(), ReconfigureError> {
@@ -145,10 +74,9 @@ fn heard_of_third(events: &mut Subscription, heard: &mut Vec<&'static str>) {
 /// keep serving reads from an increasingly stale state.
 #[test]
 fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_added() {
-    let world = World::start();
+    let (world, [first, second, third]) = World::of_three();
     world.set("key", "before");
-    world.serves(3, "key", "before");
-    let (first, second, third) = (world.handle(1), world.handle(2), world.handle(3));
+    world.has(3, "key", "before");
     let others = [first.clone(), second.clone()];
     let mut events = first.subscribe().unwrap();
     let mut heard = Vec::new();
@@ -159,7 +87,7 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     no_shard_has_the_third(&others);
     world.set("key", "without");
     let moved = wait::until("node 3 to redirect its readers", SOON, || {
-        match world.old_value(3, "key")? {
+        match read_replica(world.address(3), "key")? {
             Reply::Error(text) if text.starts_with("MOVED ") => Ok(text),
             other => Err(other.to_string()),
         }
@@ -177,13 +105,13 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
     let refusal = ReconfigureRefusal::NotAMember { node: THIRD };
     assert_eq!(refused, Err(ReconfigureError::Refused { shard: ShardId(0), refusal }));
 
-    block_on(second.add_member(world.members[2].record())).unwrap();
+    block_on(second.add_member(world.member(3).record())).unwrap();
     for shard in (0..SHARDS).map(ShardId) {
         wait::until(&format!("shard {shard} to add node 3"), SOON, || {
             change(&others, shard, Change::AddLearner(THIRD)).map_err(|error| error.to_string())
         });
     }
-    world.serves(3, "key", "without");
+    world.has(3, "key", "without");
     wait::until("two events", SOON, || {
         heard_of_third(&mut events, &mut heard);
         if heard.len() >= 2 { Ok(()) } else { Err(format!("{heard:?}")) }
@@ -194,10 +122,10 @@ fn a_node_that_is_removed_first_leaves_its_shards_and_comes_back_when_it_is_adde
 /// Two operators on different nodes concurrently add and remove the same node.
 #[test]
 fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
-    let world = World::start();
+    let (world, [first, second, _]) = World::of_three();
     world.set("key", "value");
-    let others = [world.handle(1), world.handle(2)];
-    let record = world.members[2].record();
+    let others = [first, second];
+    let record = world.member(3).record();
     for round in 0..3 {
         thread::scope(|scope| {
             scope.spawn(|| {
@@ -236,6 +164,6 @@ fn whoever_adds_and_removes_at_the_same_time_ends_in_one_of_the_two_orders() {
                 added.map_err(|error| error.to_string())
             });
         }
-        world.serves(3, "key", "value");
+        world.has(3, "key", "value");
     }
 }

@@ -11,16 +11,16 @@ use coracle::{
 use futures_executor::block_on;
 use tempfile::TempDir;
 
-use crate::support::client::{Client, Outcome};
-use crate::support::cluster::REPLY_TIMEOUT;
+use crate::support::Reply;
+use crate::support::client::Client;
+use crate::support::cluster::{REPLY_TIMEOUT, read_replica};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
-use crate::support::{Connection, Reply};
 
-const SHARDS: u32 = 4;
+pub const SHARDS: u32 = 4;
 
 /// In-process nodes with their directories and ports.
-struct World {
+pub struct World {
     nodes: Vec<(u64, Node)>,
     /// Offset of node 1's ports from their original values.
     moved: u16,
@@ -34,7 +34,19 @@ impl World {
         Self { nodes: Vec::new(), moved: 0, ports: Ports::reserve(), directory }
     }
 
-    fn member(&self, id: u64) -> Member {
+    /// Starts three nodes that bootstrap a cluster together. Each is a voter in every shard.
+    pub fn of_three() -> (Self, [NodeHandle; 3]) {
+        let mut world = Self::new();
+        let ids = [1, 2, 3];
+        let handles = ids.map(|id| {
+            let mut config = world.config(id, None);
+            config.members = ids.map(|id| world.member(id)).into();
+            world.start_with(id, config)
+        });
+        (world, handles)
+    }
+
+    pub fn member(&self, id: u64) -> Member {
         let moved = if id == 1 { self.moved } else { 0 };
         let (client, peer) = (self.ports.client(id) + moved, self.ports.peer(id) + moved);
         format!("{id}=127.0.0.1:{client},127.0.0.1:{peer}").parse().unwrap()
@@ -70,7 +82,7 @@ impl World {
         self.nodes.remove(at).1.stop();
     }
 
-    fn address(&self, id: u64) -> SocketAddr {
+    pub fn address(&self, id: u64) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.member(id).client_port).into()
     }
 
@@ -80,31 +92,18 @@ impl World {
     }
 
     #[track_caller]
-    fn set(&self, key: &str, value: &str) {
+    pub fn set(&self, key: &str, value: &str) {
         wait::until(&format!("{key} to be set"), SOON, || {
-            match self.client().set(key, value, SOON) {
-                Outcome::Done(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+            self.client().set(key, value, SOON).done()
         });
-    }
-
-    /// Reads `key` from the local replica of node `id`.
-    fn replica_value(&self, id: u64, key: &str) -> Result<Reply, String> {
-        let run = || {
-            let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
-            connection.command("READONLY")?;
-            connection.call(&[b"GET", key.as_bytes()])
-        };
-        run().map_err(|error| error.to_string())
     }
 
     /// Waits until the local replica of node `id` has `value` for `key`.
     #[track_caller]
-    fn has(&self, id: u64, key: &str, value: &str) {
+    pub fn has(&self, id: u64, key: &str, value: &str) {
         let expected = Reply::Bulk(value.as_bytes().to_vec().into());
         wait::until(&format!("node {id} to have {key}"), SOON, || {
-            match self.replica_value(id, key)? {
+            match read_replica(self.address(id), key)? {
                 found if found == expected => Ok(()),
                 other => Err(other.to_string()),
             }

@@ -1,7 +1,7 @@
 //! Tests of hooks and timers across leader changes and quiescence, on in-process nodes with real
 //! logs and connections.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::sessions::{Entry as SessionEntry, SessionId, SessionReply};
@@ -12,9 +12,9 @@ use coracle::{
 };
 use coracle_engine::core::CoreCounters;
 
+use crate::machines::until;
+
 const SHARD: ShardId = ShardId(1);
-/// Timeout of every wait.
-const BOUND: Duration = Duration::from_secs(60);
 
 /// Stores every payload as a line. Its leader hook proposes "beat" at the interval `beat`.
 struct Journal {
@@ -64,18 +64,6 @@ fn start(dir: &std::path::Path, beat: Option<Duration>) -> LocalCluster {
 /// Blocks this thread until `answer` completes.
 fn wait<T: Send + 'static>(answer: impl Future<Output = T> + Send + 'static) -> T {
     coracle::wal::run(|_| answer).unwrap()
-}
-
-/// Polls `look` until it returns a value.
-fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let since = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(since.elapsed() < BOUND, "{what}: not within {BOUND:?}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// Proposes to the current leader.

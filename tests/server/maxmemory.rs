@@ -155,9 +155,7 @@ fn all_cores_share_one_limit() {
 
 #[test]
 fn a_leader_respects_the_smallest_replica_unless_it_is_down() {
-    let mut cluster = Cluster::prepare();
-    cluster.configure("--maxmemory 0");
-    cluster.start_all();
+    let mut cluster = Cluster::start_with("--maxmemory 0");
     let key = key_in_shard("k", 0);
     let leader =
         wait::until("a leader", SOON, || cluster.leader_of(&key, 1).ok_or_else(String::new));

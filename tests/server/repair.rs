@@ -18,9 +18,7 @@ const SETTINGS: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 
 
 /// Starts three nodes with sealed segments, snapshots, and further writes after the snapshots.
 fn filled() -> (Cluster, Ledger) {
-    let mut cluster = Cluster::prepare();
-    cluster.configure(SETTINGS);
-    cluster.start_all();
+    let cluster = Cluster::start_with(SETTINGS);
     let mut ledger = Ledger::new(16 << 10);
     ledger.write_rounds(&cluster, 16, 12);
     for id in 1..=NODES {

@@ -30,11 +30,13 @@ const MIB: u64 = 1 << 20;
 /// Value size in most tests.
 const VALUE_BYTES: usize = 64 << 10;
 
-fn start(settings: &str) -> Cluster {
-    let mut cluster = Cluster::prepare();
-    cluster.configure(settings);
-    cluster.start_all();
-    cluster
+/// Starts a cluster and writes `rounds` versions of `per_shard` keys in every shard.
+#[track_caller]
+fn filled(settings: &str, per_shard: u64, rounds: u64) -> (Cluster, Ledger) {
+    let cluster = Cluster::start_with(settings);
+    let mut ledger = Ledger::new(VALUE_BYTES);
+    ledger.write_rounds(&cluster, per_shard, rounds);
+    (cluster, ledger)
 }
 
 /// Waits until no replica of node `id` is recovering, so that all of them vote and count toward
@@ -77,7 +79,7 @@ fn replicas_become_equal(cluster: &Cluster) {
 #[test]
 fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
     const GROWTH_MAX: u64 = (16 + 8 + 112) * MIB;
-    let mut cluster = start(LONG_LOG);
+    let mut cluster = Cluster::start_with(LONG_LOG);
     let baseline: BTreeMap<u64, u64> =
         (1..=NODES).map(|id| (id, cluster.node(id).peak_rss_bytes())).collect();
     cluster.kill(3);
@@ -100,7 +102,7 @@ fn memory_stays_near_its_budget_while_a_follower_catches_up_from_the_log() {
 /// Writes twice the disk budget through each node's log.
 #[test]
 fn disk_stays_within_its_budget_over_many_overwrites() {
-    let mut cluster = start(SMALL);
+    let mut cluster = Cluster::start_with(SMALL);
     let mut ledger = Ledger::new(VALUE_BYTES);
     let mut most = 0;
     for _ in 0..12 {
@@ -122,9 +124,7 @@ fn disk_stays_within_its_budget_over_many_overwrites() {
 
 #[test]
 fn a_restart_from_snapshots_and_the_rest_of_the_log_keeps_all() {
-    let mut cluster = start(SMALL);
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 8, 3);
+    let (mut cluster, mut ledger) = filled(SMALL, 8, 3);
     for id in 1..=NODES {
         save(&cluster, id, &format!("saved-{id}"));
         assert_eq!(manifests(&cluster, id).len(), usize::from(SHARDS), "node {id}");
@@ -145,9 +145,7 @@ fn a_restart_from_snapshots_and_the_rest_of_the_log_keeps_all() {
 
 #[test]
 fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot() {
-    let mut cluster = start(SMALL);
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 8, 1);
+    let (mut cluster, mut ledger) = filled(SMALL, 8, 1);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
     // Exceed the log retention with 8 MiB per shard, then take snapshots.
@@ -170,9 +168,7 @@ fn a_follower_that_was_down_while_the_log_was_compacted_comes_back_by_a_snapshot
 
 /// Starts a cluster that keeps running while node 3 is down and has lost its data.
 fn without_the_data_of_node_3() -> (Cluster, Ledger) {
-    let mut cluster = start(SMALL);
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 8, 8);
+    let (mut cluster, ledger) = filled(SMALL, 8, 8);
     cluster.kill(3);
     cluster.wipe(3);
     writes_go_on(&cluster, "without-3");
@@ -202,9 +198,7 @@ fn a_node_that_lost_its_data_comes_back_and_counts() {
 #[test]
 fn a_node_that_is_killed_while_it_receives_snapshots_comes_back_all_the_same() {
     // Throttle transfers so that the kill happens partway through.
-    let mut cluster = start(&format!("{SMALL} --transfer-mib-per-s 4"));
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 16, 2);
+    let (mut cluster, ledger) = filled(&format!("{SMALL} --transfer-mib-per-s 4"), 16, 2);
     for id in [1, 2] {
         save(&cluster, id, &format!("saved-{id}"));
     }
@@ -242,9 +236,7 @@ fn harm(files: &BTreeMap<u16, Files>) -> Vec<String> {
 
 #[test]
 fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
-    let mut cluster = start(SMALL);
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 8, 12);
+    let (mut cluster, mut ledger) = filled(SMALL, 8, 12);
     for id in 1..=NODES {
         save(&cluster, id, &format!("saved-{id}"));
     }
@@ -281,7 +273,7 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
 /// A follower that was down needs the damaged entries, which exist only in the log.
 #[test]
 fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the_same() {
-    let mut cluster = start(LONG_LOG);
+    let mut cluster = Cluster::start_with(LONG_LOG);
     let mut ledger = Ledger::new(VALUE_BYTES);
     cluster.kill(3);
     writes_go_on(&cluster, "without-3");
@@ -311,9 +303,7 @@ fn a_damaged_sealed_segment_is_named_and_the_follower_gets_what_it_lacks_all_the
 #[test]
 fn a_segment_of_which_nothing_is_left_costs_a_node_its_data_and_the_cluster_nothing() {
     for at in [0, 1] {
-        let mut cluster = start(LONG_LOG);
-        let mut ledger = Ledger::new(VALUE_BYTES);
-        ledger.write_rounds(&cluster, 8, 8);
+        let (mut cluster, ledger) = filled(LONG_LOG, 8, 8);
         cluster.kill(3);
         let harmed = segments(&cluster, 3).remove(at);
         damage_all(&harmed, 4096);
@@ -359,9 +349,7 @@ fn a_snapshot_that_is_damaged_where_it_is_sent_from_is_replaced_by_another() {
 /// to start while the other nodes continue.
 #[test]
 fn a_damaged_sealed_segment_is_named_at_a_restart_and_nothing_is_lost() {
-    let mut cluster = start(LONG_LOG);
-    let mut ledger = Ledger::new(VALUE_BYTES);
-    ledger.write_rounds(&cluster, 8, 12);
+    let (mut cluster, mut ledger) = filled(LONG_LOG, 8, 12);
     cluster.kill(3);
     let first = segments(&cluster, 3).remove(0);
     for eighth in 1..8 {
@@ -398,7 +386,7 @@ fn a_budget_that_is_used_up_refuses_writes_serves_reads_and_loses_nothing() {
              --keep-log-s 1 --log-disk-mib {mib}"
         )
     };
-    let mut cluster = start(&small(BUDGET_MIB));
+    let mut cluster = Cluster::start_with(&small(BUDGET_MIB));
     let mut ledger = Ledger::new(LARGE_BYTES);
     let mut client = cluster.client();
     let most = BUDGET_MIB * MIB / LARGE_BYTES as u64;

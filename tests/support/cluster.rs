@@ -62,7 +62,13 @@ impl Cluster {
 
     /// Starts three nodes and waits until every slot is served.
     pub fn start() -> Self {
+        Self::start_with("")
+    }
+
+    /// As [`Cluster::start`], with extra arguments, separated by spaces.
+    pub fn start_with(settings: &str) -> Self {
         let mut cluster = Self::prepare();
+        cluster.configure(settings);
         cluster.start_all();
         cluster
     }
@@ -177,17 +183,22 @@ impl Cluster {
 
     /// Returns the value of `key` on the local replica of node `id`, which may be stale.
     pub fn replica_value(&self, id: u64, key: &str) -> Result<Option<String>, String> {
-        let run = || {
-            let mut connection = Connection::open(self.address(id), REPLY_TIMEOUT)?;
-            connection.command("READONLY")?;
-            connection.call(&[b"GET", key.as_bytes()])
-        };
-        match run().map_err(|error| error.to_string())? {
+        match read_replica(self.address(id), key)? {
             Reply::Nil => Ok(None),
             Reply::Bulk(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             other => Err(other.to_string()),
         }
     }
+}
+
+/// Reads `key` from the node at `address` over a `READONLY` connection.
+pub fn read_replica(address: SocketAddr, key: &str) -> Result<Reply, String> {
+    let run = || {
+        let mut connection = Connection::open(address, REPLY_TIMEOUT)?;
+        connection.command("READONLY")?;
+        connection.call(&[b"GET", key.as_bytes()])
+    };
+    run().map_err(|error| error.to_string())
 }
 
 /// Returns a key that starts with `stem` and maps to `shard`.

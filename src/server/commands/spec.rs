@@ -176,36 +176,23 @@ pub struct Spec {
     pub handler: Handler,
 }
 
-pub(super) struct Head {
-    name: &'static str,
-    arity: i8,
-    keys: (i8, i8, i8),
-    flags: &'static str,
-    categories: &'static str,
-}
+/// The documentation group, the flags and the ACL categories of a command.
+pub(super) type Class = (&'static str, &'static str, &'static str);
 
+/// Describes a command. By default, it takes constant time, and a read or write has one key, which
+/// is its first argument.
 pub(super) const fn spec(
     name: &'static str,
     arity: i8,
-    keys: (i8, i8, i8),
-    flags: &'static str,
-    categories: &'static str,
-) -> Head {
-    Head { name, arity, keys, flags, categories }
-}
-
-impl Head {
-    pub(super) const fn docs(
-        self,
-        group: &'static str,
-        since: &'static str,
-        complexity: &'static str,
-        summary: &'static str,
-        handler: Handler,
-    ) -> Spec {
-        let Self { name, arity, keys, flags, categories } = self;
-        Spec { name, arity, keys, flags, categories, group, since, complexity, summary, handler }
-    }
+    (group, flags, categories): Class,
+    handler: Handler,
+) -> Spec {
+    let keys = match handler {
+        Handler::Read(_) | Handler::Write(_) => (1, 1, 1),
+        _ => (0, 0, 0),
+    };
+    let (since, complexity, summary) = ("", "O(1)", "");
+    Spec { name, arity, keys, flags, categories, group, since, complexity, summary, handler }
 }
 
 fn arity_fits(arity: i8, count: usize) -> bool {
@@ -214,6 +201,18 @@ fn arity_fits(arity: i8, count: usize) -> bool {
 }
 
 impl Spec {
+    pub(super) const fn keys(self, first: i8, last: i8, step: i8) -> Self {
+        Self { keys: (first, last, step), ..self }
+    }
+
+    pub(super) const fn complexity(self, complexity: &'static str) -> Self {
+        Self { complexity, ..self }
+    }
+
+    pub(super) const fn docs(self, since: &'static str, summary: &'static str) -> Self {
+        Self { since, summary, ..self }
+    }
+
     /// Returns whether the command accepts `count` arguments, including its name.
     #[must_use]
     pub fn takes(&self, count: usize) -> bool {

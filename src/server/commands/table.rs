@@ -2,7 +2,8 @@
 
 use std::sync::LazyLock;
 
-use super::spec::{Handler, Spec, Sub, Subcommand, spec, sub};
+use super::spec::Handler::{Container, Once, Read, Write};
+use super::spec::{Class, Handler, Spec, Sub, Subcommand, spec, sub};
 use super::{Fan, Local, keys, strings};
 
 const ACL: &[Subcommand] = &[
@@ -96,565 +97,247 @@ const LATENCY: &[Subcommand] = &[
     sub("help", 2, Sub::LatencyHelp),
 ];
 
+// Classes that several commands share. `GROW` marks writes that may allocate memory.
+const CONNECTION: Class = ("connection", "loading stale fast", "@fast @connection");
+const CONNECTION_NO_AUTH: Class =
+    ("connection", "noscript loading stale fast no_auth allow_busy", "@fast @connection");
+const READ_MODE: Class = ("cluster", "loading stale fast", "@fast @connection");
+const TRANSACTION: Class =
+    ("transactions", "noscript loading stale fast allow_busy", "@fast @transaction");
+const FLUSH: Class = ("server", "write", "@keyspace @write @slow @dangerous");
+const STRING_READ_FAST: Class = ("string", "readonly fast", "@read @string @fast");
+const STRING_READ_SLOW: Class = ("string", "readonly", "@read @string @slow");
+const STRING_WRITE_FAST: Class = ("string", "write fast", "@write @string @fast");
+const STRING_GROW_FAST: Class = ("string", "write denyoom fast", "@write @string @fast");
+const STRING_GROW_SLOW: Class = ("string", "write denyoom", "@write @string @slow");
+const KEY_READ_FAST: Class = ("generic", "readonly fast", "@keyspace @read @fast");
+const KEY_READ_SLOW: Class = ("generic", "readonly", "@keyspace @read @slow");
+const KEY_WRITE_FAST: Class = ("generic", "write fast", "@keyspace @write @fast");
+const KEY_WRITE_SLOW: Class = ("generic", "write", "@keyspace @write @slow");
+
 /// The version of Coracle.
 const OWN: &str = env!("CARGO_PKG_VERSION");
 
 /// All commands, by group. Arity, key positions, flags and categories match Redis 7.0. `session`
 /// and `once` are specific to Coracle.
 static COMMANDS: &[Spec] = &[
-    spec("ping", -1, (0, 0, 0), "fast", "@fast @connection").docs(
-        "connection",
-        "1.0.0",
-        "O(1)",
-        "Answers PONG, or the given text",
-        Handler::Local(Local::Ping),
-    ),
-    spec("echo", 2, (0, 0, 0), "loading stale fast", "@fast @connection").docs(
-        "connection",
-        "1.0.0",
-        "O(1)",
-        "Answers the given text",
-        Handler::Local(Local::Echo),
-    ),
+    spec("ping", -1, ("connection", "fast", "@fast @connection"), Handler::Local(Local::Ping))
+        .docs("1.0.0", "Answers PONG, or the given text"),
+    spec("echo", 2, CONNECTION, Handler::Local(Local::Echo))
+        .docs("1.0.0", "Answers the given text"),
+    spec("hello", -1, CONNECTION_NO_AUTH, Handler::Local(Local::Hello))
+        .docs("6.0.0", "Chooses the protocol and describes the server"),
+    spec("select", 2, CONNECTION, Handler::Local(Local::Select))
+        .docs("1.0.0", "Chooses the database; there is only 0"),
+    spec("auth", -2, CONNECTION_NO_AUTH, Handler::Local(Local::Auth))
+        .complexity("O(N)")
+        .docs("1.0.0", "Logs in"),
+    spec("client", -2, ("connection", "", "@slow"), Container(CLIENT))
+        .docs("2.4.0", "About client connections"),
+    spec("quit", -1, CONNECTION_NO_AUTH, Handler::Local(Local::Quit))
+        .docs("1.0.0", "Closes the connection"),
+    spec("reset", 1, CONNECTION_NO_AUTH, Handler::Local(Local::Reset))
+        .docs("6.2.0", "Makes the connection like a new one"),
+    spec("command", -1, ("server", "loading stale", "@slow @connection"), Container(COMMAND))
+        .complexity("O(N)")
+        .docs("2.8.13", "About commands"),
+    spec("acl", -2, ("server", "", "@slow"), Container(ACL))
+        .complexity("O(N)")
+        .docs("6.0.0", "About users and their rights"),
+    spec("config", -2, ("server", "", "@slow"), Container(CONFIG)).docs("2.0.0", "About settings"),
+    spec("info", -1, ("server", "loading stale", "@slow @dangerous"), Handler::Fan(Fan::Info))
+        .docs("1.0.0", "Describes the server in numbers"),
     spec(
-        "hello",
-        -1,
-        (0, 0, 0),
-        "noscript loading stale fast no_auth allow_busy",
-        "@fast @connection",
-    )
-    .docs(
-        "connection",
-        "6.0.0",
-        "O(1)",
-        "Chooses the protocol and describes the server",
-        Handler::Local(Local::Hello),
-    ),
-    spec("select", 2, (0, 0, 0), "loading stale fast", "@fast @connection").docs(
-        "connection",
-        "1.0.0",
-        "O(1)",
-        "Chooses the database; there is only 0",
-        Handler::Local(Local::Select),
-    ),
-    spec(
-        "auth",
-        -2,
-        (0, 0, 0),
-        "noscript loading stale fast no_auth allow_busy",
-        "@fast @connection",
-    )
-    .docs(
-        "connection",
-        "1.0.0",
-        "O(N)",
-        "Logs in",
-        Handler::Local(Local::Auth),
-    ),
-    spec("client", -2, (0, 0, 0), "", "@slow").docs(
-        "connection",
-        "2.4.0",
-        "O(1)",
-        "About client connections",
-        Handler::Container(CLIENT),
-    ),
-    spec(
-        "quit",
-        -1,
-        (0, 0, 0),
-        "noscript loading stale fast no_auth allow_busy",
-        "@fast @connection",
-    )
-    .docs("connection", "1.0.0", "O(1)", "Closes the connection", Handler::Local(Local::Quit)),
-    spec(
-        "reset",
+        "dbsize",
         1,
-        (0, 0, 0),
-        "noscript loading stale fast no_auth allow_busy",
-        "@fast @connection",
-    )
-    .docs(
-        "connection",
-        "6.2.0",
-        "O(1)",
-        "Makes the connection like a new one",
-        Handler::Local(Local::Reset),
-    ),
-    spec("command", -1, (0, 0, 0), "loading stale", "@slow @connection").docs(
-        "server",
-        "2.8.13",
-        "O(N)",
-        "About commands",
-        Handler::Container(COMMAND),
-    ),
-    spec("acl", -2, (0, 0, 0), "", "@slow").docs("server", "6.0.0", "O(N)", "About users and their rights", Handler::Container(ACL)),
-    spec("config", -2, (0, 0, 0), "", "@slow").docs(
-        "server",
-        "2.0.0",
-        "O(1)",
-        "About settings",
-        Handler::Container(CONFIG),
-    ),
-    spec("info", -1, (0, 0, 0), "loading stale", "@slow @dangerous").docs(
-        "server",
-        "1.0.0",
-        "O(1)",
-        "Describes the server in numbers",
-        Handler::Fan(Fan::Info),
-    ),
-    spec("dbsize", 1, (0, 0, 0), "readonly fast", "@keyspace @read @fast").docs(
-        "server",
-        "1.0.0",
-        "O(1)",
-        "Counts the keys that this core leads",
+        ("server", "readonly fast", "@keyspace @read @fast"),
         Handler::Fan(Fan::DbSize),
-    ),
-    spec("time", 1, (0, 0, 0), "loading stale fast", "@fast").docs(
-        "server",
-        "2.6.0",
-        "O(1)",
-        "The server's wall clock",
-        Handler::Local(Local::Time),
-    ),
-    spec("bgsave", -1, (0, 0, 0), "admin noscript no_async_loading", "@admin @slow @dangerous")
-        .docs(
-            "server",
-            "1.0.0",
-            "O(1)",
-            "Begins snapshots of all shards of this core",
-            Handler::Local(Local::BgSave),
-        ),
-    spec("lastsave", 1, (0, 0, 0), "loading stale fast", "@admin @fast @dangerous").docs(
-        "server",
-        "1.0.0",
-        "O(1)",
-        "When the oldest of the newest snapshots of this core's shards was taken",
+    )
+    .docs("1.0.0", "Counts the keys that this core leads"),
+    spec("time", 1, ("server", "loading stale fast", "@fast"), Handler::Local(Local::Time))
+        .docs("2.6.0", "The server's wall clock"),
+    spec(
+        "bgsave",
+        -1,
+        ("server", "admin noscript no_async_loading", "@admin @slow @dangerous"),
+        Handler::Local(Local::BgSave),
+    )
+    .docs("1.0.0", "Begins snapshots of all shards of this core"),
+    spec(
+        "lastsave",
+        1,
+        ("server", "loading stale fast", "@admin @fast @dangerous"),
         Handler::Local(Local::LastSave),
-    ),
-    spec("flushall", -1, (0, 0, 0), "write", "@keyspace @write @slow @dangerous").docs(
-        "server",
-        "1.0.0",
-        "O(N)",
-        "Deletes all keys that this core leads",
-        Handler::Fan(Fan::Flush),
-    ),
-    spec("flushdb", -1, (0, 0, 0), "write", "@keyspace @write @slow @dangerous").docs(
-        "server",
-        "1.0.0",
-        "O(N)",
-        "Deletes all keys that this core leads",
-        Handler::Fan(Fan::Flush),
-    ),
-    spec("multi", 1, (0, 0, 0), "noscript loading stale fast allow_busy", "@fast @transaction")
-        .docs(
-            "transactions",
-            "1.2.0",
-            "O(1)",
-            "Begins a transaction: commands are queued until EXEC",
-            Handler::Local(Local::Multi),
-        ),
-    spec("exec", 1, (0, 0, 0), "noscript loading stale skip_slowlog", "@slow @transaction").docs(
-        "transactions",
-        "1.2.0",
-        "That of the commands",
-        "Does all queued commands at once, or none of them",
+    )
+    .docs("1.0.0", "When the oldest of the newest snapshots of this core's shards was taken"),
+    spec("flushall", -1, FLUSH, Handler::Fan(Fan::Flush))
+        .complexity("O(N)")
+        .docs("1.0.0", "Deletes all keys that this core leads"),
+    spec("flushdb", -1, FLUSH, Handler::Fan(Fan::Flush))
+        .complexity("O(N)")
+        .docs("1.0.0", "Deletes all keys that this core leads"),
+    spec("multi", 1, TRANSACTION, Handler::Local(Local::Multi))
+        .docs("1.2.0", "Begins a transaction: commands are queued until EXEC"),
+    spec(
+        "exec",
+        1,
+        ("transactions", "noscript loading stale skip_slowlog", "@slow @transaction"),
         Handler::Local(Local::Exec),
-    ),
-    spec("discard", 1, (0, 0, 0), "noscript loading stale fast allow_busy", "@fast @transaction")
+    )
+    .complexity("That of the commands")
+    .docs("1.2.0", "Does all queued commands at once, or none of them"),
+    spec("discard", 1, TRANSACTION, Handler::Local(Local::Discard))
+        .complexity("O(N)")
+        .docs("2.0.0", "Forgets the queued commands"),
+    spec("watch", -2, TRANSACTION, Handler::Fan(Fan::Watch))
+        .keys(1, -1, 1)
+        .complexity("O(N)")
         .docs(
-            "transactions",
-            "2.0.0",
-            "O(N)",
-            "Forgets the queued commands",
-            Handler::Local(Local::Discard),
-        ),
-    spec("watch", -2, (1, -1, 1), "noscript loading stale fast allow_busy", "@fast @transaction")
-        .docs(
-            "transactions",
             "2.2.0",
-            "O(N)",
             "Has the next transaction do nothing if one of the keys is written to before it",
-            Handler::Fan(Fan::Watch),
         ),
-    spec("unwatch", 1, (0, 0, 0), "noscript loading stale fast allow_busy", "@fast @transaction")
-        .docs(
-            "transactions",
-            "2.2.0",
-            "O(N)",
-            "Forgets the watched keys",
-            Handler::Local(Local::Unwatch),
-        ),
-    spec("asking", 1, (0, 0, 0), "fast", "@fast @connection").docs(
-        "cluster",
-        "3.0.0",
-        "O(1)",
-        "Accepted for clients that follow an ASK redirection; there is none here",
-        Handler::Local(Local::Asking),
-    ),
-    spec("role", 1, (0, 0, 0), "noscript loading stale fast", "@admin @fast @dangerous").docs(
-        "server",
-        "2.8.12",
-        "O(1)",
-        "Whether this core leads shards, and who has copies",
+    spec("unwatch", 1, TRANSACTION, Handler::Local(Local::Unwatch))
+        .complexity("O(N)")
+        .docs("2.2.0", "Forgets the watched keys"),
+    spec("asking", 1, ("cluster", "fast", "@fast @connection"), Handler::Local(Local::Asking))
+        .docs("3.0.0", "Accepted for clients that follow an ASK redirection; there is none here"),
+    spec(
+        "role",
+        1,
+        ("server", "noscript loading stale fast", "@admin @fast @dangerous"),
         Handler::Local(Local::Role),
-    ),
-    spec("wait", 3, (0, 0, 0), "noscript", "@slow @connection").docs(
-        "generic",
+    )
+    .docs("2.8.12", "Whether this core leads shards, and who has copies"),
+    spec("wait", 3, ("generic", "noscript", "@slow @connection"), Handler::Fan(Fan::Wait)).docs(
         "3.0.0",
-        "O(1)",
-        "How many other nodes have the connection's writes for sure: a majority has all that were answered",
-        Handler::Fan(Fan::Wait),
+        "How many other nodes have the connection's writes for sure: a majority has all that \
+             were answered",
     ),
-    spec("object", -2, (2, 2, 1), "", "@slow").docs(
-        "generic",
-        "2.2.3",
-        "O(1)",
-        "How a value is kept",
-        Handler::Container(OBJECT),
-    ),
-    spec("memory", -2, (2, 2, 1), "", "@slow").docs(
-        "server",
-        "4.0.0",
-        "O(1)",
-        "What a key takes in memory",
-        Handler::Container(MEMORY),
-    ),
-    spec("slowlog", -2, (0, 0, 0), "", "@slow").docs(
-        "server",
-        "2.2.12",
-        "O(1)",
-        "Commands that took long, the time until they were durable included",
-        Handler::Container(SLOWLOG),
-    ),
-    spec("latency", -2, (0, 0, 0), "", "@slow").docs(
-        "server",
+    spec("object", -2, ("generic", "", "@slow"), Container(OBJECT))
+        .keys(2, 2, 1)
+        .docs("2.2.3", "How a value is kept"),
+    spec("memory", -2, ("server", "", "@slow"), Container(MEMORY))
+        .keys(2, 2, 1)
+        .docs("4.0.0", "What a key takes in memory"),
+    spec("slowlog", -2, ("server", "", "@slow"), Container(SLOWLOG))
+        .docs("2.2.12", "Commands that took long, the time until they were durable included"),
+    spec("latency", -2, ("server", "", "@slow"), Container(LATENCY)).docs(
         "2.8.13",
-        "O(1)",
         "Events that held up the server; none are recorded, see SLOWLOG and INFO commandstats",
-        Handler::Container(LATENCY),
     ),
-    spec("readonly", 1, (0, 0, 0), "loading stale fast", "@fast @connection").docs(
-        "cluster",
-        "3.0.0",
-        "O(1)",
-        "Allows stale reads from replicas on this connection",
-        Handler::Local(Local::ReadOnly),
-    ),
-    spec("readwrite", 1, (0, 0, 0), "loading stale fast", "@fast @connection").docs(
-        "cluster",
-        "3.0.0",
-        "O(1)",
-        "Takes READONLY back",
-        Handler::Local(Local::ReadWrite),
-    ),
-    spec("cluster", -2, (0, 0, 0), "", "@slow").docs(
-        "cluster",
-        "3.0.0",
-        "O(1)",
-        "About the cluster",
-        Handler::Container(CLUSTER),
-    ),
-    spec("get", 2, (1, 1, 1), "readonly fast", "@read @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "The value of a key",
-        Handler::Read(strings::get),
-    ),
-    spec("set", -3, (1, 1, 1), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Sets a key, with conditions and expiry",
-        Handler::Write(strings::set),
-    ),
-    spec("setnx", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Sets a key that is absent",
-        Handler::Write(strings::setnx),
-    ),
-    spec("setex", 4, (1, 1, 1), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "2.0.0",
-        "O(1)",
-        "Sets a key that expires in seconds",
-        Handler::Write(strings::setex),
-    ),
-    spec("psetex", 4, (1, 1, 1), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "2.6.0",
-        "O(1)",
-        "Sets a key that expires in milliseconds",
-        Handler::Write(strings::psetex),
-    ),
-    spec("getset", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Sets a key and gives the old value",
-        Handler::Write(strings::getset),
-    ),
-    spec("getdel", 2, (1, 1, 1), "write fast", "@write @string @fast").docs(
-        "string",
-        "6.2.0",
-        "O(1)",
-        "Gives a value and deletes the key",
-        Handler::Write(strings::getdel),
-    ),
-    spec("getex", -2, (1, 1, 1), "write fast", "@write @string @fast").docs(
-        "string",
-        "6.2.0",
-        "O(1)",
-        "Gives a value and changes the expiry",
-        Handler::Write(strings::getex),
-    ),
-    spec("mget", -2, (1, -1, 1), "readonly fast", "@read @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(N)",
-        "The values of several keys",
-        Handler::Read(strings::mget),
-    ),
-    spec("mset", -3, (1, -1, 2), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "1.0.1",
-        "O(N)",
-        "Sets several keys",
-        Handler::Write(strings::mset),
-    ),
-    spec("msetnx", -3, (1, -1, 2), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "1.0.1",
-        "O(N)",
-        "Sets several keys if all are absent",
-        Handler::Write(strings::msetnx),
-    ),
-    spec("append", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "2.0.0",
-        "O(1)",
-        "Appends to a value",
-        Handler::Write(strings::append),
-    ),
-    spec("strlen", 2, (1, 1, 1), "readonly fast", "@read @string @fast").docs(
-        "string",
-        "2.2.0",
-        "O(1)",
-        "The length of a value",
-        Handler::Read(strings::strlen),
-    ),
-    spec("getrange", 4, (1, 1, 1), "readonly", "@read @string @slow").docs(
-        "string",
-        "2.4.0",
-        "O(N)",
-        "A part of a value",
-        Handler::Read(strings::getrange),
-    ),
-    spec("substr", 4, (1, 1, 1), "readonly", "@read @string @slow").docs(
-        "string",
-        "1.0.0",
-        "O(N)",
-        "A part of a value; use GETRANGE",
-        Handler::Read(strings::substr),
-    ),
-    spec("setrange", 4, (1, 1, 1), "write denyoom", "@write @string @slow").docs(
-        "string",
-        "2.2.0",
-        "O(1)",
-        "Overwrites a part of a value",
-        Handler::Write(strings::setrange),
-    ),
-    spec("incr", 2, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Adds one",
-        Handler::Write(strings::incr),
-    ),
-    spec("decr", 2, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Subtracts one",
-        Handler::Write(strings::decr),
-    ),
-    spec("incrby", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Adds an integer",
-        Handler::Write(strings::incrby),
-    ),
-    spec("decrby", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "1.0.0",
-        "O(1)",
-        "Subtracts an integer",
-        Handler::Write(strings::decrby),
-    ),
-    spec("incrbyfloat", 3, (1, 1, 1), "write denyoom fast", "@write @string @fast").docs(
-        "string",
-        "2.6.0",
-        "O(1)",
-        "Adds a floating-point number",
-        Handler::Write(strings::incrbyfloat),
-    ),
-    spec("del", -2, (1, -1, 1), "write", "@keyspace @write @slow").docs(
-        "generic",
-        "1.0.0",
-        "O(N)",
-        "Deletes keys",
-        Handler::Write(keys::del),
-    ),
-    spec("unlink", -2, (1, -1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "4.0.0",
-        "O(1)",
-        "Deletes keys",
-        Handler::Write(keys::unlink),
-    ),
-    spec("exists", -2, (1, -1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "1.0.0",
-        "O(N)",
-        "Counts which of the keys are there",
-        Handler::Read(keys::exists),
-    ),
-    spec("touch", -2, (1, -1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "3.2.1",
-        "O(N)",
-        "Counts which of the keys are there",
-        Handler::Read(keys::touch),
-    ),
-    spec("expire", -3, (1, 1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "Lets a key expire in seconds",
-        Handler::Write(keys::expire),
-    ),
-    spec("pexpire", -3, (1, 1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "2.6.0",
-        "O(1)",
-        "Lets a key expire in milliseconds",
-        Handler::Write(keys::pexpire),
-    ),
-    spec("expireat", -3, (1, 1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "1.2.0",
-        "O(1)",
-        "Lets a key expire at a time in seconds",
-        Handler::Write(keys::expireat),
-    ),
-    spec("pexpireat", -3, (1, 1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "2.6.0",
-        "O(1)",
-        "Lets a key expire at a time in milliseconds",
-        Handler::Write(keys::pexpireat),
-    ),
-    spec("ttl", 2, (1, 1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "Seconds until a key expires",
-        Handler::Read(keys::ttl),
-    ),
-    spec("pttl", 2, (1, 1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "2.6.0",
-        "O(1)",
-        "Milliseconds until a key expires",
-        Handler::Read(keys::pttl),
-    ),
-    spec("expiretime", 2, (1, 1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "7.0.0",
-        "O(1)",
-        "When a key expires, in seconds",
-        Handler::Read(keys::expiretime),
-    ),
-    spec("pexpiretime", 2, (1, 1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "7.0.0",
-        "O(1)",
-        "When a key expires, in milliseconds",
-        Handler::Read(keys::pexpiretime),
-    ),
-    spec("persist", 2, (1, 1, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "2.2.0",
-        "O(1)",
-        "Takes the expiry of a key away",
-        Handler::Write(keys::persist),
-    ),
-    spec("type", 2, (1, 1, 1), "readonly fast", "@keyspace @read @fast").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "The type of a key",
-        Handler::Read(keys::kind),
-    ),
-    spec("keys", 2, (0, 0, 0), "readonly", "@keyspace @read @slow @dangerous").docs(
-        "generic",
-        "1.0.0",
-        "O(N)",
-        "All keys that match a pattern and that this core leads",
+    spec("readonly", 1, READ_MODE, Handler::Local(Local::ReadOnly))
+        .docs("3.0.0", "Allows stale reads from replicas on this connection"),
+    spec("readwrite", 1, READ_MODE, Handler::Local(Local::ReadWrite))
+        .docs("3.0.0", "Takes READONLY back"),
+    spec("cluster", -2, ("cluster", "", "@slow"), Container(CLUSTER))
+        .docs("3.0.0", "About the cluster"),
+    spec("get", 2, STRING_READ_FAST, Read(strings::get)).docs("1.0.0", "The value of a key"),
+    spec("set", -3, STRING_GROW_SLOW, Write(strings::set))
+        .docs("1.0.0", "Sets a key, with conditions and expiry"),
+    spec("setnx", 3, STRING_GROW_FAST, Write(strings::setnx))
+        .docs("1.0.0", "Sets a key that is absent"),
+    spec("setex", 4, STRING_GROW_SLOW, Write(strings::setex))
+        .docs("2.0.0", "Sets a key that expires in seconds"),
+    spec("psetex", 4, STRING_GROW_SLOW, Write(strings::psetex))
+        .docs("2.6.0", "Sets a key that expires in milliseconds"),
+    spec("getset", 3, STRING_GROW_FAST, Write(strings::getset))
+        .docs("1.0.0", "Sets a key and gives the old value"),
+    spec("getdel", 2, STRING_WRITE_FAST, Write(strings::getdel))
+        .docs("6.2.0", "Gives a value and deletes the key"),
+    spec("getex", -2, STRING_WRITE_FAST, Write(strings::getex))
+        .docs("6.2.0", "Gives a value and changes the expiry"),
+    spec("mget", -2, STRING_READ_FAST, Read(strings::mget))
+        .keys(1, -1, 1)
+        .complexity("O(N)")
+        .docs("1.0.0", "The values of several keys"),
+    spec("mset", -3, STRING_GROW_SLOW, Write(strings::mset))
+        .keys(1, -1, 2)
+        .complexity("O(N)")
+        .docs("1.0.1", "Sets several keys"),
+    spec("msetnx", -3, STRING_GROW_SLOW, Write(strings::msetnx))
+        .keys(1, -1, 2)
+        .complexity("O(N)")
+        .docs("1.0.1", "Sets several keys if all are absent"),
+    spec("append", 3, STRING_GROW_FAST, Write(strings::append)).docs("2.0.0", "Appends to a value"),
+    spec("strlen", 2, STRING_READ_FAST, Read(strings::strlen))
+        .docs("2.2.0", "The length of a value"),
+    spec("getrange", 4, STRING_READ_SLOW, Read(strings::getrange))
+        .complexity("O(N)")
+        .docs("2.4.0", "A part of a value"),
+    spec("substr", 4, STRING_READ_SLOW, Read(strings::substr))
+        .complexity("O(N)")
+        .docs("1.0.0", "A part of a value; use GETRANGE"),
+    spec("setrange", 4, STRING_GROW_SLOW, Write(strings::setrange))
+        .docs("2.2.0", "Overwrites a part of a value"),
+    spec("incr", 2, STRING_GROW_FAST, Write(strings::incr)).docs("1.0.0", "Adds one"),
+    spec("decr", 2, STRING_GROW_FAST, Write(strings::decr)).docs("1.0.0", "Subtracts one"),
+    spec("incrby", 3, STRING_GROW_FAST, Write(strings::incrby)).docs("1.0.0", "Adds an integer"),
+    spec("decrby", 3, STRING_GROW_FAST, Write(strings::decrby))
+        .docs("1.0.0", "Subtracts an integer"),
+    spec("incrbyfloat", 3, STRING_GROW_FAST, Write(strings::incrbyfloat))
+        .docs("2.6.0", "Adds a floating-point number"),
+    spec("del", -2, KEY_WRITE_SLOW, Write(keys::del))
+        .keys(1, -1, 1)
+        .complexity("O(N)")
+        .docs("1.0.0", "Deletes keys"),
+    spec("unlink", -2, KEY_WRITE_FAST, Write(keys::unlink))
+        .keys(1, -1, 1)
+        .docs("4.0.0", "Deletes keys"),
+    spec("exists", -2, KEY_READ_FAST, Read(keys::exists))
+        .keys(1, -1, 1)
+        .complexity("O(N)")
+        .docs("1.0.0", "Counts which of the keys are there"),
+    spec("touch", -2, KEY_READ_FAST, Read(keys::touch))
+        .keys(1, -1, 1)
+        .complexity("O(N)")
+        .docs("3.2.1", "Counts which of the keys are there"),
+    spec("expire", -3, KEY_WRITE_FAST, Write(keys::expire))
+        .docs("1.0.0", "Lets a key expire in seconds"),
+    spec("pexpire", -3, KEY_WRITE_FAST, Write(keys::pexpire))
+        .docs("2.6.0", "Lets a key expire in milliseconds"),
+    spec("expireat", -3, KEY_WRITE_FAST, Write(keys::expireat))
+        .docs("1.2.0", "Lets a key expire at a time in seconds"),
+    spec("pexpireat", -3, KEY_WRITE_FAST, Write(keys::pexpireat))
+        .docs("2.6.0", "Lets a key expire at a time in milliseconds"),
+    spec("ttl", 2, KEY_READ_FAST, Read(keys::ttl)).docs("1.0.0", "Seconds until a key expires"),
+    spec("pttl", 2, KEY_READ_FAST, Read(keys::pttl))
+        .docs("2.6.0", "Milliseconds until a key expires"),
+    spec("expiretime", 2, KEY_READ_FAST, Read(keys::expiretime))
+        .docs("7.0.0", "When a key expires, in seconds"),
+    spec("pexpiretime", 2, KEY_READ_FAST, Read(keys::pexpiretime))
+        .docs("7.0.0", "When a key expires, in milliseconds"),
+    spec("persist", 2, KEY_WRITE_FAST, Write(keys::persist))
+        .docs("2.2.0", "Takes the expiry of a key away"),
+    spec("type", 2, KEY_READ_FAST, Read(keys::kind)).docs("1.0.0", "The type of a key"),
+    spec(
+        "keys",
+        2,
+        ("generic", "readonly", "@keyspace @read @slow @dangerous"),
         Handler::Fan(Fan::Keys),
-    ),
-    spec("scan", -2, (0, 0, 0), "readonly", "@keyspace @read @slow").docs(
-        "generic",
-        "2.8.0",
-        "O(1)",
-        "Some of the keys that this core leads, step by step",
-        Handler::Fan(Fan::Scan),
-    ),
-    spec("randomkey", 1, (0, 0, 0), "readonly", "@keyspace @read @slow").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "Some key that this core leads",
-        Handler::Fan(Fan::RandomKey),
-    ),
-    spec("rename", 3, (1, 2, 1), "write", "@keyspace @write @slow").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "Renames a key",
-        Handler::Write(keys::rename),
-    ),
-    spec("renamenx", 3, (1, 2, 1), "write fast", "@keyspace @write @fast").docs(
-        "generic",
-        "1.0.0",
-        "O(1)",
-        "Renames a key to an absent name",
-        Handler::Write(keys::renamenx),
-    ),
-    spec("copy", -3, (1, 2, 1), "write denyoom", "@keyspace @write @slow").docs(
-        "generic",
-        "6.2.0",
-        "O(N)",
-        "Copies a key",
-        Handler::Write(keys::copy),
-    ),
-    spec("session", -2, (2, 2, 1), "write", "@write @slow").docs(
-        "generic",
-        OWN,
-        "O(1)",
-        "Opens, keeps and closes client sessions in the shard of a key, for ONCE",
-        Handler::Container(SESSION),
-    ),
-    spec("once", -6, (5, 5, 1), "write denyoom movablekeys", "@write @slow").docs(
-        "generic",
-        OWN,
-        "That of the command",
-        "Does a write of a session once, however often it is sent",
-        Handler::Once,
-    ),
+    )
+    .complexity("O(N)")
+    .docs("1.0.0", "All keys that match a pattern and that this core leads"),
+    spec("scan", -2, KEY_READ_SLOW, Handler::Fan(Fan::Scan))
+        .docs("2.8.0", "Some of the keys that this core leads, step by step"),
+    spec("randomkey", 1, KEY_READ_SLOW, Handler::Fan(Fan::RandomKey))
+        .docs("1.0.0", "Some key that this core leads"),
+    spec("rename", 3, KEY_WRITE_SLOW, Write(keys::rename))
+        .keys(1, 2, 1)
+        .docs("1.0.0", "Renames a key"),
+    spec("renamenx", 3, KEY_WRITE_FAST, Write(keys::renamenx))
+        .keys(1, 2, 1)
+        .docs("1.0.0", "Renames a key to an absent name"),
+    spec("copy", -3, ("generic", "write denyoom", "@keyspace @write @slow"), Write(keys::copy))
+        .keys(1, 2, 1)
+        .complexity("O(N)")
+        .docs("6.2.0", "Copies a key"),
+    spec("session", -2, ("generic", "write", "@write @slow"), Container(SESSION))
+        .keys(2, 2, 1)
+        .docs(OWN, "Opens, keeps and closes client sessions in the shard of a key, for ONCE"),
+    spec("once", -6, ("generic", "write denyoom movablekeys", "@write @slow"), Once)
+        .keys(5, 5, 1)
+        .complexity("That of the command")
+        .docs(OWN, "Does a write of a session once, however often it is sent"),
 ];
 
 /// Maximum length of a command name.

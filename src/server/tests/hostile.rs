@@ -204,8 +204,7 @@ fn stopping_answers_what_was_taken_in() {
 
 #[test]
 fn stopping_does_not_wait_for_ever() {
-    let mut world = World::new(view(1, 1));
-    let stuck = world.connect();
+    let (mut world, stuck) = World::with_client(view(1, 1));
     world.holds = true;
     stuck.send(&command("SET k v"));
     world.run();
