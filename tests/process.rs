@@ -83,7 +83,7 @@ fn wait(child: libc::pid_t) -> i32 {
     status
 }
 
-/// Keeps other tests from running, and from holding a lock of the standard library during a fork.
+/// Serializes the tests, so that no other test holds a standard library lock during a fork.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -133,7 +133,7 @@ fn inherited_objects_fail_and_a_child_starts_its_own() {
         let mut events = handle.subscribe().unwrap();
         let (mut held, mut remote) = (handle.propose(SHARD, "hold"), client.propose(SHARD, "hold"));
         let mut status = Box::pin(handle.status());
-        // The core answers until it applies the held entry.
+        // Wait until the entry `hold` blocks the core, which then stops answering status requests.
         while status.as_mut().now_or_never().is_some() || !IS_HELD.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(1));
             status = Box::pin(handle.status());
@@ -218,7 +218,7 @@ fn process_wide_settings_change_only_on_request() {
         for (resource, soft) in lowered {
             setrlimit(resource, Rlimit { current: Some(soft), ..getrlimit(resource) }).unwrap();
         }
-        // The limit is too low for glommio, so this core also runs on a plain thread.
+        // The locked memory limit is too low for glommio, so the core falls back to a plain thread.
         start(&config(dir), 0).0.stop();
         for (resource, soft) in lowered {
             assert_eq!(getrlimit(resource).current, Some(soft));

@@ -26,7 +26,8 @@ pub(super) struct RequestInfo {
     pub(super) since: Duration,
     /// Whether the client has suppressed the reply.
     pub(super) is_silent: bool,
-    /// Whether the reply goes back to the reading half, which completes it.
+    /// Whether the reply is handed to the connection's reading half instead of being sent. `EXEC`
+    /// uses this to add the replies of locally answered commands.
     pub(super) is_held: bool,
 }
 
@@ -38,9 +39,9 @@ pub(super) type Proposal = InFlight<CorePending<Committed, ProposeError>>;
 
 /// A reply that has not been written yet, or the request that will produce it.
 pub(super) enum Reply {
-    /// The reply is known.
+    /// A reply that the server produced without a shard.
     Ready(Bytes),
-    /// The shard has replied already.
+    /// A reply that the shard returned immediately.
     Answered(Bytes),
     /// A query is in flight.
     Read(Query),
@@ -71,7 +72,7 @@ pub(super) struct InFlight<P> {
     pub(super) shard: ShardId,
     pub(super) slot: u16,
     pub(super) stale: bool,
-    /// The [round](Lanes::round) in which `pending` was sent.
+    /// The retry [round](Lanes::round) in which `pending` was sent.
     pub(super) round: u32,
     /// Whether the request may give a key a new deadline.
     pub(super) sets_expiry: bool,
@@ -80,23 +81,23 @@ pub(super) struct InFlight<P> {
     /// Payload size. A `u32` keeps queued replies small: they are moved often, and larger ones
     /// would need `memcpy` calls.
     pub(super) bytes: u32,
-    /// Upper bound on the reply size. A query returns only the length of a longer reply.
+    /// Upper bound on the reply size. If the reply is longer, a query returns only its length.
     pub(super) reply_bytes_max: usize,
 }
 
 /// The replies that a client has suppressed with `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mute {
-    /// None.
+    /// No reply is suppressed.
     #[default]
     No,
-    /// The next one.
+    /// The next reply is suppressed.
     Next,
-    /// All.
+    /// All replies are suppressed.
     All,
 }
 
-/// Connection state shared by the two halves of its task and by housekeeping.
+/// Connection state shared by the connection's reading and writing halves, and by housekeeping.
 #[derive(Default)]
 pub(super) struct Client {
     pub(super) id: u64,
@@ -139,11 +140,11 @@ pub(super) struct Client {
     pub(super) lingering_since: Cell<Option<Duration>>,
     /// Start time of the write in progress.
     pub(super) writing_since: Cell<Option<Duration>>,
-    /// The reading half is being polled.
+    /// Whether the connection's reading half is being polled.
     pub(super) is_reading: Cell<bool>,
-    /// Wakes the reading half while it reads.
+    /// Wakes the connection's reading half while it waits for input.
     pub(super) reader: Signal,
-    /// Wakes the reading half while it waits for replies.
+    /// Wakes the connection's reading half while it waits for pending replies to be sent.
     pub(super) room: Signal,
     pub(super) writer: Signal,
 }

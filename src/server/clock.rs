@@ -13,7 +13,7 @@ use coracle_engine::ShardId;
 
 use super::limits::{CLOCK_JUMP_MIN_MS, LOG_TIME_AHEAD_MIN_MS};
 
-/// A log time that is ahead of this node's clock.
+/// A shard's log time (the largest timestamp in its log) that is ahead of this node's clock.
 #[derive(Clone, Copy, Debug)]
 struct Ahead {
     log_time_ms: u64,
@@ -33,7 +33,7 @@ pub(super) struct Clocks {
     ahead: RefCell<HashMap<ShardId, Ahead>>,
     /// Whether `ahead` has any entries. It is usually empty, and this flag avoids the lookup.
     any: Cell<bool>,
-    /// Wall clock and monotonic clock at the last comparison.
+    /// Wall clock and monotonic clock at the last check for a clock jump.
     compared: Cell<Option<(u64, Duration)>>,
 }
 

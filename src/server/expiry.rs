@@ -26,8 +26,9 @@ struct Known {
 }
 
 impl ExpiryPlan {
-    /// Schedules a new query because a command may have set a deadline. Call this once the command
-    /// is applied. If its connection has closed by then, the periodic refresh finds the deadline.
+    /// Schedules a query for the shard's next deadline, because a command may have set one. Call
+    /// this once the command is applied. If the command's connection has closed by then, the
+    /// periodic refresh finds the deadline.
     pub(super) fn note_write(&self, shard: ShardId) {
         self.known.borrow_mut().remove(&shard);
     }
@@ -38,7 +39,7 @@ impl ExpiryPlan {
         self.known.borrow_mut().insert(shard, Known { term, next_ms: None, asked_ms });
     }
 
-    /// Records the answer to the query, unless a write has invalidated it.
+    /// Records the shard's next deadline, unless a concurrent write has invalidated the query.
     pub(super) fn end_query(&self, shard: ShardId, next_ms: Option<u64>) {
         if let Some(known) = self.known.borrow_mut().get_mut(&shard) {
             known.next_ms = next_ms;

@@ -25,7 +25,7 @@ pub(super) async fn run<E: Env>(server: Rc<Shared<E>>) {
         server.leaderships.note(&server.core.view(), server.env.now());
         remove_expired(&server).await;
     }
-    // Draining continues, and its own deadline closes slow and lingering clients.
+    // The server is shutting down. The drain timeout now closes slow and lingering clients.
 }
 
 /// Warns about wall clock jumps. Only core 0 checks, because all cores share the clock.

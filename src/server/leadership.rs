@@ -21,8 +21,8 @@ struct Known {
     term: Term,
     /// When the latest leader change was first observed.
     changed: Option<Duration>,
-    /// Time and number of the first change in the current run of changes. All replicas have covered
-    /// the shard since then.
+    /// Time and sequence number of the first of the recent leader changes. Since then, every
+    /// replica has included the shard in its scans.
     covered: Option<(Duration, u64)>,
     /// When a request first found the shard without a leader.
     missed: Option<Duration>,
@@ -66,14 +66,14 @@ impl Leaderships {
         }
     }
 
-    /// Returns the number of the latest change.
+    /// Returns the sequence number of the latest leader change.
     pub(super) fn changes(&self) -> u64 {
         self.changes.get()
     }
 
-    /// Returns the shards that all replicas cover, sorted by the number of the change that started
-    /// the coverage. `wanted` filters by that change's time and number. Later changes do not matter
-    /// to a scan, which reads the same replica before and after them.
+    /// Returns the shards that every replica scans because of a leader change, sorted by the
+    /// sequence number of the first such change. `wanted` filters by that change's time and number.
+    /// Later changes do not matter to a scan, which reads the same replica before and after them.
     pub(super) fn covered(&self, wanted: impl Fn(Duration, u64) -> bool) -> Vec<(u64, ShardId)> {
         let shards = self.shards.borrow();
         let changes = shards.iter().zip(0..).filter_map(|(known, shard)| {

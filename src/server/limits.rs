@@ -49,8 +49,8 @@ pub const READ_REFUSED_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum number of commands per connection whose replies have not been written yet.
 pub const PIPELINE_MAX: usize = 1024;
 
-/// Number of reply slots whose queries are retried together after an earlier read was retried. Each
-/// further retry wastes that work.
+/// Number of queued replies that are searched for queries to resend together with a retried read.
+/// It is small because the resent queries are wasted if another retry follows.
 pub(super) const REPEATED_AT_ONCE_MAX: usize = 32;
 
 /// Maximum reply size that a pipelined query builds immediately. For a longer reply, the query
@@ -165,8 +165,8 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(250);
 /// smaller.
 pub const CLOCK_JUMP_MIN_MS: u64 = 1000;
 
-/// Log time that is ahead of the leader's clock by at most this much is ignored: it is either the
-/// leader's own or too small to notice.
+/// Log timestamps may be this far ahead of the leader's clock before the leader compensates. A
+/// smaller difference comes from the leader's own entries, or is too small to notice.
 pub const LOG_TIME_AHEAD_MIN_MS: u64 = 100;
 
 /// A client is disconnected once a write to it has stalled for this long.
@@ -218,7 +218,8 @@ pub const PATTERN_BYTES_MAX: usize = 1024;
 /// has fewer commands or settings than this.
 pub const NAMES_MAX: usize = 512;
 
-/// Maximum total size of those names.
+/// Maximum total size of the names or patterns in one `COMMAND INFO`, `COMMAND DOCS` or `CONFIG
+/// GET`.
 pub const NAMES_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum number of shards that a fan-out command queries concurrently, each for a short reply.
@@ -228,8 +229,8 @@ pub const SHARDS_ASKED_MAX: usize = 256;
 /// may have more.
 pub const KEYS_AT_ONCE_MAX: i64 = 20_000;
 
-/// Pause between such groups of shards, because another client's write needs several turns of the
-/// core.
+/// Pause between the groups of shards that `KEYS` queries. It lets other clients' writes complete,
+/// which takes several iterations of the core's event loop.
 pub const LONG_ANSWER_PAUSE: Duration = Duration::from_millis(2);
 
 /// Bytes copied into a combined reply before yielding to other tasks.
@@ -238,8 +239,8 @@ pub const COPIED_AT_ONCE_MAX: usize = 1 << 20;
 /// Maximum number of shards that one `SCAN` step visits when they have few keys.
 pub const SCAN_SHARDS_MAX: usize = 16;
 
-/// How long after a leader change `SCAN` covers a shard on all of its replicas. A cluster-wide scan
-/// that takes longer may have to restart.
+/// How long after a leader change every replica of a shard includes that shard in `SCAN`. A
+/// cluster-wide scan that takes longer may have to restart.
 pub const SCAN_MOVED_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum number of times that a read advances the log time before it fails. Once is enough unless
@@ -261,16 +262,17 @@ pub const CLIENT_NAME_BYTES_MAX: usize = 1024;
 /// limit is what ends a chunk.
 pub const SNAPSHOT_ITEMS_PER_CHUNK_MAX: usize = 2048;
 
-/// A snapshot writes its saved records out of order once they exceed the state size divided by this
-/// number, which is half of the hard limit.
+/// A snapshot writes its copy-on-write records out of order once they exceed the state size divided
+/// by this number. That threshold is half of the hard limit.
 pub const SNAPSHOT_ASIDE_SOFT_PARTS: u64 = 20;
 
-/// Writes wait for a snapshot once its saved records exceed the state size divided by this number.
+/// Writes wait for a snapshot once its copy-on-write records exceed the state size divided by this
+/// number.
 pub const SNAPSHOT_ASIDE_HARD_PARTS: u64 = 10;
 
-/// Minimum size that a snapshot's saved records may reach before they are written out of order.
-/// Writes wait at twice this size. This leaves room for a few maximum-size values, however small
-/// the state.
+/// Minimum size that a snapshot's copy-on-write records may reach before they are written out of
+/// order. Writes wait at twice this size. This leaves room for a few maximum-size values, however
+/// small the state.
 pub const SNAPSHOT_ASIDE_BYTES_MIN: usize = 4 << 20;
 
 const _: () = assert!(SCAN_SHARDS_MAX * (SCAN_BYTES_MAX + 2 * BULK_BYTES_MAX) <= REPLY_BYTES_MAX);

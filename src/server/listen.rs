@@ -130,8 +130,8 @@ impl<E: Env> Server<E> {
             match accepted {
                 Ok((reader, writer, address)) => accept(&shared, reader, writer, address),
                 Err(error) => {
-                    // For example, no file descriptors are left. A disconnecting client will free
-                    // one.
+                    // Accepting fails, for example, when no file descriptors are left. Retry,
+                    // because a disconnecting client will free one.
                     warn!(%error, "cannot accept a client, retrying");
                     shared.env.sleep(ACCEPT_RETRY).await;
                 }
@@ -194,7 +194,7 @@ async fn drain<E: Env>(shared: &Rc<Shared<E>>) {
         let left = shared.clients.borrow().len();
         warn!(left, "closing clients that did not read their last replies in time");
     }
-    // This also ends tasks that are waiting for an answer that will never come.
+    // Killing the remaining clients also ends tasks that wait for an answer that will never come.
     let left: Vec<_> = shared.clients.borrow().values().cloned().collect();
     left.iter().for_each(|client| client.kill());
 }

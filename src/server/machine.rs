@@ -25,8 +25,8 @@ use super::limits::PAYLOADS_PER_CORE_BYTES_MAX;
 pub(super) const COUNTS: &[u8] = &[0xe0];
 
 thread_local! {
-    /// Memory growth of this core's latest long payloads, by ID. A single part does not show
-    /// whether the payload adds or deletes data.
+    /// Memory growth of this core's latest multi-part payloads, by ID. It is recorded in advance
+    /// because a single part does not show whether the payload adds or deletes data.
     static LONG_GROWTH: RefCell<BTreeMap<u64, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -72,7 +72,8 @@ impl StateMachine for KvSessions {
     }
 
     fn apply_unanswered(&mut self, entry: Apply<'_>, scratch: &mut BytesMut) {
-        // Sessions store the replies to their requests, so every replica has to build those.
+        // Skip replies only outside sessions. Sessions cache their replies, so every replica must
+        // build them.
         if op::is_plain(entry.payload) {
             self.0.machine().machine().machine().set_replies(Replies::Dropped);
         }

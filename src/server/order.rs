@@ -43,12 +43,12 @@ pub(super) struct Lane {
     pub(super) round: u32,
 }
 
-/// The lanes of one connection. Empty lanes are not stored.
+/// The unfinished requests of one connection, with one lane per shard. Empty lanes are not stored.
 #[derive(Debug, Default)]
 pub(super) struct Lanes(RefCell<Vec<Lane>>);
 
 impl Lanes {
-    /// Returns the lane to `shard`, or `None` if it is empty.
+    /// Returns the unfinished requests to `shard`, or `None` if there are none.
     pub(super) fn get(&self, shard: ShardId) -> Option<Lane> {
         self.0.borrow().iter().find(|lane| lane.shard == shard).copied()
     }
@@ -58,7 +58,7 @@ impl Lanes {
         self.get(shard).is_none_or(|lane| lane.path == path && lane.round == 0)
     }
 
-    /// Returns the current round of the lane to `shard`. Requests are first sent in round 0.
+    /// Returns the current retry round for `shard`. Requests are first sent in round 0.
     pub(super) fn round(&self, shard: ShardId) -> u32 {
         self.get(shard).map_or(0, |lane| lane.round)
     }

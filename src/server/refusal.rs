@@ -10,11 +10,12 @@ use super::resp::{Protocol, ProtocolError, Writer};
 use super::settings::Settings;
 
 const SLOT_DOWN: &str = "CLUSTERDOWN Hash slot not served";
-/// The cause is only logged, because a panic message may contain stored data.
+/// The error for a halted replica. It omits the cause, because a panic message may contain stored
+/// data.
 const STOPPED: &str = "CLUSTERDOWN The replica of this slot has stopped, see the log of the node";
 const REJECTED: &str = "ERR internal error: the command failed, see the log of the node";
-/// This error makes clients ask another node. An empty slot list would suggest that no slot is
-/// served.
+/// The error sent while the leaders are still unknown, which makes clients ask another node. An
+/// empty slot list would suggest that no slot is served.
 pub(super) const FINDING_LEADERS: &str =
     "CLUSTERDOWN The node has just started and does not know yet who serves the slots";
 const STOPPING: &str = "CLUSTERDOWN The node is shutting down";
@@ -108,8 +109,8 @@ pub(super) fn of_logged_read(view: &ClusterView, slot: u16, why: &ProposeError) 
 /// Returns the error reply for a failed query.
 pub(super) fn of_query(view: &ClusterView, slot: u16, why: &QueryError) -> Bytes {
     match why {
-        // Redirect to the leader in both cases: no other replica is more likely to prove that its
-        // state is recent.
+        // Redirect to the leader in both cases, because it is the replica most likely to have a
+        // recent state.
         QueryError::NotLeader { shard, leader } | QueryError::TooStale { shard, leader } => {
             not_leader(view, slot, *shard, *leader)
         }

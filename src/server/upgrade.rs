@@ -37,7 +37,7 @@ pub(super) fn encode_transaction(
 ) -> Result<Bytes, CommandError> {
     match require(view, ATOMIC_TRANSACTIONS_SINCE) {
         Ok(()) => Ok(encoder.exec_atomic(fence, steps)),
-        // Stored values may be longer than the limit, if it was lowered.
+        // Stored values may exceed `value_bytes_max` if that limit was lowered.
         Err(_) if fits_legacy(steps, value_bytes_max.max(longest_value())) => {
             new_entries_allowed(view).map(|()| encoder.exec(fence, steps))
         }

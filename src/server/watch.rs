@@ -46,7 +46,8 @@ pub(super) struct Watch {
     pub(super) slot: u16,
     /// When each key was first watched.
     keys: HashMap<Bytes, Stamp>,
-    /// When an existing key was first watched. `FLUSHALL` does not affect absent keys.
+    /// When the connection first watched a key that existed. `FLUSHALL` aborts the transaction only
+    /// if there is such a key.
     present_since: Option<Stamp>,
     pub(super) fence: Fence,
 }

@@ -93,8 +93,8 @@ fn the_memory_limit_refuses_a_whole_batch() {
 
 #[test]
 fn overload_refuses_whole_batches() {
-    /// Keeps the first byte of each command. An empty one blocks the core from one meeting at the
-    /// barrier to the next.
+    /// Records the first byte of each command. An empty command blocks the core until the test has
+    /// waited on the barrier twice.
     struct Gate(Arc<Barrier>, Vec<u8>);
 
     impl StateMachine for Gate {
@@ -118,8 +118,8 @@ fn overload_refuses_whole_batches() {
     read(&node);
     let blocking = node.handle().propose(SHARD, "");
     barrier.wait();
-    // These reach the shard in one turn. Its limit of 64 MiB of uncommitted entries falls inside
-    // the 17th batch.
+    // The core is blocked, so all batches reach the shard together. The 17th batch crosses the
+    // shard's limit of 64 MiB of uncommitted entries.
     let batch = |number| std::iter::repeat_n(vec![number; 1_000_000], 4).collect();
     let pending: Vec<_> = (0..18).map(|it| node.handle().propose_batch(SHARD, batch(it))).collect();
     barrier.wait();

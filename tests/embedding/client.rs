@@ -200,7 +200,8 @@ fn scripted_as(
     (impatient(&address.to_string()), payloads)
 }
 
-/// Starts the node of [`scripted_as`]. It takes ordered entries if it `is_upgraded`.
+/// Starts the fake node for [`scripted_as`]. If `is_upgraded` is set, the node reports that it
+/// supports ordered entries.
 fn scripted_node(
     mut script: impl Iterator<Item = Option<Response>> + Send + 'static,
     identity: fn(usize) -> ClusterIdentity,
@@ -269,7 +270,7 @@ fn opened() -> Option<Response> {
     Some(Response::Committed(Term(1), LogIndex(1), opened.freeze()))
 }
 
-/// A client accepts a new identity as long as its current one is provisional.
+/// A client accepts a new cluster identity as long as the one that it knows is provisional.
 #[test]
 fn sessions_are_not_carried_over_to_a_cluster_with_a_new_identity() {
     let (client, payloads) =
@@ -303,8 +304,8 @@ fn applied() -> Option<Response> {
     session_reply(SessionReply::Applied(Bytes::new()))
 }
 
-/// Makes three calls of `propose_once`, of which `script` permanently refuses the second. Returns
-/// the number of each request that was sent, and the oldest unfinished number that it carried.
+/// Calls `propose_once` three times, and `script` permanently refuses the second call. For each
+/// request sent, returns its number and the number of the oldest unfinished request at that time.
 fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     let (release, responses) = mpsc::channel();
     let identity = |_| ClusterIdentity::founded(ClusterUuid::from_random(1));
@@ -322,8 +323,8 @@ fn requests_around_a_refusal(script: Vec<Option<Response>>) -> Vec<(u64, u64)> {
     payloads.try_iter().skip(1).map(numbers).collect()
 }
 
-/// When the first call is applied at last, the refused one leaves the queue with it, although it
-/// was not sent again.
+/// When the first call is finally applied, the refused second call is dequeued too, without being
+/// resent.
 #[test]
 fn sending_continues_after_a_refused_call_that_was_not_sent_again() {
     let overloaded = || failed(Cause::Overloaded);
@@ -331,7 +332,8 @@ fn sending_continues_after_a_refused_call_that_was_not_sent_again() {
     assert_eq!(requests_around_a_refusal(script).last().unwrap().0, 3);
 }
 
-/// The session would take the third call for a gap until it says that the second one is finished.
+/// The session rejects the third call as out of order until that call reports the second one as
+/// finished, which requires the first to finish.
 #[test]
 fn the_successor_of_a_refused_call_waits_for_the_calls_before_it() {
     let (overloaded, gap) = (|| failed(Cause::Overloaded), session_reply(SessionReply::WindowFull));

@@ -1,4 +1,4 @@
-//! A producer whose leaders are killed. Each node is a process of its own.
+//! Tests a producer while leaders are killed. Each node runs in its own process.
 
 use std::ops::Range;
 
@@ -66,7 +66,7 @@ fn connect(nodes: &Harness, id: u64) -> Client {
     Client::builder([nodes.peer_address(id)]).timeout(2 * SOON).connect().wait().unwrap()
 }
 
-/// Waits until each replica has applied `total` commands, and checks that none was out of place.
+/// Waits until each replica has applied `total` commands, and checks that none was out of order.
 fn check_replicas(nodes: &Harness, total: u64) {
     for id in 1..=3 {
         let counts = wait::until(&format!("{total} commands on node {id}"), SOON, || {
@@ -79,7 +79,7 @@ fn check_replicas(nodes: &Harness, total: u64) {
     }
 }
 
-/// Returns the node that answered, and its counts.
+/// Returns the id of the node that answered, and its counts of all and of out-of-order commands.
 fn read(client: &Client, consistency: Consistency) -> (u64, [u64; 2]) {
     let mut reply = client.query(SHARD, "", consistency).wait().unwrap();
     (reply.get_u64(), [reply.get_u64(), reply.get_u64()])
@@ -99,7 +99,8 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
     (1..=3).for_each(|id| start(&mut nodes, id));
     let client = connect(&nodes, 1);
     let mut producer = client.producer(SHARD).max_in_flight(IN_FLIGHT as usize);
-    // A node that missed the founding of the cluster votes only after it has caught up.
+    // Wait for all replicas, because a node that missed the bootstrap votes only after it has
+    // caught up.
     send(&mut producer, 0..1);
     check_replicas(&nodes, 1);
 
@@ -108,7 +109,8 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
         send(&mut producer, sent..kill_at - IN_FLIGHT);
         let (leader, _) = read(&client, Consistency::Linearizable);
         send(&mut producer, kill_at - IN_FLIGHT..kill_at);
-        // On a busy machine this thread can be so slow that everything is acknowledged already.
+        // Make sure that a command is in flight at the kill. On a busy machine, all may be
+        // acknowledged already.
         sent = kill_at;
         while producer.acknowledged() == sent {
             send(&mut producer, sent..sent + 1);
@@ -116,7 +118,8 @@ fn commands_are_applied_once_and_in_order_although_five_leaders_are_killed() {
         }
         nodes.kill(leader);
         println!("killed node {leader}, {} commands in flight", sent - producer.acknowledged());
-        // More than a window, so the other two nodes have to commit some of these.
+        // Send more than the in-flight limit, so that the surviving nodes must commit some
+        // commands.
         send(&mut producer, sent..kill_at + 2 * IN_FLIGHT);
         sent = kill_at + 2 * IN_FLIGHT;
         start(&mut nodes, leader);

@@ -24,7 +24,7 @@ const BOUND: Duration = Duration::from_secs(60);
 struct Program {
     /// Size of the largest snapshot that the machine restores.
     image_bytes_max: usize,
-    /// Whether the machine checks that limit when it takes a snapshot.
+    /// Whether the machine checks `image_bytes_max` when it takes a snapshot.
     is_careful: bool,
     /// Whether the machine rejects the payload "stone" instead of panicking.
     digests_stones: bool,

@@ -168,7 +168,7 @@ fn a_request_outlasts_the_time_that_the_cluster_skips() {
     cluster.partition(&[NodeId(1)]).unwrap();
     cluster.partition(&[NodeId(2)]).unwrap();
     let pending = cluster.client().with_timeout(SOON).propose_once(SHARD, "");
-    // Each call skips 10 s.
+    // Each call advances the cluster's clock by 10 s while it waits for a leader.
     (0..4).for_each(|_| assert_eq!(cluster.leader(SHARD), Err(Error::NoLeader(SHARD))));
     cluster.heal().unwrap();
     pending.wait().unwrap();

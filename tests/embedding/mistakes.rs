@@ -78,7 +78,8 @@ fn total(client: &Client) -> u64 {
     client.query(SHARD, "", Consistency::Linearizable).wait().unwrap().get_u64()
 }
 
-/// Deletes the record of the layers, as in a data directory from an earlier release.
+/// Deletes the stored list of state machine layers, to mimic a data directory from an earlier
+/// release.
 fn remove_record(dir: &Path) {
     for name in ["layers.toml", "layers.copy"] {
         std::fs::remove_file(dir.join(name)).unwrap();

@@ -12,7 +12,7 @@ use crate::client::{Fixture, SHARD, plain};
 use crate::support::ports::Ports;
 use crate::support::wait::{self, SOON};
 
-/// Counts all commands, and the commands whose payload is not their position.
+/// Counts all commands, and the out-of-order ones, whose payload differs from their position.
 #[derive(Default)]
 pub struct Sequence([u64; 2], SnapshotBuffer);
 
@@ -104,8 +104,8 @@ fn a_producer_needs_no_flush_and_renews_its_session() {
     });
 }
 
-/// A leader that stops hands its shards over, and refuses proposals meanwhile. One that is killed
-/// does neither.
+/// Unlike a killed leader, a leader that stops gracefully transfers leadership and refuses
+/// proposals in the meantime.
 #[test]
 fn order_holds_while_leaders_stop_and_restart() {
     let total: u64 = 30_000;

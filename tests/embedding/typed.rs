@@ -407,7 +407,8 @@ fn nesting_is_limited_and_the_deepest_command_fits_a_snapshot() {
 fn a_false_length_never_reaches_a_collection() {
     thread_local!(static LONGEST: Cell<usize> = const { Cell::new(0) });
 
-    /// Records the length for which a collection would reserve memory.
+    /// A byte vector whose deserializer records the largest size hint, which a collection would use
+    /// to reserve memory.
     #[derive(Default, Serialize)]
     struct Trusting(Vec<u8>);
 

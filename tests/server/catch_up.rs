@@ -68,7 +68,7 @@ fn a_replacement_with_fewer_or_more_cores_gets_all_its_replicas() {
     };
     let mut nodes = BTreeMap::from_iter((1..=NODES).map(|id| (id, start(id, 2))));
     (1..=NODES).for_each(|id| wait_until_ready(&cluster, id));
-    // The others dial node 3.
+    // Replace node 3, whose peer connections are dialed by the other nodes.
     for cores in [1, 3] {
         drop(nodes.remove(&3));
         std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();
@@ -88,7 +88,7 @@ fn a_new_replica_continues_from_the_log_after_one_snapshot() {
     wait::until("the transfer to begin", SOON, || {
         (logged(&cluster, 3, "installing a snapshot") > 0).then_some(()).ok_or_else(String::new)
     });
-    // The snapshot is outdated when it arrives.
+    // Keep writing, so that the snapshot is outdated when it arrives.
     write(&cluster, KEYS / 2);
     let last = save_both(&cluster, "second");
     catches_up(&cluster, 3, &last);

@@ -275,8 +275,8 @@ fn any_command(random: &mut Random) -> String {
     words.collect::<Vec<_>>().join("\u{1}")
 }
 
-/// Reduces an error to its code if it is more detailed than in Redis or concerns behavior that
-/// differs.
+/// Reduces an error reply to its code if Coracle's message intentionally differs from that of
+/// Redis.
 fn comparable(reply: Reply) -> Reply {
     match reply {
         Reply::Error(text) if text.starts_with("ERR Protocol") || text.contains("SELECT") => {

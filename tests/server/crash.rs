@@ -20,7 +20,7 @@ use crate::support::{Connection, Reply};
 /// Number of client threads that generate load.
 const CLIENTS: usize = 4;
 
-/// Maximum number of operations between two events.
+/// Maximum number of client operations between two faults or restarts.
 const OPERATIONS_BETWEEN_MAX: u64 = 2_000;
 
 fn rounds() -> u64 {

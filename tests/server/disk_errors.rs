@@ -59,8 +59,8 @@ const CALLS: [(Call, &[i32]); 10] = [
     (Call::Read, &[EIO, EINTR, EAGAIN, ENOMEM, EINVAL]),
     (Call::Write, &[EIO, ENOSPC, EDQUOT, EINTR, EAGAIN, ENOMEM, EFBIG, EPERM, EINVAL]),
     (Call::Sync, &[EIO, ENOSPC, EDQUOT, EINTR, EROFS, EINVAL]),
-    // After `ENOSYS`, the kernel stops sending allocation requests to this file system, so it comes
-    // last.
+    // `ENOSYS` is tested last, because the kernel then stops sending allocation requests to this
+    // file system.
     (
         Call::Allocate,
         &[ENOSPC, EINTR, EIO, EOPNOTSUPP, EFBIG, ENODEV, EPERM, ETXTBSY, EINVAL, ENOSYS],

@@ -17,7 +17,7 @@ use crate::support::small_disk::{FileSystem, SmallDisk};
 use crate::support::wait::{self, SOON};
 use crate::support::{Connection, Reply};
 
-/// XFS needs at least 300 MiB, and btrfs reserves some space for itself.
+/// Size of the test disk. XFS needs at least 300 MiB, and btrfs reserves some space for itself.
 const DISK_BYTES: u64 = 384 << 20;
 
 /// Value of `--log-disk-mib` in the tests that set it. It is smaller than the disk, so the limit is

@@ -90,7 +90,7 @@ fn oversized_requests_are_refused_before_they_are_taken_in() {
 #[test]
 fn the_largest_values_are_kept() {
     survives(|dev| {
-        // Room for the key and the framing of the log entry.
+        // Leave room for the key and the framing of the log entry.
         let largest = "x".repeat(dev.bulk_bytes_max() - 4096);
         let mut client = dev.client(1);
         client.set("largest", &largest, SOON).unwrap();

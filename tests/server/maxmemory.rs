@@ -109,8 +109,8 @@ fn copies_count_in_full_even_if_their_source_is_still_in_flight() {
     commands.extend(["MULTI".to_owned()].into_iter().chain(copies("0")).chain(["EXEC".to_owned()]));
     assert!(is_oom(pipeline(client, &commands).last().unwrap()));
 
-    // These copies might be just as large, so they wait for each other. None is rejected, and reads
-    // stay in order.
+    // The size of a copy is unknown in advance, so these copies run one at a time. None is
+    // rejected, and reads stay in order.
     let read = |(n, copy)| [copy, format!("EXISTS {{k}}small-{n} {{k}}small-{}", n + 1)];
     let commands: Vec<_> = copies("small").enumerate().flat_map(read).collect();
     assert_eq!(pipeline(client, &commands), vec![Reply::Integer(1); 200]);
@@ -143,7 +143,7 @@ fn all_cores_share_one_limit() {
     assert!(first.command("CONFIG SET maxmemory 1tb").unwrap().error().is_some());
     assert_eq!(item(done(second, "CONFIG GET maxmemory"), 1).text().as_deref(), Some("2097152"));
 
-    // The tags are in the first and the last shard.
+    // The hash tags in this test map to the first and the last shard.
     for command in large_values("b", 2) {
         wait_for(first, &command, |reply| reply.error().is_none());
     }

@@ -173,7 +173,7 @@ fn edit_identity(cluster: &Cluster, id: u64, edit: impl FnOnce(&str) -> String) 
 fn a_data_directory_of_a_newer_format() {
     let mut cluster = running();
     cluster.kill(1);
-    // Remove the seal line, as the instructions for manual edits say.
+    // Remove the checksum line, as the instructions for manual edits require.
     let plain = |text: &str| text.split_once('\n').unwrap().1.to_owned();
     let newer = |text: &str| plain(text).replace("format = 2\n", "format = 999\nnew_key = 1\n");
     let before = edit_identity(&cluster, 1, newer);

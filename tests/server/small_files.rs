@@ -44,7 +44,7 @@ fn swap(file: &Path, other: &Path) {
     fs::copy(other, file).unwrap();
 }
 
-/// Returns the owner recorded in a file's seal.
+/// Returns the owner recorded in a metadata file's checksum line.
 fn owner(text: &str) -> &str {
     let (_, rest) = text.split_once(r#""owner":"#).unwrap();
     rest.split_once('}').unwrap().0

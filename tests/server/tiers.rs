@@ -21,7 +21,7 @@ use crate::support::{Reply, replicas};
 const SMALL: &str = "--segment-mib 16 --log-memory-mib 16 --log-disk-mib 192 --snapshot-log-mib 4 \
                      --keep-log-mib 1 --keep-log-s 1";
 
-/// The same memory budget, but the whole log stays on disk.
+/// Settings with a 16 MiB in-memory log that keep the whole log on disk.
 const LONG_LOG: &str = "--segment-mib 16 --log-memory-mib 16 --snapshot-log-mib 1000000 \
                         --keep-log-mib 1000000 --keep-log-s 3600";
 
@@ -248,8 +248,8 @@ fn damaged_snapshots_are_named_cost_nothing_and_leave_the_other_shards_alone() {
     says(&cluster, 3, &fragments);
     cluster.assert_running();
 
-    // The cluster still works. In its intact shards, node 3 serves reads and provides a needed
-    // vote.
+    // The cluster still works. In its intact shards, node 3 serves reads and counts toward the
+    // quorum.
     let value = "harmed";
     writes_go_on(&cluster, value);
     catches_up_in(&cluster, 3, value, 5..SHARDS);

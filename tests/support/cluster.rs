@@ -113,7 +113,8 @@ impl Cluster {
             option("--member", self.member_seen_by(id, member));
         }
         if matches!(self.network, Network::Namespaces(_)) {
-            // Their addresses make the nodes look like separate machines.
+            // In separate namespaces, the nodes assume that they run on separate machines, so
+            // disable CPU pinning and the admin port.
             option("--pin", "never".to_owned());
             arguments.push("--no-admin".to_owned());
         }

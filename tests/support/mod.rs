@@ -47,5 +47,5 @@ pub mod wait;
 
 pub use coracle_testkit::connection::Connection;
 
-/// A reply that was read.
+/// A parsed RESP reply.
 pub type Reply = coracle_testkit::resp::Reply<'static>;

@@ -77,16 +77,17 @@ impl Kind {
 /// Maximum number of concurrent faults. Each fault phase picks a random limit up to this.
 const OVERLAP_MAX: u64 = 3;
 
-/// The final delay of replies to a leader that is about to be cut off. It exceeds the time for the
-/// others to elect a new leader, so the old one still considers itself the leader then.
+/// Range of the final delay of replies to a leader that is about to be isolated. The delay is
+/// longer than an election, so the old leader still considers itself the leader after it has been
+/// replaced.
 const LATE_MS: (u64, u64) = (1400, 2200);
 
-/// The delay grows in these steps. A sudden jump would look like silence and make the leader step
-/// down.
+/// Step by which the delay of replies to a leader grows. A sudden jump would look like a lost
+/// quorum and make the leader step down.
 const LATE_STEP: Duration = Duration::from_millis(200);
 const LATE_STEP_EVERY: Duration = Duration::from_millis(150);
 
-/// How long such a leader is cut off.
+/// How long a leader is isolated after its replies have been delayed.
 const CUT_OFF: Duration = Duration::from_millis(2500);
 
 /// How long faults last and how often they come, in milliseconds.
@@ -98,7 +99,7 @@ pub struct Pace {
     pub length: (u64, u64),
     /// Duration of a fault phase.
     pub chaos: (u64, u64),
-    /// Duration of the healthy phase that follows.
+    /// Duration of the healthy phase that follows each fault phase.
     pub calm: u64,
 }
 

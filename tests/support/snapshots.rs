@@ -34,12 +34,12 @@ pub fn info_number(cluster: &Cluster, id: u64, name: &str) -> Result<u64, String
     value.parse().map_err(|_| format!("{name} is {value}"))
 }
 
-/// Requests snapshots of all shards from node `id` and waits for them. `mark` must be a new probe
-/// value. It is written first, so that every shard has a change to save.
+/// Requests snapshots of all shards from node `id` and waits for them. First writes `mark`, which
+/// must be a new value, to every shard, so that each has a change to save.
 #[track_caller]
 pub fn save(cluster: &Cluster, id: u64, mark: &str) {
-    // List the manifests first, because the node may snapshot the mark on its own before the
-    // request.
+    // List the manifests before writing `mark`, because the node may snapshot that write before it
+    // is asked to.
     let before = manifests(cluster, id);
     writes_go_on(cluster, mark);
     catches_up(cluster, id, mark);

@@ -36,7 +36,8 @@ use super::wait::{self, SOON};
 /// Number of keys of each kind, small enough for clients to contend.
 const KEYS: u64 = 6;
 
-/// The wear at which a key is retired. Each operation adds one, and an unknown outcome adds more.
+/// Usage count at which a key is replaced by a new one. Each operation adds one, and an unknown
+/// outcome adds more.
 const WEAR_MAX: u64 = 150;
 const WEAR_OF_UNKNOWN: u64 = 25;
 
@@ -350,7 +351,7 @@ impl Worker {
         }
     }
 
-    /// Returns a key of the given kind. Keys are replaced when their wear reaches the limit.
+    /// Returns a key of the given kind. A key is replaced once its usage count reaches the limit.
     fn worn_key(&mut self, kind: &'static str) -> String {
         let number = self.random.below(KEYS);
         let wear = &self.seen.wear[kind][usize::try_from(number).unwrap()];
@@ -394,7 +395,7 @@ fn register_key(number: u64) -> String {
     format!("register-{number}")
 }
 
-/// Returns the two keys of a pair.
+/// Returns the two keys of a pair, which are always written together.
 fn halves(pair: &str) -> [String; 2] {
     [format!("{pair}a"), format!("{pair}b")]
 }

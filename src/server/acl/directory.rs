@@ -1,9 +1,9 @@
 //! A node's user directory, kept up to date by a thread that is a client of shard 0.
 //!
-//! The thread reads the register before each login of a stored user, so a change applies to new
-//! logins on all nodes as soon as it is acknowledged. While stored users exist, the thread also
-//! polls so that changes reach open connections. If shard 0 is unavailable, the most recently read
-//! users stay in effect.
+//! Stored users live in the register, a replicated value in shard 0. The thread reads the register
+//! before each login of a stored user, so a change applies to new logins on all nodes as soon as it
+//! is acknowledged. While stored users exist, the thread also polls so that changes reach open
+//! connections. If shard 0 is unavailable, the most recently read users stay in effect.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
@@ -29,7 +29,7 @@ const SHARD: ShardId = ShardId(0);
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Users {
     pub(in crate::server) configured: Arc<Table>,
-    /// Stored users, or `None` before the first read.
+    /// The users stored in shard 0, or `None` until they have been read for the first time.
     pub(in crate::server) stored: Option<Arc<Table>>,
 }
 
@@ -70,8 +70,8 @@ pub(in crate::server) enum Job {
     Set {
         name: Vec<u8>,
         rules: Vec<Vec<u8>>,
-        /// Whether all members are known to support the register. Only the first write needs this
-        /// check.
+        /// `Ok` if all members are known to support storing users in shard 0. This matters only
+        /// when the first user is stored.
         may_be_first: Result<(), Box<AclError>>,
     },
     Delete(Vec<Vec<u8>>),

@@ -19,7 +19,7 @@ pub(in crate::server) struct Login {
     is_unrestricted: Cell<bool>,
     /// Whether the user's permissions have changed since `MULTI`.
     pub(in crate::server) has_changed: Cell<bool>,
-    /// Outcome of the directory job for the current command.
+    /// Result of the user lookup or change that the current command submitted to the directory.
     pub(in crate::server) outcome: Cell<Option<Box<Outcome>>>,
 }
 

@@ -1,4 +1,4 @@
-//! A set of users and its two text formats: the ACL file and the register value.
+//! A set of users and its two text formats: the ACL file and the value stored in shard 0.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ impl Table {
         Ok(table)
     }
 
-    /// Parses the register value. Each line holds the version that created a user, a space, and the
-    /// user's ACL file line.
+    /// Parses the users stored in shard 0. Each line holds the version of the stored value that
+    /// created a user, a space, and the user's ACL file line.
     pub(in crate::server) fn decode(value: &[u8]) -> Result<Self, String> {
         let mut table = Self::default();
         for line in String::from_utf8_lossy(value).lines() {

@@ -16,8 +16,8 @@ pub(in crate::server) const DEFAULT: &str = "default";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::server) struct User {
     pub(in crate::server) name: String,
-    /// Register version that created the user, or 0 for a configured user. Distinguishes the user
-    /// from a deleted one with the same name.
+    /// Version of the stored user table that created the user, or 0 for a configured user.
+    /// Distinguishes the user from a deleted one with the same name.
     pub(super) created: u64,
     pub(super) is_on: bool,
     pub(super) takes_any_password: bool,
@@ -114,7 +114,7 @@ impl User {
             return Err(AclError::Command { user: self.name.clone(), command: operation.name() });
         }
         if let Handler::Once = spec.handler {
-            // `ONCE` rejects all commands other than writes anyway.
+            // Only a wrapped write needs a permission check, because `ONCE` rejects other commands.
             let wrapped = args.from(4);
             let write = commands::find(&wrapped[0])
                 .filter(|spec| matches!(spec.handler, Handler::Write(_)));

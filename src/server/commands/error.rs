@@ -43,7 +43,7 @@ pub enum CommandError {
     /// An argument should be a number.
     #[error("ERR value is not a valid float")]
     NotAFloat,
-    /// The sum would not be finite.
+    /// The result of `INCRBYFLOAT` would not be finite.
     #[error("ERR increment would produce NaN or Infinity")]
     NotFinite,
     /// `DECRBY` by the smallest integer.
@@ -185,12 +185,12 @@ pub enum CommandError {
         "ERR the commands of the transaction take more than {0} bytes in the log; make smaller transactions"
     )]
     TransactionTooLarge(usize),
-    /// All members run this version, but not all have recorded that yet.
+    /// All members have been upgraded, but not all have persisted that the upgrade is complete.
     #[error(
         "UPGRADE nothing was done: the nodes are still finishing their upgrade; try again in a moment"
     )]
     UpgradeUnfinished,
-    /// A transaction has more commands with long listings than the limit.
+    /// A transaction has too many commands with potentially long replies, such as `CLIENT LIST`.
     #[error(
         "ERR a transaction may have at most {0} commands that list clients, commands, nodes or slow commands"
     )]

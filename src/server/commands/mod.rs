@@ -41,10 +41,11 @@ pub struct Parse<'a> {
     pub sets_expiry: bool,
     /// Maximum number of values in the reply.
     pub values: usize,
-    /// This node's wall clock. `now_ms` may be ahead of it if the shard's log time is.
+    /// This node's wall clock. `now_ms` is later if the timestamps in the shard's log are ahead of
+    /// this clock.
     pub unix_ms: u64,
-    /// Set when a write can only fail with this error or find no key to write to. The payload is
-    /// then a query and must not be appended to a log.
+    /// Set when a write cannot change anything: it fails with this error if its key exists, and
+    /// does nothing otherwise. The payload is then a query and must not be appended to a log.
     pub refusal: Option<CommandError>,
     /// Maximum size in bytes to which a value may grow.
     pub value_bytes_max: usize,
@@ -117,7 +118,7 @@ pub fn find_sub(
     args: Args<'_>,
 ) -> Result<Sub, CommandError> {
     let Some(name) = args.get(1) else {
-        // Only the arity of `COMMAND` allows omitting the subcommand.
+        // `COMMAND` is the only command whose subcommand is optional.
         return Ok(Sub::CommandInfo);
     };
     let found = subcommands

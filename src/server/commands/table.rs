@@ -97,7 +97,8 @@ const LATENCY: &[Subcommand] = &[
     sub("help", 2, Sub::LatencyHelp),
 ];
 
-// Classes that several commands share. `GROW` marks writes that may allocate memory.
+// Groups, flags and ACL categories that several commands share. `GROW` marks writes that may
+// allocate memory.
 const CONNECTION: Class = ("connection", "loading stale fast", "@fast @connection");
 const CONNECTION_NO_AUTH: Class =
     ("connection", "noscript loading stale fast no_auth allow_busy", "@fast @connection");

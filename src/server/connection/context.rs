@@ -13,7 +13,7 @@ use crate::server::fan_out::FanOut;
 use crate::server::resp::Writer;
 use crate::server::state::{Shared, add};
 
-/// The reading half's next action after a request.
+/// The connection's next action after it has processed a request.
 pub(super) enum Step {
     /// Processes the next request.
     Next,
@@ -21,13 +21,14 @@ pub(super) enum Step {
     Close,
     /// Waits until all earlier requests to the shard have finished, then retries the request.
     AfterLane(ShardId),
-    /// Waits for all replies, then completes the held reply to `EXEC`.
+    /// Waits for all pending replies, then runs the local commands of `EXEC` and sends its reply.
     FinishExec,
     /// Waits briefly for the shard to get a leader, then retries the request.
     AfterElection,
     /// Waits for all replies, then queries the core's shards.
     FanOut(FanOut),
-    /// Waits for a job on the stored users, then resumes the request.
+    /// Waits until the user directory has read or changed the stored users, then resumes the
+    /// request.
     Users(Job),
 }
 
@@ -60,7 +61,7 @@ impl<E: Env> Context<E> {
         self.captured = Some(BytesMut::new());
     }
 
-    /// Returns the collected replies, and sends later ones again.
+    /// Stops collecting replies, and returns the collected ones.
     pub(super) fn end_capture(&mut self) -> Bytes {
         self.captured.take().unwrap_or_default().freeze()
     }

@@ -74,7 +74,8 @@ impl<E: Env> Dispatcher<E> {
             .request
             .set(RequestInfo { command: commands::place_of(spec), ..client.request.get() });
         let step = self.check_and_run(spec, args);
-        // A successful `WATCH` continues with `Step::FanOut`.
+        // A successful `WATCH` returns `Step::FanOut`, so an error or `Step::Next` means that it
+        // failed.
         if matches!((spec.handler, &step), (Handler::Fan(Fan::Watch), Err(_) | Ok(Step::Next))) {
             self.cx.server.watches.reset(&self.cx.client.watching, Watching::Failed);
         }
@@ -206,8 +207,8 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Runs the locally answered commands, and replies with their results interleaved with
-    /// `of_steps`.
+    /// Runs the transaction's locally answered commands, and replies with their results interleaved
+    /// with the shard's replies, `of_steps`.
     fn run_locals(&mut self, transaction: &Transaction, of_steps: &[&[u8]]) {
         let reply = transaction.reply(self.cx.client.protocol.get(), of_steps, |args| {
             self.cx.begin_capture();
@@ -217,8 +218,8 @@ impl<E: Env> Dispatcher<E> {
         self.cx.push_reply(reply);
     }
 
-    /// Runs a command's directory job, then runs the command again. Returns `None` if the
-    /// connection closes in the meantime.
+    /// Waits for the user directory to run `job`, then runs the command again. Returns `None` if
+    /// the connection closes in the meantime.
     pub(super) async fn run_user_job(&mut self, job: Job, args: Args<'_>) -> Option<Step> {
         let (server, client) = (self.cx.server.clone(), self.cx.client.clone());
         let outcome = client.room.unless(|| client.is_killed(), server.directory.run(job)).await?;

@@ -90,8 +90,8 @@ impl Once {
 
     /// Wraps the write's payload in the session entry to propose to `shard`.
     ///
-    /// `in_turn` means that all members support the request type that is always admitted when it is
-    /// the oldest.
+    /// Set `in_turn` if all members support the newer request type, which a full session still
+    /// accepts if it is the client's oldest unanswered request.
     pub(super) fn entry(
         self,
         shard: ShardId,

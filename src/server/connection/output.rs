@@ -14,8 +14,8 @@ use crate::server::limits::{
 const CHUNK_BYTES: usize = 32 << 10;
 
 thread_local! {
-    /// Unused remainder of the newest chunk. Per-connection buffers would drop out of the CPU cache
-    /// between replies.
+    /// Unused remainder of the newest reply buffer. All connections share it, because
+    /// per-connection buffers would drop out of the CPU cache between replies.
     static CHUNK: Cell<BytesMut> = Cell::default();
 }
 

@@ -81,7 +81,7 @@ struct WritingHalf<'a, E: Env> {
 
 impl<E: Env> WritingHalf<'_, E> {
     /// Waits for a queued reply, delaying earlier replies by at most [`Output::delay_left`].
-    /// `None` ends the connection.
+    /// Returns `None` if the connection must end.
     async fn resolve(&mut self, queued: Reply) -> Option<Bytes> {
         match queued {
             Reply::Ready(reply) | Reply::Answered(reply) => Some(reply),
@@ -133,8 +133,8 @@ impl<E: Env> WritingHalf<'_, E> {
         }
     }
 
-    /// Sends `oldest` again in the current round, and the queries after it too, so that they share
-    /// a round trip.
+    /// Resends `oldest` together with the following queries to its shard, so that they share a
+    /// round trip.
     fn repeat_queries(&self, oldest: &mut Query) {
         let round = self.client.lanes.round(oldest.shard);
         let repeat = |query: &mut Query| {
@@ -170,15 +170,15 @@ impl<E: Env> WritingHalf<'_, E> {
         self.query_again(request, &op::with_whole_reply(&request.payload)).await
     }
 
-    /// Repeats a read as a query with `payload`. `None` ends the connection.
+    /// Repeats a read as a query with `payload`. Returns `None` if the connection must end.
     async fn query_again<P>(&self, request: &InFlight<P>, payload: &Bytes) -> Option<Bytes> {
         let asking = self.server.ask((request.shard, request.slot), payload, request.stale);
         let reply = self.client.writer.unless(|| self.client.is_killed(), asking).await?;
         Some(reply.unwrap_or_else(|refusal| refusal))
     }
 
-    /// Returns the reply of the state machine to a proposal, or an error reply. `None` ends the
-    /// connection.
+    /// Returns the state machine's reply to a proposal, or an error reply. Returns `None` if the
+    /// connection must end.
     async fn write_result(&mut self, mut request: Proposal) -> Option<Result<Bytes, Bytes>> {
         let result = self.outcome(&mut request.pending).await;
         self.finished(&request, true);

@@ -22,7 +22,7 @@ use crate::server::resp::Decoder;
 use crate::server::state::Shared;
 use crate::server::{fan_out, refusal};
 
-/// Runs the reading half.
+/// Reads and submits the requests of a connection until it ends.
 pub(super) async fn read<E: Env>(server: Rc<Shared<E>>, client: Rc<Client>, reader: E::Reader) {
     let mut input = Input::new(server.clone());
     let mut source = Source::new(server.clone(), client.clone(), reader);
@@ -40,7 +40,7 @@ pub(super) async fn read<E: Env>(server: Rc<Shared<E>>, client: Rc<Client>, read
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Closed,
-    /// An error was queued after which no more requests can be processed.
+    /// A fatal error reply was queued, so no more requests can be processed.
     Refused,
 }
 

@@ -72,7 +72,8 @@ impl MixedPipeline {
 pub(super) struct Router {
     pub(super) encoder: Encoder,
     pub(super) mixed_pipeline: MixedPipeline,
-    /// Whether the last request was a read that was answered without a turn of the core.
+    /// Whether the last request was a read that was answered inline, without yielding to the core's
+    /// event loop.
     pub(super) has_answered: bool,
 }
 
@@ -139,8 +140,8 @@ impl Router {
         Ok(Step::Next)
     }
 
-    /// Returns whether a read should go through the log. That saves it from waiting for the writes
-    /// before it, and the writes after it from waiting for the read.
+    /// Returns whether a read should go through the log. The log orders the read among the
+    /// connection's writes, so neither has to wait for the other before being submitted.
     fn prefers_log<E: Env>(&self, cx: &Context<E>, place: Place) -> bool {
         let lanes = &cx.client.lanes;
         let expects_write = match lanes.get(place.shard) {
@@ -204,7 +205,8 @@ impl Router {
         Ok(Step::Next)
     }
 
-    /// Returns where to send a command for `slot`, or the step to take instead.
+    /// Returns the shard that serves `slot`, or the connection's next step if the command must wait
+    /// or was redirected.
     pub(super) fn find_place<E: Env>(
         &mut self,
         cx: &mut Context<E>,
@@ -405,8 +407,8 @@ fn can_answer_now<E: Env>(cx: &Context<E>, shard: ShardId) -> bool {
     cx.server.core.can_answer_now(shard, cx.client.last_active.get())
 }
 
-/// Answers a read without a turn of the core, if possible. Returns `None` if earlier requests
-/// to the shard are unfinished, or if the reply is long and must wait for buffer space.
+/// Answers a read inline, without yielding to the core's event loop. Returns `None` if earlier
+/// requests to the shard are unfinished, or if the reply is long and must wait for buffer space.
 fn answer_now<E: Env>(cx: &Context<E>, payload: &Bytes, place: Place, kind: Kind) -> Option<Bytes> {
     let may_be_now = kind == Kind::Read && !place.stale;
     if !may_be_now || cx.client.lanes.get(place.shard).is_some() {

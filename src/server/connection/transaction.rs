@@ -44,7 +44,8 @@ const LOCAL_COST_BYTES: usize = 64;
 pub(super) struct Transaction {
     /// Commands on keys.
     steps: Steps,
-    /// Commands that the connection answers, and how many steps precede each.
+    /// Commands that the connection answers itself, each with the number of commands on keys that
+    /// precede it.
     locals: Vec<(usize, OwnedArgs)>,
     listings: usize,
     /// Memory of the queued commands, which is part of `bytes_of_core`.
@@ -147,7 +148,7 @@ pub(super) fn is_control(spec: &Spec) -> bool {
 
 /// The work that remains after `EXEC`.
 pub(super) enum Exec {
-    /// Only this step.
+    /// No local commands remain to be run, and the connection continues with this step.
     Step(Step),
     /// The transaction needs no shard, so its local commands run now.
     Local(Box<Transaction>),

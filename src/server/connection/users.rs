@@ -23,7 +23,7 @@ pub(super) fn read_users<E: Env>(cx: &Context<E>) -> Result<Option<Users>, AclEr
     }
 }
 
-/// Logs in, or returns the step that must run first.
+/// Logs in, or returns the step that reads the stored users if they are needed first.
 pub(super) fn log_in<E: Env>(
     cx: &mut Context<E>,
     name: &[u8],

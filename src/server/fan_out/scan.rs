@@ -28,10 +28,11 @@ use crate::server::kv::{ScanPage, check_pattern};
 use crate::server::limits::{LEADERS_PAUSE, SCAN_MOVED_MAX, SCAN_SHARDS_MAX};
 use crate::server::refusal;
 
-/// Granularity of the scan start time in a cursor. The second part covers changes from the start of
-/// that period.
+/// Granularity of the scan start time in a cursor. At its end, a scan revisits the shards whose
+/// leader has changed since the start of that period.
 const PERIOD: Duration = Duration::from_secs(20);
-/// Number of distinguishable periods. They are numbered from 1, and 0 means no period.
+/// Number of start time periods that a cursor can encode. They are numbered from 1, and 0 means no
+/// period.
 const PERIODS: u64 = 63;
 
 const _: () = assert!(PERIODS * PERIOD.as_secs() > 2 * SCAN_MOVED_MAX.as_secs());
@@ -39,7 +40,7 @@ const _: () = assert!(PERIODS * PERIOD.as_secs() > 2 * SCAN_MOVED_MAX.as_secs())
 /// The position from which a whole shard is scanned.
 const ALL: u32 = u32::MAX;
 
-/// A period of the core's clock.
+/// An interval of the core's clock, which identifies approximately when a scan began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Period(u64);
 
@@ -59,13 +60,15 @@ impl Period {
 /// A shard's place in a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
-    /// First part, in shard order, of a scan that began in the given period.
+    /// A shard in the first pass, which goes in shard order, of a scan that began in the given
+    /// period.
     First(ShardId, Period),
-    /// Second part, in change order. Holds the change number, truncated to fit in a cursor.
+    /// A shard in the second pass, which goes in the order of leader changes. Holds the sequence
+    /// number of the change, truncated to fit in a cursor.
     Second(u64),
 }
 
-/// Number of change numbers that a cursor can distinguish.
+/// Number of distinct leader change sequence numbers that a cursor can encode.
 const NUMBERS: u64 = 1 << 20;
 
 /// The point at which a scan resumes: the keys of a shard below a position.
@@ -118,8 +121,8 @@ pub(super) async fn run<E: Env>(
                 "ERR the keys of this cursor have moved to another node, and too long ago: begin the scan again",
             ));
         }
-        // The shard's leader changed again after a long stable period, so all of it is scanned
-        // later.
+        // The cursor's shard changed leader again after a long stable period, and will be rescanned
+        // later. Start the next shard from the beginning.
         below = ALL;
     }
     ahead.retain(|_| request.strings);
@@ -165,7 +168,8 @@ fn remaining<E: Env>(shards: &Shards<'_, E>, cursor: Cursor) -> Vec<(Place, Shar
         // This node may have been the last leader. The client gets an error if the shard cannot
         // be read.
         None => is_here(shard),
-        // Clients drop a dead master from their list before its shards have another leader.
+        // Clients stop asking a dead master before its shards have another leader, so the other
+        // replicas must scan those shards.
         Some(leader) if view.member(leader).is_some_and(|member| !member.up) => is_here(shard),
         Some(_) => is_here(shard) && leaderships.changed_lately(*shard, now),
     };
@@ -174,7 +178,7 @@ fn remaining<E: Env>(shards: &Shards<'_, E>, cursor: Cursor) -> Vec<(Place, Shar
             let ids = (first.0..view.shards).map(ShardId);
             let ids = ids.filter(|shard| view.is_local(*shard)).filter(covered);
             let ahead = ids.map(|shard| (Place::First(shard, period), shard)).collect();
-            // A stale scan covers all local replicas anyway.
+            // A `READONLY` scan visits all local replicas, so it can ignore leader changes.
             let since = period.began(now).filter(|_| !shards.stale);
             let is_later = |time| since.is_some_and(|since| time >= since);
             (ahead, leaderships.covered(|time, _| is_later(time)))
@@ -218,7 +222,7 @@ async fn scan_one<E: Env>(
         }
     }
     if matches!(refused, Some(QueryError::ShuttingDown)) {
-        // Clients already know how to handle a closed connection.
+        // The node is stopping. Close the connection, which clients handle better than an error.
         shards.client.kill();
     }
     let why = refused.map_or_else(String::new, |why| why.to_string());

@@ -62,7 +62,7 @@ impl<E: Env> Shards<'_, E> {
         self.server.encode(self.client.protocol.get(), self.stale, |out| out.read(read))
     }
 
-    /// Encodes a query whose reply is only built if it is short.
+    /// Encodes a query that returns only the length of its reply if the reply is long.
     fn short_payload(&self, read: &Read<'_>) -> Bytes {
         self.server.encode(self.client.protocol.get(), self.stale, |out| {
             out.set_short(true);
@@ -107,8 +107,8 @@ impl<E: Env> Shards<'_, E> {
     /// before it serves other work, so large shards are queried one at a time, with pauses.
     async fn all_slowly(&self, read: &Read<'_>) -> Result<Vec<Bytes>, Bytes> {
         let (shards, sizes) = (self.shards(), self.all(&Read::Size).await?);
-        // If leadership changes in between, the sizes belong to other shards, which only makes the
-        // groups less even.
+        // If leadership changes after the sizes were read, they are matched with the wrong shards.
+        // That only makes the groups of shards less even.
         let sizes = sizes.iter().map(|size| integer_reply(size)).chain(std::iter::repeat(0));
         let (mut groups, mut begin, mut keys) = (Vec::new(), 0, 0);
         for (at, size) in sizes.take(shards.len()).enumerate() {

@@ -22,10 +22,11 @@ const STEP_REPLY_BYTES: u64 = 64;
 const ELEMENT_BYTES: u64 = 16;
 const INTEGER_BYTES: u64 = 20;
 
-/// A number with at most this many characters, and at most two digits in its exponent, is an
-/// ordinary number.
+/// Maximum length of an "ordinary" `INCRBYFLOAT` operand, whose sums are cheap to print. An
+/// ordinary number also has at most two digits in its exponent.
 const ORDINARY_TEXT_BYTES: usize = 64;
-/// The length of a sum of ordinary numbers, and of any other sum.
+/// Maximum printed length of an `INCRBYFLOAT` sum of short numbers with small exponents. The next
+/// constant bounds all other sums.
 const ORDINARY_SUM_BYTES: u64 = 256;
 const HUGE_SUM_BYTES: u64 = 5 << 10;
 /// Printing thousands of digits is slow. It is charged like copying this many bytes.
@@ -36,9 +37,11 @@ const HUGE_SUM_COPIED_BYTES: u64 = 128 << 10;
 pub(super) struct Bound {
     /// The value is at most this long.
     bytes: u64,
-    /// If the value is a number, it is an ordinary one or a sum of ordinary ones.
+    /// Whether the value, if numeric, is a short number with a small exponent, or a sum of such
+    /// numbers.
     is_ordinary: bool,
-    /// The transaction has paid for a private copy of `bytes` bytes, which it can edit in place.
+    /// Whether the cost already includes a private copy of `bytes` bytes, which the transaction can
+    /// edit in place.
     is_paid: bool,
 }
 
@@ -72,9 +75,11 @@ pub(super) struct Cost {
     pub(super) reply_bytes: u64,
     /// Bytes of values that are copied, or filled with zeros.
     pub(super) copied_bytes: u64,
-    /// Bytes that peer protocol 6 either counts as moved or copies without counting.
+    /// Bytes that a node with peer protocol 6 would copy, whether or not it counts them against its
+    /// limit.
     legacy_moved_bytes: u64,
-    /// The longest value that `GETRANGE` reads. Protocol 6 reserves room for all of it.
+    /// Length of the longest value that `GETRANGE` reads. A node with peer protocol 6 reserves
+    /// reply space for the whole value.
     legacy_range_bytes: u64,
 }
 
@@ -140,8 +145,8 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
         self.changed.insert(key, new);
     }
 
-    /// Records that a key may be removed or its value shared, so that the next edit pays again.
-    /// Returns the value.
+    /// Records that a key may be removed or its value shared, so that the next edit is charged for
+    /// a new copy. Returns the bounds of the value.
     fn release(&mut self, key: &[u8]) -> Bound {
         if let Some(bound) = self.changed.get_mut(key) {
             bound.is_paid = false;
@@ -158,7 +163,7 @@ impl<'a, F: Fn(&[u8]) -> Bound> Estimate<'a, F> {
 
     fn set_range(&mut self, key: &'a [u8], offset: u64, part: &[u8], bytes_max: usize) {
         let old = self.get(key);
-        // Beyond the limit, the step fails.
+        // An offset beyond the size limit makes the step fail, so it adds no cost.
         let offset = if offset <= bytes_max as u64 { offset } else { 0 };
         self.cost.legacy_moved_bytes += old.bytes.max(offset);
         self.edit(key, old, old.bytes.max(offset + part.len() as u64));

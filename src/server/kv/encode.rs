@@ -35,7 +35,7 @@ thread_local! {
 /// A payload builder. Small payloads share one allocation.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// Empty between payloads.
+    /// The payload being built. Empty between payloads.
     buffer: BytesMut,
     head: [u8; HEAD_BYTES],
 }
@@ -49,7 +49,7 @@ impl Encoder {
         self.head[1..].copy_from_slice(&head.now_ms.to_le_bytes());
     }
 
-    /// Sets whether subsequent payloads are queries whose reply is only built if it is short.
+    /// Sets whether subsequent payloads are queries that return only the length of a long reply.
     pub fn set_short(&mut self, short: bool) {
         self.head[0] = self.head[0] & !FLAG_SHORT | if short { FLAG_SHORT } else { 0 };
     }

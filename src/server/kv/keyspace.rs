@@ -33,7 +33,7 @@ pub(super) struct Keyspace {
     expired: u64,
     /// Read hits and misses on this replica.
     lookups: Cell<(u64, u64)>,
-    /// Shadow of the snapshot in progress.
+    /// Copy-on-write state for the snapshot in progress.
     shadow: Option<Box<Shadow>>,
 }
 
@@ -277,7 +277,7 @@ impl Keyspace {
         self.shadow = Some(Box::new(shadow));
     }
 
-    /// Returns the shadow of the snapshot in progress and the current records.
+    /// Returns the copy-on-write state of the snapshot in progress, and the current records.
     pub(super) fn shadow(&mut self) -> Option<(&mut Shadow, &Table)> {
         Some((self.shadow.as_mut()?, &self.records))
     }
@@ -288,7 +288,7 @@ impl Keyspace {
         shadow.is_some_and(|shadow| shadow.is_behind(self.memory_bytes()))
     }
 
-    /// Drops the shadow of a snapshot that has ended.
+    /// Drops the copy-on-write state of a snapshot that has ended.
     pub(super) fn close_shadow(&mut self) {
         self.shadow = None;
     }

@@ -20,7 +20,8 @@ use crate::server::resp::Protocol;
 pub(super) const VERSION: u8 = 1;
 pub(super) const FLAG_RESP3: u8 = 1;
 pub(super) const FLAG_STALE: u8 = 2;
-/// Never appears in a log, because older versions reject payloads with this flag.
+/// Asks for only the length of a long reply. This flag never appears in a log, because older
+/// versions reject it.
 pub(super) const FLAG_SHORT: u8 = 4;
 
 /// Size of the flags and the clock.
@@ -170,7 +171,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// A fence that always passes.
+    /// Preconditions that always hold.
     pub const OPEN: Self = Self { term: 0, until_ms: u64::MAX };
 }
 
@@ -449,7 +450,8 @@ impl<'a> Payload<'a> {
             code if code < GET => Op::Write(decode_write(code, &mut fields)?),
             code => Op::Read(decode_read(code, &mut fields)?),
         };
-        // Only reads may be short, because only queries can be repeated.
+        // The short-reply flag is valid only for reads, because a write cannot be repeated to get
+        // its full reply.
         let sound = fields.0.is_empty() && (!short || matches!(op, Op::Read(_)));
         sound.then_some(Self { head, short, op })
     }

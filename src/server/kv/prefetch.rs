@@ -13,7 +13,7 @@ use super::table::{self, PREFETCHED_MAX};
 use super::{Kv, State};
 
 thread_local! {
-    /// The states of this core, by shard.
+    /// The key-value state of each shard on this core, indexed by shard.
     static STATES: RefCell<Vec<Weak<RefCell<State>>>> = RefCell::default();
 }
 

@@ -51,13 +51,13 @@ pub(super) struct Moment {
 }
 
 impl Moment {
-    /// Creates the moment for a query at the reader's clock. `short` restricts the query to a short
-    /// reply.
+    /// Creates the time context for a query at the reader's clock. If `short` is set, the query
+    /// returns only the length of a long reply.
     pub(super) fn new(log_time_ms: u64, head: &Head, short: bool) -> Self {
         Self { log_time_ms, now_ms: head.now_ms.max(log_time_ms), stale: head.stale, short }
     }
 
-    /// Creates the moment for a read that is in the log.
+    /// Creates the time context for a read that is applied from the log.
     pub(super) fn at_log_time(log_time_ms: u64) -> Self {
         Self { log_time_ms, now_ms: log_time_ms, stale: false, short: false }
     }
@@ -261,8 +261,8 @@ fn inspect(item: &Record, what: Inspect, out: &mut Writer<'_>) {
     }
 }
 
-/// Returns an upper bound on a step's reply size in the current state. Legacy transactions in logs
-/// depend on this number.
+/// Returns an upper bound on a step's reply size in the current state. The result must not change,
+/// because it decides which steps of a legacy transaction run when a log is replayed.
 pub(super) fn reply_bytes_max(keys: &Keyspace, at_ms: u64, step: &Step<'_>) -> usize {
     let value = |key: &[u8]| keys.live(key, at_ms).map_or(0, |item| item.value().len());
     let bytes = match step {
@@ -342,7 +342,7 @@ fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
     if start > end || length == 0 {
         return &[];
     }
-    // Both are in 0..length here.
+    // `start` and `end` are both in `0..length` here.
     &value[start as usize..=end as usize]
 }
 

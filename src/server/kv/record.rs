@@ -15,7 +15,8 @@ const ALLOCATION_BYTES: usize = 16;
 
 /// Flag in [`Record::head`]: a short record stores a deadline after its value.
 const EXPIRES: u32 = 1 << 31;
-/// Flag in [`Record::head`]: the value was edited in part. Only `OBJECT` exposes this.
+/// Flag in [`Record::head`]: the value was modified in place, for example by `APPEND`. Only
+/// `OBJECT` exposes this.
 const EDITED: u32 = 1 << 30;
 
 #[derive(Clone, Debug)]
@@ -152,7 +153,7 @@ impl Record {
         }
     }
 
-    /// Returns whether the value was edited in part since it was last set.
+    /// Returns whether the value was modified in place since it was last set.
     pub(super) fn is_edited(&self) -> bool {
         self.head & EDITED != 0
     }

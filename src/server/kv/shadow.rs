@@ -93,7 +93,7 @@ impl Positions {
     }
 }
 
-/// The next item at the cursor.
+/// The item at the snapshot's cursor.
 pub(super) enum Next<'a> {
     /// A record that is still in the vector. Call [`Shadow::pass`] to advance past it.
     InPlace(&'a Record),
@@ -120,7 +120,7 @@ pub(super) struct Shadow {
     cleared: Option<Cleared>,
 }
 
-/// The contents of the vector at the time it was cleared.
+/// The records that the keyspace held when it was cleared during the snapshot.
 #[derive(Debug)]
 struct Cleared {
     records: Records,
@@ -231,8 +231,8 @@ impl Shadow {
         if let Some(cleared) = &mut self.cleared
             && cleared.position < at
         {
-            // This record was written before the vector was cleared. Drop one per call, because
-            // there may be many.
+            // The snapshot wrote this record before the keyspace was cleared. Drop only one such
+            // record per call to bound the work, because there may be many.
             cleared.next();
             return Next::Nothing;
         }

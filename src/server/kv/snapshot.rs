@@ -48,7 +48,7 @@ const TAIL: u8 = 16;
 const END: u8 = 32;
 
 const END_BYTES: usize = 1 + 4;
-/// Kind, position, deadline and the two lengths.
+/// Maximum size of an item's header: kind, position, deadline, key length and value length.
 const ITEM_HEAD_BYTES_MAX: usize = 1 + 8 + 8 + 4 + 4;
 const TAIL_HEAD_BYTES: usize = 1 + 4;
 
@@ -150,7 +150,7 @@ impl Stream {
                 }
                 Next::InPlace(..) if !chunk.is_empty() => return Ok(false),
                 Next::InPlace(record) => {
-                    // Larger than a whole chunk.
+                    // The record is larger than a whole chunk, so hold it and write it in pieces.
                     self.held =
                         Some(Held { position: None, record: record.clone(), written: None });
                     shadow.pass();
@@ -232,7 +232,7 @@ fn write_item(
         }
     }
     for field in [record.key().len(), bytes] {
-        // Both fit in a `u32`, because keys and values come from payloads.
+        // Key and value lengths fit in a `u32`, because both come from size-limited payloads.
         head[length..length + 4].copy_from_slice(&(field as u32).to_le_bytes());
         length += 4;
     }
@@ -289,10 +289,10 @@ pub(in crate::server) struct Loading {
     /// Log time and number of keys, once they are known.
     begun: Option<(u64, u64)>,
     keys: Keyspace,
-    /// Items that arrived early, by position. No position is below the number of keys already
-    /// inserted.
+    /// Items that arrived out of order, by position. No position is below the number of keys
+    /// already inserted.
     ahead: BTreeMap<u64, Record>,
-    /// The long values so far, by length and checksum.
+    /// The long values restored so far, by length and checksum, so that equal values can be shared.
     values: BTreeMap<(usize, u32), Arc<Vec<u8>>>,
     /// The item whose value may continue in the next record.
     open: Option<Item>,
@@ -376,7 +376,7 @@ impl Loading {
         Ok(())
     }
 
-    /// Completes the open item and assigns its position.
+    /// Completes the item whose value was being read, and assigns its position.
     fn close(&mut self) -> Result<(), SnapshotError> {
         let Some(item) = self.open.take() else { return Ok(()) };
         if let Some((count, items)) = &mut self.passed {

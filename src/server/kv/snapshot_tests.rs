@@ -343,8 +343,8 @@ fn what_is_aside_stays_within_its_bounds_and_goes_with_the_stream() {
     assert!(shard.kv.state.borrow_mut().keys.shadow().is_none());
 }
 
-/// Applies `load` to 200 values of 3,000 bytes during a snapshot that is filled only when it is
-/// behind. Returns the number of entries applied before it first fell behind.
+/// Applies `load` to 200 values of 3,000 bytes during a snapshot that advances only when it blocks
+/// writes. Returns the number of entries applied before it first blocked them.
 fn entries_until_behind(load: impl IntoIterator<Item = Step>) -> Option<usize> {
     let mut shard = Shard::default();
     (0..200).for_each(|n| drop(shard.apply(&set(n, 3000))));
@@ -372,7 +372,7 @@ fn writes_wait_when_old_values_reach_the_bound_and_the_snapshot_finishes() {
     let keys = || (0..200).rev().cycle().take(1000);
     assert_eq!(entries_until_behind(keys().map(|n| set(n, 3000))), Some(19));
     assert_eq!(entries_until_behind(keys().map(|n| Step::SetRange(n, 0))), Some(19));
-    // The value counts once it is no longer shared.
+    // A saved value counts against the limit once the live record no longer shares it.
     let renew_and_set = |n| [Step::Expire(n, Expiry::After(9000)), set(n, 3000)];
     assert_eq!(entries_until_behind(keys().flat_map(renew_and_set)), Some(38));
     let refill = [Step::Flush].into_iter().chain(keys().map(|n| set(n, 3000)));

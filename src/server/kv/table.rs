@@ -58,7 +58,7 @@ impl Table {
         // Omit the length prefix that `hash_one` would add, because only the key is hashed.
         let mut hasher = self.hasher.build_hasher();
         hasher.write(key);
-        // Any 32 bits would do.
+        // Keep the upper half, although any 32 bits of the hash would work.
         (hasher.finish() >> 32) as u32
     }
 
@@ -153,7 +153,8 @@ impl Table {
         let pages = &self.pages;
         let hash = |position: &u32| pages[*position].hash;
         let from = new - (new + 1).next_power_of_two() / 2;
-        // Each hash is a cache miss. In a loop that does nothing else, the processor overlaps them.
+        // Reading each record's hash is a cache miss. A separate loop lets the CPU overlap the
+        // misses.
         let entries: Vec<(u32, u32)> = self.index[from].iter().map(|at| (*at, hash(at))).collect();
         // Leave room to grow, because a rehash would cause another cache miss per record.
         for part in [from, new] {
@@ -207,7 +208,7 @@ pub(super) fn prefetch<'a>(keys: impl Iterator<Item = (&'a Table, &'a [u8])>) {
     let hashes = records().fold(0, |all, record| all ^ record.hash);
     let ends = |record: &Record| {
         let (key, value) = (record.key(), record.value());
-        // These are all the cache lines of a small record.
+        // Reading these four bytes touches every cache line of a small record.
         [key.first(), value.first(), value.get(value.len() / 2), value.last()]
             .into_iter()
             .flatten()
@@ -276,7 +277,7 @@ fn free_elsewhere(pages: Vec<Vec<Record>>) {
         std::thread::Builder::new().name("free-memory".to_owned()).spawn(run).ok()?;
         Some(sender)
     });
-    // A forked child does not have the thread, and frees the pages here.
+    // A forked child has no background thread, so it frees the pages itself.
     static ORIGIN: LazyLock<coracle_engine::origin::Origin> =
         LazyLock::new(coracle_engine::origin::Origin::current);
     if !ORIGIN.is_inherited()

@@ -85,7 +85,7 @@ pub(super) fn execute(
     }
 }
 
-/// Returns the bytes that a legacy transaction charges for a write.
+/// Returns the bytes that a write counts against the copy limit of a legacy transaction.
 pub(super) fn moved_bytes(keys: &Keyspace, now_ms: u64, write: &Write<'_>) -> usize {
     let length = |key| keys.live(key, now_ms).map_or(0, |item| item.value().len());
     match write {
@@ -242,7 +242,7 @@ impl Change<'_> {
         if end > bytes_max as u64 {
             return out.error(TOO_LONG);
         }
-        // Both fit into usize: they are at most `bytes_max`.
+        // `offset` and `end` fit in a `usize`, because they are at most `bytes_max`.
         let (offset, end) = (offset as usize, end as usize);
         self.change_value(key, |value| {
             if value.len() < end {

@@ -105,7 +105,7 @@ impl From<Args<'_>> for OwnedArgs {
     fn from(args: Args<'_>) -> Self {
         let mut source = Vec::new();
         let span = |arg: &[u8]| {
-            // Both fit in a `u32`, because all request limits are far below 4 GiB.
+            // The offsets fit in a `u32`, because all request limits are far below 4 GiB.
             let start = source.len() as u32;
             source.extend_from_slice(arg);
             Span { start, end: source.len() as u32 }
@@ -183,7 +183,7 @@ impl Decoder {
         if self.state == State::Start && self.position == 0 && self.searched == 0 {
             self.spans.clear();
             self.inline = None;
-            // A prefix this short cannot exceed any limit.
+            // Give the fast path only a prefix that is too short to exceed any size limit.
             let short = &buffer[..buffer.len().min(self.limits.0).min(self.limits.1).min(ARGS_MAX)];
             let note = |arg: Range<usize>| {
                 self.spans.push(Span { start: arg.start as u32, end: arg.end as u32 })
@@ -285,7 +285,7 @@ impl Decoder {
         if terminator != b"\r\n" {
             return Err(ProtocolError::ExpectedCrlf);
         }
-        // Both fit in a `u32`, because all request limits are far below 4 GiB.
+        // The offsets fit in a `u32`, because all request limits are far below 4 GiB.
         self.spans.push(Span { start: self.position as u32, end: end as u32 });
         self.position = end + 2;
         self.searched = self.position;

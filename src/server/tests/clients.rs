@@ -113,7 +113,7 @@ fn requests_wait_a_moment_for_a_leader() {
         assert!(!reply.is_empty() && !reply.contains('-'), "{request}: {reply}");
         world.advance(Duration::from_millis(200));
     }
-    // No leader returns: the first request fails after a short wait, and later ones fail
+    // If no leader is elected, the first request fails after a short wait, and later ones fail
     // immediately.
     world.ask(&client, &command("DISCARD"));
     change_view(&world.core, leave);

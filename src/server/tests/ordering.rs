@@ -188,7 +188,8 @@ fn a_logged_read_that_is_refused_is_asked_again() {
     );
 }
 
-/// Such a read must not be retried forever while waiting for writes that do not exist.
+/// A read that is too large for the log must not be retried forever while waiting for writes that
+/// do not exist.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_a_query_between_reads_and_writes_too() {
     let (mut world, client) = World::with_client(view(1, 1));
@@ -201,7 +202,7 @@ fn a_read_that_is_too_large_for_the_log_is_a_query_between_reads_and_writes_too(
     assert!(replies == expected, "{} bytes", replies.len());
 }
 
-/// Matches the behavior of Redis.
+/// As in Redis, a number that was modified in place has a string encoding.
 #[test]
 fn a_number_that_was_edited_is_text() {
     let (mut world, client) = World::with_client(view(1, 1));
@@ -333,7 +334,7 @@ fn every_command_of_the_table_answers_something() {
     }
 }
 
-/// If the log rejected such a read for its size, the retry would run after later commands.
+/// If the log rejected a read for its size, the retry would run after later commands.
 #[test]
 fn a_read_that_is_too_large_for_the_log_is_not_overtaken() {
     let (mut world, client) = World::with_client(view(1, 1));

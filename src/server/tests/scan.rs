@@ -50,7 +50,8 @@ fn a_scan_goes_on_with_shards_that_are_led_elsewhere_by_then() {
         }
     }
     assert_eq!(found.len(), KEYS);
-    // A node still covers its shards when a scan starts after it has lost their leadership.
+    // A scan that starts after the node has lost leadership still includes the node's former
+    // shards.
     let (_, keys) = step(&mut world, &client, "0");
     assert!(!keys.is_empty());
 }
@@ -125,8 +126,8 @@ fn a_scan_ends_although_leaders_change_with_each_step() {
     }
 }
 
-/// A shard's leader changes again while the second part of a scan is reading it. Shards that
-/// changed in between must still be scanned.
+/// A shard's leader changes again while a scan is revisiting that shard after an earlier change.
+/// Shards whose leader changed in between must still be scanned.
 #[test]
 fn shards_between_two_changes_of_another_are_not_left_out() {
     let (mut world, client) = filled(4);

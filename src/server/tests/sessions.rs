@@ -73,7 +73,8 @@ fn sessions_have_an_end_and_limits() {
     assert!(info.contains("\r\nsessions:1\r\n"), "{info}");
 }
 
-/// Replies to later requests can fill the session. That must not block the oldest request forever.
+/// Cached replies to later requests can fill the session, but must not block the oldest request
+/// forever.
 #[test]
 fn the_request_that_is_waited_for_longest_is_always_done() {
     for (protocol, expected) in [(Some(6), "*2\r\n:1\r\n:0\r\n"), (Some(5), "-SESSIONFULL ")] {

@@ -170,7 +170,7 @@ fn flushall_is_noticed_at_every_step_of_watch() {
         ask(&mut world, &other, &["FLUSHALL"]);
         world.holds = false;
         let reply = ask(&mut world, &client, &["MULTI", "SET k mine", "EXEC"]);
-        // With zero steps, the key is deleted before `WATCH` checks it.
+        // If `steps` is 0, the key is deleted before `WATCH` sees it, so `EXEC` succeeds.
         assert_eq!(reply.ends_with("*-1\r\n"), steps > 0, "{steps}: {reply}");
     }
 }

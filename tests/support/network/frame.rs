@@ -17,7 +17,8 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, String> {
     }
     let length_at = match bytes[..2] {
         [0xC0, 0xAC] => 12,
-        // A new node asks the others for their layers with a message of the client protocol.
+        // A client protocol frame, which a new node sends to ask its peers for their state machine
+        // layers.
         [0xC0, 0xAF] => 4,
         _ => return Err(format!("it begins with {:02x?}", &bytes[..2])),
     };

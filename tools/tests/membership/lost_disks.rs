@@ -114,8 +114,8 @@ const fn case(
     Case { form, voters, lost, order, directories }
 }
 
-/// The cases of the normal run: each form with each order, a minority and a majority, and both
-/// directory placements.
+/// The cases of the normal run. They cover each address configuration with each restart order, the
+/// loss of a minority and of a majority, and both directory placements.
 const CASES: [Case; 17] = [
     case(AllVoters, ALL, &[1], First, Beside),
     case(AllVoters, ALL, &[3], Last, Apart),

@@ -32,7 +32,7 @@ const SHARDS: usize = 8;
 /// Client threads of the load.
 const CLIENTS: usize = 3;
 
-/// Operations between two events.
+/// Number of client operations between two membership changes or faults.
 const OPERATIONS_BETWEEN: u64 = 200;
 
 #[test]

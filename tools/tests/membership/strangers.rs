@@ -138,7 +138,8 @@ fn a_node_of_another_cluster_in_the_place_of_a_member_is_refused() {
         refuses(&ours, id);
     }
     refuses(&theirs, 3);
-    // The node has our address and their data. None of our data has reached it.
+    // The foreign node runs at our node's address but keeps its own data. None of our data has
+    // reached it.
     let mut client = ours.client_of(3..=3);
     assert_eq!(client.get("theirs", SOON).unwrap(), Reply::Bulk(b"mine".into()));
     assert_eq!(client.get("ours", SOON).unwrap(), Reply::Nil);

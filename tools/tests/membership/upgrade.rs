@@ -28,7 +28,7 @@ const NODES: u64 = 3;
 /// Client threads.
 const CLIENTS: usize = 3;
 
-/// Operations between two events.
+/// Number of client operations between two steps of the upgrade.
 const OPERATIONS_BETWEEN: u64 = 60;
 
 /// Errors that clients may see during leader changes. Each means that the command can be retried or
@@ -150,8 +150,8 @@ impl Upgrade {
         self.nodes.run_program(Some(self.old.clone()));
         self.nodes.refuses_to_start(2, &self.nodes.naming(NODES), "has format 2");
 
-        // The other nodes must read the minimum version from disk, because node 2 has not connected
-        // to these processes.
+        // The upgraded nodes were restarted, so they can reject the old node 2 only by the minimum
+        // version that they have persisted.
         self.nodes.wipe(2);
         for id in 1..=NODES {
             self.start(id, id == 2);

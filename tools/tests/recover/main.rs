@@ -34,7 +34,7 @@ const SHARDS: usize = 4;
 /// Number of concurrent writers.
 const CLIENTS: usize = 3;
 
-/// Acknowledged writes between two events.
+/// Number of acknowledged writes between two steps of a test.
 const WRITES_BETWEEN: usize = 200;
 
 /// The message that a node logs when it meets a node of another cluster.
@@ -179,7 +179,8 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
     (1..=3).for_each(|id| nodes.kill(id));
     let (dir, aside) = (nodes.data_dir(1), nodes.data_dir(1).with_extension("before-recovery"));
     let before = digest(&dir);
-    // Kill it after it has created the directory, started the log, and completed a segment.
+    // Kill the recovery at three points: after it has created the directory, started the log, and
+    // completed a segment.
     for step in ["", "core-000", "core-000/seg-0000000000000001"] {
         let mut running = std::process::Command::new(env!("CARGO_BIN_EXE_coraclectl"))
             .args(["recover", text(&dir), "--yes"])
@@ -187,7 +188,8 @@ fn a_recovery_that_is_killed_leaves_the_old_data() {
             .spawn()
             .unwrap();
         let begun = || {
-            // The hidden directories only test whether an exchange is supported.
+            // Skip hidden directories, which the tool creates only to test whether it can swap
+            // directories atomically.
             let is_new = |name: &String| name.contains(".recovering-") && !name.starts_with('.');
             let name = beside(&dir).into_iter().find(is_new)?;
             Some(dir.with_file_name(name)).filter(|begun| begun.join(step).exists())
