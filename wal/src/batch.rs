@@ -8,8 +8,8 @@ use crate::limits::{
 };
 use crate::{AlignedBuf, Lsn, Record};
 
-/// Records get their checksums when this many bytes have none, while they are still in the fastest
-/// cache.
+/// Record checksums are computed once this many bytes of records lack them, while those bytes are
+/// still in the L1 cache.
 const UNSUMMED_BYTES_MAX: usize = 8 << 10;
 
 /// Buffers for batches, reused so that an append allocates nothing.
@@ -53,7 +53,8 @@ impl Pool {
     }
 }
 
-/// Returns the size class for `bytes`. A lightly loaded log needs no huge pages.
+/// Returns the buffer size to allocate for `bytes`. Small sizes are not rounded up to huge pages,
+/// which a lightly loaded log does not need.
 fn class(bytes: usize) -> usize {
     if bytes <= BUFFER_BYTES_MIN {
         BUFFER_BYTES_MIN
@@ -71,8 +72,8 @@ pub(crate) struct Batch {
     records: u32,
     /// The checksum over the checksums of the records before `unsummed`.
     sums: Hasher,
-    /// The start of the records that have no checksum yet. Small records get theirs in groups,
-    /// because reading bytes right after writing them stalls the processor.
+    /// Offset of the first record that has no checksum yet. Small records are checksummed several
+    /// at a time, because reading bytes right after writing them stalls the processor.
     unsummed: usize,
     limit: usize,
 }
@@ -141,7 +142,7 @@ impl Batch {
         }
     }
 
-    /// Gives the records from `unsummed` on their checksums.
+    /// Computes the checksums of the records from offset `unsummed` on.
     fn sum_records(&mut self) {
         let records = &mut self.buf[self.unsummed..self.used];
         format::sum_records(records, self.id.seed, &mut self.sums);

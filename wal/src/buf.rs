@@ -134,7 +134,8 @@ unsafe impl Sync for Memory {}
 struct Spares {
     kept: Vec<Memory>,
     bytes: usize,
-    /// Minimum number of spares since the last `give_back`. That many were never used.
+    /// The lowest number of spare buffers since the last `give_back`, which is the number that went
+    /// unused in that time.
     unused: usize,
 }
 
@@ -198,7 +199,8 @@ impl Drop for AlignedBuf {
         // SAFETY: `self.memory` is not used afterwards.
         let memory = unsafe { ManuallyDrop::take(&mut self.memory) };
         if memory.bytes >= LARGE_BUFFER_BYTES {
-            // During thread exit the spares are gone, and the memory is dropped with the closure.
+            // During thread exit, `SPARES` may already be destroyed. The closure is then dropped
+            // without running, which frees the memory.
             let _ = SPARES.try_with(|spares| spares.borrow_mut().put(memory));
         }
     }

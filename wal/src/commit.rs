@@ -35,7 +35,7 @@ struct Flight {
 pub(crate) struct Prefix {
     /// End of the last durable batch.
     pub(crate) durable: Lsn,
-    /// The trim position in that batch.
+    /// The trim position recorded in the last durable batch.
     pub(crate) trimmed: Lsn,
 }
 

@@ -80,7 +80,8 @@ pub struct Driver<D: Disk> {
     wal: Wal<D>,
     writes: FuturesUnordered<Boxed<Written>>,
     task: Option<Boxed<Finished<D::File>>>,
-    /// The wait for an idle moment, during which records accumulate.
+    /// A future that completes when the core is idle. Records accumulate in the open batch until
+    /// then.
     idle_wait: Option<Boxed<()>>,
 }
 
@@ -245,8 +246,8 @@ fn wake(woken: Vec<Waker>) {
     }
 }
 
-/// Writes a batch. If the disk rejects it for lack of space, retries when the owner asks for it,
-/// unless the log is closing.
+/// Writes a batch. If the disk rejects it for lack of space, retries at the next `Wal::retry_space`
+/// call, unless the log is closing.
 async fn run_write<F: crate::DiskFile>(
     write: Write<F>,
     refused: Refused,
@@ -332,7 +333,7 @@ fn not_prepared<F>(trouble: Trouble, spare: Option<String>) -> Finished<F> {
 }
 
 /// Converts the result of removing a file into a task outcome. `spare` is the file's name if it is
-/// a spare.
+/// a trimmed segment that was kept for reuse.
 fn removed<T, F>(
     result: Result<T, Trouble>,
     spare: Option<String>,

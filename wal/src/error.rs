@@ -132,7 +132,8 @@ pub enum WalFailure {
     Closed,
 }
 
-/// A failed operation on a named file, which becomes either an open error or a latched failure.
+/// A failed operation on a named file. It becomes an `OpenError` while the log is being opened, and
+/// a `WalFailure` afterwards.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) action: &'static str,
@@ -181,7 +182,7 @@ fn list(extents: &[Extent]) -> String {
 pub(crate) enum Trouble {
     /// The operation did not happen, and nothing is lost or in doubt. It may be retried.
     Passing(Fault),
-    /// The owner closed the log meanwhile.
+    /// The log was closed during the operation.
     Stopped,
     /// The directory could not be synced, so it is unknown which names are durable.
     Final(Fault),

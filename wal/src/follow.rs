@@ -64,7 +64,7 @@ pub struct Follower {
     /// The current segment and the offset at which the next batch is expected.
     place: Option<(Segment, u64)>,
     chain: Chain,
-    /// The chain before the current segment.
+    /// The link to the last batch before the current segment.
     before: Chain,
     seen: Seen,
     trimmed: Lsn,

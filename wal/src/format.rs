@@ -31,9 +31,10 @@ pub(crate) const BATCH_HEADER_BYTES: usize = size_of::<RawBatchHeader>();
 /// Offset of a segment's first batch.
 pub(crate) const FIRST_BATCH_OFFSET: u64 = BLOCK_BYTES as u64;
 
-/// The batch starts a generation: the log was truncated at its `prev_end`.
+/// Flags the first batch written after the log was opened. The log was truncated at this batch's
+/// `prev_end`.
 pub(crate) const FLAG_START: u32 = 1;
-/// The batch ends a generation: the log was closed cleanly.
+/// Flags the last batch written before the log was closed cleanly.
 pub(crate) const FLAG_CLOSE: u32 = 2;
 pub(crate) const FLAGS_KNOWN: u32 = FLAG_START | FLAG_CLOSE;
 
@@ -104,7 +105,7 @@ pub(crate) fn summary_bytes(segment_bytes: u64) -> u64 {
 pub(crate) struct SegmentId {
     /// Sequence number of the segment; unique within a generation.
     pub(crate) sequence: u64,
-    /// The generation (start of the log) that created the segment.
+    /// The generation that created the segment. Each opening of the log begins a new generation.
     pub(crate) generation: u64,
     /// Position of the segment's first byte.
     pub(crate) base: Lsn,
@@ -256,7 +257,7 @@ pub(crate) struct BatchHeader {
     pub(crate) records: u32,
     /// Checksum over the checksums of the records.
     pub(crate) records_checksum: u32,
-    /// `FLAG_*`.
+    /// A combination of the `FLAG_*` bits.
     pub(crate) flags: u32,
     /// Checksum of the header itself; set by encoding and decoding.
     pub(crate) checksum: u32,
@@ -273,7 +274,7 @@ impl BatchHeader {
         Lsn(self.position.0 + self.padded_bytes() as u64)
     }
 
-    /// Returns the link that the next batch must carry.
+    /// Returns the link to this batch (its end and header checksum) that the next batch must store.
     pub(crate) fn chain(&self) -> Chain {
         Chain { end: self.end(), checksum: self.checksum }
     }
@@ -305,9 +306,9 @@ pub(crate) fn encode_batch_header(dst: &mut [u8], id: &SegmentId, header: &mut B
 /// The reason why there is no valid batch at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// No batch from the current use of the segment starts here.
+    /// No batch starts here, or only a stale one from before the file was reused.
     Blank,
-    /// A batch from the current use of the segment starts here but is not intact.
+    /// A batch of this segment starts here but is not intact.
     Broken,
 }
 
@@ -354,8 +355,8 @@ pub(crate) fn claimed_position(block: &[u8]) -> Option<Lsn> {
     (raw.magic.get() == BATCH_MAGIC).then(|| Lsn(raw.position.get()))
 }
 
-/// Writes the header of `record` except for the checksum. `dst` has exactly the record's size.
-/// Returns the rest of it.
+/// Writes the header of `record`, except for the checksum, to `dst`, which has exactly the record's
+/// size. Returns the part of `dst` after the header.
 #[inline]
 fn put_record_header<'a>(dst: &'a mut [u8], record: &Record<'_>) -> &'a mut [u8] {
     let (header, payload) = dst.split_at_mut(RECORD_HEADER_BYTES);

@@ -25,10 +25,12 @@ pub const READS_IN_FLIGHT_MAX: usize = 16;
 /// the disk.
 pub const SURVEYED_AT_ONCE: usize = 8;
 
-/// Minimum segment size: the header, the block reserved for a mark, and a few batches.
+/// Minimum segment size: the header, the block reserved for a mark (a batch without records), and a
+/// few batches.
 pub const SEGMENT_BYTES_MIN: u64 = 16 * BLOCK_BYTES as u64;
 
-/// Maximum segment size. Offsets then fit in 32 bits, and a spare can be filled in seconds.
+/// Maximum segment size. Offsets then fit in 32 bits, and a new segment can be filled with zeros in
+/// seconds.
 pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
 
 /// Maximum position, generation and segment number, more than a device could write in centuries.
@@ -38,15 +40,16 @@ pub const POSITION_MAX: u64 = 1 << 62;
 /// Maximum number of segments prepared in advance. More would only waste disk space.
 pub const SPARES_MAX: usize = 16;
 
-/// Number of trimmed segments that are always kept for reuse, per segment to be prepared in advance
-/// ([`Options::spares`](crate::Options::spares)).
+/// Number of trimmed segments that are always kept for reuse, as a multiple of the number of
+/// segments prepared in advance ([`Options::spares`](crate::Options::spares)).
 pub const SPARES_KEPT_PER_READY: usize = 2;
 
-/// Space at the end of every segment that batches with records leave free, so that a mark always
-/// fits. On a full disk, a mark is what allows trimmed segments to be reused.
+/// Space kept free at the end of every segment so that a mark, a batch without records, always
+/// fits. Trimmed segments can be reused only after a batch records the trim, and on a full disk a
+/// mark may be the only batch that fits.
 pub const MARK_RESERVE_BYTES: u64 = BLOCK_BYTES as u64;
 
-/// Divisor for the part of a segment that is reserved for its summary.
+/// A segment reserves its size divided by this value for its summary.
 pub const SUMMARY_SHARE: u64 = 64;
 
 /// Maximum space reserved for a summary. A larger one would take too long to read to save much.
@@ -92,9 +95,9 @@ pub const ROOM_RESERVE_BYTES: u64 = 8 << 20;
 /// long.
 pub const FILL_BYTES: usize = 512 << 10;
 
-/// Default size of the collected records at which another durable write starts while one is in
-/// flight. An extra write costs the core and the disk about as much as sixteen more blocks in an
-/// existing one, and virtualized disks limit the number of writes.
+/// Default batch size at which a durable write starts even though another is in flight. An extra
+/// write costs the core and the disk about as much as sixteen more blocks in an existing one, and
+/// virtualized disks limit the number of writes.
 pub const BESIDE_BYTES_MIN: usize = 64 << 10;
 
 /// Minimum size of a batch buffer. Larger buffers are whole huge pages, up to [`BATCH_BYTES_MAX`].
@@ -116,12 +119,12 @@ pub const OPENING_TRIES_MAX: u32 = 40;
 /// the segment holds more, or is half full, the log moves on to the next segment.
 pub const REWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
-/// Factor by which the first segment after a start is shrunk if the disk has no room for a full
-/// one.
+/// Factor by which the first segment created when opening the log is shrunk if the disk has no room
+/// for a full one.
 pub const SEGMENT_SHRINK: u64 = 8;
 
-/// Number of rejected appends after which a full disk is retried without waiting for the owner's
-/// tick.
+/// Number of rejected appends after which the log retries a full disk by itself, without waiting
+/// for the next `Wal::retry_space` call.
 pub const REFUSALS_BEFORE_RETRY: u32 = 256;
 
 /// Payload bytes that are copied at a time before being checksummed. This fits in the L1 cache.

@@ -110,8 +110,8 @@ impl DurableBatch {
         self.records as usize
     }
 
-    /// Returns whether the batch has no records. Such a batch marks a trim, or the start or end of
-    /// a generation.
+    /// Returns whether the batch has no records. Such a batch records a trim, or that the log was
+    /// opened or closed.
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
@@ -248,7 +248,7 @@ impl<D: Disk> LogReader<D> {
         Ok(Some(batch))
     }
 
-    /// Points the window at the segment of `spot`.
+    /// Points the read buffer (`window`) at the segment of `spot`.
     async fn aim(&mut self, spot: &Spot<D::File>) -> Result<(), ReadError> {
         let sequence = spot.id.sequence;
         if self.window.aim(sequence, spot.offset) {
@@ -306,7 +306,7 @@ impl<D: Disk> LogReader<D> {
     /// Returns the error for a position without an intact batch.
     async fn damaged(&mut self, spot: &Spot<D::File>) -> ReadError {
         if self.is_given_up(spot.id.sequence) {
-            // The file may have been reused by now.
+            // The segment was trimmed and its file may have been reused, so this is not damage.
             return self.trimmed();
         }
         match self.damage_end(spot).await {

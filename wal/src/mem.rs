@@ -180,7 +180,8 @@ impl Change {
 #[derive(Default)]
 struct Node {
     cached: Image,
-    /// `None` while nothing is unsynced, in which case it equals `cached`.
+    /// The file's durable content. `None` while nothing is unsynced, in which case it equals
+    /// `cached`.
     durable: Option<Image>,
     changes: Vec<Change>,
 }
@@ -203,7 +204,8 @@ impl Node {
             }
             change.what.apply(durable);
             if let What::Write { position, bytes } = &change.what {
-                // Earlier writes can no longer affect this range.
+                // Remove this range from older unsynced writes, so that they cannot overwrite it
+                // later.
                 let covered = *position..*position + bytes.len() as u64;
                 waiting = waiting.into_iter().flat_map(|older| older.without(&covered)).collect();
             }

@@ -65,14 +65,14 @@ declare_probes! {
     segment_of_other_size,
     /// The budget had no room for another segment.
     budget_used_up,
-    /// A spare was removed because the log was over its budget.
+    /// A spare segment was removed because the log was over its disk budget.
     spare_over_budget,
     segment_replaced_beyond_budget,
-    /// A spare was removed at the owner's request.
+    /// A spare segment was removed through `Wal::give_back_spares`.
     spare_given_back,
-    /// A segment was created beyond the budget to hold a mark.
+    /// A segment was created beyond the disk budget to hold the empty batch that records a trim.
     budget_exceeded_for_mark,
-    /// A mark was written before batches that waited for their segment.
+    /// A batch without records was written ahead of batches that were waiting for their segment.
     mark_before_waiting_batches,
     /// The summary of a sealed segment could not be written.
     summary_failed,
@@ -81,9 +81,9 @@ declare_probes! {
     /// Filling a segment was abandoned because the log is stopping.
     fill_stopped,
     recovery_unreadable_block,
-    /// The header of a segment was not where it had been written.
+    /// A segment's header did not read back as it was written.
     header_written_elsewhere,
-    /// A mark had to go to the next segment.
+    /// A batch without records did not fit in the current segment and went to the next one.
     mark_in_next_segment,
     /// A write was short, and the rest was resubmitted.
     short_write,
@@ -113,20 +113,21 @@ declare_probes! {
     refused_write_repeated,
     /// At startup, the disk only had room for a small segment.
     start_in_small_segment,
-    /// The newest segments were gone.
+    /// Recovery found that the newest segments were missing.
     recovery_newest_missing,
     /// A torn tail was truncated.
     recovery_torn_tail,
     /// A hole was followed by intact batches that were never acknowledged.
     recovery_hole_in_tail,
     recovery_damage_bounded,
-    /// A batch of an earlier use of its segment was ignored.
+    /// Recovery ignored a stale batch from before its segment file was reused.
     recovery_stale_batch,
     /// A batch was found half written.
     recovery_broken_batch,
     /// A batch did not link to the previous one.
     recovery_unlinked_batch,
-    /// The scan left a segment at the point where a later start of the log had truncated it.
+    /// Recovery moved to the next segment at the point where an earlier restart had truncated the
+    /// log.
     recovery_next_start,
     /// The caller rejected a segment summary, so recovery read the records.
     recovery_summary_refused,
@@ -136,9 +137,9 @@ declare_probes! {
     recovery_unreadable_header,
     /// A partially created segment was removed.
     recovery_fill_removed,
-    /// A spare of another size was removed.
+    /// Recovery removed a spare file that did not have the configured segment size.
     recovery_spare_removed,
-    /// A segment without recovered records became a spare.
+    /// A segment without recovered records was kept as a spare file for reuse.
     recovery_segment_discarded,
 }
 

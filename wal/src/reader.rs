@@ -20,7 +20,7 @@ use crate::{AlignedBuf, Disk, DiskFile, OpenMode, transfer};
 #[derive(Clone)]
 pub(crate) struct Range {
     pub(crate) name: String,
-    /// The caller's number for the segment.
+    /// The index by which the caller identifies the segment.
     pub(crate) segment: usize,
     pub(crate) from: u64,
     pub(crate) to: u64,

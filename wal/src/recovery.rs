@@ -55,33 +55,33 @@ pub enum Names {
 /// The content at the position where the next batch would start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Nothing, and the last batch marks a clean close.
+    /// No batch follows, and the last batch marks a clean close.
     Closed,
-    /// Nothing.
+    /// No batch follows, and the log was not closed cleanly.
     Blank,
-    /// Data that is not an intact batch of this chain.
+    /// Data follows, but it is not an intact batch that links to the previous one.
     Broken,
 }
 
-/// The evidence from valid batches after the point where the chain stops.
+/// The evidence from valid batches after the point where the chain of batches breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Later {
     /// There are no later batches.
     Nothing,
-    /// No later batch records that the data at the stop was durable.
+    /// Later batches exist, but none records that the data at the break in the chain was durable.
     Pending,
-    /// A later batch records that the data at the stop was durable.
+    /// A later batch records that the data at the break in the chain was durable.
     Durable,
 }
 
-/// The scan's findings at the point where the chain stops.
+/// The scan's findings at the point where the chain of batches breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
     /// The kind of files in the directory.
     pub files: Files,
     /// Whether all segments are present.
     pub names: Names,
-    /// The content at the stop.
+    /// The content at the position where the next batch was expected.
     pub stop: Stop,
     /// The evidence from later batches.
     pub later: Later,
@@ -105,7 +105,7 @@ pub enum Label {
     Newer,
 }
 
-/// A row of the table. An empty list matches every value.
+/// A row of the recovery decision table. An empty list matches every value.
 #[derive(Debug)]
 pub struct Row {
     files: &'static [Files],
@@ -208,13 +208,13 @@ pub struct Recovery {
     pub known_durable: Lsn,
     /// Number of records passed to the visitor or covered by summaries.
     pub records: u64,
-    /// Number of batches recovered, including marks.
+    /// Number of batches recovered, including batches without records.
     pub batches: u64,
-    /// Total size of these batches.
+    /// Total size of the recovered batches.
     pub bytes: u64,
-    /// Number of segments that hold these batches.
+    /// Number of segments that hold the recovered batches.
     pub segments: u64,
-    /// Number of these segments that were not read because the visitor accepted their summaries.
+    /// Number of segments that were not read because the visitor accepted their summaries.
     pub summarized: u64,
     /// The truncated range, if the tail was torn. It lies after [`Recovery::known_durable`]. The
     /// log has no evidence that any of it was durable; otherwise it would be reported in
@@ -224,7 +224,7 @@ pub struct Recovery {
     /// [`Options::start_on_damage`](crate::Options::start_on_damage) or
     /// [`Options::start_on_gaps`](crate::Options::start_on_gaps).
     pub damage: Vec<Extent>,
-    /// Number of this start of the log.
+    /// The generation number, which increases each time the log is opened.
     pub generation: u64,
 }
 
@@ -247,7 +247,7 @@ mod tests {
         })
     }
 
-    /// The same rules, implemented independently of the table.
+    /// Computes the expected label independently of `TABLE`.
     fn expected(evidence: Evidence) -> Label {
         let Evidence { files, names, stop, later } = evidence;
         match files {

@@ -155,7 +155,8 @@ mod tests {
     use super::*;
     use crate::mem::{MemDisk, run_to_end};
 
-    /// Four seconds of read errors after six seconds without descriptors must not count as damage.
+    /// Read errors count as damage only if they last for the full number of retries. Earlier
+    /// failures for lack of file descriptors do not count towards that number.
     #[test]
     fn what_is_unreadable_at_the_end_of_another_trouble_has_not_lasted() {
         let (no_files, unreadable) =

@@ -46,7 +46,7 @@ pub(crate) struct Survey {
     pub(crate) segments: Vec<Segment>,
     /// Spare files of the configured segment size.
     pub(crate) spares: Vec<String>,
-    /// A number higher than that of any spare.
+    /// A number higher than that in the name of any spare file.
     pub(crate) next_spare: u64,
     /// The last segment that was created, according to the newest `tail-N-G` file. Logs that
     /// predate these files have none.
@@ -114,8 +114,9 @@ pub(crate) async fn survey<D: Disk>(
         let useful = match name {
             FileName::Segment(_) => continue,
             FileName::Tail(tail) => {
-                // There are several only after manual copying. Keep just the highest, so that no
-                // other takes over when it is lowered.
+                // Several tail files exist only after manual copying. Keep just the one with the
+                // highest segment number. Otherwise a stale one could become the highest when this
+                // one is renamed to a lower number.
                 if let Some(lower) = survey.tail.replace(tail) {
                     segment::discard(disk, &FileName::Tail(lower).text()).await;
                 }
@@ -207,7 +208,8 @@ async fn first_batch<D: Disk>(
     })
 }
 
-/// Returns the size of a spare file, and the generation of the segment that it used to be, if any.
+/// Returns the size of a spare file and, if it still has a segment header, the generation in that
+/// header.
 async fn look_at_spare<D: Disk>(
     disk: &D,
     log_id: &[u8; 16],
@@ -261,15 +263,15 @@ impl Segment {
 /// A location in the log: the index of a segment and an offset in its file.
 type Place = (usize, u64);
 
-/// Where the walk stopped.
+/// The point at which the scan found no valid next batch.
 struct Halt {
     place: Place,
     stop: Stop,
-    /// A valid batch at the stop whose link does not match the preceding batch.
+    /// An intact batch at this point that does not link to the preceding batch.
     unlinked: Option<BatchHeader>,
 }
 
-/// The result of probing the log after a stop.
+/// The result of searching for valid batches beyond a break in the log.
 #[derive(Default)]
 struct Probe {
     next: Option<Place>,
@@ -308,7 +310,7 @@ impl Live {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Newest {
     pub(crate) id: SegmentId,
-    /// The link in the segment's first batch.
+    /// The link from the segment's first batch to the batch before it.
     pub(crate) before: Chain,
     /// Offset just past the last batch with records, or the offset of the first batch if none has
     /// records.
@@ -320,7 +322,7 @@ pub(crate) struct Scan<'s, D> {
     disk: &'s D,
     survey: &'s Survey,
     segments: &'s [Segment],
-    /// `None` if the last segment was not read from its first batch.
+    /// The last segment with batches, or `None` if the scan did not read it from its first batch.
     newest: Option<Newest>,
     /// The last valid batch.
     last: Option<Last>,
@@ -453,7 +455,8 @@ impl<'s, D: Disk> Scan<'s, D> {
                 continue;
             }
             if let Some(sequence) = self.missing_newest(&halt, probe.next, later) {
-                // The missing segment may have truncated the data after the stop.
+                // The missing segment's first batch may have recorded a truncation, so the data
+                // after the break cannot be trusted.
                 sometimes!(recovery_newest_missing);
                 self.damage.push(self.missing(sequence));
                 break found;
@@ -519,8 +522,8 @@ impl<'s, D: Disk> Scan<'s, D> {
                 return Ok(Halt { unlinked, ..self.halt(here, Flaw::Broken) });
             }
             if header.position < self.chain().end {
-                // This can only happen after a hole, with segments whose positions contradict each
-                // other.
+                // Positions went backwards. This can only happen after a hole, with segments whose
+                // positions contradict each other.
                 return Ok(self.halt(here, Flaw::Broken));
             }
             format::visit_records(bytes, &header, &mut |record| replay.record(record));
@@ -564,8 +567,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         Halt { place, stop, unlinked: None }
     }
 
-    /// Returns the position of the last batch, if the batch at the stop shows that a different
-    /// batch was durable there. In that case a write was lost or misdirected.
+    /// Returns the position of the last accepted batch, if the batch after it shows that a
+    /// different batch was durable at that position. In that case a write was lost or misdirected.
     fn impostor(&self, halt: &Halt) -> Option<Lsn> {
         let last = self.last?.position;
         halt.unlinked.filter(|header| header.durable > last).map(|_| last)
@@ -593,7 +596,8 @@ impl<'s, D: Disk> Scan<'s, D> {
                     probe.next.get_or_insert(place);
                     probe.durable = probe.durable.max(header.durable);
                     if let Some(claim) = self.claim {
-                        // Recorded durable positions grow along the log, so the highest one also
+                        // An earlier probe already found the highest recorded durable position.
+                        // These positions grow along the log, so the batch that records it also
                         // lies after this hole.
                         probe.durable = claim;
                         return Ok(probe);
@@ -632,15 +636,16 @@ impl<'s, D: Disk> Scan<'s, D> {
         })
     }
 
-    /// Checks for a missing or unreadable segment between a stop and the next valid batch. If the
-    /// log might be truncated at the stop, checks all later segments, because the content of an
-    /// unreadable segment is unknown.
+    /// Checks for a missing or unreadable segment between the point where the scan stopped and the
+    /// next valid batch. If the log might be truncated at that point, checks all later segments,
+    /// because the content of an unreadable segment is unknown.
     fn names(&self, halt: &Halt, next: Option<Place>, later: Later) -> Names {
         let reach = next.filter(|_| later == Later::Durable);
         if self.unreadable(halt, reach).is_some() {
             return Names::Unreadable;
         }
-        // A crash does not explain an unreadable block.
+        // A crash cannot make a block unreadable, so such a block is damage rather than a torn
+        // write.
         let holes = self.holes.borrow();
         let mut behind = holes.range(halt.place..);
         if behind.next().is_some_and(|hole| reach.is_none_or(|next| *hole < next)) {
@@ -656,7 +661,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         if self.missing_newest(halt, next, later).is_some() {
             return Names::Missing;
         }
-        // Every generation writes a batch to its first segment before it prepares others.
+        // The log writes a batch to its first segment before it prepares others. Later segments
+        // without any batch therefore mean that a segment is missing.
         if !self.has_begun(next, later) && self.segments.iter().any(|segment| segment.sequence > 1)
         {
             return Names::Missing;
@@ -664,9 +670,9 @@ impl<'s, D: Disk> Scan<'s, D> {
         Names::Complete
     }
 
-    /// Returns the sequence of the segment after the last one with batches, if it was created but
-    /// is missing. It may have held batches. A later segment would show whether it did, but that is
-    /// missing too or still unused.
+    /// Returns the sequence number of the segment after the last one with batches, if that segment
+    /// was created but is missing. It may have held batches. Only the first batch of a later
+    /// segment could rule that out, and no later segment has one.
     fn missing_newest(&self, halt: &Halt, next: Option<Place>, later: Later) -> Option<u64> {
         let goes_on = next.is_some() && later == Later::Durable;
         let last = self.live.last().filter(|_| !goes_on)?;
@@ -676,7 +682,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         }
         let made = match self.survey.tail {
             Some(tail) => tail.sequence >= wanted,
-            // A generation creates its segments in sequence and uses none after its closing mark.
+            // Without a tail file, infer it from later segments: between opening and closing, the
+            // log creates its segments in sequence, and it uses none after a clean close.
             None => {
                 let generation = last.id.map(|id| id.generation);
                 let later = |it: &Segment| {
@@ -688,9 +695,9 @@ impl<'s, D: Disk> Scan<'s, D> {
         made.then_some(wanted)
     }
 
-    /// Returns whether a segment without batches has a header from an earlier use of its file. The
-    /// newest start removed all unused segments that it did not create itself. Logs without
-    /// `tail-N-G` do not have this guarantee.
+    /// Returns whether a segment without batches has a header from an earlier use of its file.
+    /// Opening the log removes all unused segments, so an unused segment must belong to the newest
+    /// generation. Logs without a `tail-N-G` file do not have this guarantee.
     fn has_old_header(&self, segment: &Segment) -> bool {
         let unused = segment.id.filter(|_| segment.first.is_none());
         unused.zip(self.survey.tail).is_some_and(|(id, tail)| {
@@ -717,7 +724,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         Extent { segment, offset: 0, from: self.chain().end, to: self.survey.end() }
     }
 
-    /// Returns the first segment without a valid header between a stop and the next valid batch.
+    /// Returns the first segment without a valid header between the point where the scan stopped
+    /// and the next valid batch.
     fn unreadable(&self, halt: &Halt, next: Option<Place>) -> Option<&'s Segment> {
         let to = next.map_or(self.segments.len() - 1, |next| next.0);
         let between = &self.segments[halt.place.0..=to];
@@ -736,8 +744,8 @@ impl<'s, D: Disk> Scan<'s, D> {
         self.holds(index, end).then(|| end.0 - self.segments[index].id.map_or(0, |id| id.base.0))
     }
 
-    /// Returns whether a later start truncated segment `index`, that is, whether the log continues
-    /// in another generation.
+    /// Returns whether a restart truncated segment `index`, that is, whether the log continues in
+    /// another generation.
     fn is_cut_short(&self, index: usize) -> bool {
         let generation = |at: usize| self.segments.get(at)?.id.map(|id| id.generation);
         generation(index) != generation(index + 1)

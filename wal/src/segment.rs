@@ -50,7 +50,8 @@ pub(crate) enum FileName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tail {
     pub(crate) sequence: u64,
-    /// The generation that created this segment and all others after the last one with batches.
+    /// The generation (opening of the log) that created this segment and any other segments after
+    /// the last one with batches.
     pub(crate) generation: u64,
 }
 
@@ -111,8 +112,8 @@ pub(crate) async fn create<D: Disk>(
     let file = created.map_err(Trouble::passing("creating", &name))?;
     match fill(&file, &name, id.bytes, goes_on).await {
         Ok(()) => {
-            // Before the rename, the name must durably refer to this file and not to a leftover of
-            // the same name.
+            // Sync the directory before the file is renamed to a segment, so that its temporary
+            // name durably refers to this file and not to a leftover of the same name.
             sync_dir(disk).await?;
             Ok((file, name))
         }
@@ -246,7 +247,8 @@ pub(crate) async fn set_tail<D: Disk>(
         None => Err(io::ErrorKind::NotFound.into()),
     };
     match done {
-        // There is no tail file yet, or it was removed manually.
+        // The tail file, whose name records the newest segment, does not exist yet or was removed
+        // manually.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             match disk.open(&to, OpenMode::CreateNew).await {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {

@@ -59,7 +59,7 @@ pub(crate) struct Found {
     pub(crate) lost_to: Option<Lsn>,
 }
 
-/// The first segment of a start, as it will be on disk.
+/// The first segment that the log writes to after it is opened, as it will be on disk.
 struct First {
     id: SegmentId,
     /// The segment's content, starting at its first batch.
@@ -69,7 +69,7 @@ struct First {
 }
 
 impl Found {
-    /// Returns the end of the recovered data from which this start continues.
+    /// Returns the end of the recovered data, after which writing continues.
     pub(crate) fn end(&self) -> Lsn {
         match self.rewritten() {
             Some(newest) if newest.used > FIRST_BATCH_OFFSET => newest.id.lsn(newest.used),
@@ -78,7 +78,8 @@ impl Found {
         }
     }
 
-    /// Returns the last segment, if this start rewrites it.
+    /// Returns the last segment, if it is to be copied to a new file so that writing can continue
+    /// in it.
     fn rewritten(&self) -> Option<Newest> {
         let few = |newest: &Newest| {
             newest.used <= (newest.id.bytes / 2).min(REWRITTEN_BYTES_MAX)
@@ -175,8 +176,9 @@ impl Found {
         Ok(())
     }
 
-    /// Re-encodes the last segment with this generation's checksums, for a file of `bytes` bytes.
-    /// Returns `None` if it does not fit or no longer reads as it did during the scan.
+    /// Re-encodes the last segment with the new generation's checksums, for a file of `bytes`
+    /// bytes. Returns `None` if the segment does not fit, or if its content has changed since the
+    /// scan.
     async fn write_anew<D: Disk>(
         &self,
         disk: &D,
@@ -240,8 +242,8 @@ impl Found {
         let offset = FIRST_BATCH_OFFSET + at as u64;
         // Link to the end of the lost range, if there is one.
         let prev = self.lost_to.map_or(chain, |end| Chain { end, checksum: 0 });
-        // Marks after the last record are dropped, and their trim position may lie beyond this
-        // batch.
+        // Cap the trim position at this batch. It may come from an empty batch after the last
+        // record, and such batches are dropped when the segment is rewritten.
         let trimmed = self.trimmed.min(id.lsn(offset));
         let durable = prev.end.max(trimmed);
         let batch = Batch::new(id, offset, BLOCK_BYTES, 0, &mut Pool::new(0));

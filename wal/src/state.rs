@@ -53,19 +53,20 @@ pub(crate) struct Start<F> {
     pub(crate) offset: u64,
     /// Totals for the segment's batches.
     pub(crate) tally: Tally,
-    /// Whether the segment has batches from earlier starts.
+    /// Whether the segment has batches from before the log was opened.
     pub(crate) continues: bool,
     pub(crate) trimmed: Lsn,
     pub(crate) live: VecDeque<Live>,
     pub(crate) spares: Vec<String>,
-    /// A number higher than that of any spare.
+    /// A number higher than that in the name of any spare file.
     pub(crate) next_spare: u64,
 }
 
 pub(crate) struct State<F> {
     pub(crate) options: Options,
     group_bytes_max: usize,
-    /// Segment and offset of the batch after `full`, which is the open batch if there is one.
+    /// The segment of the open batch or, if none is open, of the next batch. `offset` is that
+    /// batch's offset in the segment.
     id: SegmentId,
     offset: u64,
     open: Option<Batch>,
@@ -73,13 +74,14 @@ pub(crate) struct State<F> {
     /// Bytes of records that are not durable yet.
     backlog: usize,
     flights: InflightWrites,
-    /// Backlog bytes of the writes in flight, by number.
+    /// The bytes of records in each write in flight, in submission order.
     flight_bytes: VecDeque<usize>,
     /// The segment of the last submitted batch, and the totals for its batches so far.
     tail: (SegmentId, Tally),
     /// Sealed segments, starting with the oldest one that has no summary yet.
     sealed: VecDeque<SealedSegment>,
-    /// Files of the current segment (or the oldest one with batches to write) and the ready ones.
+    /// Open segment files, from the oldest one with batches left to write (or else the current one)
+    /// to the last one prepared in advance.
     files: VecDeque<(SegmentId, F)>,
     /// Size of the file that the background task is currently creating or processing.
     in_work_bytes: u64,
@@ -88,12 +90,12 @@ pub(crate) struct State<F> {
     gone: Lsn,
     spares: Vec<String>,
     next_spare: u64,
-    /// Number of spares to remove.
+    /// Number of spare files that are due for removal.
     surplus: usize,
-    /// The last segment that was created, as recorded by the tail file.
+    /// The last segment that was created, as recorded in the name of the `tail-N-G` file.
     marked_tail: Tail,
-    /// The segment that this start continued. The owner has not seen all its records and cannot
-    /// summarize it.
+    /// The segment from before the restart in which writing continued, if any. The log's owner has
+    /// not seen all its records and cannot summarize it.
     continued: Option<u64>,
     appended: Lsn,
     pub(crate) durable: Lsn,
@@ -104,7 +106,7 @@ pub(crate) struct State<F> {
     recorded: Lsn,
     /// The durable position recorded in the last submitted batch.
     vouched: Lsn,
-    /// Whether a mark should be written to record that everything is durable.
+    /// Whether a batch without records should be written to record that everything is durable.
     vouches: bool,
     pub(crate) failure: Option<WalFailure>,
     pub(crate) closing: bool,
@@ -112,10 +114,11 @@ pub(crate) struct State<F> {
     pub(crate) closed: bool,
     pub(crate) out_of_space: bool,
     retry: bool,
-    /// Whether a segment was archived while the log was over budget and had no segment to continue
-    /// in.
+    /// Whether a segment may be created beyond the budget. Set when a segment is archived while the
+    /// log is over budget and has no other segment to continue in.
     may_replace: bool,
-    /// Whether removing a file failed. The removal is retried when the owner asks for it.
+    /// Whether removing a file failed. The removal is retried after the next `Wal::retry_space`
+    /// call or trim.
     removal_postponed: bool,
     /// Writes that were rejected for lack of space and are waiting to be resubmitted.
     pub(crate) refused_writes: Refused,
@@ -330,8 +333,9 @@ impl<F: Clone> State<F> {
         Some(self.submit(batch, file, flags))
     }
 
-    /// Returns a mark to write after the last submitted batch, while later batches wait for their
-    /// segment. Trimmed segments may be the only source for that segment.
+    /// Returns a mark (a batch without records) to write after the last submitted batch, while
+    /// later batches wait for their segment to be prepared. The mark records a trim, which may be
+    /// the only way to free a file for that segment.
     fn mark_behind(&mut self) -> Option<Write<F>> {
         let (id, end) = (self.tail.0, self.tail.1.last.chain.end);
         let offset = end.0 - id.base.0;
@@ -354,8 +358,8 @@ impl<F: Clone> State<F> {
     /// Returns the flags of the mark (a batch without records) to write, if one is needed.
     fn wanted_mark(&self) -> Option<u32> {
         if self.closing {
-            // The closing mark records that everything before it is durable, so wait until that is
-            // true.
+            // The closing batch records that everything before it is durable, so wait until no
+            // write is in flight.
             return (!self.close_submitted && self.flights.is_empty()).then_some(FLAG_CLOSE);
         }
         let trims = self.trim_submitted < self.trimmed
@@ -365,7 +369,7 @@ impl<F: Clone> State<F> {
         (trims || vouches).then_some(0)
     }
 
-    /// Returns whether all records are durable but no batch records that yet.
+    /// Returns whether all records are durable, but no batch header states this yet.
     fn may_vouch(&self) -> bool {
         self.vouched < self.recorded && self.recorded <= self.durable
     }
@@ -378,7 +382,8 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Finds room for a mark. Only the very end of a segment can be too small for one.
+    /// Finds room for a mark, a one-block batch without records. Only the very end of a segment can
+    /// be too small for one.
     fn place_mark(&mut self) -> Option<F> {
         if self.is_full_up() {
             let next = self.id.sequence + 1;
@@ -389,7 +394,7 @@ impl<F: Clone> State<F> {
         self.file_of(self.id.sequence)
     }
 
-    /// Returns whether the current segment has no room even for a mark.
+    /// Returns whether the current segment has no room even for a batch without records.
     fn is_full_up(&self) -> bool {
         self.id.batches_end() - self.offset < BLOCK_BYTES as u64
     }
@@ -458,14 +463,15 @@ impl<F: Clone> State<F> {
         // missing.
         self.trimmed = self.trimmed.max(before.min(self.durable));
         if self.live.front().is_some_and(|live| live.end < self.trimmed) {
-            // Even an exhausted budget may grant a segment for the mark that records this trim.
+            // Retry preparing a segment. The batch that records this trim may get one even if the
+            // budget is exhausted.
             self.retry |= self.out_of_space;
             self.removal_postponed = false;
             self.wake_driver();
         }
     }
 
-    /// Returns whether the log is closing and its last mark is durable or cannot be written.
+    /// Returns whether the log is closing and its closing batch is durable or cannot be written.
     pub(crate) fn is_finished(&self) -> bool {
         let no_place = self.is_full_up() && self.file_of(self.id.sequence + 1).is_none();
         let written = self.close_submitted || no_place;

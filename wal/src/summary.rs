@@ -28,7 +28,7 @@ use crate::{AlignedBuf, Lsn};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CWs1");
 
-/// Size of the header that precedes the owner's bytes.
+/// Size of the header that precedes a summary's payload.
 pub(crate) const SUMMARY_HEADER_BYTES: usize = size_of::<RawSummary>();
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable)]
@@ -121,13 +121,13 @@ impl Tally {
             && self.durable <= position
             && trimmed <= self.durable
             && flags & !FLAGS_KNOWN == 0
-            // No batch of a generation follows its closing mark, so that mark's segment is never
-            // sealed.
+            // The segment in which the log was closed is never sealed, so a summary cannot end with
+            // a closing batch.
             && flags & FLAG_CLOSE == 0
     }
 }
 
-/// Returns the maximum size of the owner's bytes in a summary of segment `id`.
+/// Returns the maximum size of the caller-supplied payload in a summary of segment `id`.
 pub(crate) fn owner_bytes_max(id: &SegmentId) -> usize {
     (id.summary_bytes as usize).saturating_sub(SUMMARY_HEADER_BYTES)
 }
@@ -172,8 +172,8 @@ pub(crate) fn used_bytes(block: &[u8], id: &SegmentId) -> Option<usize> {
     ours.then_some(SUMMARY_HEADER_BYTES + owner_bytes)
 }
 
-/// Decodes the summary of segment `id` into its totals and the owner's bytes. Returns `None` unless
-/// it is intact.
+/// Decodes the summary of segment `id` into its totals and its caller-supplied payload. Returns
+/// `None` unless the summary is intact.
 pub(crate) fn decode<'a>(bytes: &'a [u8], id: &SegmentId) -> Option<(Tally, &'a [u8])> {
     let bytes = bytes.get(..used_bytes(bytes, id)?)?;
     let (raw, owner) = RawSummary::read_from_prefix(bytes).ok()?;

@@ -55,7 +55,8 @@ pub(crate) async fn write_rest<F: DiskFile>(
 ) -> (io::Result<Effort>, AlignedBuf) {
     let (result, buf) = write(file, rest, buf, true).await;
     match result {
-        // A short write breaks the link to its flush, so its data needs a separate flush.
+        // The flush that accompanies a durable write is not guaranteed after a short write, so
+        // flush separately.
         Ok(()) if rest.effort.short > 0 => (flush(file).await.map(|()| rest.effort), buf),
         other => (other.map(|()| rest.effort), buf),
     }

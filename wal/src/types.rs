@@ -233,9 +233,9 @@ pub struct Stats {
     pub records: u64,
     /// Payload bytes appended.
     pub payload_bytes: u64,
-    /// Batches submitted, marks included.
+    /// Batches submitted, including those without records.
     pub batches: u64,
-    /// Batches without records, which mark a trim or a close.
+    /// Batches without records, which record a trim or a close. These are called marks.
     pub marks: u64,
     /// Bytes submitted, headers and padding included.
     pub written_bytes: u64,

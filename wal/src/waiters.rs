@@ -10,8 +10,8 @@ enum Slot {
     Woken,
 }
 
-/// The waiting tasks. A task with a slot is woken when its position is passed; the others are woken
-/// at every change.
+/// The tasks that wait for the durable position to advance. A task registered with `beyond` is
+/// woken when its position is passed; a task registered with `once` is woken at the next change.
 #[derive(Default)]
 pub(crate) struct Waiters {
     slots: Vec<Slot>,

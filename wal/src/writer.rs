@@ -131,7 +131,7 @@ impl<D: Disk> Wal<D> {
         self.state.borrow().failure.clone()
     }
 
-    /// Returns whether the log has room beyond its last reserve.
+    /// Returns whether the log has room beyond the space that it reserves for essential records.
     ///
     /// Returns `false` when the disk is full: no segment is ready and the current one is nearly
     /// used up. The owner should then reject all optional writes and leave the reserve for
@@ -147,7 +147,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns whether the log can accept a group of `bytes` bytes on a full disk and still keep
-    /// part of its last reserve.
+    /// part of the space that it reserves for essential records.
     ///
     /// When [`Wal::has_room`] is false, use this for groups that eventually free space. The
     /// remaining reserve is for the records without which no space can be freed.
@@ -155,8 +155,8 @@ impl<D: Disk> Wal<D> {
         self.state.borrow().keeps_reserve(bytes)
     }
 
-    /// Retries the operations that failed because the disk was full. Call it on the owner's tick;
-    /// it is cheap when the disk is not full.
+    /// Retries the operations that failed because the disk was full. Call this periodically; it is
+    /// cheap when the disk is not full.
     pub fn retry_space(&self) {
         self.state.borrow_mut().retry_space();
     }
@@ -187,8 +187,8 @@ impl<D: Disk> Wal<D> {
         self.state.borrow_mut().trim(before);
     }
 
-    /// Writes a one-block batch which records that all records are durable, unless the log already
-    /// records that.
+    /// Writes a one-block batch whose header states that all records are durable, unless an earlier
+    /// batch already states this.
     ///
     /// Only a later batch can prove that a batch was durable. Without that proof, damage to the
     /// batch looks like a write torn by a crash. Call this after a short period without appends.
@@ -213,8 +213,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns the minimum value that should be passed to [`Wal::set_log_bytes_max`]: the size of
-    /// all files except unclaimed spares, plus the files in which positions have already been
-    /// assigned.
+    /// all files except spares, plus the segments that have positions assigned but no file yet.
     pub fn needed_bytes(&self) -> u64 {
         self.state.borrow().needed_bytes()
     }
@@ -256,8 +255,8 @@ impl<D: Disk> Wal<D> {
         {
             let mut state = self.state.borrow_mut();
             state.closing = true;
-            // Retry a full disk once more, because records may be waiting for a segment that it
-            // rejected.
+            // Retry once more if the disk was full, because records may be waiting for a segment
+            // that could not be created.
             state.retry_space();
             state.wake_driver();
         }

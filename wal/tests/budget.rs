@@ -84,7 +84,8 @@ fn small_trims_help_too() {
 
 #[test]
 fn what_was_accepted_is_durable_whatever_the_driver_does() {
-    // The budget is checked when a segment is promised, not only when it is created.
+    // The budget is checked when positions in a segment are first assigned, not only when its file
+    // is created.
     let mut rig = Rig::open_with(&MemDisk::new(), budget(4)).unwrap();
     let mut last = Lsn(0);
     while let Ok(lsn) = rig.append(&payload(1)) {
@@ -238,8 +239,9 @@ fn segments_of_another_size_are_not_reused() {
     assert_eq!(disk.used(), rig.wal.disk_bytes());
 }
 
-/// The budget fits the small segments, which are trimmed one at a time, but not a new large one, so
-/// the next mark has no room. The segment that it needs is created anyway.
+/// The budget fits the small segments, which are trimmed one at a time, but not a new large one.
+/// The batch that records a trim therefore has no room, and the log must create a segment for it
+/// anyway.
 #[test]
 fn a_mark_finds_room_beyond_the_budget() {
     let disk = MemDisk::new();
@@ -310,8 +312,8 @@ fn archived_segments_are_kept_and_ignored() {
     assert_eq!(names().len() as u64, archived);
 }
 
-/// Batches wait for a segment that a full disk rejects, and the trim that would free the space
-/// comes after them.
+/// Batches wait for a segment that cannot be created on the full disk. A later trim must still take
+/// effect and free the space for that segment.
 #[test]
 fn a_trim_helps_batches_that_wait_for_a_segment() {
     let disk = MemDisk::new();

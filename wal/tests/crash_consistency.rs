@@ -77,7 +77,7 @@ struct Model {
     lsns: Vec<Lsn>,
     /// The batch of each record.
     batches: Vec<Lsn>,
-    /// Counts of records at which a group ends.
+    /// The total record count at the end of each appended group.
     group_ends: Vec<usize>,
     next: u64,
     trimmed: Lsn,

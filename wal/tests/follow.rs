@@ -135,8 +135,8 @@ fn a_start_that_cuts_off_durable_batches_is_noticed() {
     rig.commit(b"two");
     let mut watched = Watched::new();
     assert_eq!(watched.look(&disk), Ok(3));
-    // The second session lacks the last durable batch of the first, and continues in the same
-    // segment.
+    // Reopen the log from a disk that lacks the last durable batch. Writing then continues in the
+    // same segment.
     let _second = Rig::open(&before).unwrap();
     assert!(matches!(watched.look(&before), Err(FollowError::Rewound { sequence: 1, .. })));
 }

@@ -34,7 +34,7 @@ fn a_full_disk_refuses_appends_and_recovers_when_space_returns() {
     rig.wal.retry_space();
     rig.driver.pump();
     assert!(!rig.wal.has_room());
-    // Once there is space again, the owner's tick detects it.
+    // Once there is space again, the next `retry_space` call detects it.
     disk.set_capacity(Some(9 * SEGMENT_BYTES));
     rig.wal.retry_space();
     rig.driver.pump();

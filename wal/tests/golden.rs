@@ -12,7 +12,8 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{Record, RecordView, Replay, SegmentInfo, Wal};
 
-/// The used blocks of the only segment with records. The second start continued in that segment.
+/// The used blocks of the only segment with records. Writing continued in that segment after the
+/// restart.
 const GOLDEN: &[u8] = include_bytes!("../testdata/format-v1-continued.bin");
 const CONTINUED: &[&str] = &["seg-0000000000000001"];
 /// The same log from a version in which each start began a new segment: the used blocks of two

@@ -253,7 +253,7 @@ fn an_error_of_the_disk_is_no_damage_and_may_pass() {
     assert!(matches!(next(&mut reader), Err(ReadError::Io { .. })));
     let tries = u32::MAX - left.get();
     assert!(tries >= OPENING_TRIES_MAX, "it was waited for: {tries} tries");
-    // A shorter outage is hidden by the retries.
+    // Retries hide a shorter disk outage from the reader.
     left.set(OPENING_TRIES_MAX / 2);
     assert_eq!(rest(&mut reader).len(), written.len());
 }

@@ -7,7 +7,8 @@ use common::{Rig, batches, segments};
 use coracle_wal::OpenError;
 use coracle_wal::mem::MemDisk;
 
-/// Without the mark, damage to the last batch looks like a write torn by a crash.
+/// An idle log writes an empty batch to record that its last batch is durable. Without it, damage
+/// to the last batch looks like a write torn by a crash.
 #[test]
 fn a_log_at_rest_vouches_for_its_last_batch() {
     for vouches in [false, true] {

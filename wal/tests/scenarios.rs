@@ -317,7 +317,7 @@ fn short_and_refused_writes_are_submitted_again() {
     let expected = rig.commit_many(30, 13_000);
     let stats = rig.wal.stats();
     assert!(stats.short_writes > 0 && stats.resubmitted_writes > 0, "{stats:?}");
-    // Everything acknowledged is durable although the first parts were written without a flush.
+    // Everything acknowledged is durable, although short writes are not flushed by themselves.
     let crashed = disk.crash(&mut |_| 0);
     assert_eq!(Rig::open(&crashed).unwrap().payloads(), expected);
 }
@@ -457,7 +457,7 @@ fn a_log_starts_behind_damage_and_tells_of_it_at_every_start() {
         assert_eq!((&lost.segment, lost.offset), (early, place));
         assert!(lost.from < lost.to && lost.to < rig.recovery.end, "{lost}");
     }
-    // The same holds for damage at the end of the log.
+    // Damage at the end of the log is also reported at every start.
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
     let lsns: Vec<Lsn> = (0..60).map(|number| rig.commit(&payload(number, 5000))).collect();
@@ -528,7 +528,7 @@ fn rot_in_any_acknowledged_batch_is_reported_with_its_place() {
                             assert_eq!((&lost.segment, lost.offset), (&name, batch.offset));
                         }
                     }
-                    // Only damage to the closing mark, which holds no records, goes unreported.
+                    // Only damage to the closing batch, which holds no records, goes unreported.
                     Ok(rig) => assert!(last && rig.found.len() == 25, "{name} {batch:?}"),
                     Err(error) => panic!("{error}"),
                 }
@@ -579,7 +579,8 @@ fn a_tail_that_is_only_in_the_cache_is_durable_once_it_was_believed() {
 fn a_batch_that_lands_after_the_restart_does_not_come_back() {
     let disk = MemDisk::new();
     let mut rig = Rig::open(&disk).unwrap();
-    // This is too much to rewrite, so the next start leaves the segment unchanged.
+    // Fill half of the segment, so that reopening the log begins a new segment instead of rewriting
+    // this one.
     let first = payload(1, SEGMENT_BYTES as usize / 2);
     rig.commit(&first);
     let before = disk.contents(&segments(&disk)[0]).unwrap();
@@ -587,12 +588,12 @@ fn a_batch_that_lands_after_the_restart_does_not_come_back() {
     let after = disk.contents(&segments(&disk)[0]).unwrap();
     let name = segments(&disk)[0].clone();
     drop(rig);
-    // As if the write of the second batch had been in flight when the process died ...
+    // Undo the write of the second batch, as if it had been in flight when the process died.
     disk.put(&name, &before);
     let rig = Rig::open(&disk).unwrap();
     assert_eq!(rig.payloads(), [&first[..]]);
     drop(rig);
-    // ... and had reached the disk only now.
+    // Let the second batch reach the disk only now, after the restart.
     disk.put(&name, &after);
     let rig = Rig::open(&disk).unwrap();
     assert_eq!(rig.payloads(), [&first[..]]);

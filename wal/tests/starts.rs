@@ -15,11 +15,11 @@ use coracle_wal::mem::{Fate, MemDisk, Operation, run_to_end};
 use coracle_wal::recovery::Label;
 use coracle_wal::{Disk, OpenError};
 
-/// Number of crash decisions that are tried in every combination, starting with those about names.
-/// Later decisions are derived from these.
+/// Number of choices in a simulated crash (whether an unsynced change survives) that are tried in
+/// every combination, starting with those about file names. Later choices are pseudorandom.
 const DECISIONS: usize = 7;
-/// Maximum number of disks with the same file names that are explored further. They differ only in
-/// the content of unfinished files.
+/// Maximum number of crashed disks with the same file names that the test explores further. Such
+/// disks differ only in the content of unfinished files.
 const ALIKE_MAX: usize = 3;
 
 /// Opens the log and simulates a kill at operation `n`, counted from 0. Returns whether opening got
@@ -90,8 +90,8 @@ fn check(disk: &MemDisk, expected: &[Vec<u8>], story: &str) {
     assert_eq!(again.found.len(), expected.len() + 1, "{story}: {before:?}");
 }
 
-/// If a segment's number were reused while a spare still had it, a third start would find files
-/// missing.
+/// Kills several consecutive attempts to open the log. If a segment's number were reused while a
+/// spare file still had it, the third attempt would find files missing.
 #[test]
 fn kills_at_any_operations_of_starts_in_a_row_lose_nothing() {
     let long = |number: u8| vec![number; 9000];

@@ -123,7 +123,7 @@ fn segments_with_summaries_are_not_read_and_everything_else_is_the_same() {
     let sequences: Vec<_> = rest.summaries.iter().map(|(sequence, _)| *sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5]);
     assert_eq!(rest.records, [numbered(20, LEN)]);
-    // The same holds after a clean close and a session without summaries.
+    // Summaries are also used after a clean close and a session that wrote no summaries.
     let disk = rig.disk.clone();
     rig.close();
     let mut rig = Rig::open(&disk).unwrap();
@@ -148,13 +148,13 @@ fn the_bytes_of_the_owner_come_back_up_to_the_largest_size() {
         if let Some(segment) = rig.wal.take_sealed() {
             let bytes = vec![segment.sequence as u8; lens[given.len()]];
             rig.wal.summarize(segment.sequence, bytes.clone());
-            // Only the first summary counts.
+            // A second summary of the same segment is ignored.
             rig.wal.summarize(segment.sequence, vec![9; 9]);
             given.push((segment.sequence, bytes));
         }
     }
     rig.driver.pump();
-    // The last summary was too long, so the second one was used instead.
+    // The last segment's first summary was too long, so its second summary was used instead.
     given[3].1 = vec![9; 9];
     let (_, owner) = open(&copy(&rig.disk), false).unwrap();
     assert_eq!(owner.summaries, given);
@@ -162,7 +162,7 @@ fn the_bytes_of_the_owner_come_back_up_to_the_largest_size() {
     rig.wal.summarize(1, vec![1]);
 }
 
-/// Large segments have room for more than a block.
+/// Large segments have room for a summary of more than one block.
 #[test]
 fn a_summary_of_several_blocks_is_read_back() {
     let mut large = options();
@@ -224,7 +224,8 @@ fn a_summary_that_cannot_be_written_is_no_failure() {
     assert_eq!((rig.wal.failure(), rig.wal.stats().summaries), (None, 0));
     rig.disk.on_operation(|_| Fate::Succeed);
     rig.commit(b"goes on");
-    // A failed write may still have reached the disk. If it did not, only restart time is lost.
+    // The failed summary writes may still have reached the disk. Either way, recovery finds all
+    // records.
     let (recovery, _) = open(&copy(&rig.disk), false).unwrap();
     assert_eq!((recovery.label, recovery.records), (Label::CleanEnd, 10));
 }
@@ -314,7 +315,7 @@ fn damage_beside_summaries_gets_the_same_label() {
             assert_eq!(full.damage, quick.damage);
             assert!(rest.records.iter().all(|record| all.records.contains(record)));
         }
-        // The same holds for a missing segment.
+        // A missing segment also gets the same label with or without summaries.
         let disk = copy(&rig.disk);
         run_to_end(coracle_wal::Disk::remove(&disk, name)).unwrap();
         let full = open(&copy(&disk), true).map(|(recovery, _)| facts(&recovery));
@@ -334,7 +335,7 @@ fn the_summary_of_an_earlier_use_of_a_file_does_not_pass() {
     let (mut rig, written) = filled(21);
     rig.wal.trim(written[20].end);
     rig.driver.pump();
-    // The files are reused, without summaries.
+    // Append until the trimmed files are reused. The new segments get no summaries.
     for number in 21..70 {
         append(&rig, number);
         rig.driver.pump();
@@ -347,7 +348,7 @@ fn the_summary_of_an_earlier_use_of_a_file_does_not_pass() {
     assert_eq!((recovery.label, recovery.summarized), (Label::CleanEnd, 0));
 }
 
-/// A later start truncated the log inside a segment, so the rest of that segment is read.
+/// A segment in which a restart truncated the log has no summary, so recovery reads its records.
 #[test]
 fn a_segment_that_was_cut_is_read() {
     let (rig, _) = filled(8);
@@ -357,7 +358,7 @@ fn a_segment_that_was_cut_is_read() {
     append(&rig, 8);
     rig.driver.pump();
     let (recovery, owner) = open(&copy(&disk), false).unwrap();
-    // Segment 2 is the last of its generation, so it was not sealed.
+    // Segment 2 was the current segment at the restart, so it was never sealed.
     assert_eq!((recovery.summarized, owner.records.len()), (1, 5));
 }
 

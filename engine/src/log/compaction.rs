@@ -79,8 +79,8 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Creates a pin for a follower that catches up from a snapshot. It holds for as long as the
-    /// disk budget allows.
+    /// Creates a pin for a follower that catches up from a snapshot. The pin lasts for as long as
+    /// the disk budget allows.
     #[must_use]
     pub fn catching_up(index: LogIndex) -> Self {
         Self { index, until: Duration::MAX }
@@ -94,10 +94,10 @@ pub struct ShardState {
     pub applied: LogIndex,
     /// Index of the newest durable snapshot.
     pub snapshot: LogIndex,
-    /// Size of that snapshot; 0 if there is none.
+    /// Size of the newest durable snapshot; 0 if there is none.
     pub snapshot_bytes: u64,
-    /// Size of the next snapshot if the state has grown by the size of the log since the last one.
-    /// 0 if the replica takes no snapshots.
+    /// Estimated size of the next snapshot, assuming that the state has grown as much as the log
+    /// since the last snapshot. 0 if the replica takes no snapshots.
     pub next_snapshot_bytes: u64,
     /// Whether a snapshot is due because of log growth, age or an explicit request.
     pub snapshot_due: bool,
@@ -110,7 +110,7 @@ pub struct ShardState {
     /// Whether an [`Action::Rewrite`] of this shard is in progress.
     pub rewriting: bool,
     /// Whether the replica is unusable. If so, its entries may be dropped, but its hard state and
-    /// base are kept.
+    /// its base (the record of where its log starts) are kept.
     pub given_up: bool,
 }
 
@@ -135,10 +135,11 @@ impl ShardStates {
     }
 
     /// Returns the space to reserve for snapshots: the largest possible next snapshot, plus the
-    /// remainder of the snapshot of `running`, of which `written` bytes exist.
+    /// unwritten part of the snapshot in progress. That snapshot belongs to shard `running`, and
+    /// `written` bytes of it exist.
     ///
-    /// Both count because the next snapshot starts when the running one finishes, and the snapshot
-    /// that the running one replaces may be smaller.
+    /// Both count because the next snapshot starts as soon as the running one finishes, and
+    /// deleting the superseded snapshot may free less space than the running one took.
     #[must_use]
     pub fn next_snapshot_bytes(&self, running: Option<ShardId>, written: u64) -> u64 {
         let (mut rest, mut next) = (0, 0);
@@ -236,7 +237,7 @@ pub enum Action {
         /// Position of the first record that is still needed.
         before: Lsn,
     },
-    /// Stores a base, so that the shard's log starts after `to`.
+    /// Stores a base record, which makes the shard's log start after `to`.
     Compact {
         /// The shard.
         shard: ShardId,
@@ -253,11 +254,12 @@ pub enum Action {
     Rewrite {
         /// The shard.
         shard: ShardId,
-        /// First and last entry to rewrite as kept entries.
+        /// First and last index of the entries to copy to the head of the log.
         entries: Option<(LogIndex, LogIndex)>,
         /// Whether to rewrite the newest hard state.
         hard_state: bool,
-        /// Whether to rewrite the base (without `reset`).
+        /// Whether to rewrite the base record, which says where the shard's log starts. The copy
+        /// has `reset` cleared.
         base: bool,
     },
 }
@@ -279,8 +281,8 @@ pub enum Pressure {
 /// Makes compaction decisions and holds the state needed between them.
 #[derive(Clone, Debug, Default)]
 pub struct Compactor {
-    /// A pending trim: the position to trim before, and the end of the log when that was computed.
-    /// The trim may run once the second position is durable.
+    /// A pending trim: the position to trim before, and the end of the log at the time the trim was
+    /// planned. The trim may run once the log is durable up to that end.
     trim: Option<(Lsn, Lsn)>,
     /// The end of the log and the bytes rewritten so far, at the time of the first decision.
     began_at: Option<(Lsn, u64)>,
@@ -300,7 +302,7 @@ struct Task<'a> {
     pressure: Pressure,
     target: u64,
     oldest: &'a Segment,
-    /// Whether the segment is the first in the log, that is, all earlier ones are trimmed.
+    /// Whether the segment to free is the first in the log, that is, all earlier ones are trimmed.
     is_next: bool,
     /// Remaining capacity of the log, if it cannot get another segment.
     room: Option<u64>,
@@ -313,7 +315,7 @@ struct Piece<'a> {
     state: &'a ShardState,
     /// Index up to which compaction removes entries.
     limit: LogIndex,
-    /// Bytes needed to rewrite the remaining entries.
+    /// Bytes needed to rewrite the entries above `limit`.
     bytes: u64,
     /// The part of `bytes` that a snapshot would release.
     snapshot_bytes: u64,
@@ -328,8 +330,8 @@ impl Compactor {
         self.decide_under(situation, Pressure::Normal)
     }
 
-    /// Like `decide`, but with a pressure level of at least `least`, regardless of the ratios. If
-    /// the disk has no room for another segment, even a small log must free one.
+    /// Like `decide`, but with a pressure level of at least `least`, regardless of disk usage. This
+    /// lets a small log free a segment when the disk has no room for another.
     pub fn decide_under(&mut self, situation: &Situation<'_>, least: Pressure) -> Decision {
         self.began_at.get_or_insert((situation.appended, situation.index.kept_bytes()));
         let target = situation.target();
@@ -339,7 +341,7 @@ impl Compactor {
         let needed = situation.needed_from();
         self.trim(situation, needed, &mut actions);
         let sealed = situation.segments.split_last().map_or(&[][..], |(_, sealed)| sealed);
-        // Skip free segments: the next trim removes them.
+        // Skip segments without live records: the next trim removes them.
         let free = sealed.iter().take_while(|segment| segment.end <= needed).count();
         let sealed = &sealed[free..];
         if let Some(oldest) = sealed.first() {
@@ -357,8 +359,9 @@ impl Compactor {
         Decision { pressure, actions }
     }
 
-    /// Trims segments that were unneeded at some earlier point, once everything appended up to that
-    /// point is durable. That includes the records that supersede the trimmed ones.
+    /// Trims segments without live records, but only once everything that had been appended when
+    /// the trim was planned is durable. This ensures that the records which supersede the trimmed
+    /// ones survive a crash.
     fn trim(&mut self, situation: &Situation<'_>, needed: Lsn, actions: &mut Vec<Action>) {
         let [oldest, .., current] = situation.segments else { return };
         if oldest.end > needed {
@@ -374,8 +377,8 @@ impl Compactor {
         }
     }
 
-    /// Returns how many bytes may still be rewritten. The total allowance is the newly written
-    /// bytes plus the log's target.
+    /// Returns how many bytes may still be rewritten. The total allowance is the bytes newly
+    /// written since the first decision, plus the log's target size.
     fn credit(&self, situation: &Situation<'_>, target: u64) -> u64 {
         let kept_bytes = situation.index.kept_bytes();
         let (began_at, kept_before) = self.began_at.unwrap_or((situation.appended, kept_bytes));
@@ -395,8 +398,8 @@ impl Compactor {
         let Task { pressure, target, oldest, is_next, room } = *task;
         let pieces = situation.pieces(pressure, oldest);
         let alive: u64 = pieces.iter().map(|piece| piece.bytes).sum();
-        // Wait for enough credit: each rewrite takes a batch, so many small ones would use more
-        // space than they free.
+        // Wait until the rewrite allowance covers a large rewrite. Each rewrite takes a batch, so
+        // many small ones would use more space than they free.
         let credit = self.credit(situation, target);
         let affordable = credit >= alive.min(REWRITE_BYTES_MAX);
         sometimes!(rewriting_too_dear, !affordable);
@@ -404,9 +407,9 @@ impl Compactor {
         let much = affordable
             && pressure >= Pressure::Snapshot
             && (alive <= oldest.bytes / 2 || situation.is_half_dead(pressure));
-        // Shards with a running snapshot release their entries soon. The others are snapshotted one
-        // at a time, which is slow for many small shards. However, rewrites must not use the space
-        // that bases and votes need.
+        // Snapshots are taken one at a time, which is slow for many small shards, so a rewrite is
+        // often faster. However, a rewrite must leave room in the log for votes and compaction
+        // records.
         let fits = room.is_none_or(|room| alive <= room / 2);
         let worthwhile = if much && fits { oldest.bytes / 64 } else { 0 };
         if !(few && fits) && pieces.iter().any(|piece| piece.snapshot_bytes > worthwhile) {
@@ -495,7 +498,8 @@ impl<'a> Situation<'a> {
         current.map_or(0, |current| current.bytes.saturating_sub(current.end.0 - current.start.0))
     }
 
-    /// Returns the log size above which measures beyond plain compaction are taken.
+    /// Returns the log's target size. Above this size, the compactor requests snapshots and
+    /// rewrites to free segments.
     fn target(&self) -> u64 {
         let Budget { segment_bytes, bytes, snapshot_log_bytes, keep_log_bytes, .. } = *self.budget;
         let needs = self.index.shards().map(|(shard, _)| {
@@ -551,7 +555,8 @@ impl<'a> Situation<'a> {
         limit.max(base)
     }
 
-    /// Compacts the shards that can drop whole runs before `horizon`.
+    /// Compacts each shard that can drop at least one whole run of entries stored before the log
+    /// position `horizon`.
     fn compact(&self, pressure: Pressure, horizon: Lsn, actions: &mut Vec<Action>) {
         for (shard, index) in self.index.shards() {
             let Some(state) = self.shards.get(shard).filter(|state| !state.given_up) else {
@@ -652,8 +657,8 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// Returns the space needed to rewrite a run. Each run is read and written separately, at worst in
-/// its own batch.
+/// Returns the space needed to rewrite a run of entries. This includes one extra block, because at
+/// worst each run is written in its own batch.
 fn rewritten_bytes(run: &Run) -> u64 {
     run.live_bytes() + BLOCK_BYTES as u64
 }

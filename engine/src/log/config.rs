@@ -41,8 +41,9 @@ pub struct TierConfig {
     /// Bytes of a shard's log that are retained before its newest snapshot. For a follower that
     /// lags slightly, sending these entries is cheaper than sending a snapshot.
     pub keep_log_bytes: u64,
-    /// How long further entries are retained for a follower that needs them, measured from its last
-    /// message or its last progress. After that, the follower receives a snapshot.
+    /// How long entries beyond `keep_log_bytes` are retained for a follower that needs them,
+    /// measured from the follower's last message or last progress. After that, the follower
+    /// receives a snapshot.
     pub keep_log_time: Duration,
     /// Combined rate limit for all snapshot transfers from this core, in bytes per second. 0 means
     /// unlimited.

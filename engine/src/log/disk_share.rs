@@ -81,8 +81,8 @@ impl<D: Disk> DiskShare<D> {
         there.is_some_and(|there| self.configured == 0 || there < self.configured)
     }
 
-    /// Returns whether almost no space is free. The log alone cannot cause this, because it leaves
-    /// room for the next snapshot.
+    /// Returns whether the disk has almost no free space. The log alone cannot cause this, because
+    /// it leaves room for the next snapshot.
     pub(crate) fn is_taken(&self) -> bool {
         self.is_short() && self.shared.free.get() < small_files_bytes(self.segment_bytes)
     }
@@ -130,9 +130,9 @@ impl<D: Disk> DiskShare<D> {
         self.shared.refuses.set(refuses);
     }
 
-    /// Returns the current upper bound for log and snapshots; 0 means unlimited. This is the
-    /// configured budget, or twice the budget while a snapshot frees a log that has used the
-    /// snapshot's space.
+    /// Returns the current upper bound for log and snapshots; 0 means unlimited. This is normally
+    /// the configured budget. It is twice the budget while a snapshot is allowed to exceed the
+    /// budget because the log has used the space reserved for that snapshot.
     pub(crate) fn most(&self) -> u64 {
         if self.shared.exceeds.get() { self.configured.saturating_mul(2) } else { self.configured }
     }
@@ -148,7 +148,7 @@ impl<D: Disk> DiskShare<D> {
     }
 
     /// Sets the log's budget to the space left by `snapshot_bytes` of snapshots. Also holds back
-    /// `next_bytes` for the next snapshot, if the log can do without them.
+    /// `next_bytes` for the next snapshot, as far as the log does not need that space.
     pub(crate) fn give_log_the_rest(&self, snapshot_bytes: u64, next_bytes: u64) {
         self.shared.snapshots_to_be.set(snapshot_bytes.saturating_add(next_bytes));
         let used = self.wal.disk_bytes().saturating_add(snapshot_bytes);
@@ -158,8 +158,8 @@ impl<D: Disk> DiskShare<D> {
         let Some(most) = self.bytes_max().map(|max| max.saturating_sub(snapshot_bytes)) else {
             return;
         };
-        // On a short disk, the log leaves the free space to the snapshot and relies on its
-        // preallocated segments.
+        // If the disk has less space than the configured budget, the log gets no extra reserve. It
+        // relies on its preallocated segments and leaves the free space to the next snapshot.
         let reserve = if self.is_short() { 0 } else { COMPACTION_RESERVE_SEGMENTS };
         let needed = self.wal.needed_bytes().saturating_add(reserve * self.segment_bytes);
         self.wal.set_log_bytes_max(most.saturating_sub(next_bytes).max(needed).min(most));
@@ -173,9 +173,9 @@ impl<D: Disk> DiskShare<D> {
         let least = if self.is_short() { 0 } else { BUDGET_SEGMENTS_MIN * self.segment_bytes };
         let needed = self.wal.needed_bytes().max(least);
         let log = self.wal.disk_bytes().max(needed);
-        // Manifests can exceed the limit slightly, because they do not ask for space. That alone
-        // must neither allow a snapshot unlimited space nor block a snapshot that would free the
-        // log.
+        // Manifests are written without a quota check, so usage can be slightly over the limit.
+        // Such a small excess must neither lift the limit for snapshots nor block a snapshot that
+        // would free log space.
         let small = small_files_bytes(self.segment_bytes);
         let (total, used) = (max.saturating_add(small), needed.saturating_add(before));
         let limit = if used > max { max.saturating_add(small / 2) } else { max };
@@ -203,7 +203,8 @@ fn bytes_max(disk_bytes_max: u64, segment_bytes: u64) -> Option<u64> {
     (disk_bytes_max > 0).then(|| disk_bytes_max.saturating_sub(small))
 }
 
-/// Returns the space set aside for files that do not ask for space.
+/// Returns the space set aside for small files, such as manifests, that are written without a quota
+/// check.
 fn small_files_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / SMALL_FILES_SEGMENT_PARTS).max(SMALL_FILES_BYTES_MIN)
 }

@@ -43,7 +43,7 @@ pub(crate) struct FakeSegment {
     pub(crate) summary: Option<Vec<u8>>,
 }
 
-/// The log.
+/// An in-memory stand-in for a core's write-ahead log.
 #[derive(Clone, Debug)]
 pub(crate) struct FakeLog {
     /// Oldest first; the last one is the current one.
@@ -70,7 +70,7 @@ impl FakeLog {
         self.segments.last().map_or(0, |segment| self.end - segment.start.0)
     }
 
-    /// Ends the batch; the next group begins a new one.
+    /// Ends the current batch, so that the next append begins a new one.
     pub(crate) fn end_batch(&mut self) {
         if self.end > self.batch + BATCH_HEADER_BYTES {
             self.batch = self.end.next_multiple_of(BLOCK);
@@ -78,7 +78,8 @@ impl FakeLog {
         }
     }
 
-    /// Seals the segment if it has records, leaving space for a mark and the next header.
+    /// Seals the current segment if it has records. As in the real log, positions then skip one
+    /// reserved block and the next segment's header.
     pub(crate) fn seal(&mut self) -> bool {
         self.end_batch();
         let has_records = self.segments.last().is_some_and(|segment| !segment.records.is_empty());
@@ -88,7 +89,7 @@ impl FakeLog {
         has_records
     }
 
-    /// Appends a group. Returns the records to report to the index and the group's position.
+    /// Appends a group of records. Returns their metadata for the index, and the group's position.
     pub(crate) fn append(&mut self, shard: ShardId, group: &[Given]) -> (Vec<Appended>, Place) {
         let mut appended = Vec::new();
         for given in group {

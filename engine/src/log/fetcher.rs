@@ -65,7 +65,7 @@ pub(crate) enum Reader {
     Rewrite,
 }
 
-/// A request for entries of one run.
+/// A request to read entries from one run, a range of consecutive entries of one shard and term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadRequest {
     pub(crate) shard: ShardId,
@@ -79,13 +79,13 @@ pub(crate) struct ReadRequest {
     pub(crate) at: Lsn,
     /// Position just past the end of the run.
     pub(crate) end: Lsn,
-    /// Total entry cost at which the read stops.
+    /// The read stops once the entries read take this many bytes of memory.
     pub(crate) bytes_max: usize,
 }
 
 impl ReadRequest {
-    /// Returns whether `run` holds the requested entry at `next`. Other runs have been overwritten
-    /// or were already read.
+    /// Returns whether `run` holds the entry at index `next` with the requested term. A run that
+    /// does not was either overwritten or already read.
     fn is_for(&self, next: LogIndex, run: &EntryRun) -> bool {
         (run.first()..=run.last()).contains(&next) && run.term() == self.term
     }
@@ -94,7 +94,8 @@ impl ReadRequest {
 /// An error from reading evicted entries.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum LogReadError {
-    /// The entries were rewritten, and the log was durable only up to this position.
+    /// The entries were rewritten at the head of the log, and the copy is not durable yet. Holds
+    /// the log's durable position at the time of the read.
     #[error("the entries were rewritten, and the log was durable only up to {0}")]
     NotYet(Lsn),
     /// The segment was deleted, or the entries moved.
@@ -116,24 +117,24 @@ pub(crate) struct LogRead {
     pub(crate) result: Result<Runs, LogReadError>,
 }
 
-/// The point within a run at which a reader stopped.
+/// The point within a run of entries at which a reader stopped.
 #[derive(Clone, Copy)]
 struct Cursor {
     /// The next entry to read.
     next: LogIndex,
     /// Position at or before the batch that holds `next`.
     position: Lsn,
-    /// Value of the read counter at the last use.
+    /// Number of reads at the time this cursor was last used, for LRU eviction.
     used: u64,
 }
 
 /// A cache of recently read batches.
 #[derive(Default)]
 struct Recent {
-    /// Keyed by the position where the search started. Each value is the first batch with records
-    /// at or after its key.
+    /// Cached batches, keyed by the position that was requested. Each value is the first batch with
+    /// records at or after its key.
     batches: BTreeMap<Lsn, DurableBatch>,
-    /// The keys, in the order in which they were read.
+    /// The keys of `batches`, in the order in which they were read.
     order: VecDeque<Lsn>,
     bytes: usize,
     bytes_max: usize,
@@ -164,10 +165,10 @@ impl Recent {
     }
 }
 
-/// The last read of one kind of reader.
+/// The progress of one kind of reader through the log, given by its most recent read.
 #[derive(Clone, Copy)]
 struct Sweep {
-    /// The position, time and shard of the read.
+    /// The log position of the most recent read. `since` is its start time and `served` its shard.
     at: Lsn,
     since: Duration,
     served: ShardId,
@@ -183,9 +184,10 @@ struct Queue {
 impl Queue {
     /// Removes and returns the next read that may start.
     ///
-    /// Each reader's candidate is its request with the lowest position, which must be within `span`
-    /// of the sweep. Of the candidates, the one whose reader was served longest ago wins. A
-    /// candidate is skipped if a `running` read covers the same part of the log.
+    /// Each reader's candidate is its request with the lowest position. A candidate that is `span`
+    /// or more ahead of the reader's previous read waits briefly, in case the shard served last
+    /// requests more. A candidate is also skipped if it is within `span` of a `running` read. Of
+    /// the remaining candidates, the one whose reader was served longest ago wins.
     fn next(&mut self, running: &[Lsn], span: u64, now: Duration) -> Option<ReadRequest> {
         let near = |a: Lsn, b: Lsn| a.0.abs_diff(b.0) < span;
         let mut first: BTreeMap<Reader, (Lsn, usize)> = BTreeMap::new();
@@ -231,8 +233,8 @@ pub(crate) struct LogFetcher<D: Disk> {
     /// Idle log readers, most recently used last.
     readers: RefCell<Vec<LogReader<D>>>,
     recent: RefCell<Recent>,
-    /// Whether a task is scheduled to wake the loop when the requests ahead of the sweep have
-    /// waited long enough.
+    /// Whether a timer is set to wake the event loop, so that it starts requests that were held
+    /// back to keep reads in log order.
     looks_again: Cell<bool>,
     /// The last time that a read was running.
     busy_at: Cell<Duration>,
@@ -281,15 +283,15 @@ impl<D: Disk> LogFetcher<D> {
                 let result = fetcher.read(&want).await;
                 fetcher.ended(&want);
                 if let Err(LogReadError::Failed(_)) = result {
-                    // Back off: the log does not pause after every error, and the requester retries
-                    // immediately.
+                    // Back off before reporting the error. Otherwise this could spin, because some
+                    // reads fail without delay and the requester retries immediately.
                     env_of_task.sleep(LOG_READ_RETRY_PAUSE).await;
                 }
                 fetcher.done.send(LogRead { want, result });
             });
         }
-        // A finished read wakes the loop. If no read is running, set a timer, because the next tick
-        // may be too late.
+        // A finished read wakes the event loop. If requests are queued but no read is running, set
+        // a timer to wake it instead, because the next tick may be too late.
         let waits = self.running.borrow().is_empty() && !self.queue.borrow().wants.is_empty();
         if waits && !self.looks_again.replace(true) {
             let (fetcher, env_of_task) = (self.clone(), env.clone());
@@ -333,7 +335,7 @@ impl<D: Disk> LogFetcher<D> {
         }
     }
 
-    /// Drops the cursors of a shard whose log has changed.
+    /// Drops the saved read positions of a shard whose log has changed.
     pub(crate) fn forget(&self, shard: ShardId) {
         self.cursors.borrow_mut().retain(|(of, _), _| *of != shard);
     }
@@ -384,7 +386,7 @@ impl<D: Disk> LogFetcher<D> {
             let durable = self.wal.durable();
             let batch = match self.batch(position).await {
                 Ok(Some(batch)) => batch,
-                // The rest of the run is newer and not durable yet.
+                // The remaining entries are not durable yet, so return the ones read so far.
                 Ok(None) if !entries.is_empty() => {
                     sometimes!(cold_read_met_end);
                     return Ok((entries, position));

@@ -35,25 +35,27 @@ impl ShardIndex {
         self.base
     }
 
-    /// Returns the batch of the newest base record, if any.
+    /// Returns the position of the batch that holds the newest base record, if any. A base record
+    /// says where the shard's log starts.
     #[must_use]
     pub fn base_at(&self) -> Option<Lsn> {
         self.base_at
     }
 
-    /// Returns the batch of the newest hard state, if any.
+    /// Returns the position of the batch that holds the newest hard state, if any.
     #[must_use]
     pub fn hard_state_at(&self) -> Option<Lsn> {
         self.hard_state_at
     }
 
-    /// Returns the index of the last entry, or of the base if there are no entries.
+    /// Returns the index of the last entry or, if there are no entries, the index after which the
+    /// log starts.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         self.runs.last().unwrap_or(self.base.0)
     }
 
-    /// Returns the term of the entry or base at `index`.
+    /// Returns the term at `index`, which may also be the index just before the first entry.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 { Some(self.base.1) } else { self.runs.term_at(index) }
@@ -72,7 +74,7 @@ impl ShardIndex {
         self.runs.term_at(index) == Some(term)
     }
 
-    /// Adds appended or rewritten entries. Entries at or below the base are ignored.
+    /// Adds appended or rewritten entries. Entries before the start of the shard's log are ignored.
     pub(crate) fn take_run(&mut self, run: Run, kept: bool, stretch: Option<Stretch>) {
         let above = self.base.0.next();
         if run.last < above {
@@ -90,8 +92,8 @@ impl ShardIndex {
         self.hard_state_at = Some(at);
     }
 
-    /// Records a base. A base below the current one is ignored unless it is a reset. A base equal
-    /// to the current one is a rewritten copy.
+    /// Records a base, the point after which the shard's log starts. A base below the current one
+    /// is ignored unless it resets the log. A base equal to the current one is a rewritten copy.
     pub(crate) fn take_base(&mut self, base: Base, at: Option<Lsn>) {
         if base.index < self.base.0 && !base.reset {
             return;
@@ -115,7 +117,7 @@ pub enum Appended {
         index: LogIndex,
         /// Term of the entry.
         term: Term,
-        /// Length of its payload.
+        /// Length of the entry's payload.
         payload_bytes: usize,
         /// Whether the entry is a rewritten copy.
         kept: bool,
@@ -125,7 +127,7 @@ pub enum Appended {
     },
     /// A hard state.
     HardState(HardState),
-    /// A base.
+    /// A new start of the shard's log.
     Base(Base),
 }
 
@@ -141,7 +143,7 @@ impl Appended {
     }
 }
 
-/// The index of a core's log.
+/// The locations of the live records of all shards in a core's log.
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     trail: Trail,
@@ -177,8 +179,8 @@ impl Index {
         self.shards.iter().filter_map(|(_, shard)| shard.oldest()).min()
     }
 
-    /// Returns the total size of the records of rewritten entries that this index has seen. Never
-    /// decreases.
+    /// Returns the total record size of all entries that were rewritten at the head of the log, as
+    /// far as this index has seen them. Never decreases.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.kept_bytes

@@ -18,21 +18,23 @@ use crate::{LogIndex, ShardId};
 pub(crate) struct LogMaintenance {
     compactor: Compactor,
     budget: Budget,
-    /// The appended position, the durable position and the time of the last decision.
+    /// The log's appended position, its durable position and the time, as of the last compaction
+    /// decision.
     decided: (Lsn, Lsn, Option<Duration>),
     pressure: Pressure,
     /// Queued rewrites: the shard, the next entry to rewrite and the last one. The range at the
     /// front is being read.
     rewriting: VecDeque<(ShardId, LogIndex, LogIndex)>,
-    /// Whether something was rewritten since the last decision, which may make the next one due.
+    /// Whether records were rewritten since the last compaction decision, which may make the next
+    /// decision due.
     again: bool,
     /// Time at which each shard's newest snapshot became durable or was loaded, in Unix
     /// milliseconds.
     saved_ms: BTreeMap<ShardId, u64>,
     /// Earliest time at which the next spare segment may be removed.
     spare_goes_at: Duration,
-    /// Size of the segments with records at the last decision. `refused_at` is that size when
-    /// writes started to be rejected, or `None` while they are accepted.
+    /// Size of the segments with records at the last compaction decision. `refused_at` is that size
+    /// when writes started to be rejected, or `None` while they are accepted.
     log_bytes: u64,
     refused_at: Option<u64>,
 }
@@ -65,14 +67,14 @@ impl LogMaintenance {
     }
 
     /// Returns whether space-freeing writes have grown the log by more than a segment since other
-    /// writes started to be rejected. The rest of the reserve is for the core's own space-freeing
-    /// writes.
+    /// writes started to be rejected. The rest of the disk budget's reserve is kept for the records
+    /// that the core itself writes to free space.
     pub(crate) fn has_used_reserve(&self) -> bool {
         let segment = self.budget.segment_bytes;
         self.refused_at.is_some_and(|then| self.log_bytes > then.saturating_add(segment))
     }
 
-    /// Returns the disk pressure as of the last decision.
+    /// Returns the disk pressure as of the last compaction decision.
     pub(crate) fn pressure(&self) -> Pressure {
         self.pressure
     }
@@ -96,22 +98,23 @@ impl LogMaintenance {
         self.budget = Budget::new(max, segment_bytes, spares, snapshot_log_bytes, keep_log_bytes);
     }
 
-    /// Returns whether a decision is due before the next tick, because much was appended since the
-    /// last decision or its rewrites have finished.
+    /// Returns whether a compaction decision is due before the next tick, because the log has grown
+    /// a lot since the last decision or the rewrites from that decision have finished.
     pub(crate) fn is_due_early(&self, appended: Lsn) -> bool {
         let grown = appended.0 - self.decided.0.0;
         let much = grown >= self.budget.segment_bytes / UPKEEP_SEGMENT_PARTS;
         much || (self.again && self.rewriting.is_empty())
     }
 
-    /// Makes the next decision due immediately.
+    /// Makes the next compaction decision due immediately.
     pub(crate) fn hurry(&mut self) {
         self.decided = (Lsn(0), Lsn(0), None);
     }
 
-    /// Starts a decision if one is due, and returns whether the log is unchanged since the last
-    /// one. The interval grows with the number of shards, idle or not, to bound the cost;
-    /// [`LogMaintenance::is_due_early`] detects urgent cases.
+    /// Starts a compaction decision and returns whether the log is unchanged since the last one.
+    /// Returns `None` if no decision is due. To bound the cost, the interval between decisions
+    /// grows with the number of shards, idle or not; [`LogMaintenance::is_due_early`] detects
+    /// urgent cases.
     pub(crate) fn begin(
         &mut self,
         (appended, durable): (Lsn, Lsn),
@@ -156,8 +159,8 @@ impl LogMaintenance {
         decision.actions
     }
 
-    /// Returns the time of the oldest of the shards' newest snapshots, if all `shards` have a
-    /// snapshot.
+    /// Returns the time of the last snapshot of the shard that has gone longest without one.
+    /// Returns `None` unless all `shards` have a snapshot.
     pub(crate) fn oldest_snapshot_ms(&self, shards: usize) -> Option<u64> {
         self.saved_ms.values().min().copied().filter(|_| self.saved_ms.len() >= shards)
     }
@@ -179,8 +182,8 @@ impl LogMaintenance {
         self.rewriting.front().copied()
     }
 
-    /// Advances the front rewrite, which must belong to `shard`, past `read`, or to its end if
-    /// `read` is `None`. Returns `false` if the queue is empty.
+    /// Advances the first queued rewrite, which must belong to `shard`, past the entry at index
+    /// `read`, or to its end if `read` is `None`. Returns `false` if the queue is empty.
     pub(crate) fn rewrote(&mut self, shard: ShardId, read: Option<LogIndex>) -> bool {
         let Some((rewriting, next, last)) = self.rewriting.front_mut() else { return false };
         assert_eq!(*rewriting, shard, "entries are read in order");
@@ -193,12 +196,12 @@ impl LogMaintenance {
         self.rewriting.pop_front();
     }
 
-    /// Records that something was rewritten, which may make the next decision due.
+    /// Notes that records were rewritten, which may make the next compaction decision due.
     pub(crate) fn note_written_again(&mut self) {
         self.again = true;
     }
 
-    /// Records the outcome of a decision.
+    /// Records the disk pressure and log size after a compaction decision.
     fn note_pressure(&mut self, pressure: Pressure, segments: &[Segment]) {
         self.pressure = pressure;
         self.log_bytes = segments.iter().map(|segment| segment.bytes).sum();

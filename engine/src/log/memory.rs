@@ -38,7 +38,8 @@ pub struct Eviction {
     pub bytes: u64,
 }
 
-/// Entries of one shard that were admitted together.
+/// Entries of one shard that were added to memory together and are evicted as a unit where
+/// possible.
 #[derive(Clone, Copy, Debug)]
 struct Group {
     /// Sequence number among the groups of all shards.
@@ -55,7 +56,7 @@ struct Held {
     first: LogIndex,
     /// The index after the last entry.
     next: LogIndex,
-    /// The number of entries and the cost of each run, from `first` on.
+    /// The entry count and memory cost of each run (entries that share a buffer), from `first` on.
     runs: VecDeque<(u32, u32)>,
     /// Groups covering all entries, sorted by index and thus by sequence number.
     groups: VecDeque<Group>,
@@ -68,7 +69,8 @@ pub struct Memory {
     held: u64,
     groups_made: u64,
     order: BTreeMap<u64, ShardId>,
-    /// Boxed, because a quiescent shard has no value here.
+    /// Per-shard accounting. Boxed to keep the map's slots small, because the slots of quiescent
+    /// shards are empty.
     shards: ShardMap<Box<Held>>,
 }
 
@@ -118,7 +120,8 @@ impl Memory {
         self.admit_runs(shard, first, costs.into_iter().map(|cost| (1, cost)), end);
     }
 
-    /// Like [`Memory::admit`], with the number of entries and the cost of each run.
+    /// Like [`Memory::admit`], but takes the entry count and cost of each run (entries that share a
+    /// buffer).
     pub(crate) fn admit_runs(
         &mut self,
         shard: ShardId,
@@ -154,8 +157,8 @@ impl Memory {
         }
         self.held += bytes;
         let last = held.next.prev();
-        // Merge consecutive admissions of the same shard: many small groups would cost more than
-        // their entries.
+        // Merge entries that one shard adds consecutively into one group. The bookkeeping for many
+        // small groups would cost more than their entries.
         if let Some(group) = held.groups.back_mut()
             && group.number == self.groups_made
             && group.bytes + bytes <= MEMORY_GROUP_BYTES_MAX
@@ -186,7 +189,7 @@ impl Memory {
         let mut found = None;
         for (&number, &shard) in &self.order {
             let Some(held) = self.shards.get(shard) else { continue };
-            // If a group stays, so do the later groups of its shard.
+            // Only a shard's oldest group can be evicted, so skip its later groups.
             let Some(group) = held.groups.front().filter(|group| group.number == number) else {
                 continue;
             };
@@ -207,8 +210,9 @@ impl Memory {
         Some(Eviction { shard, up_to, bytes: before - self.held })
     }
 
-    /// Evicts the oldest group if its shard is `done` with all of it and it is not among the newest
-    /// entries. The group is accounted as evicted on return.
+    /// Evicts the oldest group of entries if `done` reports that its shard no longer needs any of
+    /// them, and they are not among the newest entries. The group is accounted as evicted on
+    /// return.
     pub(crate) fn next_unneeded(
         &mut self,
         durable: Lsn,

@@ -17,21 +17,22 @@ pub struct Place {
 pub struct Stretch(pub Lsn);
 
 /// Minimum distance between a segment's last batch with records and the next segment's first: the
-/// block reserved for a mark plus the next segment's header.
+/// block reserved for a mark (a batch without records) plus the next segment's header.
 const BOUNDARY_BYTES_MIN: u64 = MARK_RESERVE_BYTES + BLOCK_BYTES as u64;
 
 /// Detects possible segment boundaries in the sequence of a core's records.
 ///
-/// Within a segment, a batch follows the previous one directly or after a one-block mark. At a
-/// segment boundary the distance is larger. Several consecutive marks may be mistaken for a
-/// boundary, which only costs an extra run.
+/// Within a segment, a batch follows the previous one directly or after a mark, a one-block batch
+/// without records. At a segment boundary the distance is larger. Several consecutive marks may be
+/// mistaken for a boundary, which only splits a run of entries in the index.
 #[derive(Clone, Debug, Default)]
 pub struct Trail {
     last: Option<(Stretch, Place)>,
 }
 
 impl Trail {
-    /// Advances to the next record and returns its stretch.
+    /// Advances to the next record and returns its stretch, a part of the log without a segment
+    /// boundary.
     pub fn step(&mut self, place: Place) -> Stretch {
         let stretch = match self.last {
             Some((stretch, last)) => {
@@ -49,7 +50,8 @@ impl Trail {
         stretch
     }
 
-    /// Starts a new stretch at the next record, because the records in between were not seen.
+    /// Treats the next record as if it followed a segment boundary, because records before it were
+    /// skipped.
     pub fn interrupt(&mut self) {
         self.last = None;
     }
@@ -71,7 +73,8 @@ mod tests {
         assert_eq!(trail.step(place(4096, 4300)), first, "the same batch");
         assert_eq!(trail.step(place(8192, 12_288)), first, "the next batch");
         assert_eq!(trail.step(place(16_384, 16_400)), first, "behind a mark");
-        // The batch ends at 20480; at least a mark's block and a header lie in between.
+        // The previous batch ends at 20480. The gap fits a reserved block and a segment header, so
+        // it counts as a segment boundary.
         let second = trail.step(place(28_672, 28_700));
         assert_eq!(second, Stretch(Lsn(28_672)));
         trail.interrupt();

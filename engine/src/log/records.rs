@@ -43,10 +43,11 @@ pub(crate) const HARD_STATE_BYTES: usize = 33;
 const HARD_STATE_BYTES_OLD: usize = 24;
 const BASE_BYTES: usize = 17;
 
-/// The version of the peer protocol whose nodes can read run records.
+/// The first version of the peer protocol whose nodes can read run records, which hold several
+/// entries each.
 pub(crate) const RUN_RECORDS_SINCE: u8 = 7;
 
-/// The fixed part of the record of an entry or of a run.
+/// The fixed-size header of a record that holds one entry or a run of entries.
 pub(crate) struct RunHead {
     bytes: [u8; RUN_HEAD_BYTES],
     length: u8,
@@ -60,7 +61,8 @@ impl std::ops::Deref for RunHead {
     }
 }
 
-/// Returns the fixed part of the record of `run`. A run of one is stored as an entry.
+/// Returns the fixed-size header of the record for `run`. A run of one entry is stored as a plain
+/// entry record.
 #[inline]
 pub(crate) fn run_head(run: &EntryRun) -> RunHead {
     let mut head = head_of(run.term(), run.first(), run.kind());
@@ -134,7 +136,7 @@ pub(crate) fn hard_state_record(shard: ShardId, head: &[u8]) -> Record<'_> {
     Record { stream: shard.0, kind: KIND_HARD_STATE, head, body: &[] }
 }
 
-/// Encodes a base.
+/// Encodes a base, the point after which a shard's log starts.
 pub(crate) fn base_head(base: &Base) -> [u8; BASE_BYTES] {
     let mut head = [0; BASE_BYTES];
     head[..8].copy_from_slice(&base.term.0.to_le_bytes());
@@ -271,7 +273,8 @@ pub fn decode_records<'a>(
     Ok(single.into_iter().chain(run.into_iter().flat_map(RunRecord::entries)))
 }
 
-/// Decodes a record that is not a run. Use [`decode_records`] for logs that may contain runs.
+/// Decodes a record that is not a run of several entries. Use [`decode_records`] for logs that may
+/// contain runs.
 ///
 /// # Errors
 /// [`ReplayError::Unknown`] if the record is a run or this version cannot have written it.

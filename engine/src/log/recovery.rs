@@ -65,7 +65,7 @@ pub enum ShardError {
     Gap {
         /// The shard.
         shard: ShardId,
-        /// Last entry before the gap, or the base.
+        /// Last entry before the gap, or the index after which the log starts.
         after: LogIndex,
         /// First entry after the gap.
         found: LogIndex,
@@ -78,7 +78,7 @@ pub enum ShardError {
     SnapshotMissing {
         /// The shard.
         shard: ShardId,
-        /// The base of the shard's log.
+        /// The index after which the shard's log starts.
         base: LogIndex,
         /// Index of the newest intact snapshot, if any.
         newest: Option<LogIndex>,
@@ -109,13 +109,14 @@ pub enum ShardError {
         /// End of the last damaged part.
         behind: Lsn,
     },
-    /// An earlier start marked the shard as damaged, and it has not been reset since.
+    /// An earlier recovery marked the shard as damaged, and its log has not been reset since.
     #[error("an earlier start found shard {shard} damaged; {WAY_OUT}")]
     FoundBefore {
         /// The shard.
         shard: ShardId,
     },
-    /// A rewritten entry or a base has a different term than the existing entry at its index.
+    /// A rewritten entry, or a record of where the log starts, has a different term than the
+    /// existing entry at its index.
     #[error(
         "the log of shard {shard} is inconsistent: entry {index} had term {own} and now has \
          {found}; {WAY_OUT}"
@@ -137,22 +138,22 @@ pub enum ShardError {
 pub struct RecoveredShard {
     /// The newest hard state; its commit index lies within the log.
     pub hard_state: HardState,
-    /// The hard state as stored in the log, which is the version to use for rewriting. A snapshot
-    /// may have raised the commit index of `hard_state` to an index that the log lacks until
-    /// `unstored` is appended.
+    /// The hard state as stored in the log. Use this one when the record is rewritten, because a
+    /// snapshot may have raised the commit index of `hard_state` to an index that the log lacks
+    /// until `unstored` is appended.
     pub recorded: HardState,
     /// Index and term just before the first entry.
     pub base: (LogIndex, Term),
-    /// First index of each term above the base.
+    /// First index of each term among the entries after `base`.
     pub terms: Vec<(LogIndex, Term)>,
     /// Index of the last entry, or of the base if there are no entries.
     pub last: LogIndex,
     /// The in-memory entries, a suffix of the log.
     pub entries: Vec<Entry>,
-    /// The configurations in entries above the base, including entries that are not in memory.
+    /// The configurations in the entries after `base`, including entries that are not in memory.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// A base derived from a snapshot that is not in the log yet. It must be appended before any
-    /// other record of the shard.
+    /// A new start of the log that recovery derived from a snapshot and that is not stored yet. It
+    /// must be appended before any other record of the shard.
     pub unstored: Option<Base>,
 }
 
@@ -187,8 +188,8 @@ pub struct Recovered {
 #[derive(Debug, Default)]
 struct Pending {
     hard_state: HardState,
-    /// Batch of the newest record that determines the end of the shard's log: an entry or a
-    /// resetting base.
+    /// Position of the batch with the newest record that determines the end of the shard's log: an
+    /// entry, or a reset of the log.
     ended_at: Lsn,
     entries: VecDeque<Entry>,
     /// Keyed by the entry's index and term. Entries that are no longer in the log are filtered out
@@ -240,14 +241,15 @@ impl Recovery {
         self.left.insert(shard);
     }
 
-    /// Accepts a shard that an earlier start marked as damaged, if it passes all checks now.
+    /// Accepts a shard that an earlier recovery marked as damaged, if it passes all checks now.
     ///
     /// This is safe only if damage cannot disappear by itself, or if the caller vouches for the
     /// data. Versions up to 0.1 also set the mark when a state machine rejected an intact snapshot.
     ///
-    /// Those versions also freed the entries of such a shard along with the oldest segments. The
-    /// last appended entry must therefore still be at its original position. Then all later records
-    /// are present too, and any missing earlier entries show up as a hole.
+    /// Those versions also freed the entries of a marked shard along with the oldest segments. The
+    /// shard is therefore accepted only if its last appended entry is still at its original
+    /// position. Then all later records are present too, and any missing earlier entries show up as
+    /// a hole.
     pub fn trust_marked(&mut self) {
         self.trusts_marked = true;
     }
@@ -286,7 +288,8 @@ impl Recovery {
         true
     }
 
-    /// Updates everything but the index, which must get the item afterwards.
+    /// Applies a summary item to all recovery state except the index. The caller must add the item
+    /// to the index afterwards.
     fn note_item(&mut self, item: &Item) {
         let shard = item.shard();
         let before = self.index.shard(shard).map_or(LogIndex(0), |index| index.base().0);
@@ -343,7 +346,7 @@ impl Recovery {
         self.index.record(shard, &appended, place);
     }
 
-    /// Records the configuration in a reconfiguration entry above the base.
+    /// Records the configuration in a reconfiguration entry, unless the entry has been compacted.
     fn note_configuration(&mut self, shard: ShardId, record: &LogRecord<'_>, base: LogIndex) {
         let (LogRecord::Entry { term, index, kind, payload }
         | LogRecord::Kept { term, index, kind, payload }) = *record
@@ -396,8 +399,8 @@ impl Recovery {
         }
     }
 
-    /// Handles entries `first` to `last`, which are in the log but are not loaded. No earlier entry
-    /// may then stay in memory.
+    /// Handles entries `first` to `last`, which are in the log but are not loaded. The shard's
+    /// earlier entries are evicted, because the in-memory entries must be a suffix of its log.
     fn leave_out(&mut self, shard: ShardId, first: LogIndex, last: LogIndex, kept: bool) {
         let next = self.pending(shard).entries.back().map(|entry| entry.index.next());
         // In-memory entries stay in memory when they are rewritten.
@@ -435,7 +438,7 @@ impl Recovery {
         }
         pending.configurations.retain(|(index, _), _| *index > base.index && !base.reset);
         if base.reset {
-            // A reset discards any earlier contradiction.
+            // Resetting the shard's log clears any inconsistency found in its earlier records.
             pending.error = None;
             pending.ended_at = at;
             self.memory.reset(shard);
@@ -461,7 +464,7 @@ impl Recovery {
         for shard in snapshots.keys() {
             self.pending(*shard);
         }
-        // Further records go to a new segment.
+        // Records appended after recovery do not directly follow the replayed ones.
         self.index.interrupt();
         let mut shards = BTreeMap::new();
         for (shard, mut pending) in std::mem::take(&mut self.shards) {

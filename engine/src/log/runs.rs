@@ -38,7 +38,7 @@ pub struct Run {
     pub last: LogIndex,
     /// Term of all the entries.
     pub term: Term,
-    /// Reading starts at this batch.
+    /// Position of the batch at which to start reading the entries.
     pub batch: Lsn,
     /// Position just past the last record.
     pub end: Lsn,
@@ -70,7 +70,8 @@ impl Run {
         u64::try_from(share).expect("bounded by the run's size in bytes")
     }
 
-    /// Returns whether `next`, written after this run in the same stretch, can be merged into it.
+    /// Returns whether `next` can be merged into this run. `next` must have been written after this
+    /// run, with no segment boundary in between.
     pub(crate) fn takes(&self, next: &Self) -> bool {
         next.first == self.last.next()
             && next.term == self.term
@@ -113,7 +114,7 @@ pub struct Runs {
     open: Option<Open>,
 }
 
-/// Equality does not depend on how the runs are stored.
+/// Equality does not depend on whether the runs are stored in a vector or in trees.
 impl PartialEq for Runs {
     fn eq(&self, other: &Self) -> bool {
         self.open == other.open && self.iter().eq(other.iter())
@@ -277,7 +278,7 @@ impl Runs {
         self.iter().next_back().map(|run| run.last)
     }
 
-    /// Returns the lowest batch that is still needed.
+    /// Returns the position of the oldest batch that is still needed.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
         match &self.many {

@@ -36,14 +36,14 @@ pub type Addressed = (NodeId, Message);
 pub struct PendingSync {
     /// The shard that is waiting.
     pub shard: ShardId,
-    /// The mark to pass to Raft in `Event::Durable`, if the group wrote anything.
+    /// The token to pass to Raft in `Event::Durable`, if any records were written.
     pub mark: Option<WriteMark>,
     /// Messages to send once the records are durable.
     pub messages: Vec<Addressed>,
 }
 
-/// The records from one turn of one shard, with the work that waits for them; or records being
-/// rewritten.
+/// Records of one shard that are queued together, and the work that waits for them to become
+/// durable. They come either from one Raft `Ready` or from a rewrite of old records.
 struct Group {
     base: Option<Base>,
     hard_state: Option<HardState>,
@@ -56,7 +56,7 @@ struct Group {
 /// Records of a shard to rewrite at the head of the log.
 #[derive(Debug, Default)]
 pub struct Again {
-    /// The base of the shard's log.
+    /// The record of where the shard's log starts.
     pub base: Option<Base>,
     /// The newest hard state.
     pub hard_state: Option<HardState>,
@@ -79,15 +79,15 @@ struct Bookkeeping {
 /// The event loop's interface to a core's log.
 pub struct Storage<D: Disk> {
     wal: Wal<D>,
-    /// Groups that the log has temporarily rejected, in order.
+    /// Groups of records that the log has temporarily rejected, in order.
     refused: VecDeque<Group>,
     /// Whether the oldest rejected group is waiting for disk space.
     lacks_space: bool,
-    /// Ordered by position.
+    /// Work that waits for the log to become durable up to a position, ordered by that position.
     pending_syncs: VecDeque<(Lsn, PendingSync)>,
     /// Empty message lists of completed syncs, for reuse.
     spare_lists: Vec<Vec<Addressed>>,
-    /// Whether runs of several entries may be written as one record.
+    /// Whether several consecutive entries may be written as one record.
     writes_runs: bool,
     bookkeeping: Bookkeeping,
     limits: Limits,
@@ -127,13 +127,13 @@ impl<D: Disk> Storage<D> {
         self.refused.is_empty()
     }
 
-    /// Returns whether so many groups are waiting that the caller must stop all input that could
-    /// add more.
+    /// Returns whether so many groups of records are waiting for the log that the caller must stop
+    /// all input that could add more.
     pub fn is_overdue(&self) -> bool {
         self.refused.len() >= self.limits.groups_refused_max
     }
 
-    /// Returns whether any appended or queued group is not durable yet.
+    /// Returns whether any appended or queued records are not durable yet.
     pub fn is_busy(&self) -> bool {
         !(self.refused.is_empty() && self.pending_syncs.is_empty())
     }
@@ -154,8 +154,8 @@ impl<D: Disk> Storage<D> {
         self.take_with_runs(shard, runs, ready);
     }
 
-    /// Sets whether runs are written as one record. Older releases cannot read such records, so by
-    /// default each entry gets its own.
+    /// Sets whether several consecutive entries are written as one record. Older releases cannot
+    /// read such records, so by default each entry gets its own.
     pub(crate) fn allow_run_records(&mut self, is_allowed: bool) {
         self.writes_runs = is_allowed;
     }
@@ -304,7 +304,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Appends as many of the rejected groups as the log now accepts.
+    /// Appends as many of the previously rejected groups of records as the log now accepts.
     pub fn retry(&mut self) {
         self.lacks_space = false;
         self.append_from(0);
@@ -328,7 +328,8 @@ impl<D: Disk> Storage<D> {
                 &mut self.bookkeeping,
                 self.limits.append_group_bytes_max,
             ) {
-                // If there was nothing to write, the sync waits for the earlier appends.
+                // The group is appended. If it was empty, its pending sync waits for the earlier
+                // appends.
                 Ok(()) => {}
                 Err(error @ AppendError::TooLarge { .. }) => {
                     unreachable!("a group is bounded below the size of a batch: {error}")
@@ -354,8 +355,9 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Appends a group's base ahead of the same shard's groups that are waiting for space, because
-    /// the base may free that space. Does nothing if the base supersedes records of those groups.
+    /// Appends a group's base (the new start of the shard's log) ahead of the same shard's groups
+    /// that are waiting for space, because the base may free that space. Does nothing if the base
+    /// supersedes records of those groups.
     fn append_base_ahead(&mut self, at: usize) {
         let Group { base: Some(base @ Base { reset: false, .. }), promise, .. } = &self.refused[at]
         else {
@@ -382,7 +384,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Returns the shards of the promises that [`Storage::next_synced`] will return.
+    /// Returns the shards of the pending syncs that [`Storage::next_synced`] will return.
     pub(crate) fn synced_shards(&self) -> impl Iterator<Item = ShardId> + Clone {
         let durable = self.wal.durable();
         self.pending_syncs
@@ -391,7 +393,7 @@ impl<D: Disk> Storage<D> {
             .map(|(_, it)| it.shard)
     }
 
-    /// Requests the memory that an append of `shard` uses.
+    /// Prefetches into the CPU cache the bookkeeping data that an append for `shard` uses.
     pub(crate) fn prefetch(&self, shard: ShardId, depth: Depth) {
         self.bookkeeping.index.prefetch(shard, depth);
         self.bookkeeping.memory.prefetch(shard, depth);
@@ -422,7 +424,8 @@ fn append<D: Disk>(
 ) -> Result<(), AppendError> {
     let shard = group.promise.shard;
     while group.base.is_some() || group.hard_state.is_some() || !group.runs.is_empty() {
-        // The cost of entries slightly exceeds the size of their records.
+        // The memory cost of entries slightly exceeds the size of their records, so it is a safe
+        // upper bound.
         let piece = (cost_of(&group.runs) > bytes_max)
             .then(|| fitting(group.runs.iter().cloned(), bytes_max).0);
         let runs = piece.as_ref().unwrap_or(&group.runs);
@@ -480,7 +483,8 @@ fn append_records<D: Disk>(
         let located = Run::new(run.first(), run.last(), run.term(), place, bytes);
         index.entries(shard, located, kept, run.kind() == EntryKind::Reconfiguration);
     }
-    // A delayed group may have admitted entries to memory after Raft had already dropped them.
+    // Drop the entries that the new start of the log removes. A group that had to wait for the log
+    // may have added them to `memory` after Raft had already dropped them.
     match base {
         Some(Base { reset: true, .. }) => memory.reset(shard),
         Some(Base { index, .. }) => memory.compact_to(shard, index),

@@ -32,9 +32,9 @@ const TAG_BASE_RESET: u8 = 4;
 pub(crate) enum Item {
     /// New or rewritten entries.
     Run { shard: ShardId, run: Run, kept: bool },
-    /// The newest hard state, and its batch.
+    /// A shard's newest hard state, and the position of its batch.
     HardState { shard: ShardId, state: HardState, at: Lsn },
-    /// A base, and its batch.
+    /// A new start of a shard's log, and the position of its batch.
     Base { shard: ShardId, base: Base, at: Lsn },
 }
 
@@ -48,16 +48,16 @@ impl Item {
     }
 }
 
-/// The items of one stretch, which lies in one segment.
+/// The summary items of one stretch, a part of the log that lies within one segment.
 #[derive(Clone, Debug)]
 struct Part {
     stretch: Stretch,
-    /// Runs and bases.
+    /// Runs of entries and changes to the start of a shard's log, in log order.
     items: Vec<Item>,
-    /// For each shard, the item whose run the next entry may extend.
+    /// For each shard, the index in `items` of the run that the next entry may extend.
     open: ShardMap<usize>,
     hard_states: BTreeMap<ShardId, Item>,
-    /// Whether the stretch has a record that a summary cannot represent.
+    /// Whether this part of the log has a record that a summary cannot represent.
     spoiled: bool,
 }
 
@@ -66,7 +66,7 @@ struct Part {
 pub(crate) struct Summaries {
     parts: VecDeque<Part>,
     count: usize,
-    /// Stretches that start before this position were discarded.
+    /// The items of parts of the log that start before this position were discarded.
     lost_before: Lsn,
 }
 
@@ -91,8 +91,8 @@ impl Summaries {
         }
     }
 
-    /// Marks the stretch of the last collected item as holding a record whose payload recovery
-    /// needs.
+    /// Marks `stretch`, the part of the log with the last collected item, as holding a record whose
+    /// payload recovery needs. Its segment then gets no summary.
     pub(crate) fn spoil(&mut self, stretch: Stretch) {
         if let Some(part) = self.parts.back_mut().filter(|part| part.stretch == stretch) {
             part.spoiled = true;
@@ -273,7 +273,8 @@ impl Reader<'_> {
                 let term = self.term()?;
                 let place = Place { batch: at, end: self.position(at)? };
                 let bytes = self.number()?;
-                // The records must fit within the span of the run.
+                // The records must fit between the run's start and end positions, and each entry
+                // takes at least one byte.
                 if bytes > place.end.0 - at.0 || more >= bytes {
                     return None;
                 }

@@ -146,7 +146,7 @@ pub enum ChunkError {
         /// The checksum in the manifest.
         expected: u32,
     },
-    /// Writing failed, which aborts receiving the snapshot.
+    /// Writing the chunk failed, which aborts the download.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

@@ -79,7 +79,7 @@ enum Stage {
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotInstaller {
     shards: BTreeMap<ShardId, (SnapshotId, Stage)>,
-    /// The latest offer for each shard that is waiting for an installation to finish.
+    /// The latest snapshot offer of each shard that is queued until another installation finishes.
     waiting: BTreeMap<ShardId, (NodeId, SnapshotId)>,
     /// Progress of the active downloads.
     progress: BTreeMap<ShardId, Rc<PullProgress>>,
@@ -99,8 +99,8 @@ struct Refusal {
 }
 
 impl SnapshotInstaller {
-    /// Accepts an offer and returns `true`, unless the shard is already installing a snapshot. If
-    /// too many installations are active, the offer is queued instead.
+    /// Accepts a leader's snapshot offer and returns `true`, unless the shard is already installing
+    /// a snapshot. If too many installations are active, the offer is queued instead.
     pub(crate) fn begin(&mut self, id: SnapshotId, from: NodeId) -> bool {
         let busy = self.shards.contains_key(&id.shard);
         sometimes!(offer_while_busy, busy);
@@ -124,7 +124,7 @@ impl SnapshotInstaller {
         progress
     }
 
-    /// Returns the next queued offer, if there is capacity for it.
+    /// Returns the next queued snapshot offer, if another installation may start.
     pub(crate) fn next(&mut self) -> Option<(NodeId, SnapshotId)> {
         let room = self.shards.len() < PULLS_MAX;
         room.then(|| self.waiting.pop_first()).flatten().map(|(_, offer)| offer)

@@ -51,8 +51,8 @@ pub struct Manifest {
     /// CRC-32 over the id and the length and checksum of each chunk. Two manifests with the same id
     /// and checksum describe the same bytes in the same chunks.
     pub checksum: u32,
-    /// The cluster that the snapshot belongs to. `None` if it was written before all members had
-    /// agreed on the identity, or by a version without cluster identities.
+    /// The cluster that the snapshot belongs to. `None` if the snapshot was written before all
+    /// members had agreed on the cluster's identity, or by a version without cluster identities.
     pub cluster: Option<ClusterUuid>,
 }
 
@@ -307,12 +307,13 @@ impl Manifest {
         self.places().into_iter().map(|blocks| u64::from(blocks) * padded(1) as u64)
     }
 
-    /// Returns the offset of each chunk in blocks, which takes only 4 bytes per chunk.
+    /// Returns the offset of each chunk, counted in blocks so that it fits in a `u32`.
     pub(super) fn places(&self) -> Vec<u32> {
         let mut place = 0;
         let block = |chunk: &Chunk| {
             let here = place;
-            // Cannot overflow, which is asserted where the limits are defined.
+            // Cannot overflow: an assertion on the chunk limits ensures that the block count fits
+            // in a `u32`.
             place += (padded(chunk.bytes as usize) / BLOCK_BYTES) as u32;
             here
         };

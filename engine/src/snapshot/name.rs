@@ -13,7 +13,7 @@ pub struct SnapshotId {
     pub shard: ShardId,
     /// Index of the last entry in the snapshot. At least 1.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// Term of the last entry in the snapshot.
     pub term: Term,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Kind {
     Offer,
     /// A manifest that is being written. It is garbage after a crash.
     Part,
-    /// The chunks. The other files determine whether they are complete.
+    /// The chunk file. It is complete only if the snapshot also has a `Manifest` file.
     Chunks,
 }
 
@@ -89,7 +89,8 @@ impl FileName {
         let shard = ShardId(u32::try_from(number()?).ok()?);
         let id = SnapshotId { shard, index: LogIndex(number()?), term: Term(number()?) };
         let parsed = Self { id, kind };
-        // The round trip also rejects signs, uppercase digits, wrong widths and trailing text.
+        // Formatting the name again and comparing rejects signs, uppercase digits, wrong widths and
+        // trailing text.
         (id.flaw().is_none() && parsed.text() == name).then_some(parsed)
     }
 
@@ -139,7 +140,7 @@ mod tests {
             "snap-00000001-000000000000000A-0000000000000003.manifest",
             "snap-+0000001-0000000000000002-0000000000000003.manifest",
             "snap-100000001-0000000000000002-0000000000000003.manifest",
-            // Index 0, and out-of-range numbers.
+            // Names with index 0 or with out-of-range numbers are invalid.
             "snap-00000001-0000000000000000-0000000000000003.manifest",
             "snap-00000001-4000000000000001-0000000000000003.manifest",
             "snap-00000001-0000000000000001-4000000000000001.manifest",

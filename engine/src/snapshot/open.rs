@@ -152,7 +152,8 @@ struct Found {
     offer: Option<Sheet>,
     /// Size of the chunk file in bytes.
     chunks: Option<u64>,
-    /// The problem with the chunk file's label, if any. Checked only if the manifest is valid.
+    /// The problem, if any, with the label that identifies the chunk file's snapshot. Checked only
+    /// if the manifest is valid.
     label: Option<ProblemKind>,
 }
 
@@ -196,7 +197,8 @@ fn classify(found: BTreeMap<SnapshotId, Found>) -> Verdict {
     let newer_than = |id: SnapshotId, others: &[Rc<Manifest>]| {
         !others.iter().any(|other| other.id.shard == id.shard && other.id.index >= id.index)
     };
-    // Later offers in the list have a higher index or term.
+    // Keep only each shard's newest partial download, which is its last in this sorted list, and
+    // only if it is newer than the shard's complete snapshots.
     for place in (0..verdict.offers.len()).rev() {
         let id = verdict.offers[place].id;
         let newest = !verdict.offers[place + 1..].iter().any(|other| other.id.shard == id.shard);
@@ -246,8 +248,8 @@ impl<D: Disk> SnapshotStore<D> {
     /// Fails if the directory cannot be listed, or if the directory or a file in it cannot be
     /// opened or synced. Damage is reported in the [`Inventory`] instead.
     pub async fn open(disk: D, log_id: [u8; 16]) -> Result<(Self, Inventory), OpenError> {
-        // Directory entries may exist only in a cache, and a snapshot counts only once it is
-        // durable.
+        // Sync the directory first. Its entries may exist only in a cache, and a snapshot must not
+        // be reported unless it is durable.
         let synced = disk.sync_dir().await;
         let directory =
             |action| move |source| OpenError { action, what: "the directory".into(), source };

@@ -41,8 +41,8 @@ impl<F: DiskFile> Pipe<F> {
         AlignedBuf::arbitrary(self.buffer_bytes)
     }
 
-    /// Moves out the in-flight writes and the failure, if there are any, for the file's next user.
-    /// That user must wait for their outcome before trusting the file's contents.
+    /// Moves the in-flight writes and the recorded failure, if any, into a new pipe for the file's
+    /// next user. That user must wait for the writes to finish before trusting the file's contents.
     pub(super) fn leave(&mut self) -> Option<Self> {
         if self.in_flight.is_empty() && self.failure.is_none() {
             return None;
@@ -84,7 +84,7 @@ impl<F: DiskFile> Pipe<F> {
         let file = self.file.clone();
         let write = async move { transfer::write_all(&file, position, buf, len).await };
         self.in_flight.push(write.boxed_local());
-        // An operation starts when it is first polled.
+        // Poll once to start the write, because a future does nothing until it is polled.
         poll_fn(|cx| {
             while let Poll::Ready(Some(written)) = self.in_flight.poll_next_unpin(cx) {
                 self.take_back(written);

@@ -59,7 +59,8 @@ impl Present {
 struct Claim<D: Disk> {
     shared: Rc<Shared<D>>,
     id: SnapshotId,
-    /// Whether the offer is durable. Until it is, the files are garbage.
+    /// Whether the offer file (the manifest of the download) is durable. Until it is, the
+    /// snapshot's files are garbage.
     begun: bool,
 }
 
@@ -115,7 +116,7 @@ impl<D: Disk> SnapshotStore<D> {
             if known.is_none() {
                 sometimes!(snapshot_offer_replaced, state.offers.contains_key(&id.shard));
                 state.give_up_offer(id.shard);
-                // Any existing files with these names are useless.
+                // Mark any leftover files of this snapshot as garbage.
                 state.give_up(id);
             }
             state.receiving.insert(id.shard, id);
@@ -124,7 +125,8 @@ impl<D: Disk> SnapshotStore<D> {
         shared.clear(id, &turn).await?;
         let result = match &known {
             Some(_) => {
-                // A failure to open the file does not mean that its contents are bad, so keep it.
+                // Return without discarding the download if the chunk file cannot be opened,
+                // because its contents may still be good.
                 let file = reopen(&shared, id).await?;
                 go_on(&shared, file, &manifest, &turn).await
             }
@@ -136,7 +138,7 @@ impl<D: Disk> SnapshotStore<D> {
                 sometimes!(snapshot_no_room, matches!(error, WriteError::NoRoom { .. }));
                 shared.state.borrow_mut().offers.remove(&id.shard);
                 shared.state.borrow_mut().give_up(id);
-                // A failure is already logged, and the files remain garbage.
+                // Ignore a failed removal: `sweep` logs it, and a later sweep retries.
                 let _ = shared.sweep(&turn).await;
                 return Err(error);
             }
@@ -174,7 +176,8 @@ fn checked(manifest: Manifest, own: Option<ClusterUuid>) -> Result<Manifest, Man
     Ok(Manifest { cluster, ..made })
 }
 
-/// Stores the offer and creates the chunk file.
+/// Stores the manifest as an offer file, which marks a download in progress, and creates the chunk
+/// file.
 async fn begin<D: Disk>(
     shared: &Shared<D>,
     manifest: &Manifest,
@@ -220,8 +223,8 @@ async fn reopen<D: Disk>(
     file.map(Some).map_err(|error| WriteError::io("opening", name, &error))
 }
 
-/// Prepares to resume a download: ensures that the offer is durable and that space is reserved for
-/// all chunks.
+/// Prepares to resume a download: ensures that the offer file (the manifest of the download) is
+/// durable and that space is reserved for all chunks.
 async fn go_on<D: Disk>(
     shared: &Shared<D>,
     file: Option<D::File>,
@@ -230,8 +233,8 @@ async fn go_on<D: Disk>(
 ) -> Result<D::File, WriteError> {
     let unobserved = shared.state.borrow().unobserved.contains(&manifest.id.shard);
     if unobserved {
-        // Rewrite the offer. It becomes the manifest and, like the chunks, may exist only in a
-        // cache. See `Receiver::find`.
+        // Rewrite the offer file, which later becomes the manifest. Like the chunks, it may exist
+        // only in a cache: see `Receiver::find`.
         let name = |kind| FileName::new(manifest.id, kind);
         let (part, offer) = (name(Kind::Part), name(Kind::Offer));
         shared.write_file(part, &manifest.encode(&shared.log_id), turn).await?;
@@ -401,8 +404,8 @@ impl<D: Disk> Receiver<D> {
             return Err(self.fail(error).await);
         }
         let (offer, name) = (FileName::new(id, Kind::Offer), FileName::new(id, Kind::Manifest));
-        // A rename is enough: the offer has the manifest's content and is durable, as is the chunk
-        // file's name.
+        // Renaming the offer file is enough. It already holds the manifest, and both it and the
+        // chunk file's name are durable.
         shared.put_in_place(offer, name, &turn).await?;
         let mut state = shared.state.borrow_mut();
         state.offers.remove(&id.shard);
@@ -413,7 +416,8 @@ impl<D: Disk> Receiver<D> {
     async fn fail(&mut self, error: WriteError) -> WriteError {
         sometimes!(snapshot_write_failed, matches!(error, WriteError::Io { .. }));
         let error = self.pipe.fail(error);
-        // In-flight writes must not land in space that has been reassigned.
+        // Wait for in-flight writes before removing the file, so that they cannot land in space
+        // that has been reassigned.
         let _ = self.pipe.drain().await;
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
@@ -423,7 +427,7 @@ impl<D: Disk> Receiver<D> {
                 state.give_up(self.manifest.id);
             }
         }
-        // A failure is already logged, and the files remain garbage.
+        // Ignore a failed removal: `sweep` logs it, and a later sweep retries.
         let _ = shared.sweep(&turn).await;
         error
     }

@@ -55,7 +55,7 @@ pub(crate) struct Taken {
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotScheduler {
     wanted: VecDeque<ShardId>,
-    /// The shards in `wanted`.
+    /// The shards in the `wanted` queue, as a set for fast lookup.
     queued: BTreeSet<ShardId>,
     running: Option<SnapshotId>,
     /// Callers waiting for the next snapshot of a shard to start and complete.
@@ -192,7 +192,7 @@ impl SnapshotScheduler {
 
 /// The channels on which the snapshot writer task reports.
 pub(crate) struct Reports {
-    /// Signals progress of a snapshot that was delaying its shard's entries.
+    /// Signals progress of a snapshot that was holding up its shard's new entries.
     pub(crate) progress: Report<ShardId>,
     pub(crate) done: Report<Taken>,
 }
@@ -243,8 +243,8 @@ async fn write<E: Env>(
             }
         };
         if len > 0 {
-            // The rate limit exists to protect writes, so skip it while the snapshot is delaying
-            // them.
+            // The rate limit keeps snapshots from slowing down client writes. Skip it while those
+            // writes are waiting for this snapshot.
             if !is_behind {
                 budget.take(env, len).await;
             }

@@ -83,7 +83,7 @@ pub(super) struct State {
     pub(super) files: FileSizes,
     /// Whether files were removed since the last completed directory sync.
     pub(super) unsynced_removals: bool,
-    /// The latched failure, after which the directory is no longer modified.
+    /// The first directory failure. Once it is set, the store no longer modifies the directory.
     pub(super) latched: Option<WriteError>,
 }
 
@@ -143,8 +143,8 @@ impl State {
             Some(newest) if newest == id => Err(WriteError::Exists { id }),
             Some(newest) if newest.index >= id.index => Err(WriteError::Outdated { id, newest }),
             _ if self.held.contains_key(&id) => {
-                // Discarded but still being read by a transfer, so its files cannot be replaced
-                // yet.
+                // This snapshot was discarded, but a transfer is still reading it, so its files
+                // cannot be replaced yet.
                 Err(WriteError::Busy { id, busy: id })
             }
             _ => Ok(()),
@@ -231,7 +231,8 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// Returns the manifest of a shard's partial download. Receive the manifest again to resume.
+    /// Returns the manifest of a shard's partial download. Pass it to `receive` to resume the
+    /// download.
     #[must_use]
     pub fn unfinished(&self, shard: ShardId) -> Option<Rc<Manifest>> {
         self.0.state.borrow().offers.get(&shard).cloned()
@@ -370,7 +371,7 @@ impl Drop for Pin {
     }
 }
 
-/// A guard that latches the store if a rename is cancelled before it completes.
+/// A guard that makes the store read-only if a rename is cancelled before it completes.
 struct Unsettled<'a, D: Disk> {
     shared: &'a Shared<D>,
     file: FileName,
@@ -387,8 +388,8 @@ impl<D: Disk> Drop for Unsettled<'_, D> {
 }
 
 impl<D: Disk> Shared<D> {
-    /// Syncs the directory. A failure latches the store, because it is then unknown which names are
-    /// durable, and a retry could falsely report success.
+    /// Syncs the directory. A failure makes the store read-only, because it is then unknown which
+    /// names are durable, and a retry could falsely report success.
     pub(super) async fn sync_dir(&self, _turn: &Turn<'_>) -> Result<(), WriteError> {
         match self.disk.sync_dir().await {
             Ok(()) => {
@@ -399,8 +400,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Renames a file durably. A failure or cancellation latches the store, because the file may
-    /// have either name after a crash.
+    /// Renames a file durably. A failure or cancellation makes the store read-only, because the
+    /// file may have either name after a crash.
     pub(super) async fn put_in_place(
         &self,
         from: FileName,
@@ -524,7 +525,7 @@ impl<D: Disk> Shared<D> {
                     }
                 }
             }
-            // This also covers the removals of an earlier call that was cancelled.
+            // Make the removals durable, including those of an earlier call that was cancelled.
             if self.state.borrow().unsynced_removals {
                 self.sync_dir(turn).await?;
             }

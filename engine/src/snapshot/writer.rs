@@ -73,7 +73,7 @@ impl<D: Disk> SnapshotStore<D> {
                 sometimes!(snapshot_offer_overtaken);
                 state.give_up_offer(id.shard);
             }
-            // Any existing files with these names are useless.
+            // Mark any leftover files of this snapshot as garbage.
             state.give_up(id);
             state.writing.insert(id.shard, id);
             Claim { shared: self.0.clone(), id, leave: false }
@@ -205,8 +205,8 @@ impl<D: Disk> Writer<D> {
         shared.state.borrow().check_new(id)?;
         let (part, name) = (FileName::new(id, Kind::Part), FileName::new(id, Kind::Manifest));
         shared.write_file(part, &manifest.encode(&shared.log_id), &turn).await?;
-        // Both directory entries must be durable before the manifest marks the snapshot as
-        // complete.
+        // The names of the chunk file and the temporary manifest must be durable before the rename
+        // marks the snapshot as complete.
         shared.sync_dir(&turn).await?;
         self.claim.leave = true;
         shared.put_in_place(part, name, &turn).await?;
@@ -230,7 +230,8 @@ impl<D: Disk> Writer<D> {
     }
 
     async fn remove(&mut self) {
-        // In-flight writes must not land in space that has been reassigned.
+        // Wait for in-flight writes before removing the file, so that they cannot land in space
+        // that has been reassigned.
         let _ = self.pipe.drain().await;
         if self.claim.leave {
             return;
@@ -238,7 +239,7 @@ impl<D: Disk> Writer<D> {
         let shared = self.claim.shared.clone();
         let turn = shared.gate.enter().await;
         shared.state.borrow_mut().give_up(self.id());
-        // A failure is already logged, and the files remain garbage.
+        // Ignore a failed removal: `sweep` logs it, and a later sweep retries.
         let _ = shared.sweep(&turn).await;
     }
 }

@@ -42,7 +42,7 @@ struct Done {
 type Read = Pin<Box<dyn Future<Output = Done>>>;
 
 pub(super) struct Window<F> {
-    /// Sequence and file of the segment.
+    /// Sequence number and file of the segment being read.
     segment: Option<(u64, F)>,
     /// Contiguous data that ends at `loaded`.
     chunks: VecDeque<Chunk>,

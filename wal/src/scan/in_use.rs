@@ -12,8 +12,8 @@ use crate::error::Fault;
 use crate::reader::Reader;
 
 impl<D: Disk> Scan<'_, D> {
-    /// Rereads the stop and `next`, the valid batch found after it. Returns whichever of them now
-    /// holds the successor of the last batch.
+    /// Rereads the place where the scan stopped, and `next`, the valid batch found after that
+    /// place. Returns whichever of them now holds the successor of the last batch.
     pub(super) async fn come_since(
         &self,
         halt: &Halt,

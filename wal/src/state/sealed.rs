@@ -16,9 +16,9 @@ use crate::{Lsn, SegmentInfo};
 pub(super) struct SealedSegment {
     id: SegmentId,
     tally: Tally,
-    /// Whether the segment has been reported to the owner.
+    /// Whether `take_sealed` has returned the segment.
     taken: bool,
-    /// The summary that the owner has provided.
+    /// The summary that was passed to `Wal::summarize`.
     owner: Option<Vec<u8>>,
 }
 

@@ -28,7 +28,7 @@ use crate::segment::Tail;
 /// Background work for the driver.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Turn the oldest segment into a spare with an unused number.
+    /// Rename the oldest segment to a spare file for later reuse. `spare` is an unused file number.
     Retire { sequence: u64, spare: u64 },
     /// Remove the oldest segment.
     Remove { sequence: u64 },
@@ -107,8 +107,8 @@ impl<F: Clone> State<F> {
         Some(task)
     }
 
-    /// Returns the task that removes a spare which exceeds the budget or which the owner has
-    /// released.
+    /// Returns the task that removes a spare file, if the log is over budget or
+    /// `Wal::give_back_spares` has requested a removal.
     fn surplus_task(&mut self) -> Option<Task> {
         let over_budget = self.is_over_budget();
         if !over_budget {
@@ -136,8 +136,9 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Returns whether a trim is waiting for a mark that does not fit. The next segment is then
-    /// created regardless of the budget, because the mark is what frees other segments.
+    /// Returns whether the current segment has no room for the mark (a batch without records) that
+    /// would record a trim. The next segment is then created regardless of the budget, because
+    /// trimmed segments cannot be freed until the mark is durable.
     fn mark_needs_segment(&self) -> bool {
         let last = self.files.back().is_some_and(|(id, _)| id.sequence == self.id.sequence);
         let needs = last && self.is_full_up() && self.wanted_mark().is_some();
@@ -158,8 +159,8 @@ impl<F: Clone> State<F> {
         live.map(|live| live.bytes).sum::<u64>() + others + self.in_work_bytes
     }
 
-    /// Returns the space that the log currently needs: [`State::disk_bytes`] without the unclaimed
-    /// spares, plus the promised files that do not exist yet.
+    /// Returns the space that the log currently needs: [`State::disk_bytes`] without the spare
+    /// files, plus the segments that have positions assigned but no file yet.
     pub(crate) fn needed_bytes(&self) -> u64 {
         let made = self.files.back().map_or(0, |(id, _)| id.sequence);
         let promised = self.id.sequence.saturating_sub(made);
@@ -188,7 +189,8 @@ impl<F: Clone> State<F> {
         let may = missing == 0 || self.fits_budget(missing);
         if !may {
             self.use_up_budget();
-            // Segments that are already promised do have room.
+            // Keep preparing the segments that already have positions assigned, because the budget
+            // has room for those.
             self.retry = true;
         }
         may
@@ -255,8 +257,8 @@ impl<F: Clone> State<F> {
         !self.closing || self.is_stopping()
     }
 
-    /// Records that removing a file failed temporarily. A spare remains a spare. Returns `false` if
-    /// a removal was already postponed.
+    /// Records that removing a file failed temporarily. If the file is a spare, it stays available
+    /// for reuse. Returns `false` if a removal was already postponed.
     pub(crate) fn postpone_removal(&mut self, spare: Option<String>) -> bool {
         sometimes!(removal_postponed);
         self.spares.extend(spare);
@@ -273,8 +275,8 @@ impl<F: Clone> State<F> {
         self.out_of_space && self.ready() == 0 && self.room() < self.id.bytes / 2
     }
 
-    /// Returns whether a group of `bytes` bytes leaves part of the last reserve for the owner's
-    /// essential records.
+    /// Returns whether appending `bytes` bytes would leave room for essential records, such as
+    /// votes, when the log cannot get another segment.
     pub(crate) fn keeps_reserve(&self, bytes: usize) -> bool {
         let rest = self.last_reserve() / 4;
         let room = !self.out_of_space || self.ready() > 0 || self.room() >= rest + bytes as u64;

@@ -21,7 +21,7 @@ pub(crate) struct Replica {
     hard_state: u64,
     /// Nothing is committed while this is set.
     pub(crate) no_quorum: bool,
-    /// Bytes since the last snapshot.
+    /// Bytes appended to the log since the last snapshot.
     log_bytes: u64,
     /// The running snapshot: its index and the step at which it finishes.
     snapshot: Option<(LogIndex, u64)>,
@@ -32,7 +32,7 @@ pub(crate) struct Replica {
     paused_until: u64,
 }
 
-/// The core.
+/// A simulated core with its log and replicas.
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) log: FakeLog,
@@ -210,7 +210,7 @@ impl World {
         let states: ShardStates =
             self.replicas.iter().map(|(id, replica)| (*id, replica.state.clone())).collect();
         let running = self.replicas.values().filter(|r| r.snapshot.is_some()).count();
-        // The running snapshot's space is already counted.
+        // `snapshot_bytes` already includes the running snapshot, so treat it as fully written.
         let taken = self.replicas.iter().find(|(_, replica)| replica.snapshot.is_some());
         let next = states.next_snapshot_bytes(taken.map(|(id, _)| *id), u64::MAX);
         let situation = Situation {
@@ -255,7 +255,7 @@ impl World {
             }
             Action::Snapshot { shard } => {
                 self.decided[2] += 1;
-                // A larger state takes longer.
+                // A snapshot of a larger state takes longer.
                 let longest = 1 + self.replicas[&shard].state_bytes / 1024;
                 let (delay, step) = (1 + self.random(longest), self.step);
                 let used = self.used();
@@ -274,7 +274,7 @@ impl World {
                 self.decided[3] += 1;
                 assert!(entries.is_some() || hard_state || base);
                 let (delay, step) = (self.random(4), self.step);
-                // A rewrite that is not started is requested again.
+                // Drop the rewrite if too many are running. The compactor will request it again.
                 let running = self.replicas.values().filter(|r| r.rewrite.is_some()).count();
                 if running < self.rewrites_max {
                     let replica = self.replicas.get_mut(&shard).unwrap();

@@ -75,7 +75,7 @@ fn the_disk_stays_within_its_bounds_for_10_000_steps() {
         acted = if world.acted { 0 } else { acted + 1 };
     }
     assert!(acted > 1000, "at rest for {acted} turns");
-    // The quorum is back.
+    // Restore the quorum of the shard that had none.
     world.replicas.get_mut(&ShardId(30)).unwrap().no_quorum = false;
     for at in 10_000..11_000 {
         step(&mut world, at);
@@ -111,8 +111,8 @@ fn what_cannot_be_freed_is_refused_and_left_alone() {
     assert!(world.propose(ShardId(0), 1, 100));
 }
 
-/// Snapshots that are larger than the reserve still fit beside the log, and the log keeps making
-/// progress.
+/// Snapshots that are larger than the disk budget's reserve still fit beside the log, and the log
+/// keeps making progress.
 #[test]
 fn a_large_state_has_room_for_its_next_snapshot() {
     let mut world = World::new(budget(24), 9);
@@ -124,7 +124,8 @@ fn a_large_state_has_room_for_its_next_snapshot() {
         }
         world.turn(); // checks the bounds
     }
-    // If the log could use that space, progress would stop after the first snapshot.
+    // If the log could use the space reserved for the next snapshot, progress would stop after the
+    // first snapshot.
     let [trims, _, snapshots, _] = world.decided;
     assert!(trims > 10 && snapshots > 10, "{:?}", world.decided);
 }
@@ -144,7 +145,8 @@ fn a_small_log_frees_its_oldest_segment_if_it_gets_no_other() {
     assert!(world.log.segments.len() < 3, "{:?}", world.decided);
 }
 
-/// Rewrites use space that a log without another segment must keep for bases and votes.
+/// A log that cannot get another segment needs its remaining space for votes and compaction
+/// records, so the compactor requests snapshots instead of rewrites.
 #[test]
 fn a_log_without_room_asks_for_snapshots_of_what_it_would_write_again() {
     let mut world = World::new(budget(24), 5);

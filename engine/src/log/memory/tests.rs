@@ -142,7 +142,7 @@ proptest! {
             _ => LogIndex(u64::MAX),
         };
         let mut memory = Memory::new(budget);
-        // Per shard, maps each index to its cost and end position.
+        // Per shard, maps each entry's index to its memory cost and end position in the log.
         let mut model: BTreeMap<u32, BTreeMap<u64, (u64, u64)>> = BTreeMap::new();
         let (mut end, mut durable) = (0u64, 0u64);
         for op in ops {

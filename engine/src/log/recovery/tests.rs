@@ -94,7 +94,8 @@ fn reconfiguration(index: u64, term: u64, configuration: &Configuration) -> Entr
     Entry { kind, payload: configuration.encode(), ..entry(index, term, 8) }
 }
 
-/// This includes entries that are no longer in memory, and excludes overwritten ones.
+/// Recovery finds configurations in entries that are no longer in memory, and ignores those in
+/// overwritten entries.
 #[test]
 fn configurations_are_found_wherever_they_lie() {
     let change = |index, term, count| reconfiguration(index, term, &voters(count));
@@ -138,7 +139,8 @@ fn what_lies_below_the_base_is_ignored() {
     let shard = found(&groups, Some((5, 1))).unwrap();
     assert_eq!(shape(&shard), ((5, 1), 10, vec![(6, 1)]));
     assert_eq!(shard.entries.len(), 5);
-    // An older base is replayed again, along with entries around it.
+    // A base record below the current start of the log is ignored, as are the entries before that
+    // start.
     let groups = [base(5, 1, false), base(3, 1, false), entries(2, 6, 1)];
     assert_eq!(shape(&found(&groups, Some((5, 1))).unwrap()), ((5, 1), 6, vec![(6, 1)]));
 }
@@ -172,10 +174,12 @@ fn a_hole_makes_the_shard_unusable_unless_a_snapshot_covers_it() {
         assert_eq!(shard.unstored, Some(base));
         assert_eq!(shard.entries.len() as u64, 8 - at);
     }
-    // Entry 5 follows entry 4 of the same term, for one leader wrote both.
+    // The snapshot ends at entry 4, which has the same term as entry 5. One leader wrote both, so
+    // entry 5 continues the snapshot.
     let shard = found(&groups, Some((4, 1))).unwrap();
     assert_eq!((shard.base.0, shard.last), (LogIndex(4), LogIndex(8)));
-    // With a different term, entry 5 may or may not follow the snapshot.
+    // If entry 5 has a different term than the snapshot, recovery cannot tell whether it continues
+    // the snapshot and reports a gap.
     let groups = [entries(1, 2, 1), entries(5, 8, 2)];
     assert_eq!(found(&groups, Some((4, 1))), gap(2, 5));
     assert_eq!(found(&[entries(3, 4, 1)], None), gap(0, 3));
@@ -188,8 +192,8 @@ fn a_snapshot_that_was_being_installed_replaces_the_log() {
         let shard = found(&[groups, vec![state(4, 3)]].concat(), Some((9, 3))).unwrap();
         assert_eq!((shape(&shard), shard.entries.len()), (((9, 3), 9, vec![]), 0));
         assert_eq!((shard.unstored, shard.hard_state.commit), (reset(9, 3), LogIndex(9)));
-        // If the hard state is rewritten before the base is stored, it must not refer to entries
-        // that the log lacks.
+        // The hard state may be rewritten before the log's new start is stored, so its commit index
+        // must not refer to entries that the log lacks.
         assert_eq!(shard.recorded.commit, LogIndex(3));
     }
     let shard = found(&[entries(1, 12, 3)], Some((9, 3))).unwrap();
@@ -265,7 +269,8 @@ fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
     );
     let hole = trusting(&[base(2, 1, false), entries(6, 7, 2), mark.clone()], Some((4, 2)));
     assert!(matches!(hole, Err(ShardError::Gap { .. })), "{hole:?}");
-    // Entries after the rewritten ones may have been freed.
+    // With only rewritten entries left, later entries may have been freed, so the shard stays
+    // marked as damaged.
     let cut = trusting(&[base(2, 1, false), kept(3, 5, 2), mark], Some((4, 2)));
     assert_eq!(cut, Err(ShardError::FoundBefore { shard: SHARD }));
 }
@@ -333,7 +338,7 @@ fn a_shard_outlives_damage_if_all_that_counts_lies_behind_it() {
     assert!(is_damaged(&[entries(1, 3, 1)], &[state(1, 0)], None));
     // Rewritten entries do not show where the log ended.
     assert!(is_damaged(&[], &[state(1, 0), kept(1, 3, 1)], None));
-    // One snapshot covers the entries before the damage; the other ends too early.
+    // A snapshot at index 4 covers the entries before the damage. A snapshot at index 2 does not.
     let around = ([entries(1, 3, 1)], [state(1, 0), entries(4, 6, 1)]);
     let shard = found_around_damage(&around.0, &around.1, Some((4, 1))).unwrap();
     assert_eq!(shape(&shard), ((4, 1), 6, vec![(5, 1)]));
@@ -379,7 +384,7 @@ fn the_newest_entries_that_fit_are_in_memory() {
     for shard in [0, 1] {
         let shard = recovered.shards[&ShardId(shard)].as_ref().unwrap();
         let indices: Vec<_> = shard.entries.iter().map(|entry| entry.index.0).collect();
-        // Five entries of 10,064 bytes fit, the last of them of shard 0.
+        // Five entries of 10,064 bytes fit in memory: three of shard 0 and two of shard 1.
         let first = if shard.entries.len() == 3 { 8 } else { 9 };
         assert_eq!((indices, shard.last), ((first..=10).collect(), LogIndex(10)));
     }

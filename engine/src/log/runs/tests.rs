@@ -190,7 +190,7 @@ proptest! {
                     prop_assert!(run.bytes <= RUN_BYTES_MAX + size);
                 }
             }
-            // All entries have one size here, so shares are exact.
+            // All entries have the same size here, so the prorated byte counts are exact.
             let bytes = runs.live_bytes(Lsn(0), Lsn(u64::MAX));
             prop_assert_eq!(bytes, size * model.len() as u64);
             let oldest = runs.iter().map(|run| run.batch).min();

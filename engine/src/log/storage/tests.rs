@@ -78,7 +78,7 @@ fn what_the_log_has_no_room_for_is_in_nobody_elses_way() {
     assert_eq!(storage.waiting().0, 4, "{what}");
 }
 
-/// This holds however small the entries that fill the log are.
+/// Even tiny entries cannot fill the log so far that another shard's vote no longer fits.
 #[test]
 fn entries_leave_room_for_the_votes_of_other_shards() {
     let (mut storage, mut work) = storage();
@@ -88,8 +88,8 @@ fn entries_leave_room_for_the_votes_of_other_shards() {
     assert_eq!(storage.hard_state(ShardId(1)), Some(vote(5)));
 }
 
-/// Replaced records are freed only once the log is durable up to the appended position, so that
-/// position must be current.
+/// The appended position must advance even if only part of a group was appended, because the
+/// records that this part replaces are freed once the log is durable up to that position.
 #[test]
 fn a_group_that_is_taken_in_part_counts_as_appended_so_far() {
     let (mut storage, mut work) = storage();
@@ -104,7 +104,8 @@ fn a_group_that_is_taken_in_part_counts_as_appended_so_far() {
     assert_eq!(Some(storage.appended()), shard.runs.iter().map(|run| run.end).max());
 }
 
-/// Readers can only read the new copy, so they wait for it to become durable.
+/// After entries are rewritten, readers can only read the new copy, so they must be notified when
+/// it is durable.
 #[test]
 fn entries_that_are_written_again_are_announced_when_that_is_durable() {
     let (mut storage, mut work) = storage();

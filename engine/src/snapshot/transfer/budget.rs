@@ -26,7 +26,7 @@ impl TokenBucket {
     }
 
     /// Takes `bytes` at time `now` and returns how long to wait before using them. Usage in any
-    /// interval is at most the burst, plus the rate times the interval, plus one piece.
+    /// interval is at most the burst, plus the rate times the interval, plus the bytes of one call.
     pub fn take(&mut self, bytes: u64, now: Duration) -> Duration {
         if self.bytes_per_second == 0 {
             return Duration::ZERO;
@@ -84,7 +84,8 @@ impl TransferBudget {
         changes
     }
 
-    /// Takes `bytes`, at most one piece, and waits until they may be used.
+    /// Takes `bytes` from the budget and waits until they may be used. `bytes` should not exceed
+    /// `PIECE_BYTES`.
     pub async fn take<E: Env>(&self, env: &E, bytes: usize) {
         let wait = self.bucket.borrow_mut().take(bytes as u64, env.now());
         if !wait.is_zero() {

@@ -7,9 +7,9 @@ use std::time::Duration;
 /// fill.
 pub const REQUESTS_OUTSTANDING_MAX: usize = 32;
 
-/// Default number of outstanding requests: the sender's read-ahead, plus as much again for the
-/// buffers of both sockets, which hold up to 10 MiB. In measurements, 8 sometimes left the sender's
-/// disk idle.
+/// Default number of outstanding chunk requests: the sender's read-ahead, plus as much again for
+/// the buffers of both sockets, which hold up to 10 MiB. In measurements, a limit of 8 sometimes
+/// left the sender's disk idle.
 pub const REQUESTS_OUTSTANDING_DEFAULT: usize = 16;
 
 /// Maximum chunks that a sender reads ahead or holds per connection. This is enough to read a disk
@@ -33,7 +33,7 @@ pub const SYNC_EVERY_BYTES: u64 = 256 << 20;
 /// recur, but corruption at the source does.
 pub const CHUNK_TRIES_MAX: u32 = 4;
 
-/// Maximum time to send or receive one piece before the connection is closed.
+/// Maximum time to send or receive `PIECE_BYTES` before the connection is closed.
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a sender keeps a connection without requests open.

@@ -66,7 +66,7 @@ pub use crate::transport::snapshot_dial::ConnectError;
 /// The limits of one pull.
 #[derive(Clone, Copy, Debug)]
 pub struct PullLimits {
-    /// Maximum outstanding requests, which is the sender's credit. From 1 to
+    /// Maximum outstanding chunk requests, which limits how much the sender may send. From 1 to
     /// [`REQUESTS_OUTSTANDING_MAX`].
     pub requests_outstanding: usize,
     /// See [`SYNC_EVERY_BYTES`].
@@ -281,7 +281,8 @@ impl<E: Env> Pull<'_, E> {
             (Ok(None), None) => unreachable!("all chunks of {} without a manifest", self.id),
             (Err(error), reception) => {
                 if let Some(Reception { mut receiver, .. }) = reception {
-                    // Best effort: chunks that are not durable are requested again.
+                    // Ignore a failed sync: the next download requests any chunks that are not
+                    // durable.
                     let _ = receiver.sync().await;
                 }
                 Err(error)

@@ -196,7 +196,7 @@ impl<D: Disk> SnapshotService<D> {
             );
             let busy = Answer::without(Part::Manifest, Status::Busy).encode();
             let mut bufs = vec![Bytes::copy_from_slice(&busy)];
-            // A peer that misses this response retries anyway.
+            // Ignore a failure to send the busy response, because the peer retries anyway.
             let _ = within(&env, self.limits.silence_max, writer.write_all(&mut bufs)).await;
             return writer.shutdown();
         };
@@ -399,8 +399,8 @@ impl<D: Disk> SnapshotService<D> {
         }
     }
 
-    /// Returns the furthest chunk of `shard` that was served. It does not change while a puller
-    /// keeps starting over.
+    /// Returns the furthest chunk of `shard` that was served. Serving earlier chunks again does not
+    /// change it, so a download that keeps restarting shows no progress.
     pub(crate) fn progress(&self, shard: ShardId) -> Option<(SnapshotId, u32)> {
         self.furthest.borrow().get(&shard).copied()
     }
@@ -410,7 +410,7 @@ impl<D: Disk> SnapshotService<D> {
         self.furthest.borrow_mut().remove(&shard);
     }
 
-    /// Stops keeping a snapshot for pullers that may come back.
+    /// Unpins a snapshot that was kept in case a downloading peer reconnects.
     pub(crate) fn release(&self, id: SnapshotId) {
         self.lingering.borrow_mut().retain(|_, (pin, _)| pin.id() != id);
     }

@@ -61,8 +61,8 @@ impl Window {
         }
     }
 
-    /// Returns the next chunk to request and marks it as outstanding. Returns `None` if the credit
-    /// is used up or no chunk is left to request.
+    /// Returns the next chunk to request and marks it as outstanding. Returns `None` if the limit
+    /// on outstanding requests is reached or no chunk is left to request.
     pub fn ask(&mut self) -> Option<u32> {
         if self.outstanding.len() >= self.credit {
             return None;
