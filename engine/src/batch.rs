@@ -30,7 +30,8 @@ use crate::{LogIndex, ProposeError, Term};
 pub struct Batch {
     packed: Buffer,
     count: usize,
-    /// The packed size of all commands. Those beyond a limit are counted, but not stored.
+    /// The size of all commands, including their length prefixes. Commands beyond the batch limits
+    /// are counted, but not stored.
     bytes: usize,
     /// The position and length of the first command that is too large.
     oversized: Option<(usize, usize)>,
@@ -41,7 +42,7 @@ pub struct Batch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Replies {
-    /// No replies. This is fastest, because the leader can apply whole runs.
+    /// No replies. This is fastest, because the leader can apply many commands in one call.
     #[default]
     None,
     /// The reply to the last command.
@@ -162,8 +163,8 @@ pub struct SealedBatch {
 }
 
 impl SealedBatch {
-    /// Reads `count` commands in the packed form. Returns `None` if they are malformed or exceed a
-    /// limit.
+    /// Reads `count` commands, each prefixed with its length. Returns `None` if they are malformed
+    /// or exceed a limit.
     #[must_use]
     pub fn from_packed(count: u32, packed: bytes::Bytes, replies: Replies) -> Option<Self> {
         check_size(count as usize, packed.len()).ok()?;
@@ -187,7 +188,7 @@ impl SealedBatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CommittedBatch {
-    /// The term of their entries.
+    /// The term of the commands' log entries.
     pub term: Term,
     /// The log index of the first command. The others follow without gaps.
     pub first_index: LogIndex,
@@ -239,26 +240,26 @@ pub enum BatchError<E = ProposeError> {
     TooLarge {
         /// The number of commands.
         commands: usize,
-        /// [`Batch::bytes`].
+        /// The size of the batch, as returned by [`Batch::bytes`].
         bytes: usize,
     },
     /// One command is too large. Nothing was proposed.
     #[error("command {position} of the batch has {bytes} bytes, at most {max} are allowed")]
     #[non_exhaustive]
     CommandTooLarge {
-        /// Its position in the batch, from 0.
+        /// The command's position in the batch, from 0.
         position: usize,
-        /// Its length.
+        /// The command's length in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum length of a command in bytes.
         max: usize,
     },
     /// No command is known to be applied. If the cause says that the outcome is unknown, any prefix
     /// of the batch may be applied. Otherwise none of it is.
     #[error(transparent)]
     Failed(E),
-    /// The first commands are applied, and the cause holds for the rest as it does in
-    /// [`Failed`](Self::Failed).
+    /// A prefix of the batch is applied. The remaining commands failed with `cause`, which has the
+    /// same meaning as in [`Failed`](Self::Failed).
     #[error("only the first {} commands of the batch are known to have been applied: \
         {cause}", .applied.count)]
     Interrupted {
@@ -274,7 +275,7 @@ pub enum BatchError<E = ProposeError> {
         /// The position of a dropped command, from 0. With [`Replies::Last`], only the last command
         /// is checked.
         position: usize,
-        /// Why it was dropped, and what to do.
+        /// Why the command was dropped, and the suggested remedy.
         reason: String,
     },
 }
@@ -299,7 +300,7 @@ impl<E> BatchError<E> {
         }
     }
 
-    /// Converts the cause.
+    /// Converts the underlying proposal error, if there is one, with `convert`.
     #[must_use]
     pub fn map_cause<F>(self, convert: impl FnOnce(E) -> F) -> BatchError<F> {
         match self {

@@ -97,7 +97,8 @@ pub trait StreamReader: 'static {
         while !rest.is_empty() {
             let most = rest.len().min(RECEIVE_CHUNK_BYTES);
             let mut piece = BytesMut::with_capacity(most);
-            // Cap the capacity, because extra bytes would be lost to the next read.
+            // Cap the capacity so that the read cannot consume bytes that belong to the caller's
+            // next read.
             drop(piece.split_off(most));
             match self.read(&mut piece).await {
                 Ok(0) => return (Err(io::ErrorKind::UnexpectedEof.into()), buf),

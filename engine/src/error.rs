@@ -187,7 +187,7 @@ pub enum RemoveMemberError {
     InUse {
         /// The member.
         id: NodeId,
-        /// The number of such shards.
+        /// The number of shards that the member still belongs to.
         shards: usize,
         /// One of the shards.
         example: ShardId,
@@ -322,8 +322,8 @@ pub enum TransferError {
     UnknownShard(ShardId),
 }
 
-/// The prefix of a rejected request's `reason`. A new variant would break programs that match the
-/// error enums exhaustively.
+/// The prefix of `reason` that marks a `Stopped` error as the rejection of a single request. A
+/// separate variant would break programs that match the error enums exhaustively.
 const REJECTED: &str = "rejected: ";
 
 impl ProposeError {
@@ -396,7 +396,7 @@ impl QueryError {
 
 impl ReconfigureError {
     /// Returns true if nothing was changed and the same request may succeed later or on another
-    /// node. A change that the leader refused first needs the action that its reason names.
+    /// node. If the leader refused the change, first take the action that the refusal names.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

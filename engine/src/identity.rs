@@ -78,11 +78,11 @@ impl FromStr for ClusterUuid {
 /// The bootstrap phase of a cluster, as seen by one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The cluster is being bootstrapped. This node's replicas may be blank because nothing was
-    /// ever written.
+    /// The cluster is being bootstrapped. This node's replicas may have no stored state simply
+    /// because nothing was ever written.
     Founding,
-    /// This node's replicas have participated in the cluster. A blank replica has lost its data, or
-    /// is joining.
+    /// This node's replicas have finished bootstrapping. A replica without stored state has lost
+    /// its data, or is joining.
     Formed,
 }
 
@@ -91,7 +91,8 @@ pub enum Phase {
 pub struct ClusterIdentity {
     /// The cluster's UUID.
     pub uuid: ClusterUuid,
-    /// The bootstrap phase, which decides whether a blank replica may belong to a new cluster.
+    /// The bootstrap phase, which decides whether a replica without stored state may belong to a
+    /// new cluster.
     pub phase: Phase,
     /// Whether all members have this UUID. Until then it may change, and peers without one are
     /// admitted.

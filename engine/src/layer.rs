@@ -3,22 +3,23 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A built-in layer around a state machine. The numbers and the names are stored and sent.
+/// A built-in layer around a state machine. The variants' numbers and names are part of the disk
+/// and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[repr(u8)]
 pub enum Layer {
-    /// `Sessions::new`.
+    /// Client sessions, created with `Sessions::new`.
     Sessions = 1,
-    /// `Sessions::over_old_log`.
+    /// Client sessions added to an existing log with `Sessions::over_old_log`.
     SessionsOverOldLog = 2,
-    /// `Timers::new`.
+    /// Timers, created with `Timers::new`.
     Timers = 3,
-    /// `Timers::over_old_log`.
+    /// Timers added to an existing log with `Timers::over_old_log`.
     TimersOverOldLog = 4,
-    /// `LongEntries::new`.
+    /// Payloads that span several entries, created with `LongEntries::new`.
     LongEntries = 5,
-    /// `Register::new`.
+    /// A compare-and-set register, created with `Register::new`.
     Register = 6,
 }
 
@@ -32,7 +33,7 @@ impl Layer {
         Self::Register,
     ];
 
-    /// Returns true for both forms of sessions.
+    /// Returns true for `Sessions` and `SessionsOverOldLog`.
     #[must_use]
     pub fn is_sessions(self) -> bool {
         self.kind() == Self::Sessions

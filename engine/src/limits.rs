@@ -64,13 +64,14 @@ pub const REMOTE_REPLY_BYTES_MAX: usize = 16 << 20;
 /// Time that a starting node waits for the other members to report their layers.
 pub const LAYER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Entries from which the layers of a shard without a record are inferred.
+/// Number of log entries examined to infer a shard's state machine layers if they were never
+/// recorded.
 pub const LAYER_SAMPLE_ENTRIES: usize = 256;
 
-/// Bytes of a core's log that are read to find those entries.
+/// Bytes of a core's log that are read to find sample entries for inferring state machine layers.
 pub const LAYER_SAMPLE_BYTES: usize = 64 << 20;
 
-/// Snapshot chunks that are examined to detect layers.
+/// Number of snapshot chunks examined to infer a shard's state machine layers.
 pub const LAYER_SAMPLE_CHUNKS: usize = 16;
 
 /// Maximum length, in bytes, of the panic message kept for a failed request. The message may quote
@@ -108,13 +109,13 @@ pub const QUERIES_PER_SHARD_MAX: usize = 64 << 10;
 /// Maximum events processed in one turn before the core's other tasks run: about 1 ms of work.
 pub const EVENTS_PER_TURN_MAX: usize = 4 << 10;
 
-/// A turn takes events for one shard per so many events of [`Limits::events_per_turn_max`]: 32
-/// shards by default. The state of these shards is then still in the processor's cache when the
-/// turn visits them.
+/// Divisor of [`Limits::events_per_turn_max`] that gives the number of shards for which one event
+/// loop turn takes events: 32 by default. The state of so few shards is still in the CPU cache when
+/// the turn processes them.
 pub(crate) const EVENTS_PER_SHARD_OF_TURN: usize = 128;
 
-/// Shards whose state is requested from memory at once. A core with fewer active shards does not
-/// prefetch.
+/// Number of shards whose state is prefetched into the CPU cache at once. A core with fewer active
+/// shards does not prefetch.
 pub(crate) const PREFETCHED_SHARDS: usize = 16;
 
 /// Total time that a core's state machines may spend applying entries in one turn. Each shard with
@@ -137,16 +138,17 @@ pub const ENTRIES_PER_LOOK: u64 = 16;
 /// responsive while it catches up.
 pub const ENTRIES_PER_TURN_MAX: u64 = 4 << 10;
 
-/// Shortest share of a turn in which a replica prefetches. With thousands of busy replicas,
-/// prefetching would use up the share, and be repeated for each entry.
+/// Shortest time slice for applying entries in which a replica still prefetches. With thousands of
+/// busy replicas the slices are shorter, so prefetching would use up each slice and be repeated for
+/// every entry.
 pub const PREFETCH_SHARE_MIN: Duration = Duration::from_micros(20);
 
 /// Maximum entries evicted from quiescent shards between two ticks: about 1 ms of work.
 pub const RESTING_ENTRIES_PER_TICK: u64 = 8 << 10;
 
-/// Number of groups refused by a full log at which its core stops accepting peer messages. Votes
-/// and acknowledgements queue like entries, and would otherwise accumulate for as long as the disk
-/// is full.
+/// Number of record groups waiting for space in a full log at which the core stops accepting peer
+/// messages. Votes and acknowledgements queue like entries, and would otherwise accumulate for as
+/// long as the disk is full.
 pub const GROUPS_REFUSED_MAX: usize = 4 << 10;
 
 /// Bytes queued on one connection beyond which messages are dropped. A few full frames, so that a
@@ -173,31 +175,33 @@ const _: () = assert!(RECEIVE_ROOM_BYTES_MIN * 4 <= RECEIVE_CHUNK_BYTES);
 /// fresh pages.
 pub(crate) const DIRECT_RECEIVE_BYTES_MIN: usize = 384 << 10;
 
-/// Bytes of such a frame that are received at a time. Each step shows that the peer is alive.
+/// Bytes of a large frame that are read into its buffer at a time. Each completed read shows that
+/// the peer is alive.
 pub(crate) const DIRECT_RECEIVE_STEP_BYTES: usize = 256 << 10;
 
-/// Size of the buffer that replies are cut from.
+/// Size of the shared buffer that state machines write replies into. Each reply is split off from
+/// it.
 pub const REPLY_SCRATCH_BYTES: usize = 16 << 10;
 
-/// Maximum payload bytes appended to the log as one group, so that a group always fits in a batch.
-/// Further data goes into the next group.
+/// Maximum payload bytes appended to the log as one group of records, so that a group always fits
+/// in one write batch. Further data goes into the next group.
 pub const APPEND_GROUP_BYTES_MAX: usize = 2 << 20;
 
-/// Bytes of a shard's records in one index run, beyond which the next entry starts a new run. This
-/// bounds the read needed to find an entry, and keeps the index below a thousandth of the log's
-/// size.
+/// Maximum bytes of a shard's records in one run, the range of consecutive entries that one item of
+/// the log index covers. This bounds the read needed to find an entry, and keeps the index below a
+/// thousandth of the log's size.
 pub const RUN_BYTES_MAX: u64 = 256 << 10;
 
-/// Maximum span of the log that one run covers. This bounds the read needed to find a quiet shard's
-/// entry among those of busy shards.
+/// Maximum span of the log that one item of the log index covers. This bounds the read needed to
+/// find a quiet shard's entry among those of busy shards.
 pub const RUN_SPAN_BYTES_MAX: u64 = 16 << 20;
 
-/// Maximum runs of one shard that are stored in a vector. At this size a vector is cheaper than a
-/// tree, and a mostly idle shard has only one or two runs.
+/// Maximum runs (items of the log index) of one shard that are stored in a vector. At this size a
+/// vector is cheaper than a tree, and a mostly idle shard has only one or two runs.
 pub const RUNS_FEW_MAX: usize = 8;
 
-/// Capacity that an empty queue retains. With fewer active shards the queue never regrows, and with
-/// more, other costs dominate.
+/// Capacity, in items, to which an empty queue is shrunk. A core with fewer active shards than this
+/// never has to regrow a queue, and with more, regrowing is a minor cost.
 pub const QUEUE_KEPT: usize = 64;
 
 /// Capacity, in bytes, that a connection's empty send buffer retains.
@@ -207,16 +211,16 @@ pub const OUT_BYTES_KEPT: usize = 16 << 10;
 /// compared with any budget, and large compared with the overhead of a group.
 pub const MEMORY_GROUP_BYTES_MAX: u64 = 64 << 10;
 
-/// Divisor of the memory budget that gives the share kept for the newest entries, even if they are
-/// not needed now. A follower that becomes leader may have to send them.
+/// Divisor of the entry cache's memory budget that gives the share kept for the newest entries,
+/// even if they are not needed now. A follower that becomes leader may have to send them.
 pub(crate) const MEMORY_TAIL_PARTS: u64 = 256;
 
-/// Maximum bytes of unneeded entries freed in one turn. After a follower catches up, they can fill
-/// the whole budget.
+/// Maximum bytes of cached entries that are freed in one event loop turn once they are no longer
+/// needed. After a follower catches up, such entries can fill the whole cache.
 pub(crate) const UNNEEDED_BYTES_PER_TURN: u64 = 2 << 20;
 
-/// Maximum items (runs, hard states and bases) collected for the summaries of unsealed segments. At
-/// about 20 bytes each, more would not fit in a summary.
+/// Maximum items (entry ranges, hard states and log start positions) collected for the summaries of
+/// unsealed segments. At about 20 bytes each, more would not fit in a summary.
 pub const SUMMARY_ITEMS_MAX: usize = 64 << 10;
 
 const _: () = assert!(RUN_BYTES_MAX <= RUN_SPAN_BYTES_MAX);
@@ -224,13 +228,13 @@ const _: () = assert!(RUN_BYTES_MAX <= RUN_SPAN_BYTES_MAX);
 /// Maximum actions in one compaction decision: about a millisecond of work in one turn.
 pub const COMPACTION_ACTIONS_MAX: usize = 64;
 
-/// Number of oldest segments that one compaction round targets. A base record costs the same for
-/// several segments as for one.
+/// Number of oldest segments that one compaction round tries to free. The record that advances the
+/// start of a shard's log costs the same for several segments as for one.
 pub const COMPACTION_SEGMENTS_AHEAD: usize = 4;
 
-/// Reserve segments for work that continues when the disk budget is exhausted: rewriting the live
-/// part of one segment, with batch overhead, before it is deleted; and writing votes, bases and
-/// writes that were just accepted.
+/// Segments reserved for work that continues when the disk budget is exhausted: rewriting the live
+/// part of one segment, with batch overhead, before it is deleted; and writing votes, new log start
+/// positions and proposals that were just accepted.
 pub const COMPACTION_RESERVE_SEGMENTS: u64 = 2;
 
 /// Divisor of the segment size that gives the margin by which the log and snapshots stay below the
@@ -238,19 +242,20 @@ pub const COMPACTION_RESERVE_SEGMENTS: u64 = 2;
 /// never refused.
 pub const SMALL_FILES_SEGMENT_PARTS: u64 = 16;
 
-/// Minimum of that margin, for small segments. Several snapshots may be written and received at
-/// once, each with a manifest of at least one block.
+/// Minimum margin by which the log and snapshots stay below the disk budget, which matters with
+/// small segments. Several snapshots may be written and received at once, each with a manifest of
+/// at least one block.
 pub const SMALL_FILES_BYTES_MIN: u64 = 32 << 10;
 
-/// Number of segments up to which a log is only compacted. Below this, other measures cost more
-/// than they free.
+/// Lower bound of the log's target size, in segments. For a smaller log, measures beyond ordinary
+/// compaction cost more than they free.
 pub const LOG_SEGMENTS_TARGET_MIN: u64 = 16;
 
 /// Maximum bytes that one compaction decision rewrites. Small compared with concurrent commits.
 pub const REWRITE_BYTES_MAX: u64 = 1 << 20;
 
-/// Overhead counted for each rewritten hard state, base or run of entries: its record and its share
-/// of a batch.
+/// Overhead counted for each hard state, log start position or range of entries that compaction
+/// rewrites: its record and its share of a write batch.
 pub const REWRITE_RECORD_BYTES: u64 = 256;
 
 /// Maximum bytes that an unidentified peer may send before its HELLO is complete.
@@ -313,7 +318,8 @@ pub const QUIESCE_ABSENT_TIMEOUTS: u32 = 10;
 pub const WAKING_INTERVALS: u32 = 2;
 
 /// Fraction of an election timeout without log progress after which the disk counts as stalled.
-/// This tolerates a slow flush, and leaves the rest of two timeouts for electing another leader.
+/// This tolerates a slow flush, and still leaves time to elect another leader within two timeouts
+/// of the stall.
 pub const STALL_PARTS: (u32, u32) = (3, 4);
 
 /// Number of intervals between node heartbeats that a failure detector remembers: a few seconds'
@@ -334,8 +340,8 @@ pub const DETECTOR_HEARTBEATS_MISSED_MIN: u32 = 2;
 #[doc(hidden)]
 pub const DETECTOR_PULSES_MISSED_MIN: u32 = DETECTOR_HEARTBEATS_MISSED_MIN;
 
-/// Consecutive digest mismatches in node heartbeats after which a peer is doubted. Messages in
-/// flight cause mismatches for a shorter time.
+/// Number of consecutive node heartbeats that must disagree on which replicas are quiescent before
+/// the two cores count as out of sync. Messages in flight cause shorter disagreements.
 pub const DIGEST_MISMATCHES_MAX: u32 = 3;
 
 /// Former name of [`DIGEST_MISMATCHES_MAX`].
@@ -343,11 +349,13 @@ pub const DIGEST_MISMATCHES_MAX: u32 = 3;
 #[doc(hidden)]
 pub const PULSES_UNLIKE_MAX: u32 = DIGEST_MISMATCHES_MAX;
 
-/// Time without progress after which a follower that catches up from a snapshot no longer holds the
-/// log beyond its usual size. Restoring a large snapshot shows no progress to the leader.
+/// Time without progress after which the leader stops retaining extra log for a follower that is
+/// catching up from a snapshot. It is long because the leader sees no progress while the follower
+/// restores a large snapshot.
 pub(crate) const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Query intervals for which a leader hint stays valid. Two answers may be lost or late.
+/// Number of leader query intervals for which a peer's report on the shards that an unreachable
+/// node leads stays valid. This tolerates two lost or late reports.
 pub const LEADER_HINT_QUERIES: u32 = 3;
 
 /// Maximum shards in one leader report: as many as a cluster can have, in a frame of 192 KiB.
@@ -365,12 +373,12 @@ pub const COMMIT_QUERY_HEARTBEATS: u8 = 6;
 /// less.
 pub const BOUNDED_READ_TIMEOUTS: u32 = 2;
 
-/// Number of times per election timeout that a replica repeats an unanswered read request to its
-/// leader. Low enough that the next request does not overtake an answer.
+/// Number of times per election timeout that a replica repeats an unanswered read index request to
+/// its leader. Low enough that the reply normally arrives before the request is repeated.
 pub const QUESTIONS_PER_TIMEOUT: u32 = 2;
 
-/// Largest magnitude of a replica's priority. A replica with the lowest priority waits at most ten
-/// election timeouts.
+/// Largest absolute value of a replica's election priority. A replica with the lowest priority
+/// waits at most ten election timeouts before it campaigns.
 pub const PRIORITY_MAX: i8 = 8;
 
 /// Election timeouts between a leader's attempts to transfer leadership to a replica of higher
@@ -414,8 +422,8 @@ pub const VOTERS_MAX: usize = 9;
 /// the leader as much as a voter.
 pub const LEARNERS_MAX: usize = VOTERS_MAX;
 
-/// Largest encoded shard configuration: six bytes, both halves of a joint configuration, and the
-/// learners. Future learners that still vote also count towards [`LEARNERS_MAX`].
+/// Largest encoded shard configuration: a six-byte header, both halves of a joint configuration,
+/// and the learners. Voters that are being demoted to learners also count towards [`LEARNERS_MAX`].
 pub const CONFIGURATION_BYTES_MAX: usize = 6 + 8 * (2 * VOTERS_MAX + LEARNERS_MAX);
 
 /// Maximum members of a cluster. Each shard is placed on at most [`VOTERS_MAX`] voters and as many
@@ -459,8 +467,8 @@ pub const MEMBERSHIP_EVENTS_MAX: usize = 64;
 #[doc(hidden)]
 pub const MEMBER_NEWS_MAX: usize = MEMBERSHIP_EVENTS_MAX;
 
-/// Maximum configurations above the base of a leader's log before it refuses further changes. Each
-/// stays in memory until a snapshot covers it. This is far more than operators make.
+/// Maximum configuration entries in a leader's log before it refuses further changes. Each stays in
+/// memory until a snapshot covers it. Operators make far fewer changes than this.
 pub const CONFIGURATIONS_MAX: usize = 1024;
 
 /// Maximum committed entries that a learner may lack when it is promoted. A follower catches up on
@@ -475,24 +483,26 @@ pub const LEAVING_BEATS: u32 = 8;
 /// overhead in memory and on the wire.
 pub const ENTRY_COST_BYTES: usize = 64;
 
-/// Largest [cost](ENTRY_COST_BYTES) of a run of several entries. Finding an entry means walking
-/// over at most 4,096 lengths. It is part of the record and frame formats.
+/// Largest [cost](ENTRY_COST_BYTES) of a run: several consecutive entries packed into one buffer.
+/// Finding an entry in a run then skips at most 4,096 length prefixes. This limit is part of the
+/// record and frame formats.
 pub const RUN_COST_BYTES_MAX: usize = 256 << 10;
 
 /// Number of uncommitted proposal groups in a core at which each shard starts holding new proposals
-/// until its earlier ones commit. A run has a fixed cost on each node, so a busy core saves work by
-/// making fewer runs.
+/// until its earlier ones commit. Each group of entries has a fixed cost on every node, so a busy
+/// core saves work by making fewer, larger groups.
 pub(crate) const COLLECTING_GROUPS_MIN: usize = 16;
 
-/// Maximum [cost](ENTRY_COST_BYTES) of the proposals that a shard holds back. More than this
-/// justifies a separate run.
+/// Maximum [cost](ENTRY_COST_BYTES) of the proposals that a shard holds back in order to append
+/// them together. A larger amount is worth appending immediately.
 pub(crate) const COLLECTED_BYTES_MAX: usize = 8 << 10;
 
 /// Size of the buffers into which the small proposals of a turn are merged.
 pub(crate) const MERGE_BUFFER_BYTES: usize = 64 << 10;
 
-/// Size at which a bundle accepts no more messages. A receiver copies a frame that straddles two of
-/// its buffers, so bundles are kept well below [`RECEIVE_CHUNK_BYTES`].
+/// Size at which a bundle (a frame with the messages of many shards) accepts no more messages. A
+/// receiver copies a frame that straddles two of its buffers, so bundles are kept well below
+/// [`RECEIVE_CHUNK_BYTES`].
 pub(crate) const BUNDLE_BYTES_MAX: usize = 16 << 10;
 
 /// Lower bound of the adaptive batch size of an append message. Still large compared with the frame
@@ -509,8 +519,8 @@ pub const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// Maximum unacknowledged bytes of entries to one follower of one shard: 10 ms at 800 MB/s.
 pub const INFLIGHT_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum bytes of entries that a leader accepts beyond its commit index. A few windows, so that a
-/// stalled majority causes refusals rather than memory growth.
+/// Maximum bytes of entries that a leader accepts beyond its commit index. This is a few
+/// replication windows, so that a stalled majority causes refusals rather than memory growth.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum bytes of entries read from disk at once for one follower. Two large append messages, so
@@ -522,11 +532,13 @@ pub const FETCH_BYTES_MAX: usize = 2 << 20;
 /// offered. Long enough for a restart, and short compared with the time that a disk takes to fill.
 pub const OFFER_SILENCE_TIMEOUTS: u32 = 8;
 
-/// Heartbeats that a follower gets to learn that its readmission is committed before another
-/// readmission is appended. Each heartbeat notifies it.
+/// Heartbeats that a follower recovering from data loss gets to learn that the entry restoring its
+/// vote is committed. Each heartbeat notifies the follower. After that, the leader appends another
+/// such entry.
 pub const READMISSION_BEATS: u32 = 3;
 
-/// Maximum read batches awaiting confirmation in one shard. One arrives per turn.
+/// Maximum batches of reads that await confirmation of leadership in one shard. Each event loop
+/// turn adds at most one.
 pub const READ_BATCHES_MAX: usize = 4096;
 
 const _: () = assert!(APPEND_BYTES_MIN <= APPEND_BYTES_MAX);
@@ -575,8 +587,8 @@ pub const SNAPSHOT_CHUNK_TARGET_BYTES: usize = 1 << 20;
 /// each shard keeps in memory, then takes 8 MiB.
 pub const SNAPSHOT_CHUNKS_MAX: usize = 1 << 20;
 
-/// Largest manifest of a snapshot in bytes: its header with the cluster's identity, its
-/// configuration, its table of chunks.
+/// Largest manifest of a snapshot in bytes: the header with the cluster's identity, the shard's
+/// configuration, and the table of chunks.
 pub const SNAPSHOT_MANIFEST_BYTES_MAX: usize =
     80 + 16 + 8 * (2 * VOTERS_MAX + LEARNERS_MAX) + 8 * SNAPSHOT_CHUNKS_MAX;
 
@@ -620,8 +632,8 @@ pub const SESSION_WINDOW: u64 = 64;
 /// Largest configurable session window. A session that is used during a snapshot is copied once.
 pub const SESSION_WINDOW_MAX: u64 = 1024;
 
-/// Highest configurable product of sessions and window size. It bounds the requests that are
-/// recorded as completed without their replies.
+/// Highest configurable product of the session limit and the window size. It bounds the number of
+/// applied requests that a shard remembers, including those whose replies are not cached.
 pub const SESSION_SLOTS_MAX: u64 = 1 << 20;
 
 /// Overhead counted per cached reply, in addition to its bytes.
@@ -650,12 +662,13 @@ pub const SESSION_IDLE_TIMEOUT_MS: u64 = 60 * 60 * 1000;
 /// Maximum idle sessions freed per entry: tens of microseconds of work.
 pub const SESSIONS_SWEPT_MAX: usize = 64;
 
-/// Entries that sessions check ahead and pass on as one run. The check is wasted for those that do
-/// not fit into the turn.
+/// Maximum entries that the session layer validates in advance and passes to the inner state
+/// machine in one call. The validation is wasted for entries that the replica then has no time to
+/// apply.
 pub const SESSION_RUN_ENTRIES_MAX: usize = 1024;
 
-/// Number of times per timeout that the session clock advances. A session may be kept up to a tenth
-/// longer than its timeout, and may cost this many small entries.
+/// Number of times per idle timeout that a log entry advances the session clock. A session may
+/// therefore be kept up to a tenth longer than its timeout, and may cause this many small entries.
 pub const SESSION_TICKS_PER_TIMEOUT: u64 = 10;
 
 const _: () = assert!(SESSIONS * SESSION_WINDOW <= SESSION_SLOTS_MAX);
@@ -860,7 +873,8 @@ pub const LOG_READ_CACHE_BYTES: usize = 2 * RUN_SPAN_BYTES_MAX as usize;
 #[doc(hidden)]
 pub const COLD_RECENT_BYTES: usize = LOG_READ_CACHE_BYTES;
 
-/// Divisor of the log's memory budget that further limits the cache of recently read batches.
+/// Divisor of the log's memory budget. The cache of recently read batches may use at most the
+/// resulting share.
 pub const LOG_READ_CACHE_DIVISOR: u64 = 6;
 
 /// Former name of [`LOG_READ_CACHE_DIVISOR`].
@@ -876,7 +890,8 @@ pub const LOG_READ_RETRY_PAUSE: Duration = Duration::from_secs(1);
 #[doc(hidden)]
 pub const COLD_RETRY_PAUSE: Duration = LOG_READ_RETRY_PAUSE;
 
-/// Time for which a sweep over the log may be idle before readers ahead of it are served.
+/// Time for which a shared sequential scan of the log waits for the last shard's next request
+/// before it moves on to requests further ahead.
 pub const LOG_SWEEP_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Former name of [`LOG_SWEEP_IDLE_TIMEOUT`].
@@ -892,7 +907,7 @@ pub const LOG_READ_CACHE_TTL: Duration = Duration::from_secs(1);
 #[doc(hidden)]
 pub const COLD_RECENT_KEPT: Duration = LOG_READ_CACHE_TTL;
 
-/// Maximum log readers whose position within a run is remembered.
+/// Maximum log readers whose position is remembered, so that their next read can resume there.
 pub const LOG_READ_CURSORS_MAX: usize = 1024;
 
 /// Former name of [`LOG_READ_CURSORS_MAX`].
@@ -908,7 +923,7 @@ pub const LOG_READ_SKIP_BYTES_MAX: u64 = RUN_SPAN_BYTES_MAX;
 #[doc(hidden)]
 pub const COLD_SKIP_BYTES_MAX: u64 = LOG_READ_SKIP_BYTES_MAX;
 
-/// Maximum cost of the entries that one log read delivers to a state machine.
+/// Maximum bytes of entries, including overhead, that one log read delivers to a state machine.
 pub const LOG_READ_APPLY_BYTES: usize = 1 << 20;
 
 /// Former name of [`LOG_READ_APPLY_BYTES`].
@@ -927,8 +942,8 @@ pub const PULLS_MAX: usize = 4;
 /// retention.
 pub const OUTDATED_PARTS: u64 = 4;
 
-/// Amount of log after a snapshot that is cheaper to send to a follower than to flush another
-/// snapshot.
+/// Size up to which sending a follower the log after an existing snapshot is cheaper than writing a
+/// new snapshot.
 pub const OUTDATED_LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// Pause before pulling a leader's snapshot again after it did not fit on the local disk.
@@ -952,18 +967,19 @@ pub const SNAPSHOT_WRITE_BYTES_PER_S: u64 = 64 << 20;
 /// target size. Still below typical disk bandwidth.
 pub const SNAPSHOT_HURRY_BYTES_PER_S: u64 = 256 << 20;
 
-/// Burst size of a transfer's rate limit.
+/// Burst size of the rate limit for snapshot data.
 pub const SNAPSHOT_BURST_BYTES: u64 = 8 << 20;
 
-/// Maximum cost of the entries read at once for a rewrite.
+/// Maximum bytes of entries, including overhead, that compaction reads at once to rewrite them.
 pub const REWRITE_READ_BYTES: usize = 1 << 20;
 
 /// Pause between deletions of spare segments. A disk that discards freed blocks stalls for about 17
 /// ms per 64 MiB segment, and fewer than one write in a hundred should hit such a stall.
 pub const SPARE_REMOVAL_PAUSE: Duration = Duration::from_secs(3);
 
-/// Free space that a full log needs, besides its last reserve, to accept proposals that free space.
-/// Each takes a block or two. If one turn brings more than this, the rest waits for a segment.
+/// Room that a nearly full log needs, beyond its last reserve, to accept proposals that free space,
+/// such as deletes. Each takes a block or two. If more arrive in one event loop turn, the rest wait
+/// for a free segment.
 pub const SPACE_FREEING_BYTES: usize = 64 << 10;
 
 /// Former name of [`SPACE_FREEING_BYTES`].
@@ -979,8 +995,8 @@ pub(crate) const MEMORY_SLACK_PARTS: u64 = 16;
 /// size fits.
 pub(crate) const MEMORY_SLACK_BYTES_MIN: u64 = 2 << 20;
 
-/// Growth that a single proposal may cause even if its core's share of the headroom is smaller. The
-/// largest long entry fits.
+/// Memory growth that a single proposal may cause even if its core's share of the remaining memory
+/// is smaller. The largest payload of a long (multi-part) entry fits.
 pub(crate) const MEMORY_GROWTH_BYTES_MIN: u64 = 32 << 20;
 
 /// Election timeouts for which a silent node still counts as being over its memory limit: enough
@@ -1015,12 +1031,14 @@ pub const UPKEEP_PAUSE: Duration = Duration::from_millis(500);
 /// maintenance uses a thousandth of a core for any shard count.
 pub const UPKEEP_SHARD_PAUSE: Duration = Duration::from_millis(1);
 
-/// Divisor of the segment size that gives the appended bytes after which maintenance runs before
-/// the next tick. This keeps a burst from exhausting the reserve unnoticed.
+/// Divisor of the segment size. Once that fraction of a segment has been appended, log maintenance
+/// runs without waiting for the next tick. This keeps a burst of writes from exhausting the reserve
+/// segments unnoticed.
 pub const UPKEEP_SEGMENT_PARTS: u64 = 4;
 
-/// Cost of a shard's entries after which the commit index is stored with the next entries. This
-/// bounds what a restarted replica cannot apply until a leader contacts it.
+/// Bytes of a shard's entries, including overhead, after which the commit index is stored along
+/// with the next entries. This bounds the committed entries that a restarted replica cannot apply
+/// until a leader contacts it.
 pub const COMMIT_HINT_BYTES: usize = 256 << 10;
 
 /// Maximum spans that a core keeps for one trace: 3 MiB.

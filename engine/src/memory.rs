@@ -64,11 +64,12 @@ impl MemoryLimit {
         self.0.peak.swap(0, Ordering::Relaxed).max(self.used_bytes())
     }
 
-    /// Records that a part of the usage has changed from `before` to `after`.
+    /// Records that one contribution to the memory usage has changed from `before` to `after`
+    /// bytes.
     pub(crate) fn record(&self, before: u64, after: u64) {
         if before != after {
             let used = self.0.used.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
-            // Usage peaks just before it falls.
+            // A peak is always followed by a decrease, so it is enough to record the peak here.
             if after < before {
                 self.0.peak.fetch_max(used, Ordering::Relaxed);
             }
@@ -139,8 +140,8 @@ impl Budget {
         if growth == 0 {
             Verdict::Admit
         } else if self.outstanding == u64::MAX {
-            // The state is not current, and the proposal may be a retry that turns out to add
-            // nothing.
+            // The budget was marked as exhausted because the state machine is behind. Wait rather
+            // than refuse, since the proposal may turn out to be a retry that adds nothing.
             Verdict::Wait
         } else if growth > self.room.min(self.share.max(MEMORY_GROWTH_BYTES_MIN)) {
             Verdict::Refuse

@@ -25,7 +25,7 @@ impl<T> OnDemand<T> {
         Self(None)
     }
 
-    /// Returns true if it has memory of its own.
+    /// Returns true if the value is allocated, rather than being the shared empty value.
     pub(crate) fn is_allocated(&self) -> bool {
         self.0.is_some()
     }

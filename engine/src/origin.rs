@@ -50,7 +50,8 @@ impl Origin {
     }
 }
 
-/// Returns the text of the `ShuttingDown` errors, which an inherited node also reports.
+/// Returns the message of the `ShuttingDown` errors. A node that was inherited through `fork`
+/// returns these errors too.
 pub(crate) fn shutting_down() -> &'static str {
     match FORKS.load(Ordering::Relaxed) {
         0 => "the node is shutting down",

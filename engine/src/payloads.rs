@@ -138,7 +138,7 @@ pub struct PayloadIter<'a> {
 }
 
 impl<'a> PayloadIter<'a> {
-    /// Iterates over the parts of a [`Payloads`].
+    /// Creates an iterator from the `count` and `bytes` fields of a [`Payloads`].
     #[inline]
     pub(crate) fn new(count: u32, bytes: &'a [u8]) -> Self {
         Self { rest: bytes, left: count, is_packed: count != 1 }
@@ -197,7 +197,7 @@ pub(crate) fn is_packed(count: u32, mut packed: &[u8], payload_bytes_max: usize)
         && packed.is_empty()
 }
 
-/// Computes [`Payloads::cost`] from its parts.
+/// Computes [`Payloads::cost`] from the `count` and `bytes` fields.
 #[inline]
 pub(crate) fn cost(count: u32, bytes: &[u8]) -> usize {
     let lengths = if count == 1 { 0 } else { count as usize * LENGTH_BYTES };

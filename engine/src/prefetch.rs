@@ -21,7 +21,7 @@ impl Depth {
     pub(crate) const ALL: [Self; 3] = [Self::Slot, Self::OnePointer, Self::TwoPointers];
 }
 
-/// Requests the memory of `value`, but not what it points to. Does nothing except on x86-64.
+/// Prefetches `value` into the CPU cache, but not what it points to. Does nothing except on x86-64.
 #[inline]
 pub(crate) fn prefetch<T: ?Sized>(value: &T) {
     let start = std::ptr::from_ref(value).cast::<i8>();
@@ -31,13 +31,13 @@ pub(crate) fn prefetch<T: ?Sized>(value: &T) {
     }
 }
 
-/// Requests the first cache line of a value that may be large.
+/// Prefetches the first cache line of a value that may be large.
 #[inline]
 pub(crate) fn prefetch_start<T: ?Sized>(value: &T) {
     prefetch_line(std::ptr::from_ref(value).cast());
 }
 
-/// Requests the first and the last item of a queue.
+/// Prefetches the first and the last item of a queue.
 #[inline]
 pub(crate) fn prefetch_ends<T>(queue: &std::collections::VecDeque<T>) {
     queue.front().into_iter().chain(queue.back()).for_each(prefetch);

@@ -30,7 +30,7 @@ impl<T> ShardMap<T> {
         self.pages.get(&page)?.get(at)?.as_ref()
     }
 
-    /// Requests a shard's slot from memory.
+    /// Prefetches a shard's slot into the CPU cache.
     pub(crate) fn prefetch(&self, shard: ShardId) {
         let (page, at) = locate(shard);
         self.pages.get(&page).and_then(|page| page.get(at)).into_iter().for_each(prefetch);

@@ -10,7 +10,7 @@ use coracle_wal::Notifier;
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     notifier: Notifier,
-    /// The count of `notifier` when the flag was last taken.
+    /// The number of notifications on `notifier` when the flag was last cleared.
     taken: Cell<u64>,
 }
 
@@ -20,13 +20,13 @@ impl Signal {
         self.notifier.notify();
     }
 
-    /// Takes the flag, or arranges for `cx` to be woken when it is set.
+    /// Clears the flag if it is set. Otherwise arranges for `cx` to be woken when it is.
     pub(crate) fn poll_take(&self, cx: &Context<'_>) -> Poll<()> {
         let count = self.notifier.count();
         self.notifier.poll(cx, self.taken.replace(count) != count)
     }
 
-    /// Waits until the flag is set and takes it.
+    /// Waits until the flag is set, and clears it.
     pub(crate) async fn wait(&self) {
         poll_fn(|cx| self.poll_take(cx)).await;
     }

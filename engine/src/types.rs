@@ -22,7 +22,7 @@ id!(
     NodeId(u64), ""
 );
 id!(
-    /// One pinned executor of a node, counted from 0.
+    /// The index of a core, which is one pinned executor thread of a node. Counted from 0.
     CoreId(u16), ""
 );
 id!(

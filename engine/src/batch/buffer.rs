@@ -29,7 +29,7 @@ pub(crate) fn release_unused() {
     SEEN.set(SPARES.release_unless_used_since(SEEN.get()));
 }
 
-/// Commands in the packed form.
+/// A batch's commands, each prefixed with its length.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Buffer(Vec<u8>);
 
@@ -57,8 +57,8 @@ impl Buffer {
         *self = larger;
     }
 
-    /// Returns the contents. The log keeps them and counts only their length, so a buffer that is
-    /// more than half empty is replaced by a smaller one.
+    /// Returns the contents as `Bytes`. The log retains them and accounts for their length, not
+    /// their capacity, so a buffer that is more than half empty is copied into a smaller one.
     pub(super) fn freeze(mut self) -> Bytes {
         if self.0.capacity() > 2 * self.0.len() + 64 {
             Bytes::copy_from_slice(&self.0)
@@ -121,7 +121,8 @@ impl Spares {
         }
     }
 
-    /// Frees all spares if `seen` is still the number of added buffers. Returns that number.
+    /// Frees all spare buffers if the count of buffers ever added is still `seen`. Returns the
+    /// current count.
     fn release_unless_used_since(&self, seen: usize) -> usize {
         let returned = self.returned.load(Ordering::Relaxed);
         if returned == seen {

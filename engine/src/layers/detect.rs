@@ -15,8 +15,8 @@ use crate::layers::{Layer, session, timers};
 pub(crate) enum Mismatch {
     /// The data uses this layer, but the stack does not have it at that position.
     Uses(Layer),
-    /// The stack has this strict layer, but the data is not in the layer's format, starting at this
-    /// entry.
+    /// The stack has this layer, which accepts only its own format, but the data is in another
+    /// format from this log index on.
     Lacks(Layer, LogIndex),
 }
 
@@ -31,8 +31,8 @@ pub(crate) fn in_snapshot(stack: &[Layer], found: &[Layer]) -> Option<Layer> {
 pub(crate) fn in_log(stack: &[Layer], mut entries: Vec<(LogIndex, Bytes)>) -> Option<Mismatch> {
     for &layer in stack {
         let Peeled { inner, foreign, is_used } = peel(layer, &entries);
-        // Earlier versions stored payloads that a strict layer drops, so a few such payloads prove
-        // nothing.
+        // Logs from earlier versions may contain payloads that the layer drops as malformed, so a
+        // few of them do not prove that the layer was absent.
         if layer.is_strict()
             && foreign.len() * 2 > entries.len()
             && !(is_used && foreign[0] != entries[0].0)
@@ -52,8 +52,8 @@ struct Peeled {
     inner: Vec<(LogIndex, Bytes)>,
     /// The entries that are not in the layer's format.
     foreign: Vec<LogIndex>,
-    /// Whether an entry refers to a session or timer by the index of the entry that created it,
-    /// which does not happen by chance.
+    /// Whether the entries show that the layer was in use: one refers to a session or timer by the
+    /// index of the entry that created it, which does not happen by chance.
     is_used: bool,
 }
 

@@ -28,8 +28,8 @@ impl<const VERSION: u8> Framing<VERSION> {
         if entry.first() == Some(&VERSION) { Some(1) } else { self.bypasses(entry).then_some(0) }
     }
 
-    /// Forwards a read. Returns `false` for the layer's other entries, which are never read-only,
-    /// and for malformed ones.
+    /// Forwards a read to the inner machine. Returns `false` if `payload` is malformed or is
+    /// addressed to the layer itself, because such entries are never read-only.
     pub(super) fn read(
         self,
         inner: &impl StateMachine,
@@ -80,7 +80,8 @@ pub(super) fn apply_inner<'r>(
 ) -> &'r [u8] {
     reply.put_u8(status);
     let start = reply.len();
-    // The machine expects an empty buffer. Give it the spare capacity to avoid a copy.
+    // The inner machine expects an empty buffer. Give it the spare capacity of `reply` to avoid a
+    // copy.
     let mut own = reply.split_off(start);
     inner.apply(Apply { payload, ..entry }, &mut own);
     reply.unsplit(own);
@@ -135,7 +136,7 @@ mod tests {
     struct Journal {
         state: Vec<u8>,
         runs: Rc<RefCell<Vec<String>>>,
-        /// The most entries that it takes in one call.
+        /// Maximum number of entries that one `apply_run` call consumes.
         take_max: usize,
     }
 
@@ -165,8 +166,9 @@ mod tests {
         }
     }
 
-    /// Applies one run per term, and returns the runs that reached the inner machine. After each
-    /// call the state must be that of `apply`, however few entries the inner machine takes.
+    /// Applies the entries of each term with `apply_run`, and returns the groups in which they
+    /// reached the inner machine. After each call the state must equal the result of `apply`,
+    /// however few entries the inner machine consumes.
     fn runs<L: StateMachine>(wrap: fn(Journal) -> L, terms: &[&[Bytes]]) -> Vec<String> {
         let state = |layer: &mut L| snapshot_chunks(layer.snapshot().unwrap()).unwrap().concat();
         let runs = Rc::<RefCell<Vec<String>>>::default();

@@ -82,7 +82,7 @@ pub fn id_of(entry: &[u8]) -> Option<u64> {
     entry.strip_prefix(&[MARK])?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
-/// An entry that carries a part.
+/// A decoded entry that carries one part of a long payload.
 #[derive(Debug)]
 struct Part {
     id: u64,
@@ -229,7 +229,8 @@ impl<M: StateMachine> StateMachine for LongEntries<M> {
         self.machine.memory_bytes()
     }
 
-    /// Counts each part as the whole payload, so that all parts get the same admission decision.
+    /// Reports the length of the whole payload for each of its parts, so that the memory limit
+    /// admits or refuses all parts alike.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if !Part::has_prefix(payload) {
             return self.machine.memory_growth(payload);

@@ -10,7 +10,7 @@ use crate::layers::Layer;
 /// A range of shards and their layers, outermost first.
 pub type LayerRun = (RangeInclusive<u32>, Vec<Layer>);
 
-/// The layers of a set of shards. Adjacent shards with the same layers share one run.
+/// The layers of a set of shards. Adjacent shards with the same layers are stored as one range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayerMap(Vec<LayerRun>);
 

@@ -49,9 +49,9 @@ pub(crate) trait Section: Default + PartialEq {
 
 /// The reason why a header or a record was not decoded.
 pub(crate) enum DecodeError {
-    /// It continues in the next chunk.
+    /// The header or record continues in the next chunk.
     Truncated,
-    /// It is invalid for this reason.
+    /// The header or record is invalid. Contains the reason.
     Invalid(String),
 }
 
@@ -101,7 +101,7 @@ pub(super) struct SectionWriter {
     /// The record being written, and the number of its bytes that are already in chunks.
     pending: Vec<u8>,
     written: usize,
-    /// `None` once the checksum is in `pending`.
+    /// The running checksum, or `None` once its final value has been put into `pending`.
     crc: Option<crc32fast::Hasher>,
 }
 

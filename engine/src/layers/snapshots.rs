@@ -59,8 +59,8 @@ impl<S: Section> Snapshots<S> {
         Ok(Box::new(Stream { outer, inner, restores, begun_at }))
     }
 
-    /// Performs one step of a restore. `outer` is empty from the start of the restore until its
-    /// section has been read.
+    /// Performs one step of a restore. The layer's state, `outer`, is empty from the start of the
+    /// restore until the layer's section of the snapshot has been read.
     pub(super) fn restore(
         &mut self,
         part: Restore<'_>,

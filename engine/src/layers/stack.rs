@@ -26,7 +26,8 @@ pub(crate) fn describe(stack: &[Layer]) -> String {
 }
 
 /// Returns `true` if a machine with the layers `new` can read everything written with `old` and get
-/// the same result. This holds if `new` only adds pass-through layers.
+/// the same result. This holds if `new` only adds layers that pass payloads in other formats
+/// through unchanged.
 pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
     let mut old = old.iter().peekable();
     new.iter().all(|layer| old.next_if_eq(&layer).is_some() || !layer.is_strict())
@@ -36,7 +37,8 @@ pub(crate) fn can_replace(old: &[Layer], new: &[Layer]) -> bool {
 /// Returns the layer that dropped `payload` as malformed, if `reply` indicates that one did.
 #[inline]
 pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Option<Layer> {
-    // Such a reply has one byte for each layer that the payload reached.
+    // The reply to a dropped payload consists of one status byte for each layer that the payload
+    // reached.
     if reply.len() > stack.len() || reply.last().is_none_or(|last| *last < REPLY_BYTE_MIN) {
         return None;
     }
@@ -46,8 +48,8 @@ pub(crate) fn dropped_by(stack: &[Layer], payload: &[u8], reply: &[u8]) -> Optio
 fn find_dropping_layer(stack: &[Layer], payload: &[u8], whole: &Bytes) -> Option<Layer> {
     let mut reply = whole.clone();
     for &layer in stack {
-        // A pass-through layer does not frame the replies to entries that it forwards. Only the
-        // outermost payload is known here.
+        // A pass-through layer adds a status byte only if the payload is in its format. That can be
+        // checked only while no outer layer has unwrapped the payload.
         let is_outermost = reply.len() == whole.len();
         let frames = |is_own: bool| layer.is_strict() || (is_outermost && is_own);
         match layer.kind() {
@@ -93,11 +95,12 @@ pub(crate) fn why_dropped(layer: Layer) -> &'static str {
 type Constructed = (Layer, Weak<Cell<u64>>);
 
 thread_local! {
-    /// `Some` while [`observe`] runs.
+    /// The layers constructed so far on this thread. `Some` only while [`observe`] runs.
     static CONSTRUCTED: RefCell<Option<Vec<Constructed>>> = const { RefCell::new(None) };
 }
 
-/// Registers a new layer, which owns `alive`.
+/// Registers a newly constructed layer. The layer owns `alive`, so a weak reference to it shows
+/// whether the layer still exists.
 pub(super) fn register(magic: &[u8], passes_through: bool, alive: &Rc<Cell<u64>>) {
     let layer = match Layer::of_magic(magic) {
         Some(Layer::Sessions) if passes_through => Layer::SessionsOverOldLog,

@@ -61,7 +61,7 @@ pub fn contain_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
     CONTAINED.set(before);
     result.map_err(|panic| {
         let text = text_of(&*panic);
-        // The payload also comes from the application, and may panic when dropped.
+        // The panic payload is an application value, so dropping it may panic again.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);
         }
@@ -130,7 +130,7 @@ impl Machine {
         &self.0.layers
     }
 
-    /// Requests this wrapper and the top level of the state machine from memory.
+    /// Prefetches this wrapper and the state machine's own struct into the CPU cache.
     pub(crate) fn prefetch_state(&self, depth: Depth) {
         match depth {
             Depth::Slot => {}
@@ -232,14 +232,15 @@ impl Machine {
         self.call(doing, || self.0.code.borrow().memory_bytes())
     }
 
-    /// Returns the growth that `payload` causes, or its length if the state machine panics.
+    /// Returns the memory growth that `payload` causes, or the payload's length if the state
+    /// machine panics.
     pub(crate) fn memory_growth(&self, payload: &Bytes) -> u64 {
         let growth = self.serve("memory_growth", |machine| machine.memory_growth(payload));
         growth.unwrap_or(payload.len().max(1) as u64)
     }
 
     pub(crate) fn prefetch(&self, payloads: &mut dyn Iterator<Item = &Bytes>) {
-        // Only a hint: the requests are served without it.
+        // Prefetching is only a hint, so a failure is ignored.
         let _ = self.serve("prefetch", |machine| machine.prefetch(payloads));
     }
 
@@ -262,7 +263,7 @@ impl Machine {
         self.0.stream.borrow().strong_count() > 0
     }
 
-    /// Returns whether entries have to wait for the snapshot in progress.
+    /// Returns whether applying entries must pause until the snapshot in progress catches up.
     #[inline]
     pub(crate) fn is_snapshot_behind(&self) -> bool {
         let Some(stream) = self.0.stream.borrow().upgrade() else { return false };
@@ -288,7 +289,7 @@ impl Machine {
     }
 }
 
-/// Describes a panic for the client, and logs the 1st, 2nd, 4th, 8th ... of this core.
+/// Describes a panic for the client. Logs only the 1st, 2nd, 4th, 8th ... such panic on this core.
 #[cold]
 fn request_panicked(method: &str, text: &str) -> Unanswered {
     let end = (0..=PANIC_TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end));
@@ -325,7 +326,7 @@ pub(crate) struct MachineStream {
 }
 
 impl MachineStream {
-    /// Returns whether entries have to wait for this snapshot.
+    /// Returns whether applying entries must pause until this snapshot catches up.
     pub(crate) fn is_behind(&self) -> bool {
         self.machine.is_snapshot_behind()
     }

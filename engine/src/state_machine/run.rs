@@ -178,14 +178,15 @@ impl<'a> Pace<'a> {
         Self { limit: None, admitted: 0, check_at: u64::MAX, is_over: false, allows_prefetch: true }
     }
 
-    /// Creates a pace that admits entries until `share` has elapsed.
+    /// Creates a time limit that admits entries until `share` has elapsed.
     pub(crate) fn new(clock: &'a dyn Fn() -> Duration, share: Duration) -> Self {
         let allows_prefetch = share >= crate::limits::PREFETCH_SHARE_MIN;
         let limit = Some((clock, clock().saturating_add(share)));
         Self { limit, check_at: 1, allows_prefetch, ..Self::unlimited() }
     }
 
-    /// Adopts the progress that a copy has made.
+    /// Takes over the entry count and timeout state from `copy`, a copy of `self` that was used in
+    /// its place.
     pub(crate) fn follow(&mut self, copy: &Pace<'_>) {
         (self.admitted, self.check_at, self.is_over) = (copy.admitted, copy.check_at, copy.is_over);
     }
@@ -198,7 +199,7 @@ impl<'a> Pace<'a> {
         admits
     }
 
-    /// Returns true if an entry has been refused.
+    /// Returns true if an entry has been refused because the time is up.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
         self.is_over

@@ -188,7 +188,8 @@ impl<D: Disk> StoredCore<D> {
                     break;
                 };
                 problems.entry(shard).or_default().push(damage.to_string());
-                // This only hides the snapshot from this store, which cannot delete files.
+                // The store is read-only, so discarding hides the damaged snapshot without deleting
+                // its files.
                 let _ = store.discard(manifest.id).await;
             }
         }
@@ -346,7 +347,8 @@ impl Replay for Reading {
     }
 
     fn summary(&mut self, segment: &SegmentInfo, summary: &[u8]) -> bool {
-        // A summary's length bounds the memory that it needs.
+        // Unlike records, a segment summary needs no check on memory use, which its length already
+        // bounds.
         self.depth == Depth::Quick && self.recovery.summary(segment.start, segment.end, summary)
     }
 }

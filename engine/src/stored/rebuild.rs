@@ -119,8 +119,8 @@ impl<D: Disk> Rebuild<D> {
         from: &StoredCore<S>,
         shards: &BTreeMap<ShardId, Start>,
     ) -> Result<(), RebuildError> {
-        // For each shard: the base after which entries are copied, the last index, and the number
-        // copied.
+        // For each shard: the index after which entries are copied, the last index to copy, and the
+        // number of entries copied so far.
         let mut copied: BTreeMap<ShardId, (LogIndex, LogIndex, u64)> = BTreeMap::new();
         for (shard, start) in shards {
             let stored = from.shards.get(shard);
@@ -174,8 +174,8 @@ impl<D: Disk> Rebuild<D> {
     ) -> Result<(), RebuildError> {
         let mut batches = from.log.batches(Lsn(0));
         loop {
-            // The entries of one batch of at most 4 MiB. Runs are unpacked, because part of a run
-            // may be obsolete.
+            // The entries of one log batch of at most 4 MiB. A record with several entries is split
+            // into single entries, because some of them may be obsolete.
             let mut records: Vec<(u32, u8, Vec<u8>)> = Vec::new();
             let mut visit = |record: RecordView<'_>| {
                 let Some((base, last, count)) = copied.get_mut(&ShardId(record.stream)) else {
@@ -218,7 +218,7 @@ impl<D: Disk> Rebuild<D> {
         Ok(())
     }
 
-    /// Appends a group, as soon as there is room for it.
+    /// Appends a group of records to the new log, as soon as there is room for it.
     async fn append(&self, group: &[Record<'_>]) -> Result<(), RebuildError> {
         loop {
             match self.wal.append(group) {

@@ -45,13 +45,13 @@ impl Cluster {
         self
     }
 
-    /// Returns this node's persisted upgrade stage.
+    /// Returns this node's persisted stage in the rolling upgrade of the cluster.
     pub(crate) fn stage(&self) -> UpgradeStage {
         self.member_table.borrow().stage()
     }
 
-    /// Updates the view with the upgrade stage. Without a membership service there is no stage, and
-    /// the view relies on handshakes alone.
+    /// Copies this node's upgrade stage into the cluster view. Without a membership service there
+    /// is no stage, and the view learns which versions the members support from handshakes alone.
     pub(crate) fn publish_stage(&self) {
         if self.has_membership_service() {
             self.view.borrow_mut().note_stage(self.stage());
@@ -79,25 +79,26 @@ impl Cluster {
             || membership_queue.post(MembershipEvent::Heard { from, protocol, list })
     }
 
-    /// Returns whether the identity and the upgrade stage are final, so that other nodes can add
-    /// nothing to them.
+    /// Returns whether this node's cluster identity and upgrade stage are final, so that no report
+    /// from another node can change them.
     fn is_content(&self) -> bool {
         self.identity.get().is_some_and(|own| own.settled && own.phase == Phase::Formed)
             && self.stage() == UpgradeStage::Complete
     }
 
-    /// Forwards another node's cluster identity while this node's identity or upgrade stage is not
-    /// final.
+    /// Forwards another node's cluster identity to the membership service, unless this node's
+    /// identity and upgrade stage are already final.
     pub(crate) fn hear_identity(&self, hello: &Hello) {
         if !self.is_content() {
             let list = MemberList { identity: hello.identity, records: Vec::new() };
-            // If the queue is full, the next handshake repeats the information.
+            // If the membership queue is full, the peer's next handshake delivers its identity
+            // again.
             let _ = self.hear_members(hello.node, hello.protocol, list);
         }
     }
 
-    /// Reports that the replicas of `core` have participated in the cluster. Returns `false` if the
-    /// queue is full.
+    /// Reports to the membership service that all replicas of `core` have stored their initial Raft
+    /// state. Returns `false` if the service's queue is full.
     pub(crate) fn tell_formed(&self, core: CoreId) -> bool {
         self.membership_queue
             .as_ref()

@@ -112,8 +112,8 @@ pub(crate) struct PeerConnection {
     pub(crate) lacks_space: Cell<bool>,
     /// Whether a warning about the peer's low space has been logged.
     told_of_space: Cell<bool>,
-    /// The memory headroom from a heartbeat that the event loop has not processed yet. The inner
-    /// `None` means that the peer has no limit.
+    /// The bytes left under the peer's memory limit, from a heartbeat that the event loop has not
+    /// processed yet. The inner `None` means that the peer has no limit.
     pub(crate) memory_room: Cell<Option<Option<u64>>>,
     pub(crate) frames_in: Cell<u64>,
     pub(crate) leader_inbox: RefCell<LeaderInbox>,
@@ -213,7 +213,7 @@ impl PeerConnection {
         }
     }
 
-    /// Frees the excess capacity of a buffer that grew large and is now empty.
+    /// Frees the excess capacity of the send buffer if it grew large and is now empty.
     pub(crate) fn give_back(&self) {
         self.out.borrow_mut().give_back();
     }
@@ -330,8 +330,8 @@ async fn receive<E: Env>(
         }
         let missing = decoder.missing(&buf).max(own.limits.receive_room_bytes_min);
         if buf.capacity() - buf.len() < missing {
-            // The old buffer stays allocated as long as any entry points into it, so use it up
-            // first.
+            // Allocate a new receive buffer only when the old one is nearly full, because the old
+            // one stays allocated as long as any entry points into it.
             buf.reserve(missing.max(own.limits.receive_chunk_bytes));
         }
         match reader.read(&mut buf).await {
@@ -513,8 +513,8 @@ mod tests {
         assert_eq!(sending.now_or_never().as_deref(), Some("closed locally"));
     }
 
-    /// A buffer full of entries must not drop every heartbeat of the shards that are processed
-    /// last.
+    /// A send buffer that is full of entries must still accept heartbeats. Otherwise the shards
+    /// that send last would lose all of theirs.
     #[test]
     fn a_link_full_of_entries_still_carries_what_has_none() {
         let connection = connection();

@@ -38,10 +38,10 @@ pub type DetectorFactory = Arc<dyn Fn(NodeId, Duration) -> Box<dyn FailureDetect
 /// The kind of failure detector to use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Detection {
-    /// [`Phi`].
+    /// The phi accrual detector, [`Phi`].
     #[default]
     Phi,
-    /// [`Fixed`], with the election timeout.
+    /// The [`Fixed`] detector, which suspects a peer after one election timeout.
     Fixed,
 }
 
@@ -150,7 +150,7 @@ impl FailureDetector for Phi {
     fn pulsed(&mut self, at: Duration) {
         let interval = at.saturating_sub(self.last_heartbeat);
         self.last_heartbeat = self.last_heartbeat.max(at);
-        // Longer intervals indicate a fault and are not representative.
+        // A gap longer than an election timeout indicates a fault, so it is not sampled.
         if interval <= self.election_timeout {
             self.intervals[self.count % DETECTOR_HEARTBEATS_MAX] = interval.as_secs_f32();
             self.count += 1;
@@ -212,8 +212,8 @@ mod tests {
         assert!((ms(300)..ms(450)).contains(&timeout), "{timeout:?}");
     }
 
-    /// Recorded on loopback with two busy processors: the sender's ticks are late and arrive in
-    /// pairs.
+    /// These heartbeat gaps were recorded on loopback with two busy processors. The sender's timer
+    /// fires late, so heartbeats arrive in pairs.
     #[test]
     fn irregular_heartbeats_give_a_longer_timeout() {
         let mut phi = Phi::new(INTERVAL, TIMEOUT, Duration::ZERO);

@@ -38,7 +38,7 @@ pub(crate) struct Liveness {
     lacks_space: bool,
     /// The headroom under this node's memory limit, if it has one.
     memory_room: Option<u64>,
-    /// The headroom reported in the latest heartbeats.
+    /// The memory headroom that this core reported in its latest heartbeats.
     memory_room_sent: Option<u64>,
     looked_at: Duration,
 }
@@ -48,7 +48,8 @@ pub(crate) struct Liveness {
 struct Watch {
     detector: Box<dyn FailureDetector>,
     suspected: bool,
-    /// Number of consecutive heartbeats with a mismatched digest.
+    /// Number of consecutive heartbeats in which the peer's digest of quiescent replicas differed
+    /// from this core's.
     unlike: u32,
 }
 
@@ -67,7 +68,7 @@ impl Digests {
     }
 }
 
-/// The result of checking the connections.
+/// The peers that a liveness check found to be silent or out of sync with this core.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     /// Newly suspected peers, and the time of their last message.
@@ -76,8 +77,8 @@ pub(crate) struct Found {
     pub(crate) doubted: Vec<PeerCore>,
 }
 
-/// A shard's contribution to the digests: the peer cores with which its replica is quiescent, as
-/// leader or follower.
+/// A shard's contribution to the digests of quiescent replicas. For a leader, it lists the peer
+/// cores of its quiescent followers. For a quiescent follower, it lists the core of its leader.
 #[derive(Debug, Default)]
 pub(crate) struct Sleepers {
     term: Term,
@@ -86,7 +87,8 @@ pub(crate) struct Sleepers {
 }
 
 impl Sleepers {
-    /// Creates the contribution of a replica that is leader or follower in `term`.
+    /// Creates the record of a replica that is quiescent in `term` together with the peer cores
+    /// `with`. `leads` says whether the replica is the leader.
     pub(crate) fn new(term: Term, leads: bool, with: impl Iterator<Item = PeerCore>) -> Self {
         Self { term, leads, with: with.collect() }
     }
@@ -95,7 +97,7 @@ impl Sleepers {
         self.with.is_empty()
     }
 
-    /// Returns `true` if these arguments describe the same contribution.
+    /// Returns `true` if `self` is equivalent to a value created from these arguments.
     pub(crate) fn is(&self, term: Term, leads: bool, with: impl Iterator<Item = PeerCore>) -> bool {
         let same_kind = self.with.is_empty() || (self.term, self.leads) == (term, leads);
         same_kind && self.with.iter().copied().eq(with)
@@ -177,9 +179,9 @@ impl Liveness {
         changed
     }
 
-    /// Records the headroom under this node's memory limit. Returns `true` if heartbeats are due
-    /// immediately, because the headroom has shrunk by more than an eighth since the last ones or
-    /// is no longer zero.
+    /// Records the headroom under this node's memory limit. If the headroom has shrunk by more than
+    /// an eighth since it was last sent, or is no longer zero, makes the next heartbeats due
+    /// immediately and returns `true`.
     pub(crate) fn note_memory_room(&mut self, room: Option<u64>) -> bool {
         self.memory_room = room;
         let [sent, room] = [self.memory_room_sent, room].map(|room| room.unwrap_or(u64::MAX));

@@ -119,14 +119,15 @@ pub(crate) struct ConnectionManager {
 /// Per-member state shared by the tasks that dial the member.
 #[derive(Default)]
 struct Peer {
-    /// Notified when dialing may succeed: the member introduced itself, or its address or this
-    /// node's identity changed.
+    /// Notified when dialing may succeed: the member contacted this node, or the member's address
+    /// or this node's cluster identity changed.
     dial: Notifier,
-    /// Notified when a new introduction may be needed: a connection to the member ended, or its
-    /// address or this node's identity changed. The member's own introduction does not trigger it,
-    /// because two blank nodes would then answer each other forever.
+    /// Notified when this core may need to introduce itself (exchange HELLO) again: a connection to
+    /// the member ended, or the member's address or this node's cluster identity changed. An
+    /// introduction from the member does not trigger it, because two nodes without a cluster would
+    /// then answer each other forever.
     meet: Notifier,
-    /// Set when the member is removed, which ends the tasks.
+    /// Set when the member is removed, which ends the tasks that dial it.
     gone: Cell<bool>,
     /// Whether the member has reported the same cluster identity, or uses a protocol version
     /// without identities.
@@ -288,7 +289,8 @@ impl ConnectionManager {
         if refused.is_some() {
             return refused;
         }
-        // A blank node learns its cluster's members from other nodes.
+        // A node without a cluster does not know the members yet, so it accepts an unknown peer
+        // that has a cluster and can supply them.
         let may_teach = self.endpoint.cluster.identity.get().is_none()
             && (hello.identity.is_some() || hello.protocol < IDENTITY_SINCE);
         if !may_teach && !self.peers.borrow().contains_key(&hello.node) {
@@ -393,8 +395,8 @@ impl ConnectionManager {
         let same = identity::compare(ours, hello.identity) == Comparison::Same;
         let agrees = same || hello.protocol < IDENTITY_SINCE && ours.is_some();
         if let Some(peer) = self.peers.borrow().get(&hello.node) {
-            // A node in the `Committed` stage keeps introducing itself until it learns that all
-            // members have reached it.
+            // While this node is in the `Committed` upgrade stage, keep repeating the handshake to
+            // learn when all members have reached that stage too.
             peer.agrees.set(agrees && self.endpoint.cluster.stage() != UpgradeStage::Committed);
         }
         self.endpoint.cluster.hear_identity(hello);
@@ -429,7 +431,8 @@ impl ConnectionManager {
             let reason = format!("node {node} is not known yet");
             return Err(ConnectError::Refused(reason));
         };
-        // The offer came from a connected leader, so reuse that connection's protocol version.
+        // The snapshot was offered by a leader that is already connected, so reuse that
+        // connection's protocol version.
         let connection = self.connections.borrow().get(&PeerCore { node, core }).cloned();
         let version = connection.map_or(VERSION, |connection| connection.protocol);
         snapshot_dial::connect(env, &address, (&self.hello(), version), (node, core)).await
@@ -661,7 +664,7 @@ async fn refuse<E: Env>(
 ) {
     if manager.is_new_refusal(&text) {
         match reason {
-            // This is temporary, and the peer will retry.
+            // A `Busy` rejection is temporary, and the peer will retry.
             RefuseReason::Busy => tracing::info!(from, "refused a peer for now: {text}"),
             _ => tracing::warn!(from, "refused a peer: {text}"),
         }
@@ -694,7 +697,8 @@ async fn greet<E: Env>(
             return clients.serve(env, (reader, writer), received).await;
         }
         Err(DialError::Wire(error @ WireError::Version { .. })) => {
-            // The peer can read the version of this frame, and may support it.
+            // The peer's protocol version is unsupported. The rejection's header shows this node's
+            // version, which the peer may be able to use instead.
             let why = (RefuseReason::Version, error.to_string());
             return refuse(
                 &env,
@@ -766,7 +770,7 @@ async fn greet<E: Env>(
     if let Some(service) = service {
         let peer = PeerCore { node: hello.node, core: hello.core }.to_string();
         let serving = pin!(service.serve(env, (reader, writer), received, (peer, hello.protocol)));
-        // A core that no longer participates also stops serving snapshots.
+        // Stop serving snapshots when the core closes its peer connections.
         select(serving, pin!(manager.closing.cancelled())).await;
         return;
     }
@@ -785,7 +789,8 @@ async fn receive_member_table<E: Env>(
         return;
     }
     if let Ok(list) = read_member_table(env, reader, received).await {
-        // If the queue is full, the table is sent again on the regular connection.
+        // If the membership queue is full, drop the table. The peer sends it again on the
+        // long-lived connection.
         let _ = manager.endpoint.cluster.hear_members(from.node, from.protocol, list);
     }
 }

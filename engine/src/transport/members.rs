@@ -141,7 +141,8 @@ pub enum MemberTableError {
 }
 
 /// Former name of [`MemberTableError`].
-// A type alias could be deprecated, but its variants could not be imported.
+// This is a re-export because, although a type alias could be marked as deprecated, enum variants
+// cannot be imported through an alias.
 #[doc(hidden)]
 pub use MemberTableError as BookError;
 
@@ -160,7 +161,8 @@ pub struct MemberList {
 pub type Book = MemberTable;
 
 /// The records of all current and removed members. The table also holds this node's upgrade stage
-/// and fence, which control whether it talks to them. Merging changes only the records.
+/// and any reason why the node must not serve, which both control whether it talks to the members.
+/// Merging changes only the records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
@@ -227,8 +229,9 @@ impl MemberTable {
         changed
     }
 
-    /// Returns the sender's version 0 record updated with the admin address and incarnation that it
-    /// reports in `record`, if they differ.
+    /// Returns the stored record of node `from`, updated with the admin address and data directory
+    /// id that the node reports about itself in `record`. Applies only to version 0 records, and
+    /// only if those fields differ.
     fn own_word(&self, from: NodeId, record: &MemberRecord) -> Option<MemberRecord> {
         let known = self.get(from).filter(|known| record.id == from && known.version == 0)?;
         let MemberRecord { admin, incarnation, .. } = record.clone();

@@ -33,8 +33,8 @@ pub enum MembershipEvent {
         /// handshake.
         list: MemberList,
     },
-    /// All replicas of a core have participated in the cluster. From now on, a blank replica
-    /// indicates data loss.
+    /// All replicas of a core have finished bootstrapping. From now on, a replica without stored
+    /// state indicates data loss.
     Formed(CoreId),
     /// Adds a member or changes its addresses.
     Add {
@@ -93,7 +93,8 @@ impl MembershipQueue {
         }
         let posted = self.0.queue.push(event).is_ok();
         if self.0.closed.load(Ordering::SeqCst) {
-            // Either this thread sees the closed flag, or the closing thread sees the event.
+            // The queue is closed, and the closing thread may have drained it before the push.
+            // Drain it again so that the event is not left behind.
             self.drop_all();
         }
         self.0.waker.wake();
@@ -147,8 +148,9 @@ impl MembershipQueue {
 pub struct MembershipEvents(MembershipQueue);
 
 impl MembershipEvents {
-    /// Returns the next report. A new report wakes the waker of [`MembershipEvents::poll_next`].
-    /// Take all reports before handling an event, because they may have been queued before it.
+    /// Returns the next handshake report. A new report wakes the waker of
+    /// [`MembershipEvents::poll_next`]. Take all reports before handling an event, because the
+    /// reports may be older than the event.
     #[must_use]
     pub fn next_report(&self) -> Option<PeerReport> {
         self.0.0.reports.pop()

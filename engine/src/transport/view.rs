@@ -136,8 +136,8 @@ impl ClusterView {
         }
     }
 
-    /// Records this node's upgrade stage. Until the stage is complete, this node's own version
-    /// limits [`ClusterView::all_support`].
+    /// Records this node's upgrade stage. Until the stage is `Complete`, this node counts as
+    /// supporting only the previous protocol version in [`ClusterView::all_support`].
     pub(crate) fn note_stage(&mut self, stage: UpgradeStage) {
         for member in &mut self.members {
             if stage == UpgradeStage::Complete {

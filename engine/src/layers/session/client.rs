@@ -180,7 +180,7 @@ impl ClientSession {
 
     /// Returns the entry to propose after [`RequestError::Full`]. The entry acknowledges all
     /// replies so far, and the shard admits it if the request is the oldest one. Use it only if no
-    /// node in the cluster runs the first release.
+    /// node in the cluster runs peer protocol 5, which rejects this entry.
     #[must_use]
     pub fn in_turn(&self, request: RequestId) -> Option<Bytes> {
         let Ok(Entry::Request { payload, .. }) =

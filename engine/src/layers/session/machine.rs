@@ -32,12 +32,13 @@ pub struct Sessions<M> {
 /// Local state of a leader whose wall clock lags behind the latest tick. It is not replicated.
 #[derive(Debug, Default)]
 struct ClockLag {
-    /// The term and the leader's wall clock at its last tick, or when the lag was first noticed.
+    /// The leader's term, and its wall clock time when it last proposed a tick or first noticed
+    /// that its clock lags.
     since: Cell<Option<(Term, u64)>>,
 }
 
 impl ClockLag {
-    /// Returns the time for the next tick, if one is due.
+    /// Returns the timestamp to propose in a tick entry, if the wall clock lags and a tick is due.
     fn tick(&self, call: HookCall, table: &Table) -> Option<u64> {
         let latest_ms = table.clocks().0;
         let period_ms = table.tick_period()?.as_millis() as u64;
@@ -48,8 +49,8 @@ impl ClockLag {
         match self.since.get() {
             Some((term, since_ms)) if term == call.term && since_ms <= call.unix_ms => {
                 let passed_ms = call.unix_ms - since_ms;
-                // Hook calls are scheduled by a different clock, so a period may look slightly
-                // shorter on the wall clock.
+                // Hook calls are scheduled on the monotonic clock, so a full period may look
+                // slightly shorter on the wall clock.
                 if passed_ms < period_ms / 2 {
                     return None;
                 }
@@ -289,9 +290,9 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.memory_bytes().saturating_add(self.table.kept_bytes())
     }
 
-    /// Reports only the inner machine's growth: sessions have their own limits, and clients need a
-    /// session to delete data. A retry of an applied request counts as zero, so that it gets its
-    /// reply.
+    /// Reports only the inner machine's memory growth. Sessions have their own limits, and a client
+    /// must be able to open one at the memory limit in order to delete data. A retry of an applied
+    /// request counts as zero, so that it is admitted and gets the cached reply.
     fn memory_growth(&self, payload: &Bytes) -> u64 {
         if self.framing.bypasses(payload) {
             return self.machine.memory_growth(payload);

@@ -290,7 +290,7 @@ struct Clients {
 
 impl Clients {
     fn entry(&mut self, step: &Step) -> Option<Bytes> {
-        // Pick among the newest sessions, so that most picks still exist.
+        // Pick among the newest sessions, so that most of the chosen sessions still exist.
         let newest = |session: &usize, all: usize| all.checked_sub(1 + session % all.clamp(1, 6));
         let entry = match step {
             Step::Restore(_) => return None,

@@ -139,7 +139,7 @@ fn command_prefix(session: SessionId) -> Vec<u8> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CommandHeader {
     pub(super) session: SessionId,
-    /// Below `u64::MAX`, so that it has a successor.
+    /// The sequence number. It is below `u64::MAX`, so adding 1 cannot overflow.
     pub(super) sequence: u64,
     /// The encoded length.
     pub(super) bytes: usize,

@@ -26,9 +26,9 @@ use crate::limits::{SESSION_REPLY_BYTES_MAX, SESSION_WINDOW_MAX, SESSIONS_MAX};
 /// The decoder's state between two records.
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
-    /// The id of the latest session.
+    /// The id of the most recently decoded session.
     id: u64,
-    /// The latest session and the number of its replies still to read, until it is in the table.
+    /// The session being decoded, and the number of its replies that are still to be read.
     open: Option<(Session, u64)>,
 }
 
@@ -98,7 +98,7 @@ impl Section for Table {
     }
 }
 
-/// Returns the index that the last use of a session is stored relative to.
+/// Returns the log index from which the encoding counts a session's last use.
 fn base_index(id: SessionId) -> u64 {
     if id.is_owned() { 0 } else { id.0 }
 }

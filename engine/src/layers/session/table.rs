@@ -22,7 +22,8 @@ use crate::limits::{
 /// One session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Session {
-    /// `Some` if and only if the id is an owned one.
+    /// The session's owner, such as a user. `Some` if and only if the session id is in the range
+    /// reserved for owned sessions.
     pub(crate) owner: Option<Owner>,
     /// Index of the last entry that used the session.
     pub(crate) used: LogIndex,
@@ -32,11 +33,11 @@ pub(crate) struct Session {
     pub(crate) first: RequestId,
     /// Replies of the applied requests from `first` on. `None` if the reply was not cached.
     pub(crate) replies: BTreeMap<RequestId, Option<Bytes>>,
-    /// The accounted size of `replies`.
+    /// The size of `replies` in bytes, as counted towards the limits.
     pub(crate) kept_bytes: u64,
 }
 
-/// Returns the accounted size of a cached reply.
+/// Returns the bytes that a cached reply counts towards the limits, including overhead.
 pub(crate) fn cost(reply: Option<&Bytes>) -> u64 {
     SESSION_REPLY_COST_BYTES + reply.map_or(0, |reply| reply.len() as u64)
 }
@@ -47,7 +48,8 @@ impl Session {
         self.replies.last_key_value().map_or(RequestId(self.first.0 - 1), |(last, _)| *last)
     }
 
-    /// Raises `first`, drops the replies below it and returns their accounted size.
+    /// Raises the lowest unacknowledged id to `first`, drops the replies below it and returns the
+    /// bytes that they counted towards the limits.
     fn acknowledge(&mut self, first: RequestId) -> u64 {
         self.first = self.first.max(first);
         let before = self.kept_bytes;
@@ -103,7 +105,7 @@ impl Table {
         self.sessions.len()
     }
 
-    /// Returns the accounted size of all cached replies.
+    /// Returns the size of all cached replies in bytes, including overhead.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.kept_bytes
     }
@@ -222,8 +224,9 @@ impl Table {
 
     /// Decides whether to apply the ordered request in the entry at `index`.
     ///
-    /// Applied requests have no gaps, so among those without a cached reply only the last needs a
-    /// slot. The window can therefore be larger than the configured one.
+    /// Ordered requests are applied without gaps, so the session need not record each one whose
+    /// reply is not cached, only the latest. The request window is therefore `SESSION_WINDOW_MAX`
+    /// rather than the configured size.
     pub(crate) fn admit_ordered(
         &mut self,
         index: LogIndex,
@@ -289,7 +292,7 @@ impl Table {
     /// Advances the session clock from a reading of the leader's wall clock.
     pub(crate) fn tick(&mut self, now_ms: u64) {
         let passed = now_ms.saturating_sub(self.wall_ms);
-        // The first tick only sets the baseline.
+        // The first tick only records the wall clock, and does not advance the session clock.
         if self.wall_ms > 0 {
             let step = passed.min(self.limits.step_ms_max());
             self.clock_ms = self.clock_ms.saturating_add(step);

@@ -41,7 +41,8 @@ impl Section for Table {
     fn decode_header(rest: &mut &[u8]) -> Result<(Self, u64), DecodeError> {
         let limits = check_limits(TimerLimits::take(rest), TimerLimits::flaw)?;
         let [timers] = take_numbers(rest)?;
-        // The count may exceed the currently configured limit.
+        // Check only the hard maximum, because the configured limit may have been lowered after the
+        // timers were set.
         if timers > TIMERS_MAX {
             return Err("too many timers".into());
         }

@@ -21,7 +21,7 @@ pub(crate) struct Timer {
 }
 
 impl Timer {
-    /// Returns the timer's accounted size.
+    /// Returns the bytes that the timer counts towards the limits, including overhead.
     pub(crate) fn cost(&self) -> u64 {
         TIMER_COST_BYTES + self.payload.len() as u64
     }
@@ -56,7 +56,7 @@ impl Table {
         Self { limits, ..Self::default() }
     }
 
-    /// Returns the accounted size of all timers.
+    /// Returns the size of all timers in bytes, including overhead.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -33,9 +33,10 @@ pub(crate) async fn introduce<E: Env>(
 ) {
     let (mut pause, mut reported) = (Pause::at(&manager, member), String::new());
     let (dials, first) = (manager.own.node < member, manager.own.core == CoreId(0));
-    // On the side that does not dial, core 0 must announce itself to a member that may have lost
-    // its disk. On the dialing side, the other cores must request the core count, because the cores
-    // that they dial may no longer exist.
+    // When all connections to the member are lost, two kinds of core repeat the handshake. If the
+    // member is the dialing side, core 0 does, because the member may have lost its disk and
+    // forgotten this node. If this node dials, the other cores do, because the member's core count
+    // may have changed.
     let is_cut_off = || {
         first != dials && !manager.has_link(member) && !shared_cores(&manager, member).is_empty()
     };
@@ -79,8 +80,8 @@ fn shared_cores(manager: &ConnectionManager, member: NodeId) -> BTreeSet<CoreId>
     hosted.map(|shard| CoreId::hosting(ShardId(shard), own.shards, cores)).collect()
 }
 
-/// Introduces this core, and reads the peer's member table if its cluster identity differs from
-/// this node's.
+/// Exchanges HELLO with core 0 of `member`, and reads the member's table if its cluster identity
+/// differs from this node's.
 async fn meet<E: Env>(
     env: &E,
     manager: &ConnectionManager,
@@ -93,7 +94,7 @@ async fn meet<E: Env>(
         && ours.map(|own| own.uuid) != theirs.identity.map(|id| id.uuid)
     {
         let list = read_member_table(env, &mut reader, received).await?;
-        // If the queue is full, the table is requested again later.
+        // If the membership queue is full, the member table is requested again later.
         let _ = manager.endpoint.cluster.hear_members(theirs.node, theirs.protocol, list);
     }
     Ok(())
@@ -122,8 +123,8 @@ async fn dial<E: Env>(
                     }
                 }
                 Err(error) => {
-                    // The member may have lost its disk, and needs a new introduction to learn the
-                    // cluster.
+                    // A busy member may have lost its disk. Repeat the introductory handshake, from
+                    // which it learns its cluster.
                     if matches!(error, DialError::Busy(_)) && peer.agrees.replace(false) {
                         peer.meet.notify();
                     }

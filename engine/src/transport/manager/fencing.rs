@@ -39,13 +39,14 @@ impl ConnectionManager {
         let DialError::Refused { reason, .. } = error else { return };
         let Some(peer) = self.peers.borrow().get(&member).cloned() else { return };
         match (reason, peer.acceptance.get()) {
-            // The member may have lost its disk and founded a new cluster. An introduction sends it
-            // the member table that proves this.
+            // The member may have lost its disk and founded a new cluster. Repeat the introductory
+            // handshake, which sends it the member table that proves its mistake.
             (RefuseReason::Cluster, _) if peer.agrees.replace(false) => peer.meet.notify(),
             (RefuseReason::DuplicateNode, Acceptance::Unknown) => {
                 peer.acceptance.set(Acceptance::DuplicateSince(now));
             }
-            // Peers consider a dead process live for at most half this time.
+            // Peers consider a dead process live for at most half of `silence_max`, so the other
+            // process with this node id must really be running.
             (RefuseReason::DuplicateNode, Acceptance::DuplicateSince(since))
                 if now.saturating_sub(since) >= self.silence_max =>
             {
@@ -56,8 +57,8 @@ impl ConnectionManager {
     }
 }
 
-/// Reads the member table after a refused introduction from another cluster, and reports its record
-/// of this node.
+/// Reads the member table that a rejected node of another cluster sends after its handshake.
+/// Reports that table's record of this node to the membership service.
 pub(super) async fn read_claim<E: Env>(
     env: &E,
     manager: &ConnectionManager,

@@ -1,4 +1,5 @@
-//! Enforces the version floor in handshakes. `members/upgrade.rs` describes the stages.
+//! Rejects handshakes from peers whose protocol version is too old for this node's upgrade stage.
+//! `members/upgrade.rs` describes the stages.
 
 use crate::CoreId;
 use crate::transport::manager::{ConnectionManager, Purpose};
@@ -26,7 +27,7 @@ impl ConnectionManager {
         self.identity_changed();
     }
 
-    /// Returns the rejection for a peer below the version floor.
+    /// Returns a rejection if the peer's protocol version is older than this node accepts.
     pub(super) fn outdated(&self, hello: &Hello) -> Option<(RefuseReason, String)> {
         (hello.protocol < self.version_min()).then(|| {
             let text = format!(
@@ -38,7 +39,8 @@ impl ConnectionManager {
         })
     }
 
-    /// Adds advice to a peer's rejection if the version floor rules out trying an older version.
+    /// Adds advice to upgrade the peer if it rejected this node's protocol version and this node
+    /// can no longer fall back to an older one.
     pub(super) fn explain_refusal(&self, reason: RefuseReason, text: String) -> String {
         if reason != RefuseReason::Version || self.version_min() < FLOOR_VERSION {
             return text;
@@ -59,8 +61,8 @@ impl ConnectionManager {
     ) -> Option<String> {
         let cluster = &self.endpoint.cluster;
         let own = cluster.stage();
-        // Core 0 repeats the handshake with every member after each change, so the other cores have
-        // nothing to add.
+        // Only handshakes between the two nodes' cores 0 are reported. Core 0 repeats its handshake
+        // with every member after each stage change, so the other cores add nothing.
         let is_first = self.own.core == CoreId(0) && hello.core == CoreId(0);
         if own != UpgradeStage::Complete && is_first && purpose != Purpose::Snapshots {
             let uuid = hello.identity.map(|identity| identity.uuid);

@@ -46,7 +46,7 @@ use crate::transport::members::{Fence, MemberList, MemberRecord, MemberTable, Me
 /// The membership state that a node persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Knowledge {
-    /// The node's cluster, or `None` if it has not found one yet.
+    /// The identity of the node's cluster, or `None` if the node has no cluster yet.
     pub identity: Option<ClusterIdentity>,
     /// The initial voters of every shard, as configured at the first start.
     pub voters: Vec<NodeId>,
@@ -56,16 +56,16 @@ pub struct Knowledge {
     pub book: MemberTable,
 }
 
-/// Whether a blank node may found its own cluster when no other node is configured.
+/// Whether a node without data may create its own cluster when no other node is configured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Alone {
     /// Wait, because unreachable nodes may have the cluster's data.
     #[default]
     Waits,
-    /// Found a cluster, because no other nodes can exist.
+    /// Create a cluster, because no other nodes can exist.
     Founds,
-    /// Found a cluster, because the operator states that no other node has data. This also covers
-    /// other configured nodes that are not initial voters.
+    /// Create a cluster, because the operator states that no other node has data. The node then
+    /// does not wait for other configured nodes either, unless they are initial voters.
     Ordered,
 }
 
@@ -100,10 +100,11 @@ pub struct MembershipService {
     /// members to accept the new one.
     moved: bool,
     accepted_by: BTreeSet<NodeId>,
-    /// For each member whose configured addresses take precedence, the version of the record that
-    /// they replaced.
+    /// For each member whose configured addresses override its stored record, the version of the
+    /// overridden record.
     replaced: BTreeMap<NodeId, u64>,
-    /// Whether the stored member table was lost, so that this node cannot tell whether it is alone.
+    /// Whether the stored member table was lost, so that this node cannot tell whether its cluster
+    /// has other members.
     table_lost: bool,
 }
 
@@ -134,7 +135,7 @@ pub enum Waiting {
     ForJoin,
     /// Another node is responsible for founding the cluster.
     ForFounder(NodeId),
-    /// These nodes have not yet reported that they are blank.
+    /// These nodes have not yet reported that they have no cluster either.
     ForOthers(Vec<NodeId>),
     /// No other node is configured, so the node cannot tell whether a cluster exists.
     ForOrder,
@@ -248,8 +249,9 @@ impl MembershipService {
                 match (compare(Some(own), list.identity), list.identity) {
                     (Comparison::Same, theirs) => {
                         self.agreeing.insert(from);
-                        // An initial voter must determine this itself, because the others may be
-                        // ahead of it.
+                        // An initial voter must not copy the `Formed` phase from a peer, because
+                        // its own replicas may still be bootstrapping after the peer's have
+                        // finished.
                         let voters = &self.knowledge.voters;
                         if theirs.is_some_and(|theirs| theirs.phase == Phase::Formed)
                             && !voters.contains(&self.start.own.id)
@@ -294,16 +296,16 @@ impl MembershipService {
         self.knowledge.book.fence = self.knowledge.book.fence.or(fence);
     }
 
-    /// Returns `true` if this node has a new address that not all members have accepted yet, which
-    /// means that it may be a copy.
+    /// Returns `true` if this node has a new address that not all members have accepted yet. The
+    /// node may then be running on a copy of a live node's data directory.
     #[must_use]
     pub fn is_move_unconfirmed(&self) -> bool {
         let mut members = self.knowledge.book.members().map(|record| record.id);
         self.moved && members.any(|id| id != self.start.own.id && !self.accepted_by.contains(&id))
     }
 
-    /// Continues a move that was still [unconfirmed](Self::is_move_unconfirmed) when the last
-    /// process ended.
+    /// Restores the state of an address change that was still
+    /// [unconfirmed](Self::is_move_unconfirmed) when the previous process ended.
     pub fn resume_move(&mut self) {
         self.moved = true;
     }
@@ -367,8 +369,8 @@ impl MembershipService {
                 if known.is_none_or(|record| record.removed) {
                     return; // the sender sent no table, or does not list this node as a member
                 }
-                // The only initial voter is always the founder. If others already have an identity,
-                // it has lost its data.
+                // A node that is the only initial voter always founds the cluster itself. If it
+                // learns the cluster's identity from another node, it must have lost its data.
                 let lost = self.knowledge.voters == [own];
                 ClusterIdentity { phase: if lost { Phase::Formed } else { theirs.phase }, ..theirs }
             }
@@ -379,8 +381,9 @@ impl MembershipService {
             // Wait for the sender's member table. Without it, this node would consider itself the
             // only member.
             None if list.records.is_empty() && !self.is_member(from) => return,
-            // Only the voters of each shard can determine whether the cluster is new, and a sole
-            // voter has no peers to ask.
+            // The sender is too old to have a cluster identity, so generate a provisional one. The
+            // `Founding` phase lets each replica ask the other voters whether the cluster is new,
+            // which is possible only if this node is one of several initial voters.
             None => {
                 let asks = votes_first && self.knowledge.voters.len() > 1;
                 let phase = if asks { Phase::Founding } else { Phase::Formed };
@@ -424,8 +427,8 @@ impl MembershipService {
         (now < self.start.found_after).then_some(Waiting::ForCallers)
     }
 
-    /// Records that all replicas of this node have participated in the cluster. From now on, a
-    /// blank replica indicates data loss.
+    /// Records that all replicas of this node have finished bootstrapping. From now on, a replica
+    /// without stored state indicates data loss.
     pub fn note_formed(&mut self) {
         if let Some(own) = &mut self.knowledge.identity {
             own.phase = Phase::Formed;
@@ -476,7 +479,8 @@ impl MembershipService {
         self.knowledge.book.put(removed).ok().cloned()
     }
 
-    /// Returns `true` if this node's record in the member table is missing or differs from its own.
+    /// Returns `true` if this node's record in the member table is missing or differs from the
+    /// node's startup configuration.
     #[must_use]
     pub fn is_misknown(&self) -> bool {
         let known = self.knowledge.book.get(self.start.own.id);

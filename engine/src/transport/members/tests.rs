@@ -40,8 +40,8 @@ proptest! {
         let expected = table_of(&records);
         let backwards: Vec<_> = records.iter().rev().cloned().collect();
         prop_assert_eq!(&table_of(&backwards), &expected);
-        // Two nodes each receive part of the records and then exchange tables, in one direction
-        // repeatedly.
+        // Two nodes each receive part of the records and then exchange tables. Receiving the same
+        // table again changes nothing.
         let (first, second) = records.split_at(split.index(records.len() + 1));
         let (mut one, mut other) = (table_of(first), table_of(second));
         let told: Vec<_> = one.records().cloned().collect();

@@ -23,7 +23,8 @@ use crate::identity::ClusterUuid;
 use crate::limits::MEMBER_RECORDS_MAX;
 use crate::transport::members::MemberTable;
 
-/// The version of the peer protocol that [`UpgradeStage`] refers to.
+/// The peer protocol version that a node requires of its peers once its [`UpgradeStage`] is
+/// `Committed`.
 pub const FLOOR_VERSION: u8 = 7;
 
 /// A node's progress in dropping compatibility with releases older than [`FLOOR_VERSION`]. It never
@@ -36,7 +37,7 @@ pub enum UpgradeStage {
     Reversible,
     /// The node rejects older peers, and older programs refuse to open its data directory.
     Committed,
-    /// All members are committed, so new kinds of entries and snapshots may be written.
+    /// All members have reached `Committed`, so new kinds of entries and snapshots may be written.
     Complete,
 }
 
@@ -82,7 +83,8 @@ impl Greetings {
         if is_new && greetings.iter().flatten().all(|it| it.protocol >= FLOOR_VERSION) {
             return UpgradeStage::Complete;
         }
-        // `None` for a member that is not known to run this version in this cluster.
+        // Each member's upgrade stage, or `None` if the member is not known to run at least
+        // `FLOOR_VERSION` in this cluster.
         let stages = greetings.iter().map(|greeting| {
             let current = |it: &&Greeting| it.protocol >= FLOOR_VERSION;
             greeting.filter(current).filter(|it| it.cluster == Some(cluster)).map(|it| it.stage)

@@ -23,7 +23,8 @@ const APPEND_FIXED_BYTES: usize = 40;
 /// Length of one table row in an append's body.
 const ENTRY_LINE_BYTES: usize = 16;
 
-/// The first version in which votes identify their candidacy.
+/// The first protocol version in which vote requests and replies carry a random id of the election
+/// attempt.
 pub(crate) const CANDIDACY_SINCE: u8 = 6;
 
 const ACCEPTED: u8 = 0;

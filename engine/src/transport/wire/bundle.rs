@@ -20,7 +20,7 @@ use crate::transport::wire::body::{self, Problem, begun_term, get_u8, get_u32, g
 use crate::transport::wire::header::Kind;
 use crate::{LogIndex, ShardId, Term};
 
-/// The first version with bundles.
+/// The first protocol version with bundles: frames that carry the messages of many shards.
 pub(crate) const BUNDLES_SINCE: u8 = 7;
 
 const MESSAGE_HEAD_BYTES: usize = 5;
@@ -76,7 +76,8 @@ pub(super) fn append_bytes(runs: &[EntryRun]) -> usize {
     APPEND_HEAD_BYTES + runs.iter().map(|run| LINE_BYTES + run.buffer().len()).sum::<usize>()
 }
 
-/// Writes a message except for the buffers of its runs, which follow it.
+/// Writes a message except for the payload buffers of its entries, which the caller adds
+/// afterwards.
 pub(super) fn encode_head(
     shard: ShardId,
     message: &Message,

@@ -55,7 +55,8 @@ mod kind {
 pub enum Request {
     /// With id 0, requests a [`Description`]. Clients repeat it as their heartbeat.
     ///
-    /// With any other id, requests the layers of the core's shards. See [`Response::layers`].
+    /// With any other id, asks which state machine layers (such as sessions) the core's shards
+    /// have. See [`Response::layers`].
     Describe,
     /// Proposes a payload to a shard.
     Propose(ShardId, Bytes),
@@ -199,9 +200,9 @@ impl Response {
     /// Returns the reason if the state machine rejected the request, in which case retrying does
     /// not help.
     ///
-    /// Older clients close the connection on an unknown cause. A rejection is therefore sent with a
-    /// cause that they handle safely, and is marked by setting `leader` to the responding node.
-    /// These causes do not otherwise use that field.
+    /// Older clients close the connection on an unknown cause. A rejection is therefore sent as
+    /// `Overloaded` or `OutcomeUnknown`, which they handle safely, and is marked by setting
+    /// `leader` to the responding node. These two causes do not otherwise use `leader`.
     #[must_use]
     pub fn rejection(&self) -> Option<&str> {
         match self {

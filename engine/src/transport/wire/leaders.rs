@@ -6,7 +6,7 @@ use crate::limits::{REPORTED_LEADERS_MAX, TERM_MAX};
 use crate::transport::wire::body::{self, Problem};
 use crate::{NodeId, ShardId, Term};
 
-/// First version of the protocol that has these frames.
+/// The first protocol version with leader queries and reports.
 pub(crate) const LEADERS_SINCE: u8 = 7;
 
 /// Size of the body of a query.

@@ -27,7 +27,7 @@ pub struct OutBuf {
     /// The upgrade stage to report in handshakes.
     stage: UpgradeStage,
     pieces: Vec<Bytes>,
-    /// The bytes that follow the last piece.
+    /// The newest bytes, which are sent after all of `pieces`.
     tail: BytesMut,
     /// The position in `tail` of a bundle that can accept more messages. Its header is not written
     /// yet.
@@ -264,7 +264,8 @@ impl OutBuf {
         Ok(())
     }
 
-    /// Completes the open bundle, if there is one, with the buffers of `runs` at its end.
+    /// Completes the bundle frame that is being built, if there is one, and appends the payload
+    /// buffers of `runs` to it.
     fn close_bundle(&mut self, runs: &[EntryRun]) {
         let Some(start) = self.open_bundle.take() else { return };
         let body = &self.tail[start + HEADER_BYTES..];
@@ -272,8 +273,8 @@ impl OutBuf {
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(body);
         runs.iter().for_each(|run| checksum.update(run.buffer()));
-        // Write the header first, because adding a payload by reference freezes the piece that
-        // contains it.
+        // Write the header first, because adding a large payload by reference makes all earlier
+        // bytes immutable.
         self.put_header(start, Kind::Bundle, ShardId(0), body.len() + buffers, checksum.finalize());
         runs.iter().for_each(|run| self.put_payload(run.buffer()));
         self.bytes += buffers;
@@ -300,8 +301,8 @@ impl OutBuf {
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(&self.tail[start + HEADER_BYTES..]);
         payloads().for_each(|payload| checksum.update(payload));
-        // Write the header first, because adding a payload by reference freezes the piece that
-        // contains it.
+        // Write the header first, because adding a large payload by reference makes all earlier
+        // bytes immutable.
         self.put_header(start, Kind::Append, shard, length, checksum.finalize());
         payloads().for_each(|payload| self.put_payload(payload));
         self.bytes += HEADER_BYTES + length;

@@ -58,8 +58,8 @@ fn nodes_that_name_each_other_found_one_cluster_when_all_are_there() {
     assert!(three.knowledge().book.get(NodeId(1)).unwrap().incarnation.is_some());
 }
 
-/// A report of being blank is ignored if it predates the wait, when unconfigured nodes could not
-/// have made contact yet.
+/// A peer's report that it has no cluster is ignored if it predates the end of the startup delay,
+/// because nodes missing from the configuration may not have made contact by then.
 #[test]
 fn answers_from_before_the_wait_do_not_count() {
     let [mut one, mut two] = [1, 2].map(|id| blank(id, &[1, 2], &[1, 2], Alone::Waits));
@@ -105,7 +105,8 @@ fn a_node_alone_founds_a_cluster_only_where_there_can_be_no_other() {
         founds.look(SOON, || 7);
         assert!(identity(&founds).settled);
     }
-    // The order also covers non-voters. Initial voters must still be present.
+    // With `Alone::Ordered`, the node does not wait for non-voters, but still waits for initial
+    // voters.
     assert_eq!(blank(1, &[1, 2], &[1], Alone::Ordered).waits_for(SOON), None);
     let others = Some(Waiting::ForOthers(ids(&[2])));
     assert_eq!(blank(1, &[1, 2], &[1, 2], Alone::Ordered).waits_for(SOON), others);
@@ -209,8 +210,8 @@ fn a_removed_node_does_not_bring_itself_back() {
     assert!(table.get(NodeId(1)).unwrap().removed);
 }
 
-/// A wiped node has an empty member table, while the others have a newer record with its old data
-/// directory.
+/// A wiped node starts with an empty member table, while the other nodes have a higher-versioned
+/// record of it that names its old data directory.
 #[test]
 fn a_node_that_others_know_otherwise_says_so_with_a_newer_record() {
     let own = MemberRecord { incarnation: Some(2), ..record(1) };

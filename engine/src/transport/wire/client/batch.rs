@@ -42,8 +42,8 @@ pub enum AnyResponse {
     Committed(CommittedBatch),
     /// A prefix of the batch is applied. The cause and the message describe the remaining commands.
     Interrupted(CommittedBatch, Cause, String),
-    /// The whole batch is committed, but a layer dropped the command at this position, for this
-    /// reason.
+    /// The whole batch is committed, but a state machine layer dropped one command as malformed.
+    /// Contains the command's position and the reason.
     Dropped(u32, String),
 }
 
