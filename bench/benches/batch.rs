@@ -14,13 +14,14 @@ use coracle_wal::mem::{MemDisk, run_to_end};
 use coracle_wal::{Lsn, Options, Record, RecordView, Wal};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 
-/// Segments are small because prefilling them on an in-memory disk counts as work.
+/// Segments are small because the benchmark also measures the time to prefill them.
 const SEGMENT_BYTES: u64 = 8 << 20;
 const BATCH: u64 = 512;
-/// Size of the record head, which the engine writes before each payload.
+/// Size of the header that the engine writes before each payload in a log record.
 const HEAD_BYTES: usize = 17;
 
-/// A log whose driver is polled manually. The in-memory disk never blocks it.
+/// A write-ahead log whose I/O future (the driver) is polled by hand. On the in-memory disk, the
+/// driver never waits for I/O.
 struct Log {
     wal: Wal<MemDisk>,
     driver: Pin<Box<dyn Future<Output = ()>>>,
@@ -39,7 +40,7 @@ impl Log {
         log
     }
 
-    /// Runs the driver until it is idle.
+    /// Polls the log's I/O driver until it has no more work.
     fn run(&mut self) {
         let ended = self.driver.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(ended.is_pending(), "the log is open");

@@ -1,4 +1,4 @@
-//! Batches and the producer.
+//! Python bindings for proposing commands in batches, directly or through a streaming producer.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,15 +32,15 @@ impl Commands {
 }
 
 impl Commands {
-    /// Returns true if the commands are meant for sessions, or if sessions would take one for an
-    /// entry of their own.
+    /// Returns true if the commands are for a shard with client sessions, or if any command starts
+    /// with a byte that such a shard would mistake for a session entry.
     pub(crate) fn involve_sessions(&self) -> bool {
         let mut first_bytes = self.payloads.iter().filter_map(|payload| payload.first());
         self.sessions || first_bytes.any(|byte| SESSION_BYTES.contains(byte))
     }
 
-    /// Passes the commands to `submit` as a batch. The call returns the replies, without the status
-    /// byte of sessions.
+    /// Passes the commands to `submit` as a batch. The returned call yields the replies, without
+    /// the status byte that the session layer prepends.
     pub(crate) fn propose<E: std::error::Error + 'static, F>(
         &self,
         raise: fn(E) -> PyErr,
@@ -58,7 +58,8 @@ impl Commands {
         })
     }
 
-    /// Packs the commands, as plain entries if the shard has sessions.
+    /// Packs the commands into a batch. If the shard uses client sessions, wraps each command as an
+    /// `Entry::Plain`, which belongs to no session.
     fn pack(&self) -> Batch {
         let plain = |command: &PyBackedBytes| Entry::Plain(command.to_vec().into()).encode();
         let commands = self.payloads.iter();

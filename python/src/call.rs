@@ -66,8 +66,8 @@ impl Call {
         }
     }
 
-    /// Returns the result, or `None` if it is pending. In that case `notifier` yields `token` when
-    /// the call should be polled again.
+    /// Returns the result, or `None` if it is pending. A pending call queues `token` on `notifier`
+    /// when it should be polled again.
     fn poll(&self, notifier: &Notifier, token: u64) -> PyResult<Option<Value>> {
         self.poll_with(&Arc::new(Notify(notifier.0.clone(), token)).into())
     }

@@ -30,7 +30,8 @@ pyo3::import_exception!(coracle.errors, OutOfMemory);
 pyo3::import_exception!(coracle.errors, Rejected);
 pyo3::import_exception!(coracle.errors, Unavailable);
 
-/// Values of the first byte that identify a session entry.
+/// A payload that starts with one of these bytes is interpreted by the client session layer, if the
+/// shard has one.
 const SESSION_BYTES: std::ops::RangeInclusive<u8> = 0xe0..=0xef;
 
 fn raise(error: ClientError) -> PyErr {
@@ -77,7 +78,8 @@ fn connect(mut builder: ClientBuilder, timeout: Option<f64>) -> PyResult<Call> {
     Ok(Call::new(async { Ok(Value::Client(Client(pending.await.map_err(raise)?))) }))
 }
 
-/// Proposes a plain payload that looks like a session entry. Fails if the shard uses sessions.
+/// Proposes a payload whose first byte is in the range reserved for client sessions. Fails if the
+/// shard uses sessions, because it would misread the payload.
 async fn propose_unless_sessions(
     client: coracle::Client,
     shard: ShardId,
@@ -178,8 +180,8 @@ impl Client {
     }
 }
 
-/// An embedded node. Its cores need the interpreter, so methods must detach from the interpreter
-/// before waiting for them.
+/// An embedded node. Its worker threads call into Python, so methods must detach from the
+/// interpreter (release the GIL) before waiting for those threads.
 #[pyclass(frozen)]
 struct Node {
     node: Mutex<Option<coracle::Node>>,
@@ -226,7 +228,7 @@ impl Node {
             builder = builder.admin(admin);
         }
         let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| "warn".into());
-        // Fails if an earlier node has already set up logging.
+        // Ignore the error, which means that an earlier node has already set up logging.
         let _ = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_ansi(false)
@@ -287,7 +289,7 @@ impl Node {
 }
 
 impl Node {
-    /// Returns the handle, or an error in the child of a fork.
+    /// Returns the node's handle, or an error if called in a forked child process.
     fn own_handle(&self) -> PyResult<NodeHandle> {
         if self.process != std::process::id() {
             let text = "this node belongs to the parent process: start nodes only after forking";

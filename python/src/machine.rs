@@ -55,8 +55,8 @@ impl PythonMachine {
     }
 }
 
-/// Turns an exception into a panic, which halts the replica in `apply` and fails one request in
-/// `query`.
+/// Turns a Python exception into a panic. A panic in `apply` halts the replica, and a panic in
+/// `query` fails only that request.
 fn fail(method: &str, error: PyErr, prints_traceback: bool) -> ! {
     // The closure owns the exception, so that it is released while the interpreter is attached.
     let message = Python::attach(move |py| {

@@ -101,7 +101,8 @@ impl Membership {
                         ReconfigureRefusal::Change(_) | ReconfigureRefusal::TooMany { .. } => {
                             CoracleError::new_err(text)
                         }
-                        // The other reasons can pass, for example when a learner catches up.
+                        // The other refusals are temporary. For example, a learner may still catch
+                        // up.
                         _ => Unavailable::new_err(text),
                     },
                     _ => raise_by_outcome(text, error.outcome_is_unknown(), error.is_retryable()),

@@ -47,8 +47,8 @@ impl Reply<'_> {
     /// Converts an error reply into an I/O error.
     ///
     /// # Errors
-    /// [`io::ErrorKind::PermissionDenied`], unless the command may succeed later or on another
-    /// node.
+    /// Fails if this is an error reply. The kind is `Other` if the command may succeed later or on
+    /// another node, and [`io::ErrorKind::PermissionDenied`] otherwise.
     pub fn into_result(self) -> io::Result<Self> {
         let Self::Error(text) = self else { return Ok(self) };
         let passes = ["MOVED", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN", "IOERR"]

@@ -43,8 +43,8 @@ pub struct SlotRange {
     pub owner: SocketAddr,
 }
 
-/// Parses a `CLUSTER SLOTS` reply from the server at `asked`. That address is used for hosts that
-/// the server leaves empty, which means "the address you used".
+/// Parses a `CLUSTER SLOTS` reply from the server at `asked`. An empty host in the reply refers to
+/// that server, and is replaced by the IP address of `asked`.
 ///
 /// # Errors
 /// [`SlotsError`]. No reply can cause a panic.
@@ -130,8 +130,9 @@ fn resolve(host: &str, port: u16, asked: SocketAddr) -> Result<SocketAddr, Slots
         .ok_or_else(|| SlotsError::Unresolvable(format!("{host}:{port}")))
 }
 
-/// Parses the text of a `MOVED` error (`MOVED <slot> <host>:<port>`). Host names are left to the
-/// next `CLUSTER SLOTS`, because resolving one would block every other client on the thread.
+/// Parses the text of a `MOVED` error (`MOVED <slot> <host>:<port>`). Returns `None` for a host
+/// name, because resolving it would block every other client on the thread. The caller then learns
+/// the address from the next `CLUSTER SLOTS`.
 #[must_use]
 pub fn parse_moved(text: &str, asked: SocketAddr) -> Option<(u16, SocketAddr)> {
     let mut words = text.strip_prefix("MOVED ")?.split(' ');

@@ -53,7 +53,8 @@ impl Bank {
 }
 
 impl StateMachine for Bank {
-    /// Payload: id, from, to, amount. Reply: the balances.
+    /// Applies a transfer, encoded as its id, source account, target account and amount. Replies
+    /// with all balances.
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         let mut payload = entry.payload.clone();
         let (id, from, to) = (payload.get_u64(), payload.get_u8(), payload.get_u8());
@@ -72,13 +73,13 @@ impl StateMachine for Bank {
         self.balances.iter().for_each(|balance| reply.put_u64(*balance));
     }
 
-    /// Reply: the balances and the ids of all transfers.
+    /// Replies with all balances and the ids of all applied transfers.
     fn query(&self, _: &Bytes, reply: &mut BytesMut) {
         self.balances.iter().chain(&self.done).for_each(|number| reply.put_u64(*number));
     }
 
-    /// Builds the snapshot in one step, because the state is small. The reply to an audit contains
-    /// the whole state.
+    /// Builds the snapshot in one step, because the state is small. It reuses `query`, whose reply
+    /// contains the whole state.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         let mut image = BytesMut::new();
         self.query(&Bytes::new(), &mut image);

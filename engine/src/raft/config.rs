@@ -31,18 +31,18 @@ pub struct Config {
     pub inflight_messages_max: usize,
     /// Maximum unacknowledged bytes of entries to one follower.
     pub inflight_bytes_max: usize,
-    /// Initial bytes of entries per append message, and the lower bound when message loss shrinks
-    /// the size.
+    /// Initial size limit of an append message, in bytes of entries. The limit adapts to message
+    /// loss, but never drops below this value.
     pub append_bytes_min: usize,
     /// Maximum bytes of entries in one append message. A single entry is always allowed.
     pub append_bytes_max: usize,
     /// Bytes of entries a leader accepts beyond its commit index before it refuses proposals.
     pub uncommitted_bytes_max: usize,
-    /// Largest payload of one proposal. The replica's owner must enforce this.
+    /// Largest payload of one proposal. The Raft core does not check this limit; its caller must.
     pub payload_bytes_max: usize,
     /// Maximum read batches awaiting confirmation.
     pub read_batches_max: usize,
-    /// Maximum bytes of evicted entries fetched at once for a follower.
+    /// Maximum bytes of evicted entries that one disk read fetches for a follower.
     pub fetch_bytes_max: usize,
     /// A random number that identifies this start, set if no data was found on disk.
     ///
@@ -54,17 +54,17 @@ pub struct Config {
     /// Whether the cluster is known to be new. [`Event::Founding`](super::Event::Founding) can set
     /// this later.
     ///
-    /// A blank replica becomes a member directly only if the cluster is new and all other voters
-    /// are blank too. In an existing cluster, a blank replica has lost its data or is joining, and
-    /// waits for a leader.
+    /// A replica with an empty disk may vote right away only if the cluster is new and all other
+    /// voters are empty too. In an existing cluster, such a replica has lost its data or is
+    /// joining, and waits for a leader.
     pub founding: bool,
-    /// A random number as for `blank`, set if the data on disk is damaged, so that acknowledged
-    /// entries may be missing.
+    /// A random number that identifies this start, set if the data on disk is damaged and
+    /// acknowledged entries may be missing.
     ///
     /// The supplied log must be empty, starting at 0 or at a snapshot. The replica does not
     /// participate and stores nothing until a leader contacts it. It then discards the old log and
-    /// rejoins as a replica that has lost its data. Data that may be the last copy is therefore
-    /// never discarded.
+    /// rejoins as a replica that has lost its data. Waiting for a leader ensures that the replica
+    /// never discards what may be the last copy of the data.
     pub damaged: Option<u64>,
     /// Enables lease reads, which a leader answers without a heartbeat round while its clock shows
     /// that no other leader can exist. Must be the same on all voters. With `None`, safety does not
@@ -74,8 +74,8 @@ pub struct Config {
     /// replica with a negative priority campaigns later. A leader transfers leadership to a replica
     /// of higher priority.
     pub priority: i8,
-    /// Whether an idle shard quiesces. If set, the replica's owner must report nodes that fall
-    /// silent. See `quiescence.rs`.
+    /// Whether an idle shard quiesces, that is, stops its ticks and heartbeats. If set, the caller
+    /// must detect unresponsive nodes and report them to the replica. See `quiescence.rs`.
     pub quiesce: bool,
     /// Seed for election timeouts and read index request ids (`reads.rs`). It may be the same on
     /// all nodes, because the node id is mixed in, but must differ on each start.
@@ -197,11 +197,11 @@ pub enum StartError {
     LogBroken {
         /// The last good entry.
         after: LogIndex,
-        /// Its term.
+        /// The term of the last good entry.
         after_term: Term,
-        /// The entry found next.
+        /// The index of the entry that was found after the last good entry.
         found: LogIndex,
-        /// Its term.
+        /// The term of the entry at `found`.
         found_term: Term,
     },
     /// The term boundaries of the stored log are inconsistent.
@@ -214,7 +214,7 @@ pub enum StartError {
         index: LogIndex,
         /// The term.
         term: Term,
-        /// Base of the log.
+        /// The index before the first entry of the log.
         base: LogIndex,
         /// End of the log.
         last: LogIndex,

@@ -86,7 +86,7 @@ impl Entry {
     }
 }
 
-/// The configurations of one log, from its base on.
+/// The membership configurations in one log, from the last compacted index (the base) on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Configurations {
     /// The configuration before the first of `changes`, and the index from which it is known to
@@ -141,8 +141,8 @@ impl Configurations {
         self.changes.back().map_or(&self.base.1, |(_, configuration)| configuration)
     }
 
-    /// Returns the index of the current configuration's entry, or the base index if the entry is
-    /// older.
+    /// Returns the index of the entry that holds the current configuration, or the log's base index
+    /// if that entry has been compacted.
     pub(super) fn current_index(&self) -> LogIndex {
         self.changes.back().map_or(self.base.0, |(index, _)| *index)
     }
@@ -153,7 +153,7 @@ impl Configurations {
         place.checked_sub(1).map_or(&self.base.1, |place| &self.changes[place].1)
     }
 
-    /// Returns the number of changes above the base.
+    /// Returns the number of configuration changes that have not been compacted.
     pub(super) fn count(&self) -> usize {
         self.changes.len()
     }
@@ -180,7 +180,8 @@ impl Configurations {
         }
     }
 
-    /// Moves the base up to `index`.
+    /// Compacts the history up to `index`. The configuration at `index` becomes the oldest one
+    /// kept.
     pub(super) fn compact_to(&mut self, index: LogIndex) {
         while self.changes.front().is_some_and(|(at, _)| *at <= index) {
             self.base = self.changes.pop_front().expect("the loop condition saw one");

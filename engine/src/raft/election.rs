@@ -42,7 +42,7 @@ impl Raft {
         ready: &mut Ready,
     ) -> bool {
         let leader = match message {
-            // A pre-vote is for a term that may never begin.
+            // A pre-vote names a term that may never begin, so do not enter that term.
             Message::PreVote(_) => {
                 return !self.has_leader_contact();
             }
@@ -176,9 +176,9 @@ impl Raft {
     /// `transfer` is set if the current leader requested the election. Requests are then also sent
     /// immediately, so that voters persist their votes while this replica persists its own. A
     /// candidate that crashes in between forgets the term, and may campaign in it again with a
-    /// different log. Replies to its early requests name the first candidacy, so they do not count
-    /// in the second. Voters that cannot name a candidacy answer only the requests sent after this
-    /// replica's vote is durable.
+    /// different log. Each attempt therefore has a random candidacy id that replies echo, so votes
+    /// for the first attempt do not count in the second. Voters on an older protocol version cannot
+    /// echo the id, and answer only the requests sent after this replica's vote is durable.
     ///
     /// No request is sent early unless the log and the current term are durable. Otherwise a voter
     /// that had voted for the log could reject the shorter log left by a crash, and its vote would
@@ -224,9 +224,10 @@ impl Raft {
         }
     }
 
-    /// Returns true if a vote is for the current candidacy, and not for an earlier one in the same
-    /// term that was lost in a crash or with the disk. A voter that cannot name the candidacy is
-    /// asked only after this replica's vote is durable.
+    /// Returns true if a vote is for the current election attempt, and not for an earlier attempt
+    /// in the same term that this replica forgot in a crash or a disk loss. A reply without a
+    /// candidacy id counts too: it comes from a voter on an older protocol version, which is asked
+    /// only after this replica's own vote is durable.
     fn answers_candidacy(&self, m: &VoteReply) -> bool {
         let own = m.candidacy.is_none() || m.candidacy == self.candidacy;
         sometimes!(vote_for_earlier_candidacy, !own);
@@ -271,7 +272,7 @@ impl Raft {
     }
 
     /// Counts the votes. Winning requires this replica's own vote even if the others form a
-    /// majority, because only that vote shows that the term is durable here.
+    /// majority, because that vote arrives only once the new term is durable on this replica.
     fn tally(&self) -> VoteResult {
         let result = self.quorum_config().vote(|node| match node {
             own if own == self.config.id => self.own_vote,
@@ -311,8 +312,8 @@ impl Raft {
         wants_vote && self.is_quiet()
     }
 
-    /// Returns true if this replica must be quiet because a leader may hold a lease. A sole voter
-    /// whose configuration is committed is exempt. See `lease.rs`.
+    /// Returns true if this replica must neither vote nor campaign, because a leader may hold a
+    /// lease. A sole voter whose configuration is committed is exempt. See `lease.rs`.
     fn is_quiet(&self) -> bool {
         let alone = self.is_only_voter() && self.is_configuration_committed();
         !alone && self.lease.owes_quiet(&self.config, self.now)
@@ -334,9 +335,10 @@ impl Raft {
     /// against `other`.
     ///
     /// If two replicas granted each other's pre-votes, both would vote for themselves and split the
-    /// election. Some of the shards that a dead node led would then be leaderless for another
-    /// timeout. With equal logs the larger id wins, but only briefly, because `other` may be the
-    /// only one that can reach a majority.
+    /// election. After a node failure, some of that node's shards would then be leaderless for
+    /// another timeout. With equal logs, the replica with the larger id therefore refuses the
+    /// other's pre-vote. It does so for only one heartbeat interval, because `other` may be the
+    /// only replica that can reach a majority.
     fn wins_tie_break(&self, other: NodeId, m: &PreVote) -> bool {
         let asked = self.election_due.saturating_sub(self.election_timeout);
         self.role == Role::PreCandidate
@@ -381,14 +383,14 @@ impl Raft {
         self.mark_at(self.log.committed())
     }
 
-    /// Returns the commit mark of an earlier committed entry.
+    /// Returns the index and term of the committed entry at `index`.
     pub(super) fn mark_at(&self, index: LogIndex) -> CommitMark {
         CommitMark { index, term: self.log.term_at(index).unwrap_or_default() }
     }
 
-    /// Advances the commit index to a peer's commit mark, if the local log has the same entry. A
-    /// leader computes its own commit index, and a replica that has lost data cannot trust its log,
-    /// so both ignore the mark.
+    /// Advances the commit index to an entry that a peer reports as committed, if the local log has
+    /// the same entry. A leader computes its own commit index, and a replica that has lost data
+    /// cannot trust its log, so both ignore the report.
     pub(super) fn learn_committed(&mut self, mark: CommitMark, ready: &mut Ready) {
         let has_it = self.log.term_at(mark.index) == Some(mark.term);
         let learns = has_it && self.role != Role::Leader && !self.recovery.has_lost_data();
@@ -401,17 +403,17 @@ impl Raft {
 
 /// Leader priorities.
 impl Raft {
-    /// Returns the priority that this replica reports.
+    /// Returns the leader priority that this replica reports to its peers.
     #[must_use]
     pub fn priority(&self) -> i8 {
         self.priority.reported()
     }
 
-    /// Sets the priority, clamped to the range from -[`PRIORITY_MAX`] to [`PRIORITY_MAX`]. This is
-    /// not persisted.
+    /// Sets the leader priority, clamped to the range from -[`PRIORITY_MAX`] to [`PRIORITY_MAX`].
+    /// This is not persisted.
     ///
-    /// On a declining replica, the priority takes effect when it stops declining. Otherwise a
-    /// quiescent replica wakes, so that its peers learn of the change.
+    /// If the replica currently declines leadership, the priority takes effect when it stops
+    /// declining. Otherwise a quiescent replica wakes, so that its peers learn of the change.
     ///
     /// [`PRIORITY_MAX`]: crate::limits::PRIORITY_MAX
     pub fn set_priority(&mut self, priority: i8, ready: &mut Ready) {
@@ -458,8 +460,8 @@ impl Raft {
         assert!(begun.is_ok(), "{successor} was able to take over: {begun:?}");
     }
 
-    /// Returns true if `peer` has a higher priority than this leader, and remains a voter after a
-    /// joint configuration.
+    /// Returns true if `peer` has a higher priority than this leader, and is a voter that no
+    /// ongoing membership change removes or demotes.
     pub(super) fn is_preferred(&self, peer: &Peer) -> bool {
         peer.progress.priority > self.priority()
             && self.configuration().incoming().contains(peer.id)
@@ -481,7 +483,8 @@ impl Raft {
         self.holds_proposals_for().is_some()
     }
 
-    /// Returns the transfer target if this leader is holding proposals for it.
+    /// Returns the target of the leadership transfer, if this leader has stopped accepting
+    /// proposals for the transfer.
     pub(super) fn holds_proposals_for(&self) -> Option<NodeId> {
         let transfer = self.transfer.as_ref()?;
         transfer.holds_proposals().then_some(transfer.to)
@@ -501,8 +504,8 @@ impl Raft {
         ready.transfers.push((id, outcome));
     }
 
-    /// Starts a transfer, which the current step then advances. Returns `false` if this replica is
-    /// the target.
+    /// Starts a leadership transfer. `drive_transfer` advances it at the end of the current step.
+    /// Returns `false`, and starts nothing, if this replica is the target.
     fn begin_transfer(
         &mut self,
         id: Option<u64>,
@@ -555,7 +558,8 @@ impl Raft {
         }
     }
 
-    /// Asks `to` to campaign immediately. Quiet voters answer such a candidate, so the lease ends.
+    /// Asks `to` to campaign immediately. Voters answer such a candidate despite their lease
+    /// promises, so this leader stops using its lease.
     pub(super) fn send_timeout_now(&mut self, to: NodeId, ready: &mut Ready) {
         self.lease.forfeit();
         ready.send(to, Message::TimeoutNow(TimeoutNow { term: self.term }));
@@ -574,8 +578,9 @@ impl Raft {
 
 /// The choice of a successor.
 impl Raft {
-    /// Returns the peers that could replace this leader immediately: counting voters of the same
-    /// priority that have all committed entries, and have responded recently or are quiescent.
+    /// Returns the peers that could replace this leader immediately: voters of the same priority
+    /// that are not recovering from data loss, have all committed entries, and have responded
+    /// recently or are quiescent.
     ///
     /// Returns none during a reconfiguration or a transfer, or if a voter of higher priority should
     /// lead.

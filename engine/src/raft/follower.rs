@@ -130,11 +130,12 @@ impl Raft {
         }
     }
 
-    /// Rejects an append whose preceding entry does not match. The hint is the highest index at
-    /// which the logs can agree: within the local log, and with a term no later than the leader's
-    /// `prev_term`.
+    /// Rejects an append whose preceding entry does not match. The reply includes a hint, the
+    /// highest index at which the two logs can agree: the last local entry at or below `prev_index`
+    /// whose term is at most `prev_term`.
     fn reject(&self, from: NodeId, m: &Append, ready: &mut Ready) {
-        // A correct leader has all committed entries, so the logs agree at least at the base.
+        // A correct leader has all committed entries, so the logs agree at least up to the last
+        // compacted index.
         let base = (self.log.base_index(), self.log.base_term());
         let (hint_index, hint_term) =
             self.log.last_at_most(m.prev_index, m.prev_term).unwrap_or(base);
@@ -154,7 +155,8 @@ impl Raft {
             return;
         }
         let (index, last) = (m.commit, self.log.last_index());
-        // The leader may rely on acknowledgements from before this replica lost its data.
+        // After a data loss, ignore the heartbeat's commit index: it may rest on acknowledgements
+        // of entries that this replica no longer has.
         let lost = self.recovery.has_lost_data();
         sometimes!(commit_of_lost_log, lost && index > last);
         if index > last && !lost {
@@ -176,7 +178,8 @@ impl Raft {
 
 /// Installing snapshots.
 impl Raft {
-    /// Asks the owner to pull an offered snapshot, or acknowledges it if the log already covers it.
+    /// Asks the caller to download the snapshot that the leader offers, or acknowledges the offer
+    /// if the log already covers the snapshot.
     pub(super) fn on_snapshot_offer(&mut self, from: NodeId, m: SnapshotOffer, ready: &mut Ready) {
         if !self.follow(from, ready) {
             return;
@@ -207,7 +210,8 @@ impl Raft {
         index > self.log.committed()
     }
 
-    /// Handles another replica's snapshot that is locally durable and restored.
+    /// Handles a snapshot received from another replica, once it is durable here and the state
+    /// machine has been restored from it.
     pub(super) fn on_installed(
         &mut self,
         index: LogIndex,
@@ -263,7 +267,7 @@ impl Raft {
 
 /// Reads on a follower.
 impl Raft {
-    /// Handles the owner's request for a read index, on a leader or a follower.
+    /// Handles a local request for a read index, on a leader or a follower.
     pub(super) fn on_ask_read_index(&mut self, id: u64, now: Duration, ready: &mut Ready) {
         if self.role == Role::Leader {
             return self.on_lease_read(id, now, ready);
@@ -289,7 +293,8 @@ impl Raft {
         ready.read_states.push((owner_id, m.committed.index));
     }
 
-    /// Fails the pending request if the leader or the term has changed. Called after each step.
+    /// Fails the pending read index request if the leader or the term has changed. Called after
+    /// each step.
     pub(super) fn fail_stale_read_request(&mut self, ready: &mut Ready) {
         if let Some(owner_id) = self.read_requests.cancel_if_stale(self.term, self.leader) {
             sometimes!(question_lost);
@@ -324,7 +329,7 @@ impl Raft {
                 self.leader_contact = Duration::ZERO;
                 self.send_wakeup(ready);
             }
-            // The leader is already awake.
+            // The message came from the leader, so there is no need to wake the leader.
             Event::Message { from, .. } if Some(*from) == self.leader => {
                 self.restart_election_timer();
             }
@@ -332,7 +337,7 @@ impl Raft {
         }
     }
 
-    /// Wakes a follower that has no reason to suspect its leader.
+    /// Wakes a quiescent follower that has no reason to believe that its leader has failed.
     pub(super) fn wake_trusting_leader(&mut self, ready: &mut Ready) {
         self.restart_election_timer();
         let claimed = self.config.heartbeat_interval * WAKING_INTERVALS;
@@ -354,9 +359,10 @@ impl Raft {
     }
 }
 
-/// Blank and damaged replicas.
+/// Replicas that start with an empty disk or with damaged data.
 impl Raft {
-    /// Returns this replica's voting status, or `None` while it is undetermined.
+    /// Returns this replica's voting status, or `None` while a replica with an empty or damaged
+    /// disk has yet to determine it.
     #[must_use]
     pub fn voting_status(&self) -> Option<VotingStatus> {
         self.recovery.is_determined().then_some(self.recovery.status())
@@ -376,8 +382,8 @@ impl Raft {
         self.recovery.is_damaged()
     }
 
-    /// Returns true if this replica is damaged and ignores leaders until a durable snapshot
-    /// ([`Event::Snapshot`]) covers the base of its new log.
+    /// Returns true if this replica's log is damaged and its applied state is not yet in a durable
+    /// snapshot ([`Event::Snapshot`]). Until then, the replica ignores leaders.
     #[must_use]
     pub fn awaits_snapshot(&self) -> bool {
         self.is_damaged() && !self.base_is_in_snapshot()
@@ -415,8 +421,9 @@ impl Raft {
         ready.soft_state = Some(self.soft_state());
     }
 
-    /// Handles a tick on a replica that may not vote: forgets a silent leader, and sends bootstrap
-    /// probes when due.
+    /// Handles a tick on a replica that may not vote. Forgets the leader after an election timeout
+    /// without contact. If the disk was empty at startup, periodically asks the peers whether the
+    /// cluster is new.
     pub(super) fn tick_without_vote(&mut self, ready: &mut Ready) {
         if self.leader.is_some() && self.now >= self.election_due {
             self.leader = None;
@@ -444,8 +451,8 @@ impl Raft {
                     sometimes!(damaged_without_snapshot);
                     return false;
                 }
-                // A sender from an earlier term may no longer lead. It is sent the current term,
-                // and is not treated as a leader.
+                // A sender from an earlier term may no longer lead, so its message does not start
+                // recovery. It only gets a reply with the current term.
                 if !self.recovery.is_determined() && message.term() >= self.term {
                     sometimes!(blank_found_leader, !self.is_damaged());
                     sometimes!(damaged_found_leader, self.is_damaged());
@@ -504,16 +511,16 @@ impl Raft {
         self.bootstrap_if_all_empty(ready);
     }
 
-    /// Makes a blank replica a member of a new cluster once all other voters have reported empty
-    /// logs.
+    /// Makes a replica that started without data a voting member of a new cluster, once all other
+    /// voters have reported empty logs.
     fn bootstrap_if_all_empty(&mut self, ready: &mut Ready) {
         let Some(newest) = self.recovery.bootstrap(&self.config, self.peers.len()) else { return };
         if newest > self.term {
             sometimes!(blank_gives_up_vote);
             (self.term, self.vote) = (newest, Some(self.config.id));
         }
-        // Persist the membership, because peers might no longer be empty if this replica probed
-        // again after a restart.
+        // Persist the voting status. Otherwise this replica would probe again after a restart, when
+        // its peers' logs may no longer be empty.
         self.store_hard_state(ready);
         self.restart_election_timer();
         if self.is_only_voter() {
@@ -527,8 +534,8 @@ impl Raft {
         self.store_hard_state(ready);
     }
 
-    /// Makes this replica a member again once its readmission is committed. Called at the end of
-    /// each step.
+    /// Lets a replica that lost its data vote again, once the entry that readmits it is committed.
+    /// Called at the end of each step.
     pub(super) fn rejoin_if_readmitted(&mut self, ready: &mut Ready) {
         if self.recovery.finish(self.log.committed()) {
             sometimes!(readmitted);
@@ -543,8 +550,8 @@ impl Raft {
     }
 }
 
-/// Returns true if the runs continue the log position in `m` without gaps, their terms neither
-/// decrease nor exceed the term of `m`, and their configurations are valid.
+/// Returns true if the entries in `runs` follow `m.prev_index` without gaps, their terms neither
+/// decrease nor exceed `m.term`, and all configuration entries are valid.
 fn is_well_formed(m: &Append, runs: &[EntryRun]) -> bool {
     let (mut index, mut term) = (m.prev_index, m.prev_term);
     for run in runs {
@@ -567,8 +574,8 @@ mod tests {
     use super::*;
     use crate::raft::{Config, Entry, Envelope, RaftLog};
 
-    /// Returns an append of `count` entries after `prev`, in runs of at most `run_max`. The leader
-    /// of `term` has entries of term 1 up to `fork`, and its own after that.
+    /// Returns an append of `count` entries after index `prev`, packed in runs of at most `run_max`
+    /// entries. Entries up to index `fork` have term 1, and later entries have `term`.
     fn append(term: u64, fork: u64, (prev, count, run_max): (u64, u64, usize)) -> Envelope {
         let term_at = |index: u64| Term(if index <= fork { index.min(1) } else { term });
         let indexes: Vec<u64> = (prev + 1..=prev + count).collect();
@@ -588,7 +595,8 @@ mod tests {
     }
 
     proptest! {
-        /// The appends overlap, repeat, leave gaps and conflict, at any position inside a run.
+        /// The generated appends overlap, repeat, leave gaps and conflict, at any position inside a
+        /// run of entries.
         #[test]
         fn a_follower_treats_runs_like_their_entries(
             fork in 0..8_u64,

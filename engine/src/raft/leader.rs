@@ -50,7 +50,7 @@ use crate::raft::replica::{Peer, Raft};
 use crate::raft::run::{EntryRun, Runs, fitting};
 use crate::{LogIndex, NodeId, Term};
 
-/// The leader's view of its term.
+/// Accessors for the leader's term and its followers.
 impl Raft {
     /// Returns the index of the first entry of this leader's term, or `None` on a non-leader.
     #[must_use]
@@ -71,7 +71,7 @@ impl Raft {
         peers.map(|peer| peer.progress.status(peer.id, self.membership_of(peer.id)))
     }
 
-    /// Returns the peers that this replica leads: all on a leader, and otherwise none.
+    /// Returns all peers if this replica is the leader, and an empty slice otherwise.
     pub(super) fn led_peers(&self) -> &[Peer] {
         if self.role == Role::Leader { &self.peers } else { &[] }
     }
@@ -100,8 +100,9 @@ impl Raft {
         }
     }
 
-    /// Decides how many of the first requests the log can take, given the cost of each. A request
-    /// is taken whole or not at all, and one without entries costs 0.
+    /// Decides how many requests, counted from the first, fit within the limit on uncommitted
+    /// bytes. `costs` has the size of each request. A request is accepted whole or not at all, and
+    /// one without entries costs 0.
     pub(crate) fn admit(&self, costs: impl Iterator<Item = usize>) -> Proposed {
         let (term, first) = (self.term, self.log.last_index().next());
         let outcome = |accepted, refusal| Proposed { term, first, accepted, refusal };
@@ -162,8 +163,8 @@ impl Raft {
         }
     }
 
-    /// Sends a follower the entries that it lacks, as far as its window allows. Evicted entries are
-    /// fetched from disk, and compacted entries cause a snapshot offer.
+    /// Sends a follower the entries that it lacks, as far as flow control allows. Evicted entries
+    /// are fetched from disk. If the entries have been compacted, offers a snapshot instead.
     fn replicate_to(&mut self, slot: usize, ready: &mut Ready) {
         loop {
             let progress = &self.peers[slot].progress;
@@ -192,8 +193,9 @@ impl Raft {
         }
     }
 
-    /// Sends a follower `runs`, which cost `bytes` and start at its `next`. An empty append only
-    /// checks the preceding entry, which must not be below the log's base.
+    /// Sends a follower the entries in `runs`, which start at the follower's next index and have a
+    /// total size of `bytes`. An empty append only checks the preceding entry, which must not be
+    /// below the log's base.
     fn send_append(&mut self, slot: usize, runs: Runs, bytes: usize, ready: &mut Ready) {
         let peer = &mut self.peers[slot];
         let prev_index = peer.progress.next.prev();
@@ -245,11 +247,14 @@ impl Raft {
                     sometimes!(returning_lost_acknowledged, !newly_recovering);
                     let last = self.log.last_index();
                     progress.restart_for_recovery(incarnation, last);
-                    // This reply gives a better starting point.
+                    // The rejected index is a better starting point for probing than the one that
+                    // `restart_for_recovery` chose.
                     progress.next = prev_index.min(last).next();
                 }
-                // Skip entries on both sides: no local entry above the result has a term that the
-                // follower can have. Terms below the base are no longer known.
+                // Find the highest index at which the logs can still agree. Later local entries are
+                // beyond the follower's hint or have a term above `hint_term`, so they cannot
+                // match. The terms of compacted entries are unknown, so below the base only the
+                // hint is used.
                 let base = self.log.base_index();
                 let agree = self.log.last_at_most(hint_index, hint_term);
                 let agree = agree.map_or(hint_index.min(base.prev()), |(index, _)| index);
@@ -300,7 +305,8 @@ impl Raft {
 
 /// Heartbeats.
 impl Raft {
-    /// Does the work of a heartbeat interval when it is due, or steps down without a quorum.
+    /// Once per heartbeat interval, sends heartbeats and does the leader's other periodic work.
+    /// Steps down instead if a majority has stopped responding.
     pub(super) fn tick_leader(&mut self, ready: &mut Ready) {
         if self.now < self.heartbeat_due {
             return;
@@ -320,7 +326,8 @@ impl Raft {
     /// Returns true if a majority has responded within the last election timeout (check-quorum).
     fn has_quorum_contact(&self) -> bool {
         let since = self.now.saturating_sub(self.config.election_timeout);
-        // For a quiescent follower, node heartbeats count as contact.
+        // A quiescent follower sends no replies. It counts as in contact, because node-level
+        // heartbeats would reveal its failure.
         let heard = |peer: &Peer| peer.progress.quiescent || peer.progress.member_contact >= since;
         let own = self.config.id;
         let in_contact =
@@ -328,8 +335,8 @@ impl Raft {
         self.quorum_config().has_quorum(in_contact)
     }
 
-    /// Sends the periodic heartbeats, and marks followers that have not replied since the last
-    /// ones.
+    /// Sends the periodic heartbeats, and marks a follower as stalled if it has answered no append
+    /// since the previous heartbeat.
     fn send_periodic_heartbeats(&mut self, ready: &mut Ready) {
         for peer in &mut self.peers {
             peer.progress.stalled = !peer.progress.answered;
@@ -345,8 +352,8 @@ impl Raft {
         self.drop_removed_peers();
     }
 
-    /// Assigns a new round number to the next heartbeats. A read round in progress keeps its
-    /// number.
+    /// With leases enabled, gives the next heartbeats a new round number, so that their replies can
+    /// extend the lease. Reads that already await confirmation keep their earlier round number.
     fn number_heartbeats(&mut self) {
         if self.config.lease.is_some() {
             self.reads.skip_round();
@@ -394,8 +401,8 @@ impl Raft {
     /// a whole heartbeat interval. In the probe state, the probe is resent. In the replicate state,
     /// an empty append checks the last index sent, and a rejection shows where to resume.
     ///
-    /// A newly readmitted member may have acknowledged all entries before it became a member. Those
-    /// acknowledgements do not count, so it is asked again.
+    /// A follower that has just recovered from data loss may have acknowledged all entries while it
+    /// did not count towards quorums. Such a follower is asked to acknowledge them again.
     fn resend_lost_appends(&mut self, slot: usize, ready: &mut Ready) {
         let last = self.log.last_index();
         let progress = &mut self.peers[slot].progress;
@@ -425,7 +432,7 @@ impl Raft {
 
 /// Reads on a leader.
 impl Raft {
-    /// Returns the number of the owner's read batches that await confirmation.
+    /// Returns the number of local read batches that wait for a majority to confirm this leader.
     #[must_use]
     pub fn reads_pending(&self) -> usize {
         self.reads.of_owner()
@@ -438,8 +445,8 @@ impl Raft {
         self.reads.pending() - self.reads.of_owner()
     }
 
-    /// Returns the newest read round of this leader's term that a majority has confirmed, or 0 if
-    /// there is none.
+    /// Returns the number of the newest heartbeat round that confirmed reads in this leader's term,
+    /// or 0 if there is none.
     #[must_use]
     pub fn confirmed_round(&self) -> u64 {
         self.reads.confirmed_round()
@@ -612,8 +619,8 @@ impl Raft {
         }
     }
 
-    /// Offers the newest snapshot because the owner prefers that to reading the entries that the
-    /// follower lacks.
+    /// Offers a follower the newest snapshot, because the caller found that cheaper than reading
+    /// the follower's missing entries from disk.
     pub(super) fn on_snapshot_preferred(&mut self, to: NodeId, first: LogIndex, ready: &mut Ready) {
         let Some(slot) = self.follower(to) else { return };
         let waits = self.peers[slot].progress.fetching == Fetching::Since(first);
@@ -627,8 +634,8 @@ impl Raft {
 
 /// Offering snapshots.
 impl Raft {
-    /// Returns the snapshots that are offered to followers. The owner should keep each one, and the
-    /// log after it.
+    /// Returns each follower that is being offered a snapshot, with the snapshot's index. The
+    /// caller should keep these snapshots, and the log entries after them.
     pub fn offered(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
         self.led_peers().iter().filter_map(|peer| match peer.progress.state {
             State::Snapshot { offer: Some((index, _)) } => Some((peer.id, index)),
@@ -636,9 +643,10 @@ impl Raft {
         })
     }
 
-    /// Returns the followers that fetch a snapshot or the entries after it, each with the first
-    /// entry that it needs. The owner should keep the log from there on, and should not prefer
-    /// another snapshot for them. Followers whose entries are gone already are left out.
+    /// Returns the followers that are receiving a snapshot or the entries after it, each with the
+    /// first entry that it needs. The caller should keep the log from that entry on, and should not
+    /// switch these followers to a newer snapshot. Followers whose entries are already compacted
+    /// are omitted.
     pub fn catching_up(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
         let installed = self.led_peers().iter().filter(|peer| peer.progress.follows_snapshot);
         let all = self.offered().chain(installed.map(|peer| (peer.id, peer.progress.matched)));
@@ -646,8 +654,8 @@ impl Raft {
         kept.map(|(node, index)| (node, index.next()))
     }
 
-    /// Withdraws the offer to `node` because the owner no longer has that snapshot. The newest
-    /// snapshot is offered next.
+    /// Withdraws the snapshot offer to `node` because the caller no longer has that snapshot. The
+    /// newest snapshot is offered next.
     pub fn withdraw_offer(&mut self, node: NodeId) {
         if let Some(slot) = self.peer(node)
             && let State::Snapshot { offer } = &mut self.peers[slot].progress.state
@@ -656,13 +664,14 @@ impl Raft {
         }
     }
 
-    /// Sets whether new offers are held back while the owner takes a much newer snapshot. The next
-    /// [`Event::Snapshot`](super::Event::Snapshot) ends the hold.
+    /// Sets whether new snapshot offers to followers are delayed, because the caller is taking a
+    /// much newer snapshot. The next [`Event::Snapshot`](super::Event::Snapshot) ends the delay.
     pub fn hold_offers(&mut self, hold: bool) {
         self.offers_held = hold;
     }
 
-    /// Returns true if a responsive follower is waiting for an offer that is being held back.
+    /// Returns true if a responsive follower needs a snapshot, but `hold_offers` is delaying the
+    /// offer.
     #[must_use]
     pub fn is_offer_awaited(&self) -> bool {
         let waits = |peer: &Peer| peer.progress.state == State::Snapshot { offer: None };
@@ -687,8 +696,9 @@ impl Raft {
         }
     }
 
-    /// Repeats or renews the offer with each periodic heartbeat. A long-silent follower stops
-    /// pinning the snapshot and the log.
+    /// Repeats or renews the snapshot offer to a follower. Called with each periodic heartbeat. If
+    /// the follower has been silent for several election timeouts, drops the offer, so that the
+    /// snapshot and the log after it can be deleted.
     fn repeat_offer(&mut self, slot: usize, ready: &mut Ready) {
         let progress = &mut self.peers[slot].progress;
         let silence_max = self.config.election_timeout * OFFER_SILENCE_TIMEOUTS;
@@ -740,8 +750,8 @@ impl Raft {
             && configuration.is_voter(self.config.id)
             && self.peers.iter().all(|peer| {
                 let progress = &peer.progress;
-                // A follower stays in the probe state if there is nothing to send, so allow that
-                // state.
+                // An up-to-date follower can remain in the probe state if there is nothing to send,
+                // so exclude only the snapshot state.
                 let snapshot = matches!(progress.state, State::Snapshot { .. });
                 let has_all = progress.counted == last && !snapshot;
                 peer.leaving.is_none()
@@ -751,8 +761,8 @@ impl Raft {
             })
     }
 
-    /// Returns true if a member whose last contact was at `contact` has been silent too long to
-    /// wait for.
+    /// Returns true if a member whose last contact was at `contact` has been silent for so long
+    /// that the shard may quiesce without it.
     fn is_absent(&self, contact: Duration) -> bool {
         self.now >= contact + self.config.election_timeout * QUIESCE_ABSENT_TIMEOUTS
     }
@@ -794,7 +804,8 @@ impl Raft {
         }
     }
 
-    /// Quiesces this leader once every member is quiescent or absent, and a majority is quiescent.
+    /// Quiesces this leader once a majority is quiescent, and every other member is quiescent or
+    /// has long been silent.
     fn quiesce_after_followers(&mut self) {
         let own = self.config.id;
         let is_quiescent = |node| {
@@ -810,14 +821,16 @@ impl Raft {
         }
     }
 
-    /// Restarts the idle count, and sends heartbeats if any replica was quiescent.
+    /// Resets the count of idle heartbeat intervals, and sends heartbeats if any replica was
+    /// quiescent.
     pub(super) fn wake_leader(&mut self, ready: &mut Ready) {
         let was_quiescent = self.quiescence.wake();
         let now = self.now;
         let mut followers_were_quiescent = false;
         for peer in self.peers.iter_mut().filter(|peer| peer.progress.quiescent) {
             let progress = &mut peer.progress;
-            // The follower's node has not been suspected, so it counts as contacted now.
+            // A quiescent follower sends nothing, and its node was not reported as failed, so treat
+            // the follower as having just responded.
             (progress.contact, progress.member_contact) = (now, now);
             (progress.answered, progress.stalled) = (true, false);
             followers_were_quiescent = true;

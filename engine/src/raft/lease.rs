@@ -110,12 +110,14 @@ impl LeaseConfig {
 /// A replica's lease state, as voter and as leader.
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
-    /// Whether a heartbeat arrived since the last tick. The quiet period starts at the next tick.
+    /// Whether a heartbeat arrived since the last tick. If so, the next tick starts the quiet
+    /// period, in which this replica neither votes nor campaigns.
     promised: bool,
     quiet_until: Duration,
     /// A leader's heartbeat rounds, oldest first, with a lower bound on the send time of each.
     sent: VecDeque<(u64, Duration)>,
-    /// Whether a replica was asked to campaign in this term.
+    /// Whether this leader has asked another replica to campaign, which disables its lease for the
+    /// rest of the term.
     forfeited: bool,
 }
 
@@ -136,8 +138,8 @@ impl Lease {
         self.forfeited = false;
     }
 
-    /// Disables the lease for this term, because a transfer can depose the leader although voters
-    /// are quiet.
+    /// Disables the lease for this term, because a leadership transfer can elect a new leader
+    /// despite the voters' promises not to vote.
     pub(super) fn forfeit(&mut self) {
         self.forfeited = true;
     }
@@ -159,7 +161,7 @@ impl Lease {
         self.sent.push_back((round, now));
     }
 
-    /// Returns true if a voter's promise is long enough to count towards a lease.
+    /// Returns true if a voter's promise not to vote lasts long enough to count towards a lease.
     pub(super) fn accepts_promise(config: &Config, promised_ms: u32) -> bool {
         let own = quiet_ms(config);
         own > 0 && promised_ms >= own
@@ -171,26 +173,30 @@ impl Lease {
         Some(*sent_at + config.lease?.duration(config.election_timeout))
     }
 
-    /// Promises to be quiet, and returns the duration for the heartbeat reply.
+    /// Promises not to vote or campaign for an election timeout. Returns that duration in
+    /// milliseconds, for the heartbeat reply.
     pub(super) fn promise(&mut self, config: &Config) -> u32 {
         self.promised = config.lease.is_some();
         quiet_ms(config)
     }
 
-    /// Starts the quiet period if a heartbeat arrived since the last tick.
+    /// Starts the quiet period, in which this replica neither votes nor campaigns, if a heartbeat
+    /// arrived since the last tick.
     pub(super) fn tick(&mut self, config: &Config, now: Duration) {
         if std::mem::take(&mut self.promised) {
             self.quiet_until = now + config.election_timeout;
         }
     }
 
-    /// Returns true if a promised quiet period has not ended. Only a tick can end it.
+    /// Returns true if this replica is still bound by its promise not to vote or campaign. The
+    /// promise can expire only on a tick.
     pub(super) fn owes_quiet(&self, config: &Config, now: Duration) -> bool {
         config.lease.is_some() && (self.promised || now < self.quiet_until)
     }
 }
 
-/// Returns the quiet period after a heartbeat in milliseconds, or 0 without leases.
+/// Returns how many milliseconds a replica refrains from voting after a heartbeat, or 0 if leases
+/// are disabled.
 fn quiet_ms(config: &Config) -> u32 {
     let timeout = config.lease.map_or(0, |_| config.election_timeout.as_millis());
     u32::try_from(timeout).unwrap_or(u32::MAX)

@@ -36,7 +36,7 @@ use crate::{LogIndex, Term};
 pub struct RaftLog {
     /// Position before the first entry; (0, 0) for a log from the beginning.
     base: (LogIndex, Term),
-    /// First index and term of each run of entries of one term, above the base.
+    /// The first index of each term in the log, with that term. Covers only entries after `base`.
     terms: VecDeque<(LogIndex, Term)>,
     last: LogIndex,
     /// The newest entries, up to `last`.
@@ -47,7 +47,7 @@ pub struct RaftLog {
     memory: usize,
     /// The configuration history.
     configurations: Configurations,
-    /// The last index that was handed to the owner for storing.
+    /// The last index that was handed to the caller to be written to disk.
     handed_out: LogIndex,
     durable: LogIndex,
     committed: LogIndex,
@@ -55,8 +55,8 @@ pub struct RaftLog {
     rewrites: u64,
     /// The lowest index that was ever overwritten. See [`RaftLog::mark_durable`].
     rewritten_from: LogIndex,
-    /// The value of `rewrites` after a snapshot last replaced the log, until that replacement is
-    /// known to be durable.
+    /// The value of `rewrites` just after a snapshot replaced the log. Reset to `None` once that
+    /// replacement is durable.
     reset: Option<u64>,
 }
 
@@ -217,13 +217,13 @@ impl RaftLog {
         self.base.0
     }
 
-    /// Returns the term at the base.
+    /// Returns the term of the last compacted entry, which precedes the first entry of the log.
     #[must_use]
     pub fn base_term(&self) -> Term {
         self.base.1
     }
 
-    /// Returns the first index of each term above the base, in order.
+    /// Returns the first index of each term among the entries that are not compacted, in order.
     pub fn terms(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.terms.iter().copied()
     }
@@ -235,7 +235,7 @@ impl RaftLog {
     }
 
     /// Returns the index of the entry that holds [`RaftLog::configuration`], or the base index if
-    /// that entry is older.
+    /// that entry has been compacted.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {
         self.configurations.current_index()
@@ -298,15 +298,15 @@ impl RaftLog {
         self.committed
     }
 
-    /// Returns true if the log has no entries and its base is 0.
+    /// Returns true if the log has no entries and none have been compacted.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.last == LogIndex(0)
     }
 
-    /// Returns the entry at `index`, if it is in memory as a single-entry run. All entries that
-    /// came through [`Raft::step`](super::Raft::step) are stored that way. [`RaftLog::get`] also
-    /// finds entries in longer runs.
+    /// Returns the entry at `index`, if it is in memory and not packed into one buffer with other
+    /// entries. Entries that came through [`Raft::step`](super::Raft::step) are never packed.
+    /// [`RaftLog::get`] also finds packed entries.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         self.overlapping(index, index).next()?.as_entry()
@@ -318,7 +318,8 @@ impl RaftLog {
         self.runs(index, index).next()?.as_entry().cloned()
     }
 
-    /// Returns the term of the entry or base at `index`. Works for evicted entries too.
+    /// Returns the term of the entry at `index`. Also works for evicted entries and for the last
+    /// compacted entry.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 {
@@ -336,7 +337,8 @@ impl RaftLog {
         self.terms.get(place.checked_sub(1)?).map(|(_, term)| *term)
     }
 
-    /// Returns the last index that has the same term as `index`, which is above the base.
+    /// Returns the last index that has the same term as `index`. The entry at `index` must not be
+    /// compacted.
     pub(crate) fn term_end(&self, index: LogIndex) -> LogIndex {
         let place = self.terms.partition_point(|(first, _)| *first <= index);
         self.terms.get(place).map_or(self.last, |(next, _)| next.prev())
@@ -362,7 +364,7 @@ impl RaftLog {
         self.overlapping(first, last).map(cost).sum()
     }
 
-    /// Returns the runs that have an entry from `first` to `last`.
+    /// Returns the in-memory runs of entries that overlap the range from `first` to `last`.
     #[inline]
     fn overlapping(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &EntryRun> {
         let start = if first <= last { self.position(first) } else { self.runs.len() };
@@ -372,7 +374,8 @@ impl RaftLog {
     /// Returns the position of the first run that ends at or after `index`.
     #[inline]
     fn position(&self, index: LogIndex) -> usize {
-        // Most indexes are near the end, and each run has at least one entry.
+        // Most lookups are near the end of the log. Each run has at least one entry, so the
+        // distance from the last index bounds the number of runs to search.
         let tail = self.last.0.checked_sub(index.0).map_or(0, |after| after.saturating_add(1));
         let mut high = self.runs.len();
         let mut low = high.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
@@ -383,7 +386,8 @@ impl RaftLog {
         low
     }
 
-    /// Returns true if appended entries have not yet been handed to the owner for storing.
+    /// Returns true if some appended entries have not yet been handed to the caller to be written
+    /// to disk.
     #[inline]
     pub(crate) fn has_unstored(&self) -> bool {
         self.handed_out < self.last
@@ -465,7 +469,7 @@ impl RaftLog {
         self.check();
     }
 
-    /// Evicts the entries up to `index`, which the owner can read from disk.
+    /// Drops the entries up to `index` from memory. They can still be read from disk.
     pub(super) fn evict_to(&mut self, index: LogIndex) {
         assert!(index <= self.durable, "evict {index}: durable only up to {}", self.durable);
         while self.first_in_memory <= index
@@ -537,10 +541,11 @@ impl RaftLog {
     /// Records that the entries handed out up to `index` are durable. `rewrites` is the value of
     /// [`RaftLog::rewrites`] when they were handed out.
     ///
-    /// A report from before the last overwrite counts only below the lowest index ever overwritten.
-    /// For example, if (1, 5) is overwritten by (2, 5) and then by (1, 5) again, the first write
-    /// must not make the third count as durable. The report of the overwrite itself covers the
-    /// skipped range. A snapshot replacement overwrites everything after the snapshot.
+    /// If entries were overwritten since then, the report counts only below the lowest index ever
+    /// overwritten. For example, if the entry (term 1, index 5) is overwritten by (2, 5) and then
+    /// by (1, 5) again, the first write must not make the third count as durable. The remaining
+    /// entries are marked when the overwrite is reported durable. Replacing the log with a snapshot
+    /// counts as overwriting everything after the snapshot.
     pub(super) fn mark_durable(&mut self, index: LogIndex, rewrites: u64) {
         sometimes!(durable_beyond_log, index > self.last);
         let mut index = index.min(self.last);

@@ -175,7 +175,8 @@ pub enum ChangeError {
     /// No voter would remain.
     #[error("the change removes all voters")]
     NoVoters,
-    /// A configuration without voters has no majority that could commit a joint configuration.
+    /// A joint configuration cannot be entered from a configuration without voters, because no
+    /// majority could commit it.
     #[error("a configuration without voters can't become joint")]
     NothingToJoin,
     /// Majorities before and after the change might not intersect.
@@ -296,8 +297,8 @@ impl Configuration {
         Ok(after)
     }
 
-    /// Applies changes by entering a joint configuration. The current voters become the outgoing
-    /// half.
+    /// Applies changes by entering a joint configuration. The current voters become its outgoing
+    /// voters.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -364,7 +365,8 @@ impl Configuration {
         &self.learners_next
     }
 
-    /// Returns true if `node` votes in either half, and so may campaign.
+    /// Returns true if `node` is a voter, and so may campaign. In a joint configuration, this
+    /// includes both old and new voters.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.incoming.contains(node) || self.outgoing.contains(node)
@@ -376,7 +378,7 @@ impl Configuration {
         self.is_voter(node) || self.learners.contains(node)
     }
 
-    /// Returns the voters of both halves.
+    /// Returns all voters. In a joint configuration, this includes both old and new voters.
     #[must_use]
     pub fn voters(&self) -> NodeSet {
         self.incoming.iter().chain(self.outgoing.iter()).collect()
@@ -467,7 +469,8 @@ impl Configuration {
         if voters > VOTERS_MAX {
             return Err(ChangeError::TooManyVoters { voters });
         }
-        // Count both kinds, or a joint configuration could be entered that cannot be left.
+        // Count future learners too. Otherwise leaving the joint configuration could exceed the
+        // limit and fail.
         let learners = self.learners.len() + self.learners_next.len();
         if learners > LEARNERS_MAX {
             return Err(ChangeError::TooManyLearners { learners });
@@ -554,7 +557,8 @@ mod tests {
         let change = [Change::Remove(NodeId(1)), Change::AddVoter(NodeId(4))];
         let joint = voters([1, 2, 3]).enter_joint(&change, false).unwrap();
         assert_eq!(joint.voters(), set(&[1, 2, 3, 4]));
-        // Index 9 is on 3 and 4, a majority of (2 3 4), but not on one of (1 2 3).
+        // Nodes 3 and 4 have index 9. They are a majority of the voters (2 3 4), but not of (1 2
+        // 3).
         let matched = |node: NodeId| LogIndex(if node.0 >= 3 { 9 } else { 5 });
         assert_eq!(joint.committed(matched), LogIndex(5));
         assert_eq!(joint.leave_joint().unwrap().committed(matched), LogIndex(9));
@@ -587,7 +591,8 @@ mod tests {
         let crowd = full.simple(&learners).unwrap();
         let demote = crowd.enter_joint(&[Change::AddLearner(NodeId(1))], true);
         assert_eq!(demote, Err(ChangeError::TooManyLearners { learners: LEARNERS_MAX + 1 }));
-        // All voters replaced at once: both halves are full.
+        // Replace all voters at once, so that both the old and the new voter set have the maximum
+        // size.
         let replace: Vec<Change> = (1..=most)
             .flat_map(|id| [Change::Remove(NodeId(id)), Change::AddVoter(NodeId(id + most))])
             .collect();

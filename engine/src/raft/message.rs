@@ -22,8 +22,9 @@ pub enum EntryKind {
     Reconfiguration,
 }
 
-/// The payload of an [`EntryKind::Readmission`] entry. A replica becomes a [`VotingStatus::Member`]
-/// when it commits an entry with its own id and current incarnation.
+/// The payload of an [`EntryKind::Readmission`] entry. A replica that lost its data becomes a
+/// [`VotingStatus::Member`] again when it commits such an entry with its own node id and the random
+/// id (incarnation) that it chose after the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readmission {
     /// The replica.
@@ -74,7 +75,8 @@ pub enum VotingStatus {
 
 impl VotingStatus {
     /// The [`VotingStatus::Returning`] value of a damaged replica, whose log cannot be trusted
-    /// until it is reset. No real incarnation is 0. Used only in hard states.
+    /// until it is reset. It uses 0, which no replica picks as its random incarnation id. Used only
+    /// in hard states.
     pub const DAMAGED: Self = Self::Returning(0);
 }
 
@@ -92,8 +94,9 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the size that counts towards windows and limits: the payload plus a fixed overhead,
-    /// which also bounds floods of tiny entries.
+    /// Returns the size that counts towards flow control and memory limits: the payload plus a
+    /// fixed overhead. The overhead ensures that these limits also bound the number of tiny
+    /// entries.
     #[must_use]
     pub fn cost(&self) -> usize {
         self.payload.len() + crate::limits::ENTRY_COST_BYTES
@@ -165,19 +168,19 @@ pub struct Vote {
     pub transfer: bool,
     /// The sender's last committed entry.
     pub committed: CommitMark,
-    /// A random id that is unique to this candidacy. `None` from nodes with protocol version 5 or
-    /// earlier.
+    /// A random id that is unique to this election attempt. `None` from nodes with protocol version
+    /// 5 or earlier.
     pub candidacy: Option<NonZeroU64>,
-    /// Whether the request was sent before the sender's own vote was durable. A crash may then undo
-    /// the vote and this candidacy.
+    /// Whether the request was sent before the sender's own vote was durable. If so, a crash can
+    /// make the sender forget that it campaigned in this term.
     pub early: bool,
 }
 
 impl Vote {
-    /// Returns true if only a reply that echoes the candidacy may count.
+    /// Returns true if a reply to this request may count only if it echoes the `candidacy` id.
     ///
-    /// Such a request must not be sent to a voter that cannot echo it. That voter gets another
-    /// request once the sender's own vote is durable.
+    /// Such a request must not be sent to a voter whose protocol version lacks that field. That
+    /// voter gets another request once the sender's own vote is durable.
     #[must_use]
     pub fn needs_candidacy(&self) -> bool {
         self.early
@@ -251,7 +254,8 @@ pub struct Heartbeat {
     pub term: Term,
     /// The smaller of the leader's commit index and what the receiver has acknowledged.
     pub commit: LogIndex,
-    /// The newest round of reads that waits for confirmation, counted within the term.
+    /// The number of the newest heartbeat round in this term. The reply echoes it, which confirms
+    /// the reads that wait for this round.
     pub round: u64,
 }
 
@@ -261,7 +265,7 @@ pub struct Heartbeat {
 pub struct HeartbeatReply {
     /// The receiver's term. Higher than the leader's when the leader is deposed.
     pub term: Term,
-    /// The round of the heartbeat that is answered; 0 confirms nothing.
+    /// The round number of the heartbeat being answered, or 0 if the reply confirms no round.
     pub round: u64,
     /// The sender's voting status, which decides whether the reply counts for reads and
     /// check-quorum.
@@ -278,14 +282,14 @@ pub struct HeartbeatReply {
 /// Asks a follower to fetch a snapshot, because it needs entries that the leader has compacted.
 ///
 /// Only the term's leader sends it, and repeats it with each heartbeat until the follower has
-/// caught up. The follower's owner pulls the snapshot over a separate connection.
+/// caught up. The follower's node downloads the snapshot over a separate connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The leader's term.
     pub term: Term,
     /// The last index that the snapshot covers.
     pub index: LogIndex,
-    /// Term of the entry at that index.
+    /// The term of the last entry that the snapshot covers.
     pub snapshot_term: Term,
 }
 
@@ -320,7 +324,7 @@ pub struct BootstrapProbeReply {
     pub term: Term,
     /// Whether the sender's log has always been empty.
     pub empty: bool,
-    /// The incarnation from the probe.
+    /// The random id from the probe that this message answers.
     pub incarnation: u64,
 }
 
@@ -353,7 +357,8 @@ pub struct ReadIndex {
     pub term: Term,
     /// The request id. It is unique for this sender, even across restarts.
     pub id: u64,
-    /// Whether the sender counts for reads.
+    /// The sender's voting status, which decides whether the sender counts towards the quorum that
+    /// confirms the read.
     pub standing: VotingStatus,
 }
 
@@ -364,7 +369,8 @@ pub struct ReadIndexReply {
     pub term: Term,
     /// [`ReadIndex::id`].
     pub id: u64,
-    /// A committed entry at or after everything that was committed when the request was sent.
+    /// The read index and its term. The index covers every entry that was committed when the
+    /// request was sent.
     pub committed: CommitMark,
 }
 

@@ -31,8 +31,8 @@ use crate::{LogIndex, NodeId, Term};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// `waiting` is set while a probe is in flight. Nothing more is sent until the probe or a
-    /// heartbeat is answered.
+    /// The leader is searching for the index at which the logs agree. `waiting` is set while a
+    /// probe is in flight. Nothing more is sent until the probe or a heartbeat is answered.
     Probe {
         waiting: bool,
     },
@@ -54,20 +54,21 @@ pub(super) enum Fetching {
     Failed,
 }
 
-/// An entry that readmits a follower.
+/// A log entry that restores the voting status of a follower that lost its data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Readmitting {
     pub(super) incarnation: u64,
     /// The index of the entry.
     pub(super) index: LogIndex,
-    /// Periodic heartbeats since the follower could have learned that the entry is committed.
+    /// The number of periodic heartbeats since the readmission entry was both committed and
+    /// acknowledged by the follower.
     pub(super) beats: u32,
 }
 
 /// Append messages that are sent and not acknowledged, oldest first.
 #[derive(Clone, Debug, Default)]
 struct Inflight {
-    /// Last index and bytes of each.
+    /// The last entry index and the size in bytes of each message.
     messages: VecDeque<(LogIndex, usize)>,
     bytes: usize,
 }
@@ -76,27 +77,30 @@ struct Inflight {
 pub(super) struct Progress {
     /// The highest index that the follower has acknowledged as durable.
     pub(super) matched: LogIndex,
-    /// The highest index that the follower has acknowledged as a member. It exceeds `matched` only
-    /// through late acknowledgements.
+    /// The highest index that the follower acknowledged while it was not recovering from data loss.
+    /// Only this index counts towards commits. It exceeds `matched` only through late
+    /// acknowledgements.
     pub(super) counted: LogIndex,
     /// The next index to send.
     pub(super) next: LogIndex,
     pub(super) state: State,
     /// The time of the last message from the follower.
     pub(super) contact: Duration,
-    /// The time of the last message from the follower as a member.
+    /// The time of the last message that the follower sent while it was not recovering from data
+    /// loss.
     pub(super) member_contact: Duration,
-    /// The follower's incarnation, if it has lost its data and is not readmitted yet.
+    /// Set while the follower is recovering from data loss, to the random id (incarnation) that it
+    /// chose after the loss.
     pub(super) recovering: Option<u64>,
-    /// The commit index at an earlier heartbeat. A recovering follower that has reached it is
-    /// keeping up.
+    /// The commit index at the previous periodic heartbeat. A follower that lost its data must
+    /// reach this index before the leader restores its voting status.
     pub(super) goal: Option<LogIndex>,
     pub(super) readmitting: Option<Readmitting>,
     pub(super) fetching: Fetching,
     /// Whether the follower has installed the offered snapshot, but has not yet been sent all later
     /// entries.
     pub(super) follows_snapshot: bool,
-    /// The newest read round that the follower has confirmed.
+    /// The newest heartbeat round that the follower has answered. Used to confirm reads.
     pub(super) round: u64,
     /// The newest heartbeat round that the follower answered with a lease promise. See `lease.rs`.
     pub(super) quiet_round: u64,
@@ -115,7 +119,7 @@ pub(super) struct Progress {
     batch_bytes_min: usize,
 }
 
-/// The progress that a non-leader holds for its peers.
+/// Placeholder progress for the peers of a non-leader, which does not track replication.
 const UNUSED: Progress = Progress {
     matched: LogIndex(0),
     counted: LogIndex(0),
@@ -236,8 +240,8 @@ impl Progress {
 
     /// Resets the progress of a follower that has lost all acknowledged entries.
     ///
-    /// The next probe carries the last entry of the log, unless older entries are already being
-    /// sent, because an idle leader has nothing else to probe with.
+    /// The next index moves back to `last_index` unless it is already lower. The next probe then
+    /// has an entry to carry, even if the leader is idle.
     pub(super) fn restart_for_recovery(&mut self, incarnation: u64, last_index: LogIndex) {
         (self.matched, self.counted) = (LogIndex(0), LogIndex(0));
         self.recovering = Some(incarnation);
@@ -338,7 +342,8 @@ impl Progress {
         {
             self.inflight.messages.pop_front();
             self.inflight.bytes -= bytes;
-            // Grow only after a batch that used more than half of the current size.
+            // Raise the batch size limit only if the acknowledged message used more than half of
+            // it.
             if bytes * 2 > self.batch_bytes {
                 self.batch_bytes =
                     (self.batch_bytes + self.batch_bytes_min).min(config.append_bytes_max);
@@ -363,15 +368,18 @@ pub struct FollowerStatus {
     /// Whether the follower needs a snapshot before it can receive entries. See
     /// [`Raft::offered`](super::Raft::offered).
     pub snapshot: bool,
-    /// The follower's incarnation, if it has lost its data and does not count towards quorums.
+    /// Set while the follower is recovering from data loss and does not count towards quorums. The
+    /// value is the random id (incarnation) that it chose after the loss.
     pub returning: Option<u64>,
     /// The number of unacknowledged append messages.
     pub inflight_messages: usize,
-    /// The cost of the entries in the unacknowledged messages.
+    /// The size of the entries in the unacknowledged messages, including the fixed overhead per
+    /// entry.
     pub inflight_bytes: usize,
-    /// The time of the last message from the follower, on the tick clock.
+    /// The time of the last message from the follower, on the clock that `Event::Tick` reports.
     pub contact: Duration,
-    /// The newest read round that the follower has confirmed, or 0 if there is none in this term.
+    /// The newest heartbeat round that the follower has answered, or 0 if there is none in this
+    /// term.
     pub round: u64,
 }
 
@@ -395,7 +403,7 @@ pub enum Readiness {
     Stranger,
     /// The node has been silent for an election timeout.
     Silent,
-    /// The node is joining or has lost its data, and is not readmitted yet.
+    /// The node is joining or has lost its data, and does not count towards quorums yet.
     Returning,
     /// The node needs a snapshot, or its log position is unknown.
     Catching,

@@ -40,10 +40,10 @@
 
 use crate::{LogIndex, NodeId, Term};
 
-/// A reader waiting for a round.
+/// The origin of a read that waits for a heartbeat round to confirm the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reader {
-    /// This replica's owner.
+    /// A local read, from the code that drives this replica.
     Owner { id: u64 },
     /// Another replica.
     Peer { node: NodeId, id: u64 },
@@ -56,7 +56,7 @@ pub(super) struct Reads {
     round: u64,
     /// The latest round that was started to confirm reads.
     reading: u64,
-    /// Commit index when that round began.
+    /// The commit index when the round in `reading` began.
     index: LogIndex,
     confirmed: u64,
     confirming: Vec<Reader>,
@@ -64,7 +64,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Queues a read from the owner. Returns `false` if `max` are already pending.
+    /// Queues a local read. Returns `false` if `max` local reads are already pending.
     pub(super) fn push(&mut self, id: u64, max: usize) -> bool {
         if self.of_owner() >= max {
             return false;
@@ -86,7 +86,7 @@ impl Reads {
         self.waiting.push(Reader::Peer { node, id });
     }
 
-    /// Returns the number of the owner's pending reads.
+    /// Returns the number of pending local reads, which excludes requests from peers.
     pub(super) fn of_owner(&self) -> usize {
         let all = self.confirming.iter().chain(&self.waiting);
         all.filter(|reader| matches!(reader, Reader::Owner { .. })).count()
@@ -113,7 +113,7 @@ impl Reads {
         self.confirmed
     }
 
-    /// Begins a round that confirms no reads.
+    /// Advances the heartbeat round number without assigning any reads to the new round.
     pub(super) fn skip_round(&mut self) {
         self.round += 1;
     }
@@ -170,7 +170,7 @@ pub(super) struct ReadRequests {
 /// A pending read index request to the leader.
 #[derive(Clone, Copy, Debug)]
 struct Request {
-    /// The owner's id for the request.
+    /// The id under which the local caller submitted the read.
     owner_id: u64,
     /// The request's id in messages.
     id: u64,
@@ -192,12 +192,13 @@ impl ReadRequests {
         id
     }
 
-    /// Ends the pending request if a reply with `id` answers it, and returns the owner's id.
+    /// Ends the pending request if a reply with `id` answers it, and returns the id under which the
+    /// caller submitted the read.
     pub(super) fn complete(&mut self, id: u64) -> Option<u64> {
         self.pending.take_if(|request| request.id == id).map(|request| request.owner_id)
     }
 
-    /// Drops the pending request, and returns the owner's id.
+    /// Drops the pending request, and returns the id under which the caller submitted the read.
     pub(super) fn cancel(&mut self) -> Option<u64> {
         self.pending.take().map(|request| request.owner_id)
     }

@@ -22,7 +22,8 @@ pub enum Event {
         /// The current time.
         now: Duration,
     },
-    /// All proposals of one turn. [`Ready::proposed`] has their positions, or the refusal.
+    /// Proposes a batch of payloads. [`Ready::proposed`] has their log positions, or the reason why
+    /// they were refused.
     Propose {
         /// The payloads, each at most [`PAYLOAD_BYTES_MAX`](crate::limits::PAYLOAD_BYTES_MAX).
         payloads: Vec<Bytes>,
@@ -36,12 +37,13 @@ pub enum Event {
         /// would no longer be a majority.
         ///
         /// Without this check, a new voter counts immediately, and commits that need it wait until
-        /// it has caught up. If it joins with a blank disk and the other voters are not a majority,
-        /// **nothing ever commits again**, because its readmission cannot commit either.
+        /// it has caught up. If it joins with an empty disk and the other voters are not a
+        /// majority, **nothing ever commits again**: its acknowledgements count only after an entry
+        /// that admits it commits, and that entry cannot commit without them.
         only_if_ready: bool,
     },
-    /// Reports that the cluster is new, so a blank replica may become a member. See
-    /// [`Config::founding`](super::Config::founding).
+    /// Reports that the cluster is new, so a replica without data may vote without waiting for a
+    /// leader to admit it. See [`Config::founding`](super::Config::founding).
     Founding,
     /// A message from a peer, or from this replica through [`Ready::after_durable`].
     Message {
@@ -64,7 +66,8 @@ pub enum Event {
     LeaseRead {
         /// As in [`Event::ReadIndex`].
         id: u64,
-        /// The time on the tick clock, read *after* the batch's reads arrived.
+        /// The current time, on the same clock as ticks. It must be read *after* the batch's reads
+        /// arrived.
         now: Duration,
     },
     /// Like [`Event::ReadIndex`], or [`Event::LeaseRead`] with leases, but works on any replica.
@@ -98,12 +101,12 @@ pub enum Event {
         node: NodeId,
     },
     /// This peer has been silent for so long that it may be down. Only needed with
-    /// [`Config::quiesce`](super::Config::quiesce), because quiescent replicas rely on node
-    /// liveness.
+    /// [`Config::quiesce`](super::Config::quiesce), because quiescent replicas exchange no
+    /// heartbeats and cannot detect the failure themselves.
     PeerSuspected {
         /// The peer.
         node: NodeId,
-        /// The time of the last contact with the peer's node, on the tick clock.
+        /// The time of the last contact with the peer's node, on the same clock as ticks.
         heard: Duration,
     },
     /// This node and the peer disagree about which replicas are quiescent. Like
@@ -120,9 +123,9 @@ pub enum Event {
     Snapshot {
         /// The last index that the snapshot covers.
         index: LogIndex,
-        /// Term of the entry at that index.
+        /// The term of the last entry that the snapshot covers.
         term: Term,
-        /// The configuration at that index.
+        /// The configuration at the snapshot's last index.
         configuration: Configuration,
     },
     /// The snapshot from [`Ready::offered`] is locally durable, and the state machine has been
@@ -130,9 +133,9 @@ pub enum Event {
     Installed {
         /// The last index that the snapshot covers.
         index: LogIndex,
-        /// Term of the entry at that index.
+        /// The term of the last entry that the snapshot covers.
         term: Term,
-        /// The configuration at that index.
+        /// The configuration at the snapshot's last index.
         configuration: Configuration,
     },
     /// The result of a [`Fetch`]: consecutive entries from `first` on.
@@ -171,7 +174,7 @@ pub enum Event {
 pub struct Fetch {
     /// The follower.
     pub to: NodeId,
-    /// The first entry to read. It is above the base of the log.
+    /// The index of the first entry to read. That entry has not been compacted.
     pub first: LogIndex,
     /// The maximum total [`Entry::cost`] to read. At least one entry must be returned.
     pub bytes_max: usize,
@@ -182,7 +185,7 @@ pub struct Fetch {
 pub struct Base {
     /// Position before the first entry.
     pub index: LogIndex,
-    /// Term at that position.
+    /// The term of the entry at `index`.
     pub term: Term,
     /// Whether all previously stored entries are discarded, including those above `index`.
     pub reset: bool,
@@ -217,11 +220,11 @@ pub struct SoftState {
 pub struct WriteMark {
     /// The term this replica was in when it handed the batch out.
     pub term: Term,
-    /// The last index of the log at that moment.
+    /// The last index of the log when the batch was handed out.
     pub index: LogIndex,
-    /// The number of times that this replica had overwritten entries at that moment. An entry that
-    /// is overwritten and then restored has the same term and index, and this count distinguishes
-    /// the two writes.
+    /// The number of times that this replica had overwritten entries when it handed the batch out.
+    /// An entry that is overwritten and then restored has the same term and index, and this count
+    /// distinguishes the two writes.
     pub rewrites: u64,
 }
 
@@ -234,7 +237,7 @@ pub struct Proposed {
     pub first: LogIndex,
     /// The number of proposals accepted, counted from the first.
     pub accepted: usize,
-    /// Why the others were refused. They are not in the log.
+    /// Why the remaining proposals were refused. They are not in the log.
     pub refusal: Option<Refusal>,
 }
 
@@ -249,7 +252,7 @@ pub enum Refusal {
     /// The limit on uncommitted bytes was reached.
     UncommittedLimit,
     /// A leadership transfer is in progress. Within an election timeout, either another replica
-    /// leads or this one accepts proposals again. The owner may hold proposals until then.
+    /// leads or this one accepts proposals again. The caller may queue proposals until then.
     Transferring {
         /// The target of the transfer.
         to: NodeId,
@@ -292,7 +295,7 @@ pub enum TransferRefusal {
         "leadership is already being transferred to node {to}; wait for the transfer to finish"
     )]
     UnderWay {
-        /// The target of that transfer.
+        /// The target of the transfer in progress.
         to: NodeId,
     },
     /// The node has no vote in this shard.
@@ -301,7 +304,7 @@ pub enum TransferRefusal {
         /// The node.
         node: NodeId,
     },
-    /// The node has lost its data and is not readmitted yet.
+    /// The node has lost its data and has not regained its vote yet.
     #[error(
         "node {node} has lost its data and does not count yet toward a quorum; wait until it is \
          readmitted"
@@ -359,7 +362,7 @@ pub enum ReconfigureRefusal {
     /// An earlier change is not committed yet.
     #[error("the change at entry {index} is not committed yet; wait for it")]
     UnderWay {
-        /// The index of that change.
+        /// The log index of the uncommitted change.
         index: LogIndex,
     },
     /// The change is invalid.
@@ -380,7 +383,7 @@ pub enum ReconfigureRefusal {
     NotReady {
         /// The node.
         node: NodeId,
-        /// The reason why it is not ready.
+        /// The reason why the node is not ready.
         readiness: Readiness,
     },
     /// The currently responsive voters would not be a majority after the change.
@@ -400,7 +403,8 @@ pub enum ReconfigureRefusal {
 }
 
 /// A message or a stored state that no correct replica can produce. The message was ignored. The
-/// cluster has lost acknowledged data or is misconfigured; the shard should stop and say so.
+/// cluster has lost acknowledged data or is misconfigured, so the caller should stop the shard and
+/// report the fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Fault {
     /// A leader tried to overwrite a committed entry.
@@ -459,7 +463,7 @@ pub enum Fault {
         /// The snapshot's term.
         term: Term,
     },
-    /// A snapshot was installed that the log of a leader contradicts.
+    /// A snapshot was installed on a leader whose log does not contain the snapshot's last entry.
     #[error("a snapshot at index {index}, term {term}, is not part of the leader's log")]
     SnapshotContradictsLog {
         /// The snapshot's index.
@@ -508,7 +512,8 @@ pub struct Ready {
     /// repeated with every heartbeat until the log covers that index. Finish with
     /// [`Event::Installed`].
     pub offered: Option<(NodeId, LogIndex, Term)>,
-    /// Reads that may be answered once everything up to the index is applied.
+    /// The id and read index of each confirmed read. A read may be answered once all entries up to
+    /// its index are applied.
     pub read_states: Vec<(u64, LogIndex)>,
     /// Reads that failed because this replica is not leader or too many reads are pending. An
     /// [`Event::AskReadIndex`] fails if no leader is known or the leader has changed.
@@ -604,8 +609,8 @@ impl Ready {
         self.messages.push((to, message));
     }
 
-    /// Adds an entry to be stored. Entries of an earlier step that it replaces are dropped: they
-    /// need not reach the disk at all.
+    /// Adds an entry to be stored. Drops any queued entries that the new entry overwrites, because
+    /// they no longer need to be written.
     pub(super) fn store(&mut self, entry: Entry) {
         while self.entries.last().is_some_and(|last| last.index >= entry.index) {
             self.entries.pop();

@@ -112,7 +112,8 @@ impl Raft {
         self.log.configuration_index() <= self.log.committed()
     }
 
-    /// Returns true if this replica alone is a quorum, in both halves of a joint configuration.
+    /// Returns true if this replica alone is a quorum. In a joint configuration, this must hold for
+    /// both the old and the new voters.
     #[must_use]
     pub fn is_only_voter(&self) -> bool {
         let (own, configuration) = (self.config.id, self.log.configuration());
@@ -202,7 +203,8 @@ impl Raft {
         }
         let since = self.now.saturating_sub(self.config.election_timeout);
         let answers = |node| match self.peer(node) {
-            // The peer has replied recently in this term.
+            // A peer counts as responsive if it has acknowledged entries in this term and has
+            // replied within the last election timeout.
             Some(slot) => {
                 let progress = &self.peers[slot].progress;
                 progress.counted > LogIndex(0) && progress.member_contact >= since
@@ -252,7 +254,8 @@ impl Raft {
             peer.leaving.get_or_insert_with(|| Box::new(Leaving { index, beats: 0 }));
             leads
         });
-        // The first append to a new member carries the entry that adds it.
+        // Start a new member's progress before the last entry, so that its first append carries the
+        // entry that adds the member.
         let before = LogIndex(self.log.last_index().0.saturating_sub(1));
         for id in configuration.members().iter().filter(|id| *id != self.config.id) {
             if let Err(slot) = self.peers.binary_search_by_key(&id, |peer| peer.id) {
@@ -311,7 +314,7 @@ impl Raft {
     }
 }
 
-/// Readmission of recovering followers.
+/// Restoring the voting status of followers that lost their data.
 impl Raft {
     /// Records the voting status in a follower's reply. Returns true if it reveals that the
     /// follower has lost its data.
@@ -341,8 +344,8 @@ impl Raft {
         false
     }
 
-    /// Appends a readmission for a recovering follower once it keeps up, unless one is already in
-    /// the log.
+    /// Appends the entry that lets a follower vote again after data loss, once the follower has
+    /// caught up. Does nothing if such an entry is already pending.
     pub(super) fn readmit_if_caught_up(&mut self, slot: usize, ready: &mut Ready) {
         if self.role != Role::Leader {
             return;
@@ -366,15 +369,17 @@ impl Raft {
         self.replicate_to_all(ready);
     }
 
-    /// Advances the readmission of a recovering follower. Called with each periodic heartbeat.
+    /// Works towards restoring the voting status of a follower that lost its data. Called with each
+    /// periodic heartbeat.
     pub(super) fn drive_readmission(&mut self, slot: usize, ready: &mut Ready) {
         let committed = self.log.committed();
         let progress = &mut self.peers[slot].progress;
         if progress.recovering.is_none() {
             return;
         }
-        // A follower can have the entry without noticing it, if the entry is below its base or it
-        // has restarted.
+        // A follower can miss its readmission entry if a snapshot covers the entry or the follower
+        // has restarted. If it is still recovering several heartbeats after the commit, append
+        // another one.
         let known = committed.min(progress.matched);
         if let Some(own) = &mut progress.readmitting
             && own.index <= known

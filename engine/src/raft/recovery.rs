@@ -113,22 +113,24 @@ use crate::{LogIndex, NodeId, Term};
 pub(super) struct Recovery {
     /// The status that the replica reports and stores.
     status: VotingStatus,
-    /// Present while a blank or damaged replica has not determined its status.
+    /// Present while a replica that started with an empty or damaged disk has not determined its
+    /// voting status.
     undetermined: Option<Box<Undetermined>>,
-    /// The index of the entry that readmits this replica.
+    /// The index of the log entry that restores this replica's vote once it is committed.
     readmission: Option<LogIndex>,
 }
 
 #[derive(Clone, Debug)]
 struct Undetermined {
     incarnation: u64,
-    /// The probes of a blank replica. A damaged replica sends none, and only waits for a leader.
+    /// The state of the probes with which a replica without data asks its peers whether the cluster
+    /// is new. `None` on a damaged replica, which only waits for a leader.
     probing: Option<Probing>,
 }
 
 #[derive(Clone, Debug)]
 struct Probing {
-    /// Whether the cluster is new, so that the replica may become a member directly.
+    /// Whether the cluster is new, so that the replica may vote without being admitted by a leader.
     founding: bool,
     /// The time of the next probe.
     due: Duration,
@@ -151,7 +153,8 @@ impl Recovery {
         recovery
     }
 
-    /// Returns the status to report and store. A blank replica reports "member" while it probes.
+    /// Returns the voting status to report and store. A replica without data reports `Member` while
+    /// it is still asking its peers whether the cluster is new.
     pub(super) fn status(&self) -> VotingStatus {
         self.status
     }
@@ -174,8 +177,8 @@ impl Recovery {
         self.undetermined.as_ref().is_some_and(|state| state.probing.is_none())
     }
 
-    /// Marks the replica as damaged. It reports that it is recovering immediately, but stores that
-    /// status only when it discards its old log.
+    /// Marks the replica as damaged. From now on it reports its status as recovering, but it stores
+    /// that status only when it discards its old log.
     pub(super) fn mark_damaged(&mut self, incarnation: u64) {
         self.status = VotingStatus::Returning(incarnation);
         self.undetermined = Some(Box::new(Undetermined { incarnation, probing: None }));
@@ -186,7 +189,8 @@ impl Recovery {
         self.undetermined.as_mut()?.probing.as_mut()
     }
 
-    /// Returns the probe that a blank replica sends to all peers, if one is due.
+    /// Returns the probe with which a replica without data asks all peers whether the cluster is
+    /// new, if one is due.
     pub(super) fn next_probe(&mut self, config: &Config, now: Duration) -> Option<BootstrapProbe> {
         let state = self.undetermined.as_mut()?;
         let probing = state.probing.as_mut().filter(|probing| now >= probing.due)?;
@@ -194,7 +198,8 @@ impl Recovery {
         Some(BootstrapProbe { incarnation: state.incarnation })
     }
 
-    /// Returns true if the replica is waiting for replies to the probes of `incarnation`.
+    /// Returns true if the replica is waiting for replies to bootstrap probes that carry the id
+    /// `incarnation`.
     pub(super) fn is_probing_as(&self, incarnation: u64) -> bool {
         let state = self.undetermined.as_ref();
         state.is_some_and(|state| state.incarnation == incarnation && state.probing.is_some())
@@ -215,11 +220,11 @@ impl Recovery {
         }
     }
 
-    /// Makes a blank replica a member if the cluster is new and all its `peers` are empty. Returns
-    /// the newest of their terms in that case.
+    /// Makes a replica without data a voting member if the cluster is new and all its `peers` have
+    /// reported empty logs. Returns the newest of their terms in that case.
     pub(super) fn bootstrap(&mut self, config: &Config, peers: usize) -> Option<Term> {
         let probing = self.probing()?;
-        // A joining replica instead learns the configuration from a leader.
+        // Only initial voters bootstrap a cluster. A replica that joins later waits for a leader.
         let is_founder = probing.founding && config.voters.contains(&config.id);
         if !is_founder || probing.empty.len() < peers {
             return None;
@@ -229,14 +234,16 @@ impl Recovery {
         Some(newest)
     }
 
-    /// Makes a blank or damaged replica a recovering one.
+    /// Starts the recovery of a replica with an empty or damaged disk. The replica then accepts
+    /// entries, but does not vote.
     pub(super) fn begin(&mut self) {
         if let Some(state) = self.undetermined.take() {
             self.status = VotingStatus::Returning(state.incarnation);
         }
     }
 
-    /// Records a log entry if it readmits this replica, which is on `node`.
+    /// Remembers the index of `entry` if it is the entry that restores this replica's vote. `node`
+    /// is this replica's node id.
     pub(super) fn record_entry(&mut self, node: NodeId, entry: &Entry) {
         if let VotingStatus::Returning(incarnation) = self.status
             && entry.kind == EntryKind::Readmission
@@ -246,12 +253,13 @@ impl Recovery {
         }
     }
 
-    /// Forgets a readmission at or after `index`, where the log was truncated.
+    /// Forgets this replica's readmission entry if truncating the log at `index` removed it.
     pub(super) fn truncate_from(&mut self, index: LogIndex) {
         self.readmission = self.readmission.filter(|at| *at < index);
     }
 
-    /// Makes the replica a member if its readmission is committed. Returns true in that case.
+    /// Lets the replica vote again if its readmission entry is committed. Returns true in that
+    /// case.
     pub(super) fn finish(&mut self, committed: LogIndex) -> bool {
         let readmitted = self.readmission.take_if(|at| *at <= committed).is_some();
         if readmitted {

@@ -31,8 +31,8 @@ use crate::{LogIndex, NodeId, Term};
 /// One replica of one shard. See the [module](super) for the protocol and the caller's duties.
 #[derive(Clone, Debug)]
 pub struct Raft {
-    /// The settings without their per-replica fields, shared by all replicas of a core. See
-    /// [`Raft::share_with`].
+    /// The settings without their per-replica fields, so that all replicas on one CPU core can
+    /// share them. See [`Raft::share_with`].
     pub(super) config: Arc<Config>,
     pub(super) log: RaftLog,
     pub(super) term: Term,
@@ -53,11 +53,11 @@ pub struct Raft {
     pub(super) leader_contact: Duration,
     /// The time of a leader's next heartbeats.
     pub(super) heartbeat_due: Duration,
-    /// The last candidacy, possibly its own, that this replica voted for since it started. See
-    /// [`Vote::candidacy`](super::Vote::candidacy).
+    /// The id of the last election attempt, possibly its own, that this replica voted for since it
+    /// started. See [`Vote::candidacy`](super::Vote::candidacy).
     pub(super) candidacy: Option<NonZeroU64>,
-    /// Whether this replica refused a pre-vote because its log is better, and so may have to
-    /// campaign. See [`may_campaign`](Raft::may_campaign).
+    /// Whether this replica refused a pre-vote because its own log is more up to date. If so, it
+    /// may campaign even as a non-voter. See [`may_campaign`](Raft::may_campaign).
     pub(super) needed: bool,
     /// This replica's vote in the current election or pre-vote.
     pub(super) own_vote: Option<bool>,
@@ -74,7 +74,8 @@ pub struct Raft {
     pub(super) term_start: LogIndex,
     /// The newest durable snapshot of this replica: index and term.
     pub(super) snapshot: Option<(LogIndex, Term)>,
-    /// Whether offers wait for a newer snapshot. See [`Raft::hold_offers`].
+    /// Whether snapshot offers to followers are delayed until a newer snapshot exists. See
+    /// [`Raft::hold_offers`].
     pub(super) offers_held: bool,
     pub(super) recovery: Recovery,
     pub(super) lease: Lease,
@@ -84,7 +85,8 @@ pub struct Raft {
     pub(super) priority_transfer_due: Duration,
     /// The leadership transfer in progress, if any.
     pub(super) transfer: Option<Box<Transfer>>,
-    /// The entries of the appends in [`Ready::messages`], by the position of their message.
+    /// The entries of the append messages in [`Ready::messages`], each with the position of its
+    /// message in that list.
     pub(super) attached: OnDemand<Vec<(usize, Runs)>>,
 }
 
@@ -137,13 +139,13 @@ pub struct Status {
     pub uncommitted_bytes: usize,
 }
 
-/// The state before a step, to find out what the step has changed.
+/// The term, vote and soft state before a step, kept to detect what the step changed.
 type Before = (Term, Option<NodeId>, SoftState);
 
 /// Startup and inspection.
 impl Raft {
-    /// Creates a replica from its recovered state, which must be durable. `now` is the current time
-    /// on the tick clock.
+    /// Creates a replica from its recovered state, which must be durable. `now` is the current
+    /// time, on the same clock as later ticks.
     ///
     /// # Errors
     /// Returns [`StartError`] if `config` is invalid, or if the hard state and the log contradict
@@ -247,8 +249,8 @@ impl Raft {
 
     /// Returns true if the stored term is at least `term`.
     ///
-    /// A snapshot must wait for this. Otherwise a crash could leave only the snapshot, and no
-    /// record of whether this replica may vote.
+    /// A snapshot must not be stored before its term is durable. Otherwise a crash could leave only
+    /// the snapshot, and no record of whether this replica may vote.
     #[must_use]
     pub fn is_term_durable(&self, term: Term) -> bool {
         self.durable_term >= term
@@ -330,7 +332,7 @@ impl Raft {
     }
 }
 
-/// Steps.
+/// Event handling.
 impl Raft {
     /// Handles one event, and adds the resulting work to `ready`.
     pub fn step(&mut self, event: Event, ready: &mut Ready) {
@@ -343,8 +345,8 @@ impl Raft {
         }
     }
 
-    /// Like [`Raft::step`], but puts no entries into `ready`. The owner gets them as runs from
-    /// [`Raft::take_unstored`] and [`Raft::take_attached`].
+    /// Like [`Raft::step`], but puts no entries into `ready`. The caller gets the entries, still
+    /// packed in runs, from [`Raft::take_unstored`] and [`Raft::take_attached`].
     pub(crate) fn handle(&mut self, event: Event, ready: &mut Ready) {
         match event {
             Event::Message { from, message } => self.receive(from, message.into(), ready),
@@ -531,8 +533,9 @@ impl Raft {
 
     /// Advances the commit index, from a leader's quorum count or from a message to a follower.
     ///
-    /// A leader's uncommitted cost covers the uncommitted entries in memory: all that were in
-    /// memory when its term began, and its own. See [`Raft::evict_to`].
+    /// A leader also subtracts the newly committed entries from `uncommitted`. That total counts
+    /// only entries in memory: those that were in memory when the term began, and those appended
+    /// since. See [`Raft::evict_to`].
     pub(super) fn commit_to(&mut self, index: LogIndex, ready: &mut Ready) {
         if index <= self.log.committed() {
             return;
@@ -548,7 +551,7 @@ impl Raft {
 
 /// The output of a step.
 impl Raft {
-    /// Returns true if entries wait for [`Raft::take_unstored`].
+    /// Returns true if [`Raft::take_unstored`] has entries to return.
     pub(crate) fn has_unstored(&self) -> bool {
         self.log.has_unstored()
     }
@@ -566,14 +569,15 @@ impl Raft {
         (!self.attached.is_empty()).then(|| self.attached.drain(..)).into_iter().flatten()
     }
 
-    /// Exchanges the memory for the runs of outgoing appends, if none wait, with an empty list.
+    /// Swaps the list that holds the entries of outgoing appends with `empty`, so that replicas can
+    /// reuse one allocation. Does nothing while the list is in use.
     pub(crate) fn swap_attached(&mut self, empty: &mut OnDemand<Vec<(usize, Runs)>>) {
         if self.attached.is_empty() {
             std::mem::swap(&mut self.attached, empty);
         }
     }
 
-    /// Clears `ready`, and drops the entries that belong to it.
+    /// Clears `ready`, and drops the entries that were waiting to be stored or sent with it.
     pub(crate) fn discard(&mut self, ready: &mut Ready) {
         self.take_unstored();
         self.attached.free();
@@ -582,8 +586,9 @@ impl Raft {
 
     /// Sends `message` once all writes handed out so far are durable.
     ///
-    /// If this step has nothing to store, the hard state is stored again. The log is written in
-    /// order, so the message then also waits for earlier batches.
+    /// If this step has no entries to store, the hard state is stored again, so that the message
+    /// has a write to wait for. Writes become durable in order, so the message then also waits for
+    /// all earlier writes.
     pub(super) fn send_after_durable(&self, to: NodeId, message: Message, ready: &mut Ready) {
         if !self.stores_entries(ready) {
             self.store_hard_state(ready);
@@ -621,17 +626,18 @@ impl Raft {
         self.quiescence.quiescent
     }
 
-    /// Returns true if ticks must not be skipped: the replica is active, or its lease promise has
-    /// not ended.
+    /// Returns true if ticks must not be skipped: the replica is not quiescent, or its promise not
+    /// to vote during the leader's lease has yet to expire.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !self.quiescence.quiescent || self.lease.owes_quiet(&self.config, self.now)
     }
 
-    /// Returns the nodes that this replica is quiescent with. Both ends of each pair should agree.
+    /// Returns the nodes with which this replica has stopped exchanging heartbeats because of
+    /// quiescence. The replica on each of those nodes should list this node in turn.
     ///
-    /// For a quiescent follower this is its leader. For a leader, quiescent or not, it is the
-    /// members that reported being quiescent.
+    /// A quiescent follower returns its leader. A leader, quiescent or not, returns the members
+    /// that reported being quiescent.
     pub fn sleeps_with(&self) -> impl Iterator<Item = NodeId> {
         let leader =
             self.leader.filter(|_| self.role == Role::Follower && self.quiescence.quiescent);
@@ -668,7 +674,8 @@ impl Raft {
             | Event::ReadIndex { .. }
             | Event::LeaseRead { .. }
             | Event::TransferLeadership { .. } => leads,
-            // A follower must wake its leader, or detect that the leader is gone.
+            // A read index request also wakes a follower, which must then wake its leader or detect
+            // that the leader is gone.
             Event::AskReadIndex { .. }
             | Event::Installed { .. }
             | Event::Fetched { .. }
@@ -710,8 +717,8 @@ impl Raft {
         }
     }
 
-    /// Handles a node that has been silent since `heard`, by running the timeouts that depend on it
-    /// from that time.
+    /// Handles a report that `node` may have failed. Backdates the timeouts that depend on `node`
+    /// to `heard`, the time of the last contact.
     fn on_suspected(&mut self, node: NodeId, heard: Duration) {
         match self.role {
             Role::Leader => {
@@ -729,8 +736,8 @@ impl Raft {
         }
     }
 
-    /// Handles a quiescence mismatch with `node` by reporting that this replica is active, with its
-    /// term.
+    /// Handles a disagreement with `node` about which replicas are quiescent. A non-leader sends
+    /// `node` its term and reports that it is active.
     fn on_doubted(&mut self, node: NodeId, ready: &mut Ready) {
         if self.role != Role::Leader && self.peer(node).is_some() {
             self.report_quiescence(node, false, ready);
@@ -773,8 +780,8 @@ impl Raft {
     /// Compacts the durable part of the log up to `index`, which a durable snapshot
     /// ([`Event::Snapshot`]) must cover.
     ///
-    /// Returns the new base to store, or `None` if the log already starts there. No message waits
-    /// for that write.
+    /// Returns the new start of the log for the caller to store, or `None` if the log already
+    /// starts there. Outgoing messages need not wait for that write to be durable.
     pub fn compact_to(&mut self, index: LogIndex) -> Option<Base> {
         let snapshot = self.snapshot_index();
         let committed = self.log.committed();
@@ -788,10 +795,10 @@ impl Raft {
         Some(Base { index, term: self.log.base_term(), reset: false })
     }
 
-    /// Returns the index up to which entries may be evicted: the durable index.
+    /// Returns the index up to which entries may be evicted from memory: the durable index.
     ///
-    /// A leader also keeps uncommitted entries, because their cost limits proposals when a majority
-    /// stalls. A new leader counts only entries in memory, so evicted entries of earlier terms do
+    /// A leader also keeps uncommitted entries, because it uses their total size to limit proposals
+    /// when commits stall. Uncommitted entries that were evicted before the leader's election do
     /// not count towards that limit.
     #[must_use]
     pub fn evictable(&self) -> LogIndex {
@@ -809,15 +816,15 @@ impl Raft {
     /// Evicts the entries up to `index`, which must be durable. Entries beyond [`Raft::evictable`]
     /// are kept.
     ///
-    /// Evicted entries are requested through [`Ready::fetches`] for followers. The owner reads them
-    /// itself in order to apply them.
+    /// If a follower needs evicted entries, the replica requests them through [`Ready::fetches`].
+    /// To apply evicted entries, the caller reads them from disk on its own.
     pub fn evict_to(&mut self, index: LogIndex) {
         assert!(index <= self.log.durable(), "evict {index}: durable {}", self.log.durable());
         self.log.evict_to(index.min(self.evictable()));
     }
 
     /// Shares the settings and the configuration with `other` if they are equal. This saves memory
-    /// across the many replicas of a core.
+    /// when one CPU core runs many replicas.
     pub fn share_with(&mut self, other: &Self) {
         if self.config == other.config {
             self.config = other.config.clone();

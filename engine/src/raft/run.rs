@@ -15,7 +15,8 @@ use crate::{LogIndex, Term};
 /// [normal](EntryKind::Normal) entries form runs of more than one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryRun {
-    /// The first entry. If there are more, its payload is the buffer of all of them.
+    /// The first entry. In a run of several entries, its `payload` field holds the packed payloads
+    /// of all of them.
     head: Entry,
     count: u32,
 }
@@ -160,8 +161,8 @@ pub(crate) fn cost_of(runs: &[EntryRun]) -> usize {
     runs.iter().map(EntryRun::cost).sum()
 }
 
-/// Returns the first entries of `runs` that fit `cost_max`, but at least one if there is one, and
-/// their cost.
+/// Returns the longest prefix of the entries in `runs` whose total cost is at most `cost_max`, and
+/// that total. The first entry is always included, even if it exceeds the limit.
 pub(crate) fn fitting(runs: impl Iterator<Item = EntryRun>, cost_max: usize) -> (Runs, usize) {
     let (mut taken, mut cost) = (Runs::new(), 0);
     for run in runs {
@@ -179,8 +180,8 @@ pub(crate) fn fitting(runs: impl Iterator<Item = EntryRun>, cost_max: usize) -> 
     (taken, cost)
 }
 
-/// A [`Message`] in the form that cores use: the entries of an append are in `runs`, and its own
-/// list is empty.
+/// A [`Message`] in the engine's internal form. For an append, the entries are packed in `runs`,
+/// and the message's `entries` field is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) message: Message,

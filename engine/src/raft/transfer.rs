@@ -64,7 +64,7 @@ use crate::{LogIndex, NodeId, Term};
 /// A transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// The owner's id for the transfer, or `None` if the leader started it.
+    /// The id from the transfer request, or `None` if the leader started the transfer on its own.
     pub(super) id: Option<u64>,
     pub(super) to: NodeId,
     /// The term in which the transfer started.
@@ -76,9 +76,9 @@ pub(super) struct Transfer {
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// The target is fetching the entries that were committed at the start.
+    /// The target is catching up to `goal`, the commit index when the transfer started.
     CatchingUp { goal: LogIndex },
-    /// Proposals are held until the target has the whole log.
+    /// The leader accepts no proposals, and waits until the target has the whole log.
     Holding,
     /// The target was asked to campaign, most recently at `at`.
     Requested { at: Duration },
@@ -131,8 +131,8 @@ impl Transfer {
         is_due
     }
 
-    /// Returns the outcome after this replica has stopped leading the transfer's term, or `None`
-    /// while it still waits for a new `leader`.
+    /// Returns the outcome of the transfer once this replica has stepped down. Returns `None` while
+    /// the new `leader` is unknown and the deadline has not passed.
     pub(super) fn outcome(&self, leader: Option<NodeId>, now: Duration) -> Option<TransferOutcome> {
         match leader {
             Some(leader) if leader == self.to => Some(TransferOutcome::Done { leader }),

@@ -148,7 +148,7 @@ fn spawn(command: Command) -> io::Result<Child> {
         let (orders, inbox) = channel::<Order>();
         std::thread::spawn(move || {
             for (mut command, answer) in inbox {
-                // The caller waits for the answer.
+                // The send cannot fail, because the caller blocks until it receives the result.
                 let _ = answer.send(command.spawn());
             }
         });

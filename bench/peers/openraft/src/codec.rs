@@ -1,7 +1,7 @@
 //! The binary encoding of messages and log records. A command takes 4 bytes besides its payload, as
 //! in Coracle.
 //!
-//! Only this process writes what it reads, so malformed input panics.
+//! Decoding panics on malformed input, because all input was encoded by this process.
 
 use bytes::{Buf, BufMut, Bytes};
 use openraft::raft::{
@@ -17,7 +17,8 @@ use crate::types::{Command, Entry, LogId, Snapshot, Types, Vote, membership};
 const END: u32 = u32::MAX;
 const BLANK: u32 = END - 1;
 const MEMBERSHIP: u32 = END - 2;
-/// Precedes an explicit log id. Without it, an entry's log id is the successor of the previous one.
+/// Marks that an explicit log id follows. Without this marker, an entry's log id is the successor
+/// of the previous entry's.
 const LOG_ID: u32 = END - 3;
 
 /// A value that can be sent or stored.

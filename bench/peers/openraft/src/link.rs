@@ -21,9 +21,9 @@ use tokio::task::spawn_local;
 use crate::codec::Wire;
 use crate::types::{Raft, Types};
 
-/// Size of the receive buffers, which entries point into.
+/// Size of each receive buffer. Decoded entries reference the buffer instead of copying from it.
 const READ_BYTES: usize = 1 << 20;
-/// A new receive buffer is started when less than this is free.
+/// A new receive buffer is allocated when the current one has fewer free bytes than this.
 const READ_BYTES_MIN: usize = 16 << 10;
 
 /// The kinds of frames.
@@ -45,11 +45,11 @@ pub struct Link {
     outgoing: RefCell<Vec<u8>>,
     has_outgoing: Notify,
     last_call: Cell<u64>,
-    /// The reply channel of each open call of this node.
+    /// The reply channel of each open RPC that this node started, by call number.
     calls: RefCell<FxHashMap<u64, UnboundedSender<Bytes>>>,
 }
 
-/// A call of this node. Dropping it ends the call.
+/// An outgoing RPC: a request or a stream of appends, with its replies. Dropping it ends the RPC.
 pub struct Call {
     link: Rc<Link>,
     group: u32,

@@ -17,7 +17,7 @@ use crate::types::{LogId, Snapshot, Types};
 pub struct Tally {
     /// Applied commands.
     pub applied: u64,
-    /// The sum of their first bytes.
+    /// The sum of the first byte of every applied command.
     pub sum: u64,
 }
 

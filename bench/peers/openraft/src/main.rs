@@ -86,7 +86,7 @@ fn connect() -> io::Result<[Vec<(usize, TcpStream)>; NODES]> {
     Ok(streams)
 }
 
-/// The events received so far.
+/// Totals of the start and end events that the nodes have reported so far.
 #[derive(Default)]
 struct Reports {
     started: usize,

@@ -34,7 +34,7 @@ const ELECTION_POLL: Duration = Duration::from_millis(20);
 pub struct Control {
     /// Commands that this node has acknowledged.
     pub acknowledged: AtomicU64,
-    /// Ends the load.
+    /// Set by the main thread to make the node stop sending writes.
     pub stop: AtomicBool,
 }
 
@@ -46,7 +46,7 @@ pub enum Event {
     Ended { applied: u64 },
 }
 
-/// The description of a node.
+/// The settings and connections that a node needs to run.
 pub struct Node {
     pub id: usize,
     pub args: &'static Args,
@@ -63,7 +63,7 @@ impl Node {
         LocalSet::new().block_on(&runtime.expect("a runtime can be created"), async {
             let ended = self.load().await;
             let _ = self.events.send(ended);
-            // The other nodes may still need this one as a follower.
+            // Keep running, because the other nodes may still need this one as a follower.
             std::future::pending().await
         })
     }
@@ -78,8 +78,8 @@ impl Node {
         }
         join(&mut tasks).await?;
 
-        // Requests are assigned to the groups round-robin. With fewer requests than groups, each
-        // serves several groups.
+        // The in-flight requests are divided among the groups round-robin. With fewer requests than
+        // groups, each client sends to several groups in turn.
         let (requests, shards) = (args.in_flight / args.batch.unwrap_or(1), args.shards);
         let windows = (id..shards.min(requests)).step_by(NODES);
         let clients = windows.len();
@@ -194,7 +194,8 @@ impl Client {
         self.keep_in_flight(send).await
     }
 
-    /// Waits for the oldest answer only, as the driver of `coracle-bench embedded` does.
+    /// Keeps `window` requests in flight until the load is stopped. Like `coracle-bench embedded`,
+    /// waits only for the oldest request before sending the next.
     async fn keep_in_flight<A: Future<Output = Result<u64>>>(
         &self,
         send: impl AsyncFn(&Raft) -> Result<A>,

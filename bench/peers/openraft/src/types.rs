@@ -12,7 +12,7 @@ use openraft::{EmptyNode, OptionalSend, TokioRuntime};
 /// Nodes in the cluster. Their ids count from 0.
 pub const NODES: usize = 3;
 
-/// The smallest and cheapest choice for each type.
+/// The openraft type configuration, with the smallest and cheapest choice for each associated type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Types;
 

@@ -28,9 +28,9 @@ use crate::types::Types;
 pub const FILE_BYTES: usize = 128 << 20;
 const BLOCK_BYTES: usize = 4096;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// The length and the checksum at the start of each write.
+/// Size of the length and the checksum at the start of each write.
 const HEADER_BYTES: usize = 8;
-/// The kind and the group at the start of each record.
+/// Size of the record kind and the group id at the start of each record.
 const RECORD_HEADER_BYTES: usize = 5;
 
 /// The kinds of records.
@@ -51,7 +51,7 @@ struct Buffer {
 impl Buffer {
     fn new() -> io::Result<Self> {
         let memory = MmapMut::map_anon(FILE_BYTES)?;
-        // Ordinary pages work too.
+        // Huge pages are only an optimization, so ignore a failure.
         let _ = memory.advise(Advice::HugePage);
         Ok(Self { memory, len: HEADER_BYTES, last: 0 })
     }
@@ -124,8 +124,8 @@ impl Wal {
         durable.wait_for(|&durable| durable >= record).await.expect("the writer runs");
     }
 
-    /// Runs after the tasks that are ready at the time of an append, so their records share one
-    /// write.
+    /// Wakes the writer thread after an append. This task runs after the other runnable tasks, so
+    /// the records that they append share one write.
     async fn wake_writer(self: Rc<Self>, writer: Thread) {
         loop {
             self.appended.notified().await;

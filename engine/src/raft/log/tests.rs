@@ -171,7 +171,7 @@ impl Model {
 /// An operation on the log. Arguments are reduced modulo their valid range.
 #[derive(Clone, Debug)]
 enum Op {
-    /// Appends entries: their count, and the increase of the term.
+    /// Appends entries. The fields are the number of entries and the amount to add to the term.
     Append(u64, u64),
     /// Marks all entries as durable.
     Flush,
