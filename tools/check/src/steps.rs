@@ -41,7 +41,14 @@ pub fn lints(task: &mut Task) -> io::Result<()> {
     let builds: [&[&str]; 3] = [
         &["--workspace", "--all-targets"],
         &["-p", "coracle", "-p", "coracle-sim", "--no-default-features"],
-        &["-p", "coracle", "--no-default-features", "--features", "server"],
+        &[
+            "-p",
+            "coracle",
+            "-p",
+            "coracle-tools",
+            "--no-default-features",
+            "--features=coracle/server",
+        ],
     ];
     builds.into_iter().try_for_each(|build| clippy(task, build))
 }
