@@ -38,17 +38,11 @@ pub fn book(task: &mut Task) -> io::Result<()> {
 
 /// Lints the workspace with its default features, and the builds that leave features out.
 pub fn lints(task: &mut Task) -> io::Result<()> {
-    let builds: [&[&str]; 3] = [
+    let builds: [&[&str]; 4] = [
         &["--workspace", "--all-targets"],
         &["-p", "coracle", "-p", "coracle-sim", "--no-default-features"],
-        &[
-            "-p",
-            "coracle",
-            "-p",
-            "coracle-tools",
-            "--no-default-features",
-            "--features=coracle/server",
-        ],
+        &["-p", "coracle", "--no-default-features", "--features", "server"],
+        &["-p", "coracle-tools", "--no-default-features"],
     ];
     builds.into_iter().try_for_each(|build| clippy(task, build))
 }
