@@ -179,14 +179,8 @@ impl<W: Workload> Clients<W> {
                 if clients.world.now() > end {
                     break;
                 }
-                let target = clients.random_node(&mut rng);
-                let (words, request) = clients.workload.borrow_mut().next(Ask {
-                    client,
-                    shards: clients.shards,
-                    now: clients.world.now(),
-                    unix_ms: clients.unix_ms(target),
-                    rng: &mut rng,
-                });
+                let ask = clients.context(client, &mut rng);
+                let (words, request) = clients.workload.borrow_mut().next(ask);
                 clients.perform(client, &words, request, &mut rng, ATTEMPTS_MAX).await;
             }
             clients.running.set(clients.running.get() - 1);
@@ -215,18 +209,8 @@ impl<W: Workload> Clients<W> {
         self.world.spawn(CLIENTS, async move {
             let mut number = 0;
             loop {
-                let target = clients.random_node(&mut rng);
-                let request = next(
-                    &mut clients.workload.borrow_mut(),
-                    number,
-                    Ask {
-                        client,
-                        shards: clients.shards,
-                        now: clients.world.now(),
-                        unix_ms: clients.unix_ms(target),
-                        rng: &mut rng,
-                    },
-                );
+                let ask = clients.context(client, &mut rng);
+                let request = next(&mut clients.workload.borrow_mut(), number, ask);
                 let Some((words, request)) = request else { break };
                 if clients.perform(client, &words, request, &mut rng, u32::MAX).await {
                     number += 1;
@@ -250,8 +234,11 @@ impl<W: Workload> Clients<W> {
         rng.usize(..self.cluster.borrow().len())
     }
 
-    fn unix_ms(&self, at: usize) -> u64 {
-        self.cluster.borrow().clock(at).unix_ms(self.world.now())
+    /// Returns the context of a client's next operation, with the wall clock of a random node.
+    fn context<'a>(&self, client: u32, rng: &'a mut Rng) -> Ask<'a> {
+        let (at, now) = (self.random_node(rng), self.world.now());
+        let unix_ms = self.cluster.borrow().clock(at).unix_ms(now);
+        Ask { client, shards: self.shards, now, unix_ms, rng }
     }
 
     /// Performs one operation, which may take several requests. Returns true if it was answered.

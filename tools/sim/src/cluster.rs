@@ -452,11 +452,7 @@ impl Cluster {
         });
         self.net.kill_process(node.process, power_cut);
         self.world.kill(node.process);
-        if power_cut {
-            node.device.power_cut();
-        } else {
-            node.device.crash_process();
-        }
+        node.device.crash(power_cut);
         node.disk_failed = false;
         node.mailboxes.clear();
         node.untold.clear();

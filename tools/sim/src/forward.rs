@@ -21,6 +21,18 @@ macro_rules! forward {
             self.$field.frees_space(payload)
         }
     };
+    (@snapshot $field:tt) => {
+        fn snapshot(
+            &mut self,
+        ) -> Result<Box<dyn coracle_engine::SnapshotStream>, coracle_engine::SnapshotError> {
+            self.$field.snapshot()
+        }
+    };
+    (@hook $field:tt) => {
+        fn hook(&self) -> Option<&dyn coracle_engine::hook::LeaderHook> {
+            self.$field.hook()
+        }
+    };
     (@memory_bytes $field:tt) => {
         fn memory_bytes(&self) -> u64 {
             self.$field.memory_bytes()

@@ -434,11 +434,7 @@ impl<'w> Scenario<'w> {
                 })?;
             }
             self.world.kill(PROCESS);
-            if self.rng.bool() {
-                self.device.power_cut();
-            } else {
-                self.device.crash_process();
-            }
+            self.device.crash(self.rng.bool());
         }
         self.open()
     }

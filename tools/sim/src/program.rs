@@ -11,10 +11,7 @@ use std::panic::resume_unwind;
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use coracle_engine::hook::LeaderHook;
-use coracle_engine::{
-    Apply, ApplyRun, NodeId, Restore, SnapshotError, SnapshotStream, StateMachine,
-};
+use coracle_engine::{Apply, ApplyRun, NodeId, Restore, SnapshotError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::forward::forward;
@@ -91,11 +88,7 @@ impl StateMachine for Programmed {
         }
     }
 
-    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.inner.snapshot()
-    }
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot, hook);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         let ends = matches!(part, Restore::End);
@@ -106,9 +99,5 @@ impl StateMachine for Programmed {
             }
             _ => Ok(()),
         }
-    }
-
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.inner.hook()
     }
 }

@@ -82,6 +82,16 @@ pub struct Report {
     pub story: Vec<String>,
 }
 
+impl Report {
+    /// Ends `world`, and returns the report of its run.
+    fn finish(world: &World, failure: Option<Failure>, tally: Tally) -> Self {
+        let (trace_hash, simulated, polls) = (world.trace_hash(), world.now(), world.polls());
+        let (faults, story) = (world.counts(), world.take_story());
+        world.end();
+        Self { failure, trace_hash, simulated, polls, faults, tally, story }
+    }
+}
+
 /// A scheduled action.
 #[derive(Clone, Copy, Debug)]
 enum Due {
@@ -112,17 +122,7 @@ fn run_alone(name: &str, scenario: Scenario, plan: &Plan, story: bool) -> Report
         message: finding.message,
         at: world.now(),
     });
-    let report = Report {
-        failure,
-        trace_hash: world.trace_hash(),
-        simulated: world.now(),
-        polls: world.polls(),
-        faults: world.counts(),
-        tally: Tally::default(),
-        story: world.take_story(),
-    };
-    world.end();
-    report
+    Report::finish(&world, failure, Tally::default())
 }
 
 /// Clients of a special kind of run, which work in place of those of the workload.
@@ -210,17 +210,8 @@ pub(super) fn run_with_clients<W: Workload>(
         true => with_logs(&world, || driver.run(plan)).err(),
         false => driver.run(plan).err(),
     };
-    let report = Report {
-        failure,
-        trace_hash: world.trace_hash(),
-        simulated: world.now(),
-        polls: world.polls(),
-        faults: world.counts(),
-        tally: driver.users.as_ref().map_or_else(|| driver.clients.tally(), |users| users.tally()),
-        story: world.take_story(),
-    };
-    world.end();
-    report
+    let tally = driver.users.as_ref().map_or_else(|| driver.clients.tally(), |users| users.tally());
+    Report::finish(&world, failure, tally)
 }
 
 impl<W: Workload> Driver<W> {
@@ -327,8 +318,7 @@ impl<W: Workload> Driver<W> {
         self.cuts.clear();
         self.blocks.clear();
         self.net.heal();
-        let mut sound: Vec<usize> =
-            (0..self.nodes()).filter(|at| !self.cluster.borrow().is_damaged(*at)).collect();
+        let mut sound = self.sound();
         self.rng.shuffle(&mut sound);
         // Nodes that lost their data do not count until a majority has readmitted them. A nearly
         // new cluster needs all nodes.
@@ -433,13 +423,7 @@ impl<W: Workload> Driver<W> {
     /// Checks that acknowledged writes survive a power cut on all nodes.
     fn scan(&mut self) -> Result<(), Failure> {
         self.world.story(|| "final scan: all nodes lose power".to_owned());
-        let sound = self.sound();
-        for at in &sound {
-            self.cluster.borrow_mut().crash(*at, true);
-        }
-        for at in &sound {
-            self.revive(*at);
-        }
+        self.power_cycle(&self.sound());
         self.work_must_get_done(2000)?;
         let deadline = self.world.now() + self.time_limit();
         if self.advance(deadline, |driver| driver.workload.borrow().is_done())? {
@@ -452,6 +436,12 @@ impl<W: Workload> Driver<W> {
 
     fn sound(&self) -> Vec<usize> {
         (0..self.nodes()).filter(|at| !self.cluster.borrow().is_damaged(*at)).collect()
+    }
+
+    /// Cuts the power of all these nodes at once, and starts them again.
+    fn power_cycle(&self, nodes: &[usize]) {
+        nodes.iter().for_each(|at| self.cluster.borrow_mut().crash(*at, true));
+        nodes.iter().for_each(|at| self.revive(*at));
     }
 
     /// Starts a node, first killing it if it is stopping or has had a disk failure.

@@ -3,7 +3,6 @@
 //! node can detect a mix-up only by their labels.
 
 use bytes::BytesMut;
-use coracle_engine::hook::LeaderHook;
 use coracle_engine::snapshot::ChunkSink;
 use coracle_engine::{Apply, ApplyRun, Restore, SnapshotError, SnapshotStream, StateMachine};
 
@@ -23,7 +22,7 @@ impl StateMachine for Sealed {
         self.0.apply_run(run, scratch);
     }
 
-    forward!(0: query, read, frees_space, memory_bytes, memory_growth);
+    forward!(0: query, read, frees_space, memory_bytes, memory_growth, hook);
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         Ok(Box::new(Sealing(self.0.snapshot()?)))
@@ -34,10 +33,6 @@ impl StateMachine for Sealed {
             Restore::Chunk(chunk) => self.0.restore(Restore::Chunk(unseal(chunk)?)),
             part => self.0.restore(part),
         }
-    }
-
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.0.hook()
     }
 }
 

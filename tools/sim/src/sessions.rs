@@ -102,7 +102,7 @@ struct Old {
 
 /// The request that a client is waiting on.
 enum Doing {
-    /// A read.
+    /// A read, or any request of a seed without sessions.
     Read,
     /// A write outside of sessions.
     Plain,
@@ -158,7 +158,7 @@ impl<W: Workload> WithSessions<W> {
         let shard = write.shard;
         let Some(session) = self.sessions.get_mut(&(client, shard)) else {
             self.doing.insert(client, Doing::Opening { write, tries: 0 });
-            return Request { shard, payload: ClientSession::open(), write: true, staleness: None };
+            return Request::write(shard, ClientSession::open());
         };
         // Unanswered requests may fill the window. Expired sessions have already been removed.
         let (request, payload) = loop {
@@ -168,7 +168,7 @@ impl<W: Workload> WithSessions<W> {
             }
         };
         self.doing.insert(client, Doing::Asking { shard, request, tries: 0 });
-        Request { shard, payload, write: true, staleness: None }
+        Request::write(shard, payload)
     }
 
     /// Occasionally draws an extra proposal to send before a write.
@@ -273,7 +273,7 @@ impl<W: Workload> WithSessions<W> {
                 let payload = session.again(request).unwrap_or_default();
                 self.world.count("session.sent_again");
                 self.doing.insert(client, Doing::Asking { shard, request, tries: tries + 1 });
-                Ok(Err(Request { shard, payload, write: true, staleness: None }))
+                Ok(Err(Request::write(shard, payload)))
             }
             Outcome::Unknown => {
                 if habits.rng.f64() >= habits.resumed {
@@ -344,26 +344,24 @@ impl<W: Workload> Workload for WithSessions<W> {
         {
             let shard = request.shard;
             self.doing.insert(client, Doing::Aside(aside, request));
-            return (words, Request { shard, payload, write: true, staleness: None });
+            return (words, Request::write(shard, payload));
         }
         (words, self.send(client, request))
     }
 
     fn ended(&mut self, client: u32, now: Duration, outcome: Outcome) -> Result<Then, String> {
-        let Some(doing) = self.doing.remove(&client) else {
-            return self.inner.ended(client, now, outcome);
-        };
-        match doing {
+        match self.doing.remove(&client).unwrap_or(Doing::Read) {
             Doing::Read => self.tell(client, now, outcome),
             Doing::Plain => {
-                let outcome = match outcome {
-                    Outcome::Replied(reply) => match SessionReply::decode(&reply) {
-                        Ok(SessionReply::Applied(reply)) => Outcome::Replied(reply),
-                        other => return Err(format!("a plain entry is answered {other:?}")),
-                    },
-                    other => other,
+                let Outcome::Replied(reply) = outcome else {
+                    return self.tell(client, now, outcome);
                 };
-                self.tell(client, now, outcome)
+                match SessionReply::decode(&reply) {
+                    Ok(SessionReply::Applied(reply)) => {
+                        self.tell(client, now, Outcome::Replied(reply))
+                    }
+                    other => Err(format!("a plain entry is answered {other:?}")),
+                }
             }
             Doing::Aside(aside, write) => {
                 if let Outcome::Replied(reply) = outcome {
@@ -383,8 +381,7 @@ impl<W: Workload> Workload for WithSessions<W> {
                 {
                     let shard = write.shard;
                     self.doing.insert(client, Doing::Opening { write, tries: tries + 1 });
-                    let payload = ClientSession::open();
-                    Ok(Then::Ask(Request { shard, payload, write: true, staleness: None }))
+                    Ok(Then::Ask(Request::write(shard, ClientSession::open())))
                 }
                 // The write itself was never sent.
                 Outcome::Unknown | Outcome::Refused => self.tell(client, now, Outcome::Refused),

@@ -25,7 +25,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_engine::hook::{HookCall, HookTimes, LeaderHook};
 use coracle_engine::timers::{Entry, TimerId, TimerLimits, TimerReply, Timers};
 use coracle_engine::{
-    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine, Term,
+    Apply, ApplyRun, LogIndex, Restore, ShardId, SnapshotError, StateMachine, Term,
 };
 use fastrand::Rng;
 
@@ -295,27 +295,20 @@ impl<W: Workload> Workload for WithTimers<W> {
         {
             let shard = request.shard;
             self.doing.insert(client, Doing::Aside(aside, request));
-            return (words, Request { shard, payload, write: true, staleness: None });
+            return (words, Request::write(shard, payload));
         }
         (words, self.send(client, request))
     }
 
     fn ended(&mut self, client: u32, now: Duration, outcome: Outcome) -> Result<Then, String> {
         self.audit.borrow().check()?;
-        match self.doing.remove(&client) {
-            None => self.inner.ended(client, now, outcome),
-            Some(Doing::Read) => self.tell(client, now, outcome),
-            Some(Doing::Write) => {
-                let outcome = match outcome {
-                    Outcome::Replied(reply) => match TimerReply::decode(&reply) {
-                        Ok(TimerReply::Applied(reply)) => Outcome::Replied(reply),
-                        other => return Err(format!("a plain entry is answered {other:?}")),
-                    },
-                    other => other,
-                };
-                self.tell(client, now, outcome)
-            }
-            Some(Doing::Aside(aside, write)) => {
+        match (self.doing.remove(&client), outcome) {
+            (Some(Doing::Write), Outcome::Replied(reply)) => match TimerReply::decode(&reply) {
+                Ok(TimerReply::Applied(reply)) => self.tell(client, now, Outcome::Replied(reply)),
+                other => Err(format!("a plain entry is answered {other:?}")),
+            },
+            (None | Some(Doing::Read | Doing::Write), outcome) => self.tell(client, now, outcome),
+            (Some(Doing::Aside(aside, write)), outcome) => {
                 self.aside_ended(write.shard, &aside, &outcome)?;
                 Ok(Then::Ask(self.send(client, write)))
             }
@@ -391,11 +384,7 @@ impl StateMachine for Receiver {
         }
     }
 
-    forward!(inner: query, read, frees_space);
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.inner.snapshot()
-    }
+    forward!(inner: query, read, frees_space, snapshot);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.inner.restore(part)
@@ -434,11 +423,7 @@ impl StateMachine for Caller {
         self.timers.apply_run(run, scratch);
     }
 
-    forward!(timers: query, read, frees_space);
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.timers.snapshot()
-    }
+    forward!(timers: query, read, frees_space, snapshot);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.timers.restore(part)

@@ -1,7 +1,9 @@
 //! A simple model of a log. It tracks appended and acknowledged records, and checks each recovery
 //! against them.
 
+use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hasher};
+use std::rc::Rc;
 
 use coracle_wal::{Disk, Lsn, OpenError, Record, Wal, WalFailure};
 
@@ -138,6 +140,15 @@ impl Model {
                 "a damaged log returned records that differ from those appended".to_owned();
             self.report("damage", message);
         }
+    }
+}
+
+/// Tells the model about every position that the log reports as durable, until the log ends.
+pub async fn follow_durable<D: Disk>(wal: Wal<D>, model: Rc<RefCell<Model>>) {
+    let mut durable = wal.durable();
+    while let Ok(next) = wal.durable_beyond(durable).await {
+        durable = next;
+        model.borrow_mut().acknowledge(durable);
     }
 }
 

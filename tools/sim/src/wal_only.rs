@@ -34,8 +34,8 @@ use fastrand::Rng;
 use super::disk::{DiskError, DiskWeather, OpKind, SimDevice, SimDisk};
 use super::settings::beside_bytes_min;
 pub use super::wal_model::Finding;
-use super::wal_model::Model;
-use super::world::{ProcessId, Step, World};
+use super::wal_model::{Model, follow_durable};
+use super::world::{ProcessId, World};
 
 /// The process that owns the log.
 const PROCESS: ProcessId = ProcessId(1);
@@ -229,11 +229,16 @@ impl<'w> Scenario<'w> {
         Ok(())
     }
 
-    /// Removes a file. If it held records, the log must report the damage.
-    fn miss_a_file(&mut self) -> Result<(), Finding> {
+    /// Opens the log and lets the process use it for a few milliseconds.
+    fn work_briefly(&mut self) -> Result<(), Finding> {
         self.open_again()?;
         let span = Duration::from_millis(self.rng.u64(1..20));
-        self.run_for(span)?;
+        self.run_for(span)
+    }
+
+    /// Removes a file. If it held records, the log must report the damage.
+    fn miss_a_file(&mut self) -> Result<(), Finding> {
+        self.work_briefly()?;
         self.crash(true);
         let disk = self.device.disk(0);
         let mut names: Vec<String> =
@@ -250,9 +255,7 @@ impl<'w> Scenario<'w> {
     /// Reverts the header of one of the newest segments to that of the file's previous use. If the
     /// segment held records, the log must report the damage.
     fn lose_a_header(&mut self) -> Result<(), Finding> {
-        self.open_again()?;
-        let span = Duration::from_millis(self.rng.u64(1..20));
-        self.run_for(span)?;
+        self.work_briefly()?;
         self.crash(true);
         let disk = self.device.disk(0);
         let mut segments = disk.durable_files();
@@ -280,14 +283,7 @@ impl<'w> Scenario<'w> {
                     ended.borrow_mut().failure = Some(failure);
                 }
             });
-            let (watched, model_too) = (wal.clone(), model.clone());
-            world.spawn(PROCESS, async move {
-                let mut durable = watched.durable();
-                while let Ok(next) = watched.durable_beyond(durable).await {
-                    durable = next;
-                    model_too.borrow_mut().acknowledge(durable);
-                }
-            });
+            world.spawn(PROCESS, follow_durable(wal.clone(), model.clone()));
             if idle {
                 return;
             }
@@ -313,8 +309,7 @@ impl<'w> Scenario<'w> {
 
     fn run_for(&self, duration: Duration) -> Result<(), Finding> {
         let until = self.world.now() + duration;
-        let mut polls = 0;
-        while self.world.step(until, &mut polls) == Step::Ran {}
+        self.world.run_until(until);
         self.check_failure();
         let finding = self.model.borrow().finding.clone();
         if self.world.now() < until {
@@ -338,11 +333,7 @@ impl<'w> Scenario<'w> {
     fn crash(&mut self, power: bool) {
         self.world.story(|| format!("crash, power: {power}"));
         self.world.kill(PROCESS);
-        if power {
-            self.device.power_cut();
-        } else {
-            self.device.crash_process();
-        }
+        self.device.crash(power);
     }
 
     /// Opens the log on an undamaged disk, which must succeed, and starts the workload.
@@ -401,9 +392,7 @@ impl<'w> Scenario<'w> {
     /// other data if the write overwrote everything after that data. The log must still never
     /// return wrong records.
     fn misdirect(&mut self) -> Result<(), Finding> {
-        self.open_again()?;
-        let span = Duration::from_millis(self.rng.u64(1..20));
-        self.run_for(span)?;
+        self.work_briefly()?;
         let disk = self.device.disk(0);
         let _ = self.device.drain_damage();
         disk.misdirect_next_write();

@@ -129,6 +129,13 @@ pub struct Request {
     pub staleness: Option<Duration>,
 }
 
+impl Request {
+    /// Creates a request that goes through the log.
+    pub(crate) fn write(shard: ShardId, payload: Bytes) -> Self {
+        Self { shard, payload, write: true, staleness: None }
+    }
+}
+
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {

@@ -376,6 +376,17 @@ impl World {
         Step::Ran
     }
 
+    /// Takes steps until the time `until`. Returns false if the tasks got stuck before that.
+    pub(crate) fn run_until(&self, until: Duration) -> bool {
+        let mut polls = 0;
+        loop {
+            match self.step(until, &mut polls) {
+                Step::Ran => {}
+                end => return end == Step::Idle,
+            }
+        }
+    }
+
     fn run(&self, id: TaskId) {
         let (mut task, waker, process) = {
             let mut tasks = self.0.tasks.borrow_mut();
@@ -469,8 +480,7 @@ mod tests {
     const P: ProcessId = ProcessId(1);
 
     fn run(world: &World, until_ms: u64) {
-        let mut polls = 0;
-        while world.step(Duration::from_millis(until_ms), &mut polls) == Step::Ran {}
+        world.run_until(Duration::from_millis(until_ms));
     }
 
     fn log() -> Rc<RefCell<Vec<(u64, &'static str)>>> {

@@ -167,6 +167,11 @@ impl Fake {
         self
     }
 
+    fn votes(mut self, node: NodeId) -> Self {
+        self.state.vote = Some(node);
+        self
+    }
+
     fn commits(mut self, commit: u64) -> Self {
         self.state.commit = LogIndex(commit);
         self
@@ -186,6 +191,21 @@ impl Rig {
         for node in VOTERS {
             rig.sees(node, &fake(0, &[]));
         }
+        rig
+    }
+
+    /// Returns a cluster in which A has committed the log of `replica`.
+    fn committed(replica: &Fake) -> Self {
+        let mut rig = Self::new();
+        rig.commits(A, replica);
+        rig
+    }
+
+    /// Returns a cluster in which A has reported the state of `replica`.
+    #[track_caller]
+    fn seeing(replica: &Fake) -> Self {
+        let mut rig = Self::new();
+        rig.sees(A, replica);
         rig
     }
 
@@ -211,13 +231,16 @@ impl Rig {
         self.0.disks.get_mut(&(node, CoreId(0))).unwrap().shard_mut(SHARD)
     }
 
+    fn writes(&mut self, node: NodeId, record: &LogRecord<'_>) -> Checked {
+        self.disk(node).take(record, Lsn(0), &no_history)
+    }
+
     /// Writes a replica's hard state and log to a disk.
     #[track_caller]
     fn stores(&mut self, node: NodeId, replica: &Fake) {
-        let disk = self.disk(node);
-        disk.take(&LogRecord::HardState(replica.state), Lsn(0), &no_history).unwrap();
+        self.writes(node, &LogRecord::HardState(replica.state)).unwrap();
         for entry in &replica.log {
-            disk.take(&record(entry), Lsn(0), &no_history).unwrap();
+            self.writes(node, &record(entry)).unwrap();
         }
     }
 
@@ -225,9 +248,7 @@ impl Rig {
     /// leader.
     fn commits(&mut self, node: NodeId, replica: &Fake) {
         for voter in VOTERS {
-            let mut stored = replica.clone();
-            stored.state.vote = Some(node);
-            self.stores(voter, &stored);
+            self.stores(voter, &replica.clone().votes(node));
         }
         let leader = replica.clone().leads(node).commits(replica.log.len() as u64);
         self.sees(node, &leader);
@@ -280,9 +301,7 @@ fn a_life_without_faults_violates_nothing() {
     rig.sends(B, A, vote(1, true)).unwrap();
     // A tail that was never acknowledged is replaced by the next leader.
     rig.sees(C, &fake(1, &[1, 1, 1]));
-    let mut next = fake(2, &[1, 1, 2]);
-    next.rewrites = 1;
-    rig.sees(C, &next);
+    rig.sees(C, &Fake { rewrites: 1, ..fake(2, &[1, 1, 2]) });
     rig.commits(B, &fake(2, &[1, 1, 2]));
     assert_eq!(rig.0.committed(SHARD), LogIndex(3));
     assert_eq!(rig.0.leaders(SHARD).collect::<Vec<_>>(), [(Term(1), A), (Term(2), B)]);
@@ -291,25 +310,21 @@ fn a_life_without_faults_violates_nothing() {
 
 #[test]
 fn two_leaders_of_a_term() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[]).leads(A));
+    let mut rig = Rig::seeing(&fake(1, &[]).leads(A));
     rig.finds(Invariant::ElectionSafety, B, &fake(1, &[]).leads(B));
     // Also detected from a follower that names a different leader, even after the first leader has
     // stepped down.
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[]).leads(A));
+    let mut rig = Rig::seeing(&fake(1, &[]).leads(A));
     rig.sees(A, &fake(2, &[]));
     rig.finds(Invariant::ElectionSafety, B, &Fake { leader: Some(C), ..fake(1, &[]) });
 }
 
 #[test]
 fn a_leader_without_a_committed_entry() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.finds(Invariant::LeaderCompleteness, B, &fake(2, &[1]).leads(B));
     // A stale leader may lack entries that were committed in later terms.
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(3, &[3, 3]));
+    let mut rig = Rig::committed(&fake(3, &[3, 3]));
     rig.sees(B, &fake(2, &[2]).leads(B));
 }
 
@@ -325,37 +340,31 @@ fn a_commit_that_a_later_leader_does_not_have() {
 
 #[test]
 fn a_leader_that_cuts_its_log() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[1, 1]).leads(A));
+    let mut rig = Rig::seeing(&fake(1, &[1, 1]).leads(A));
     let cut = Fake { rewrites: 1, ..fake(1, &[1]) };
     rig.finds(Invariant::LeaderAppendOnly, A, &cut.leads(A));
 }
 
 #[test]
 fn a_log_that_shrinks_without_a_conflict() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(2, &[1, 1, 1]));
+    let mut rig = Rig::seeing(&fake(2, &[1, 1, 1]));
     // Replaced by fewer entries of another leader, twice.
     rig.sees(A, &Fake { rewrites: 1, ..fake(2, &[1, 2]) });
     rig.sees(A, &Fake { rewrites: 2, ..fake(3, &[3]) });
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[1, 1]).leads(A));
+    let mut rig = Rig::seeing(&fake(1, &[1, 1]).leads(A));
     rig.finds(Invariant::LogShrunk, A, &Fake { rewrites: 1, ..fake(2, &[1]) });
     // After two truncations the original entries may be back, so this is not a violation.
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(2, &[1, 1]));
+    let mut rig = Rig::seeing(&fake(2, &[1, 1]));
     rig.sees(A, &Fake { rewrites: 2, ..fake(2, &[1]) });
 }
 
 #[test]
 fn logs_that_differ_at_one_index_and_term_or_before() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::seeing(&fake(1, &[1, 1]));
     let mut other = fake(1, &[1, 1]);
     other.log[1] = entry(1, 2, "y");
     rig.finds(Invariant::LogMatching, B, &other);
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(3, &[1, 3]));
+    let mut rig = Rig::seeing(&fake(3, &[1, 3]));
     let violation = rig.looks(B, &fake(3, &[2, 3])).unwrap_err();
     assert_eq!((violation.invariant, violation.index), (Invariant::LogMatching, Some(LogIndex(1))));
 }
@@ -367,17 +376,15 @@ fn terms_that_decrease_along_a_log_or_exceed_the_own() {
     let mut rig = Rig::new();
     rig.stores(A, &fake(3, &[2]));
     let earlier = entry(1, 2, "x");
-    expect(Invariant::LogTerms, rig.disk(A).take(&record(&earlier), Lsn(0), &no_history));
+    expect(Invariant::LogTerms, rig.writes(A, &record(&earlier)));
 }
 
 #[test]
 fn a_committed_entry_that_is_another_one_elsewhere() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.finds(Invariant::CommittedImmutable, B, &fake(2, &[1, 2]).commits(2));
     // Also detected when one process later replaces a committed entry.
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.sees(B, &fake(1, &[1, 1]).commits(2));
     let replaced = Fake { rewrites: 1, ..fake(2, &[1, 2]) };
     rig.finds(Invariant::CommittedImmutable, B, &replaced.commits(2));
@@ -464,43 +471,29 @@ fn a_commit_without_a_durable_majority() {
 
 #[test]
 fn a_vote_that_changes_within_a_term() {
-    let voted = |node| {
-        let mut fake = fake(1, &[]);
-        fake.state.vote = Some(node);
-        fake
-    };
-    let mut rig = Rig::new();
-    rig.sees(A, &voted(B));
+    let voted = |node| fake(1, &[]).votes(node);
+    let mut rig = Rig::seeing(&voted(B));
     rig.finds(Invariant::OneVotePerTerm, A, &voted(C));
     // Also detected on disk, across a restart.
     let mut rig = Rig::new();
     rig.stores(A, &voted(B));
     rig.0.started(A, 1);
-    expect(
-        Invariant::OneVotePerTerm,
-        rig.disk(A).take(&LogRecord::HardState(voted(C).state), Lsn(0), &no_history),
-    );
+    expect(Invariant::OneVotePerTerm, rig.writes(A, &LogRecord::HardState(voted(C).state)));
 }
 
 #[test]
 fn terms_that_go_back() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(2, &[]));
+    let mut rig = Rig::seeing(&fake(2, &[]));
     rig.finds(Invariant::TermMonotonic, A, &fake(1, &[]));
     rig.stores(B, &fake(2, &[]));
-    expect(
-        Invariant::TermMonotonic,
-        rig.disk(B).take(&LogRecord::HardState(fake(1, &[]).state), Lsn(0), &no_history),
-    );
+    expect(Invariant::TermMonotonic, rig.writes(B, &LogRecord::HardState(fake(1, &[]).state)));
 }
 
 #[test]
 fn cursors_that_go_back() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.finds(Invariant::CursorMonotonic, A, &fake(1, &[1, 1]).leads(A).commits(1));
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1, 1]));
+    let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.sees(B, &Fake { applied: 2, ..fake(1, &[1, 1]).commits(2) });
     rig.finds(Invariant::CursorMonotonic, B, &Fake { applied: 1, ..fake(1, &[1, 1]).commits(2) });
 }
@@ -540,8 +533,7 @@ fn a_durable_cursor_that_is_ahead_of_the_disk() {
 fn a_vote_before_it_is_durable() {
     let mut rig = Rig::new();
     expect(Invariant::VotePromise, rig.sends(B, A, vote(1, true)));
-    let mut voted = fake(1, &[]);
-    voted.state.vote = Some(C);
+    let voted = fake(1, &[]).votes(C);
     rig.stores(B, &voted);
     expect(Invariant::VotePromise, rig.sends(B, A, vote(1, true)));
     rig.sends(B, C, vote(1, true)).unwrap();
@@ -561,8 +553,7 @@ fn a_candidate_before_term_vote_and_log_are_durable() {
     let mut rig = Rig::new();
     rig.stores(A, &fake(1, &[1]));
     expect(Invariant::CandidatePromise, rig.sends(A, B, ask(1, 1)));
-    let mut candidate = fake(2, &[1]);
-    candidate.state.vote = Some(A);
+    let candidate = fake(2, &[1]).votes(A);
     rig.stores(A, &candidate);
     rig.sends(A, B, ask(1, 1)).unwrap();
     expect(Invariant::CandidatePromise, rig.sends(A, B, ask(1, 2)));
@@ -570,8 +561,7 @@ fn a_candidate_before_term_vote_and_log_are_durable() {
 
 #[test]
 fn an_acknowledgement_before_it_is_durable() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(2, &[1, 2]).leads(A));
+    let mut rig = Rig::seeing(&fake(2, &[1, 2]).leads(A));
     rig.sees(B, &fake(2, &[1, 2]));
     rig.stores(B, &fake(1, &[1]));
     expect(Invariant::AckPromise, rig.sends(B, A, ack(2, 1)));
@@ -605,8 +595,7 @@ fn messages_of_a_leader_from_somebody_else_and_answers_of_terms_to_come() {
 
 #[test]
 fn a_commit_index_that_is_not_committed() {
-    let mut rig = Rig::new();
-    rig.sees(A, &fake(1, &[1]).leads(A));
+    let mut rig = Rig::seeing(&fake(1, &[1]).leads(A));
     let (term, commit) = (Term(1), LogIndex(1));
     let beat = Message::Heartbeat(Heartbeat { term, commit, round: 0 });
     expect(Invariant::CommitAnnounced, rig.sends(A, B, beat));
@@ -627,8 +616,7 @@ fn a_restart_with_more_or_less_than_the_disk_had() {
     for wrong in [fake(2, &[1]), fake(2, &[1, 2, 2]), fake(2, &[1, 1]), fake(3, &[1, 2])] {
         expect(Invariant::Recovery, restart(&wrong));
     }
-    let mut voted = fake(2, &[1, 2]);
-    voted.state.vote = Some(B);
+    let voted = fake(2, &[1, 2]).votes(B);
     expect(Invariant::Recovery, restart(&voted));
 }
 
@@ -636,7 +624,7 @@ fn a_restart_with_more_or_less_than_the_disk_had() {
 fn a_gap_on_disk() {
     let mut rig = Rig::new();
     let behind = entry(1, 2, "x");
-    expect(Invariant::DurableRecords, rig.disk(A).take(&record(&behind), Lsn(0), &no_history));
+    expect(Invariant::DurableRecords, rig.writes(A, &record(&behind)));
 }
 
 fn apply(rig: &mut Rig, node: NodeId, entry: &Entry, reply: &str) -> Checked {
@@ -675,8 +663,7 @@ fn an_entry_applied_that_is_not_committed() {
     let mut rig = Rig::new();
     apply(&mut rig, A, &entry(1, 1, "x"), "").unwrap();
     rig.finds(Invariant::StateMachineSafety, A, &fake(1, &[1]));
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     apply(&mut rig, B, &entry(1, 1, "y"), "").unwrap();
     rig.finds(Invariant::StateMachineSafety, B, &fake(1, &[1]).commits(1));
 }
@@ -704,8 +691,7 @@ fn windows_beyond_their_limits() {
     Rig::new().finds(Invariant::Limits, A, &leader(follower(0, 1001 + 100 + ENTRY_COST_BYTES)));
     Rig::new().finds(Invariant::Limits, A, &Fake { reads: 11, ..fake(1, &[]) });
     // Inherited entries may exceed the limit, but the total must not grow.
-    let mut rig = Rig::new();
-    rig.sees(A, &Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
+    let mut rig = Rig::seeing(&Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
     rig.sees(A, &Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
     rig.finds(Invariant::Limits, A, &Fake { uncommitted: 2001, ..fake(1, &[]).leads(A) });
 }

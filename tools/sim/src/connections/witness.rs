@@ -10,8 +10,7 @@ use bytes::BytesMut;
 use coracle::server::KvSessions;
 use coracle::server::kv::ExpiryReport;
 use coracle::server::kv::op::{Encoder, Head, Read, TtlForm};
-use coracle_engine::hook::LeaderHook;
-use coracle_engine::{Apply, Restore, ShardId, SnapshotError, SnapshotStream, StateMachine};
+use coracle_engine::{Apply, Restore, ShardId, SnapshotError, StateMachine};
 
 use super::history::{Call, History};
 use super::model::{Key, Names, Reply, State, Step, Value, WriteId, decode};
@@ -139,17 +138,9 @@ impl StateMachine for Witness {
         }
     }
 
-    forward!(inner: query, read, frees_space, memory_bytes, memory_growth);
-
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
-        self.inner.snapshot()
-    }
+    forward!(inner: query, read, frees_space, memory_bytes, memory_growth, snapshot, hook);
 
     fn restore(&mut self, part: Restore<'_>) -> Result<(), SnapshotError> {
         self.inner.restore(part)
-    }
-
-    fn hook(&self) -> Option<&dyn LeaderHook> {
-        self.inner.hook()
     }
 }

@@ -474,6 +474,11 @@ impl SimDevice {
         self.0.world.trace(0x100, device.changes);
     }
 
+    /// Simulates a power cut if `power_cut` is set, and otherwise a process crash.
+    pub(crate) fn crash(&self, power_cut: bool) {
+        if power_cut { self.power_cut() } else { self.crash_process() }
+    }
+
     /// Simulates a power cut. All data that survives is durable afterwards.
     pub fn power_cut(&self) {
         let mut guard = self.0.device.borrow_mut();

@@ -11,15 +11,10 @@ use std::time::Duration;
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
 
 use super::*;
-use crate::world::{ProcessId, Step, World};
+use crate::world::{ProcessId, World};
 
 const BLOCK: usize = 4096;
 const P: ProcessId = ProcessId(1);
-
-fn run(world: &World, until: Duration) {
-    let mut polls = 0;
-    while world.step(until, &mut polls) == Step::Ran {}
-}
 
 /// Runs a future to completion.
 fn block_on<T: 'static>(world: &World, future: impl Future<Output = T> + 'static) -> T {
@@ -29,9 +24,19 @@ fn block_on<T: 'static>(world: &World, future: impl Future<Output = T> + 'static
         let value = future.await;
         *told.borrow_mut() = Some(value);
     });
-    run(world, world.now() + Duration::from_secs(100));
+    world.run_until(world.now() + Duration::from_secs(100));
     let value = result.borrow_mut().take();
     value.expect("the future ended")
+}
+
+/// Runs a task with its own handle to `disk` to completion.
+fn on_disk<T: 'static>(
+    world: &World,
+    disk: &SimDisk,
+    task: impl AsyncFnOnce(SimDisk) -> T + 'static,
+) -> T {
+    let disk = disk.clone();
+    block_on(world, async move { task(disk).await })
 }
 
 fn filled(byte: u8, blocks: usize) -> AlignedBuf {
@@ -57,10 +62,11 @@ async fn create(disk: &SimDisk, name: &str) -> SimFile {
     disk.open(name, OpenMode::CreateNew).await.unwrap()
 }
 
-fn device(seed: u64, weather: DiskWeather) -> (World, SimDevice) {
+fn device(seed: u64, weather: DiskWeather) -> (World, SimDevice, SimDisk) {
     let world = World::new(seed);
     let device = SimDevice::new(&world, "disk", weather);
-    (world, device)
+    let disk = device.disk(0);
+    (world, device, disk)
 }
 
 /// Returns the durable content of a file.
@@ -81,12 +87,17 @@ async fn half_synced(disk: SimDisk) {
     write(&file, 2 * BLOCK, 2, 4).await.unwrap();
 }
 
+/// Creates the file of [`half_synced`] and opens it again.
+async fn open_half_synced(disk: &SimDisk) -> SimFile {
+    half_synced(disk.clone()).await;
+    disk.open("a", OpenMode::Existing).await.unwrap()
+}
+
 #[test]
 fn a_cut_keeps_what_is_durable_and_any_part_of_the_rest() {
     let (mut kept, mut lost, mut torn) = (0, 0, 0);
     for seed in 0..600 {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
+        let (world, device, disk) = device(seed, DiskWeather::calm());
         block_on(&world, half_synced(disk.clone()));
         assert_eq!(durable(&disk, "a").unwrap(), vec![1; 8 * BLOCK]);
         device.power_cut();
@@ -114,12 +125,9 @@ fn a_cut_keeps_what_is_durable_and_any_part_of_the_rest() {
 fn a_later_write_may_survive_without_an_earlier_one() {
     let mut seen = BTreeSet::new();
     for seed in 0..300 {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
-        let task_disk = disk.clone();
-        block_on(&world, async move {
-            half_synced(task_disk.clone()).await;
-            let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+        let (world, device, disk) = device(seed, DiskWeather::calm());
+        on_disk(&world, &disk, async |disk| {
+            let file = open_half_synced(&disk).await;
             write(&file, 0, 3, 1).await.unwrap();
         });
         device.power_cut();
@@ -133,11 +141,9 @@ fn a_later_write_may_survive_without_an_earlier_one() {
 fn sizes_names_and_content_are_lost_apart() {
     let mut seen: BTreeMap<Option<(usize, bool)>, u32> = BTreeMap::new();
     for seed in 0..600 {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
-        let task_disk = disk.clone();
-        block_on(&world, async move {
-            let file = create(&task_disk, "a").await;
+        let (world, device, disk) = device(seed, DiskWeather::calm());
+        on_disk(&world, &disk, async |disk| {
+            let file = create(&disk, "a").await;
             write(&file, 0, 1, 2).await.unwrap();
         });
         assert_eq!(disk.durable_files(), []);
@@ -165,14 +171,12 @@ fn sizes_names_and_content_are_lost_apart() {
 fn content_is_durable_without_a_name_and_a_rename_is_whole() {
     let mut seen = BTreeSet::new();
     for seed in 0..200 {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
-        let task_disk = disk.clone();
-        block_on(&world, async move {
-            let file = create(&task_disk, "a").await;
+        let (world, device, disk) = device(seed, DiskWeather::calm());
+        on_disk(&world, &disk, async |disk| {
+            let file = create(&disk, "a").await;
             write_durable(&file, 0, 1, 1).await.unwrap();
-            task_disk.sync_dir().await.unwrap();
-            task_disk.rename("a", "b").await.unwrap();
+            disk.sync_dir().await.unwrap();
+            disk.rename("a", "b").await.unwrap();
         });
         device.power_cut();
         let names: Vec<String> = disk.durable_files().into_iter().map(|file| file.0).collect();
@@ -184,14 +188,11 @@ fn content_is_durable_without_a_name_and_a_rename_is_whole() {
 
 #[test]
 fn a_write_that_completes_during_a_sync_is_not_covered_by_it() {
-    let mut weather = DiskWeather::calm();
-    weather.flush = Latency::fixed(Duration::from_millis(10));
-    let (world, device) = device(1, weather);
-    let disk = device.disk(0);
-    let task_disk = disk.clone();
-    block_on(&world, async move {
-        half_synced(task_disk.clone()).await;
-        let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+    let flush = Latency::fixed(Duration::from_millis(10));
+    let weather = DiskWeather { flush, ..DiskWeather::calm() };
+    let (world, _device, disk) = device(1, weather);
+    on_disk(&world, &disk, async |disk| {
+        let file = open_half_synced(&disk).await;
         let (synced, written) =
             futures_util::future::join(file.sync(), write(&file, 0, 3, 1)).await;
         synced.unwrap();
@@ -206,12 +207,11 @@ fn after_a_failed_sync_a_later_one_succeeds_and_makes_nothing_durable() {
     for failed_sync in [FailedSync::Keeps, FailedSync::Reverts] {
         let (mut durable_by_chance, mut never) = (0, 0);
         for seed in 0..100 {
-            let (world, device) = device(seed, DiskWeather { failed_sync, ..DiskWeather::calm() });
-            let disk = device.disk(0);
+            let (world, device, disk) =
+                device(seed, DiskWeather { failed_sync, ..DiskWeather::calm() });
             let (task_disk, task_device) = (disk.clone(), device.clone());
             let (read, kept) = block_on(&world, async move {
-                half_synced(task_disk.clone()).await;
-                let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+                let file = open_half_synced(&task_disk).await;
                 task_device.fail(&[OpKind::Sync], DiskError::Io, Some(1));
                 assert_eq!(file.sync().await.unwrap_err().raw_os_error(), Some(5));
                 file.sync().await.unwrap();
@@ -236,12 +236,10 @@ fn after_a_failed_sync_a_later_one_succeeds_and_makes_nothing_durable() {
 fn a_failed_write_may_be_in_the_cache_and_no_sync_makes_it_durable() {
     let mut seen = BTreeSet::new();
     for seed in 0..50 {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
+        let (world, device, disk) = device(seed, DiskWeather::calm());
         let (task_disk, task_device) = (disk.clone(), device.clone());
         seen.insert(block_on(&world, async move {
-            half_synced(task_disk.clone()).await;
-            let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+            let file = open_half_synced(&task_disk).await;
             file.sync().await.unwrap();
             task_device.fail(OpKind::WRITES, DiskError::Io, Some(1));
             write_durable(&file, 0, 7, 1).await.unwrap_err();
@@ -255,8 +253,7 @@ fn a_failed_write_may_be_in_the_cache_and_no_sync_makes_it_durable() {
 
 #[test]
 fn a_full_disk_refuses_growth_and_takes_writes_inside_of_files() {
-    let (world, device) = device(1, DiskWeather::calm());
-    let disk = device.disk(0);
+    let (world, device, disk) = device(1, DiskWeather::calm());
     let (other, task_device) = (device.disk(1), device.clone());
     block_on(&world, async move {
         half_synced(disk.clone()).await;
@@ -281,8 +278,7 @@ fn a_full_disk_refuses_growth_and_takes_writes_inside_of_files() {
 #[test]
 fn short_writes_and_tries_again_leave_nothing_durable() {
     let weather = DiskWeather { short_chance: 0.5, again_chance: 0.3, ..DiskWeather::calm() };
-    let (world, device) = device(1, weather);
-    let disk = device.disk(0);
+    let (world, _device, disk) = device(1, weather);
     let counts = block_on(&world, async move {
         let file = create(&disk, "a").await;
         disk.sync_dir().await.unwrap();
@@ -316,12 +312,9 @@ fn short_writes_and_tries_again_leave_nothing_durable() {
 
 #[test]
 fn a_dropped_future_does_not_cancel_its_write_and_a_dead_process_writes_no_more() {
-    let (world, device) = device(1, DiskWeather::calm());
-    let disk = device.disk(0);
-    let task_disk = disk.clone();
-    block_on(&world, async move {
-        half_synced(task_disk.clone()).await;
-        let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+    let (world, device, disk) = device(1, DiskWeather::calm());
+    on_disk(&world, &disk, async |disk| {
+        let file = open_half_synced(&disk).await;
         let dropped = Box::pin(write_durable(&file, 0, 9, 1));
         drop(futures_util::future::select(dropped, std::future::ready(())).await);
     });
@@ -334,7 +327,7 @@ fn a_dropped_future_does_not_cancel_its_write_and_a_dead_process_writes_no_more(
             let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
             write_durable(&file, 0, before ^ 1, 1).await.unwrap();
         });
-        run(&world, world.now() + Duration::from_micros(50));
+        world.run_until(world.now() + Duration::from_micros(50));
         world.kill(P);
         device.crash_process();
         let file = disk.cached_files()[0].1;
@@ -347,7 +340,7 @@ fn a_dropped_future_does_not_cancel_its_write_and_a_dead_process_writes_no_more(
         let partly = (0..8).any(|sector| read(sector * SECTOR_BYTES as u64) != at_once);
         seen.insert((at_once == before, partly));
         let version = disk.durable_version();
-        run(&world, world.now() + Duration::from_secs(1));
+        world.run_until(world.now() + Duration::from_secs(1));
         assert_eq!((read(0), disk.durable_version()), (at_once, version), "a late landing");
         device.power_cut();
     }
@@ -357,33 +350,31 @@ fn a_dropped_future_does_not_cancel_its_write_and_a_dead_process_writes_no_more(
 
 #[test]
 fn a_stalled_device_completes_nothing_until_its_time() {
-    let (world, device) = device(1, DiskWeather::calm());
-    let (disk, task_world) = (device.disk(0), world.clone());
+    let (world, device, disk) = device(1, DiskWeather::calm());
+    let task_world = world.clone();
     let ended = Rc::new(RefCell::new(None));
     let told = ended.clone();
     world.spawn(P, async move {
         half_synced(disk).await;
         *told.borrow_mut() = Some(task_world.now());
     });
-    run(&world, Duration::from_micros(30));
+    world.run_until(Duration::from_micros(30));
     device.stall(Duration::from_secs(3));
-    run(&world, Duration::from_secs(10));
+    world.run_until(Duration::from_secs(10));
     assert!(ended.borrow().unwrap() >= Duration::from_secs(3));
 }
 
 #[test]
 fn a_lie_leaves_things_in_the_cache_until_an_honest_flush() {
-    let (world, device) = device(1, DiskWeather::calm());
-    let disk = device.disk(0);
+    let (world, device, disk) = device(1, DiskWeather::calm());
     device.set_lying(true);
     block_on(&world, half_synced(disk.clone()));
     assert_eq!(disk.durable_files(), []);
     device.heal();
-    let task_disk = disk.clone();
-    block_on(&world, async move {
-        let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+    on_disk(&world, &disk, async |disk| {
+        let file = disk.open("a", OpenMode::Existing).await.unwrap();
         file.sync().await.unwrap();
-        task_disk.sync_dir().await.unwrap();
+        disk.sync_dir().await.unwrap();
     });
     assert!(disk.is_clean());
     assert_eq!(durable(&disk, "a").unwrap()[2 * BLOCK], 2);
@@ -391,12 +382,9 @@ fn a_lie_leaves_things_in_the_cache_until_an_honest_flush() {
 
 #[test]
 fn damage_is_done_where_asked_and_told() {
-    let (world, device) = device(1, DiskWeather::calm());
-    let disk = device.disk(0);
-    let task_disk = disk.clone();
-    let (file, id) = block_on(&world, async move {
-        half_synced(task_disk.clone()).await;
-        let file = task_disk.open("a", OpenMode::Existing).await.unwrap();
+    let (world, device, disk) = device(1, DiskWeather::calm());
+    let (file, id) = on_disk(&world, &disk, async |disk| {
+        let file = open_half_synced(&disk).await;
         file.sync().await.unwrap();
         (file.clone(), file.id())
     });
@@ -434,8 +422,7 @@ fn damage_is_done_where_asked_and_told() {
 fn misdirected_writes_land_on_their_like() {
     let (mut hits, seeds) = (0, 40);
     for seed in 0..seeds {
-        let (world, device) = device(seed, DiskWeather::calm());
-        let disk = device.disk(0);
+        let (world, device, disk) = device(seed, DiskWeather::calm());
         block_on(&world, async move {
             let file = create(&disk, "a").await;
             write(&file, 0, 0, 64).await.unwrap();
@@ -459,8 +446,7 @@ fn the_list_of_durable_changes_is_complete() {
     for seed in 0..60 {
         let mut weather = DiskWeather::draw(&mut World::new(seed).rng_for("weather"));
         weather.again_chance = 0.0;
-        let (world, device) = device(seed, weather);
-        let disk = device.disk(0);
+        let (world, device, disk) = device(seed, weather);
         let mut mirror: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         let mut changes = Vec::new();
         let mut rng = world.rng_for("test");
@@ -485,7 +471,7 @@ fn the_list_of_durable_changes_is_complete() {
             if rng.bool() {
                 device.fail(&[OpKind::Sync], DiskError::Io, Some(1));
             }
-            run(&world, world.now() + Duration::from_millis(rng.u64(1..50)));
+            world.run_until(world.now() + Duration::from_millis(rng.u64(1..50)));
             if round % 3 == 2 {
                 world.kill(P);
                 if rng.bool() { device.crash_process() } else { device.power_cut() }

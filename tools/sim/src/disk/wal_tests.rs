@@ -12,8 +12,8 @@ use coracle_wal::{OpenError, Options, Recovery, Wal};
 use fastrand::Rng;
 
 use super::{DiskError, DiskWeather, OpKind, SimDevice, SimDisk};
-use crate::wal_model::Model;
-use crate::world::{ProcessId, Step, World};
+use crate::wal_model::{Model, follow_durable};
+use crate::world::{ProcessId, World};
 
 const P: ProcessId = ProcessId(1);
 
@@ -54,17 +54,6 @@ impl Drop for Seed<'_> {
     }
 }
 
-fn run(world: &World, until: Duration) {
-    let mut polls = 0;
-    loop {
-        match world.step(until, &mut polls) {
-            Step::Ran => {}
-            Step::Idle => return,
-            Step::Stuck => panic!("the log is in a loop"),
-        }
-    }
-}
-
 /// The errors that are currently acceptable when opening the log.
 #[derive(Clone, Copy, Default)]
 struct Excuse {
@@ -84,6 +73,9 @@ struct Rig<'w> {
 
 impl Rig<'_> {
     fn new(world: &World, weather: DiskWeather) -> Rig<'_> {
+        if std::env::var_os("STORY").is_some() {
+            world.keep_story();
+        }
         let mut rng = world.rng_for("test");
         let mut options = Options::default();
         options.segment_bytes = rng.u64(16..=48) * 4096;
@@ -118,27 +110,17 @@ impl Rig<'_> {
             world.story(|| format!("{recovery:?}"));
             opened.borrow_mut().push(recovery.label);
             world.spawn(P, async move { drop(driver.run().await) });
-            let (watched, model_too) = (wal.clone(), model.clone());
-            world.spawn(P, async move {
-                let mut durable = watched.durable();
-                while let Ok(next) = watched.durable_beyond(durable).await {
-                    durable = next;
-                    model_too.borrow_mut().acknowledge(durable);
-                }
-            });
+            world.spawn(P, follow_durable(wal.clone(), model.clone()));
             let pause = if rng.bool() { rng.u64(1..3000) } else { rng.u64(1..100) };
             loop {
                 match rng.u8(..40) {
                     0 => {
-                        let at = {
-                            let mut model = model.borrow_mut();
-                            let at = model.lsns.len() * rng.usize(..100) / 100;
-                            let Some(lsn) = model.lsns.get(at).copied() else { continue };
-                            // The log never trims beyond its durable end.
-                            model.trimmed = model.trimmed.max(lsn.min(wal.durable()));
-                            lsn
-                        };
-                        wal.trim(at);
+                        let mut model = model.borrow_mut();
+                        let at = model.lsns.len() * rng.usize(..100) / 100;
+                        let Some(lsn) = model.lsns.get(at).copied() else { continue };
+                        // The log never trims beyond its durable end.
+                        model.trimmed = model.trimmed.max(lsn.min(wal.durable()));
+                        wal.trim(lsn);
                     }
                     1 => wal.retry_space(),
                     2 if rng.u8(..8) == 0 => {
@@ -159,17 +141,13 @@ impl Rig<'_> {
     }
 
     fn run_for(&self, duration: Duration) {
-        run(self.world, self.world.now() + duration);
+        assert!(self.world.run_until(self.world.now() + duration), "the log is in a loop");
     }
 
     fn crash(&mut self, power: bool) {
         self.world.story(|| format!("crash, power: {power}"));
         self.world.kill(P);
-        if power {
-            self.device.power_cut();
-        } else {
-            self.device.crash_process();
-        }
+        self.device.crash(power);
     }
 
     fn heal(&self) {
@@ -192,9 +170,6 @@ impl Rig<'_> {
 fn any_weather(seed: u64, faults: bool) -> (u64, BTreeMap<&'static str, u64>, Vec<Label>) {
     let world = World::new(seed);
     let _seed = Seed(seed, &world);
-    if std::env::var_os("STORY").is_some() {
-        world.keep_story();
-    }
     world.shuffle_tasks();
     let weather = DiskWeather::draw(&mut world.rng_for("weather"));
     let mut rig = Rig::new(&world, weather);
@@ -224,9 +199,7 @@ fn any_weather(seed: u64, faults: bool) -> (u64, BTreeMap<&'static str, u64>, Ve
                     rig.excuse.set(Excuse { room: true, ..rig.excuse.get() });
                 }
                 2 => rig.device.stall(ms(rig.rng.u64(..2000))),
-                3 => {
-                    rig.heal();
-                }
+                3 => rig.heal(),
                 _ => {}
             }
         }
@@ -293,9 +266,6 @@ fn the_same_seed_gives_the_same_trace() {
 fn one_damage(seed: u64) -> &'static str {
     let world = World::new(seed);
     let _seed = Seed(seed, &world);
-    if std::env::var_os("STORY").is_some() {
-        world.keep_story();
-    }
     let mut rig = Rig::new(&world, DiskWeather::calm());
     let (disk, options, model) = (rig.device.disk(0), rig.options.clone(), rig.model.clone());
     let mut rng = rig.rng.fork();

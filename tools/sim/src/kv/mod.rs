@@ -294,7 +294,7 @@ impl KvWorkload {
             self.encoder.set_head(Head { protocol: Default::default(), stale: false, now_ms });
             let payload = self.encoder.tick();
             self.pending.insert(client, pending);
-            return Ok(Then::Ask(Request { shard, payload, write: true, staleness: None }));
+            return Ok(Then::Ask(Request::write(shard, payload)));
         }
         if pending.request.write {
             // A read may have been piggybacked on another entry.

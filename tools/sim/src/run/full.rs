@@ -55,12 +55,7 @@ impl<W: Workload> Driver<W> {
         self.clients.start_freeing_space(3900);
         self.advance(end + self.time_limit(), |driver| driver.clients.are_done())?;
         if self.rng.bool() {
-            for at in &sound {
-                self.cluster.borrow_mut().crash(*at, true);
-            }
-            for at in &sound {
-                self.revive(*at);
-            }
+            self.power_cycle(&sound);
         }
         self.clients.start_freeing_space(4000);
         let deadline = self.world.now() + self.time_limit();

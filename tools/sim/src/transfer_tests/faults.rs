@@ -8,16 +8,13 @@ use coracle_engine::transfer::pull::{PullError, PullLimits};
 use coracle_engine::transfer::serve::ServeLimits;
 
 use super::rig::{Pulling, RECEIVER, Rig, SENDER, chunks_of, id};
+use super::{serve, serving};
 use crate::disk::DiskWeather;
 use crate::net::NetWeather;
 
 const MIB: u64 = 1 << 20;
 /// Size of an answer's header.
 const HEAD: u64 = 24;
-
-fn serve(rig: &mut Rig) {
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
-}
 
 /// Returns the offset of the answer for chunk `number` in the first connection.
 fn answer_at(sizes: &[usize], number: usize) -> u64 {
@@ -30,10 +27,8 @@ fn answer_at(sizes: &[usize], number: usize) -> u64 {
 fn a_connection_that_breaks_half_way_costs_only_what_was_under_way() {
     let sizes = [100_000; 30];
     for after in [0, 10, 24, 100, 300, 350_000, 1_500_000, 2_900_000] {
-        let mut rig = Rig::new(after);
         let chunks = chunks_of(7, &sizes);
-        rig.give(id(10), chunks.clone());
-        serve(&mut rig);
+        let mut rig = serving(after, id(10), chunks.clone());
         let pull = rig.start_pull(id(10), PullLimits::default());
         pull.faults.break_after(Some(after));
         rig.run_until(|_| pull.progress.reconnects.get() > 0);
@@ -104,10 +99,8 @@ fn a_sender_that_falls_silent_is_left_and_found_again() {
 fn a_damaged_body_costs_that_chunk_alone() {
     let sizes = [50_000, 4096, 70_000, 1, 90_000, 3000];
     for number in 0..sizes.len() {
-        let mut rig = Rig::new(number as u64);
         let chunks = chunks_of(7, &sizes);
-        rig.give(id(10), chunks.clone());
-        serve(&mut rig);
+        let mut rig = serving(number as u64, id(10), chunks.clone());
         let pull = rig.start_pull(id(10), PullLimits::default());
         let place = answer_at(&sizes, number) + HEAD + sizes[number] as u64 / 2;
         pull.faults.flip_at(place);
@@ -124,10 +117,8 @@ fn a_damaged_body_costs_that_chunk_alone() {
 fn a_damaged_header_ends_the_connection_and_no_more() {
     let sizes = [50_000, 4096, 70_000];
     for byte in 0..HEAD {
-        let mut rig = Rig::new(byte);
         let chunks = chunks_of(7, &sizes);
-        rig.give(id(10), chunks.clone());
-        serve(&mut rig);
+        let mut rig = serving(byte, id(10), chunks.clone());
         let pull = rig.start_pull(id(10), PullLimits::default());
         pull.faults.flip_at(answer_at(&sizes, 1) + byte);
         rig.wait(&pull).unwrap();
@@ -142,9 +133,7 @@ fn a_damaged_header_ends_the_connection_and_no_more() {
 fn a_damaged_manifest_is_asked_for_again_and_given_up_in_the_end() {
     let sizes = [50_000, 4096];
     for times in [1, 3, 4] {
-        let mut rig = Rig::new(times);
-        rig.give(id(10), chunks_of(7, &sizes));
-        serve(&mut rig);
+        let rig = serving(times, id(10), chunks_of(7, &sizes));
         let pull = rig.start_pull(id(10), PullLimits::default());
         let answer = answer_at(&sizes, 0);
         for time in 0..times {
@@ -160,9 +149,7 @@ fn a_damaged_manifest_is_asked_for_again_and_given_up_in_the_end() {
 
 #[test]
 fn a_chunk_that_the_sender_cannot_read_is_named_and_the_rest_is_kept() {
-    let mut rig = Rig::new(8);
-    rig.give(id(10), chunks_of(7, &[8192; 10]));
-    serve(&mut rig);
+    let rig = serving(8, id(10), chunks_of(7, &[8192; 10]));
     let disk = rig.sender_disk();
     let files = disk.durable_files();
     let (_, file, _) = files.iter().find(|(_, _, size)| *size >= 81_920).unwrap();
@@ -182,10 +169,8 @@ fn a_receiver_that_dies_half_way_goes_on_where_it_was() {
     let sizes = [100_000; 40];
     for power_cut in [false, true] {
         for seed in 0..8 {
-            let mut rig = Rig::new(seed);
             let chunks = chunks_of(7, &sizes);
-            rig.give(id(10), chunks.clone());
-            serve(&mut rig);
+            let mut rig = serving(seed, id(10), chunks.clone());
             let limits = PullLimits { sync_every_bytes: 500_000, ..PullLimits::default() };
             let pull = rig.start_pull(id(10), limits);
             rig.run_until(|_| pull.progress.chunks.get() >= 5 + 4 * seed);
@@ -206,10 +191,8 @@ fn a_receiver_that_dies_half_way_goes_on_where_it_was() {
 #[test]
 fn a_sender_that_restarts_is_waited_for() {
     for power_cut in [false, true] {
-        let mut rig = Rig::new(9);
         let chunks = chunks_of(7, &[100_000; 40]);
-        rig.give(id(10), chunks.clone());
-        serve(&mut rig);
+        let mut rig = serving(9, id(10), chunks.clone());
         let limits = PullLimits { connections_in_vain_max: u32::MAX, ..PullLimits::default() };
         let pull = rig.start_pull(id(10), limits);
         rig.run_until(|_| pull.progress.chunks.get() >= 10);
@@ -225,9 +208,7 @@ fn a_sender_that_restarts_is_waited_for() {
 
 /// Starts a pull and runs it until it has a quarter of its chunks.
 fn pulling(seed: u64) -> (Rig, Pulling) {
-    let mut rig = Rig::new(seed);
-    rig.give(id(10), chunks_of(7, &[100_000; 40]));
-    serve(&mut rig);
+    let rig = serving(seed, id(10), chunks_of(7, &[100_000; 40]));
     let pull = rig.start_pull(id(10), PullLimits::default());
     rig.run_until(|_| pull.progress.chunks.get() >= 10);
     (rig, pull)
@@ -256,10 +237,8 @@ fn a_sender_that_has_another_snapshot_under_the_same_id_begins_anew() {
 
 #[test]
 fn a_full_disk_of_the_receiver_is_said_and_leaves_nothing_half_done() {
-    let mut rig = Rig::new(11);
     let chunks = chunks_of(7, &[100_000; 40]);
-    rig.give(id(10), chunks.clone());
-    serve(&mut rig);
+    let mut rig = serving(11, id(10), chunks.clone());
     rig.receiver_device().set_capacity(Some(2 * MIB));
     let pull = rig.start_pull(id(10), PullLimits::default());
     let error = rig.wait(&pull).unwrap_err();

@@ -9,20 +9,31 @@ mod rig;
 
 use std::time::Duration;
 
-use coracle_engine::snapshot::WriteError;
+use coracle_engine::snapshot::{SnapshotId, WriteError};
 use coracle_engine::transfer::budget::TransferBudget;
 use coracle_engine::transfer::pull::{PullError, PullLimits};
 use coracle_engine::transfer::serve::ServeLimits;
 
 use self::rig::{OfShard, Rig, chunks_of, id};
 
+/// Starts the sender without a budget and with the default limits.
+fn serve(rig: &mut Rig) {
+    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+}
+
+/// Returns a rig whose sender serves one snapshot.
+fn serving(seed: u64, id: SnapshotId, chunks: Vec<Vec<u8>>) -> Rig {
+    let mut rig = Rig::new(seed);
+    rig.give(id, chunks);
+    serve(&mut rig);
+    rig
+}
+
 #[test]
 fn a_snapshot_arrives_whole_chunk_by_chunk() {
     for sizes in [vec![], vec![1], vec![4096], vec![1, 4095, 4097, 300_000, 2 << 20, 77]] {
-        let mut rig = Rig::new(1);
         let chunks = chunks_of(7, &sizes);
-        rig.give(id(10), chunks.clone());
-        rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+        let mut rig = serving(1, id(10), chunks.clone());
         let pull = rig.start_pull(id(10), PullLimits::default());
         let manifest = rig.wait(&pull).unwrap();
         assert_eq!(manifest.id, id(10));
@@ -45,7 +56,7 @@ fn a_snapshot_that_is_there_already_is_not_pulled_and_an_older_one_neither() {
     let mut rig = Rig::new(8);
     rig.give(id(10), chunks_of(7, &[5000; 3]));
     rig.give(id(20), chunks_of(8, &[5000; 3]));
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    serve(&mut rig);
     for _ in 0..2 {
         let pull = rig.start_pull(id(20), PullLimits::default());
         assert_eq!(rig.wait(&pull).unwrap().id, id(20));
@@ -58,9 +69,7 @@ fn a_snapshot_that_is_there_already_is_not_pulled_and_an_older_one_neither() {
 
 #[test]
 fn no_more_is_under_way_than_the_credit_and_the_read_ahead() {
-    let mut rig = Rig::new(2);
-    rig.give(id(10), chunks_of(7, &[100_000; 40]));
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    let rig = serving(2, id(10), chunks_of(7, &[100_000; 40]));
     let limits = PullLimits { requests_outstanding: 3, ..PullLimits::default() };
     let pull = rig.start_pull(id(10), limits);
     rig.wait(&pull).unwrap();
@@ -73,9 +82,7 @@ fn no_more_is_under_way_than_the_credit_and_the_read_ahead() {
 
 #[test]
 fn what_nobody_has_is_given_up_and_so_is_what_went_away() {
-    let mut rig = Rig::new(3);
-    rig.give(id(10), chunks_of(7, &[5000; 3]));
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    let mut rig = serving(3, id(10), chunks_of(7, &[5000; 3]));
     for wrong in [id(9), id(11)] {
         let pull = rig.start_pull(wrong, PullLimits::default());
         let error = rig.wait(&pull).unwrap_err();
@@ -101,9 +108,7 @@ fn what_nobody_has_is_given_up_and_so_is_what_went_away() {
 /// A leader that takes frequent snapshots must not keep every snapshot that it has served.
 #[test]
 fn of_the_snapshots_that_were_served_only_the_last_lingers() {
-    let mut rig = Rig::new(11);
-    rig.give(id(1), chunks_of(1, &[5000; 3]));
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    let rig = serving(11, id(1), chunks_of(1, &[5000; 3]));
     for index in 1..=5 {
         let pull = rig.start_pull(id(index), PullLimits::default());
         rig.wait(&pull).unwrap();
@@ -118,10 +123,8 @@ fn of_the_snapshots_that_were_served_only_the_last_lingers() {
 
 #[test]
 fn a_pull_that_is_told_to_gives_up_and_leaves_what_it_has() {
-    let mut rig = Rig::new(4);
     let chunks = chunks_of(7, &[100_000; 20]);
-    rig.give(id(10), chunks.clone());
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    let mut rig = serving(4, id(10), chunks.clone());
     let pull = rig.start_pull(id(10), PullLimits::default());
     rig.run_until(|_| pull.progress.chunks.get() >= 10);
     pull.cancel.cancel();
@@ -177,7 +180,7 @@ fn connections_beyond_the_limit_come_again_later() {
 #[test]
 fn a_connection_on_which_nothing_is_asked_is_given_up() {
     let mut rig = Rig::new(7);
-    rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
+    serve(&mut rig);
     let idle = rig.dial();
     rig.run_until(|rig| rig.sender().serving() == 1);
     rig.run_for(Duration::from_secs(31));

@@ -224,8 +224,7 @@ impl Rig {
     }
 
     pub(super) fn run_for(&self, time: Duration) {
-        let (mut polls, end) = (0, self.now() + time);
-        while self.world.step(end, &mut polls) == Step::Ran {}
+        self.world.run_until(self.now() + time);
     }
 
     /// Runs a future in the receiver's process to completion.
@@ -438,11 +437,7 @@ impl Rig {
 fn restart(world: &World, net: &Net, machine: &mut Machine, next: ProcessId, power_cut: bool) {
     net.kill_process(machine.process, power_cut);
     world.kill(machine.process);
-    if power_cut {
-        machine.device.power_cut();
-    } else {
-        machine.device.crash_process();
-    }
+    machine.device.crash(power_cut);
     machine.process = next;
     machine.store = None;
     net.power_on(machine.host);

@@ -12,10 +12,8 @@ fn damaged(term: u64, vote: Option<NodeId>) -> Fake {
 
 /// Returns a cluster with three committed entries, which C also has.
 fn begun() -> Rig {
-    let mut rig = Rig::new();
-    let mut log = fake(1, &[1, 1, 1]);
-    log.state.vote = Some(A);
-    rig.commits(A, &log);
+    let log = fake(1, &[1, 1, 1]).votes(A);
+    let mut rig = Rig::committed(&log);
     rig.sees(C, &log.commits(3));
     rig
 }
@@ -60,9 +58,7 @@ fn a_damaged_replica_that_forgets_its_term_or_vote() {
 #[test]
 fn a_damaged_replica_whose_state_machine_goes_back() {
     let mut rig = begun();
-    let mut log = fake(1, &[1, 1, 1]).commits(3);
-    log.state.vote = Some(A);
-    log.applied = 2;
+    let log = Fake { applied: 2, ..fake(1, &[1, 1, 1]).commits(3).votes(A) };
     rig.sees(C, &log);
     rig.0.damaged(C);
     rig.finds(Invariant::CursorMonotonic, C, &damaged(1, Some(A)));

@@ -23,8 +23,7 @@ fn configured(term: u64, terms: &[u64], configuration: &Configuration) -> Fake {
 
 #[test]
 fn a_change_in_its_time_is_none_of_it() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let two = voters(&[A, B]);
     let leader = configured(1, &[1], &two);
     rig.sees(A, &leader.clone().leads(A).commits(1));
@@ -45,8 +44,7 @@ fn a_configuration_that_the_log_does_not_say() {
     let stale = Fake { configuration: voters(&[A, B]), ..fake(1, &[1]) };
     rig.finds(Invariant::Configuration, A, &stale);
     // A configuration whose entry has been truncated.
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let two = voters(&[A, B]);
     rig.sees(A, &configured(1, &[1], &two).leads(A).commits(1));
     let kept = Fake { rewrites: 1, configuration: two, ..fake(2, &[1, 2]) };
@@ -55,16 +53,14 @@ fn a_configuration_that_the_log_does_not_say() {
 
 #[test]
 fn configurations_whose_quorums_share_nobody() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let others = configured(1, &[1], &voters(&[A, NodeId(4), NodeId(5)]));
     rig.finds(Invariant::ConfigurationStep, A, &others.leads(A).commits(1));
 }
 
 #[test]
 fn a_change_before_the_leader_has_committed_in_its_term() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let early = configured(2, &[1, 2], &voters(&[A, B]));
     rig.finds(Invariant::ConfigurationStep, B, &early.leads(B).commits(1));
 }
@@ -73,8 +69,7 @@ fn a_change_before_the_leader_has_committed_in_its_term() {
 /// steps down before it is checked (seed 621113).
 #[test]
 fn a_change_after_an_already_known_commit() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let elected = fake(2, &[1, 2]).commits(1);
     for node in [B, C] {
         rig.stores(node, &elected);
@@ -87,8 +82,7 @@ fn a_change_after_an_already_known_commit() {
 
 #[test]
 fn a_change_while_another_one_is_under_way() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let mut second = configured(1, &[1], &voters(&[A, B]));
     second.log.push(change(1, 3, &voters(&[A])));
     second.configuration = voters(&[A]);
@@ -111,8 +105,7 @@ fn a_leader_without_the_votes_of_a_quorum() {
 
 #[test]
 fn a_commit_by_one_half_of_a_joint_configuration() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     let parts = coracle_engine::raft::membership::Parts {
         incoming: [A].into_iter().collect(),
         outgoing: VOTERS.into_iter().collect(),
@@ -125,8 +118,7 @@ fn a_commit_by_one_half_of_a_joint_configuration() {
 
 #[test]
 fn a_member_that_lost_its_data_and_was_not_readmitted() {
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     rig.0.wiped(C);
     let returning = HardState { standing: VotingStatus::Returning(7), ..HardState::default() };
     let returning = Fake { state: returning, ..fake(0, &[]) };
@@ -134,8 +126,7 @@ fn a_member_that_lost_its_data_and_was_not_readmitted() {
     rig.sees(C, &returning);
     rig.finds(Invariant::Readmitted, C, &fake(1, &[]));
 
-    let mut rig = Rig::new();
-    rig.commits(A, &fake(1, &[1]));
+    let mut rig = Rig::committed(&fake(1, &[1]));
     rig.0.wiped(C);
     let mut again = fake(1, &[1]);
     again.state.vote = Some(A);

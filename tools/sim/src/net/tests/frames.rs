@@ -17,6 +17,13 @@ fn with_fate(seed: u64, fate: Fate) -> (Net, Result<Vec<u64>, String>) {
     (net, rounds)
 }
 
+/// Returns the rounds that arrive with `fate`, after checking that `counter` counted it once.
+fn counted_once(seed: u64, fate: Fate, counter: &str) -> Result<Vec<u64>, String> {
+    let (net, rounds) = with_fate(seed, fate);
+    assert_eq!(net.world().counts()[counter], 1);
+    rounds
+}
+
 #[test]
 fn each_fate_of_a_frame_happens_and_is_counted() {
     for seed in 0..50 {
@@ -25,34 +32,27 @@ fn each_fate_of_a_frame_happens_and_is_counted() {
         assert_eq!(rounds.unwrap(), all);
         assert!(net.world().counts().is_empty());
 
-        let (net, rounds) = with_fate(seed, Fate::Drop);
+        let rounds = counted_once(seed, Fate::Drop, "net.drop");
         assert_eq!(rounds.unwrap(), [0, 1, 3, 4, 5, 6, 7, 8, 9]);
-        assert_eq!(net.world().counts()["net.drop"], 1);
 
-        let (net, rounds) = with_fate(seed, Fate::Duplicate);
+        let rounds = counted_once(seed, Fate::Duplicate, "net.duplicate");
         assert_eq!(rounds.unwrap(), [0, 1, 2, 2, 3, 4, 5, 6, 7, 8, 9]);
-        assert_eq!(net.world().counts()["net.duplicate"], 1);
 
-        let (net, rounds) = with_fate(seed, Fate::Delay);
-        let mut rounds = rounds.unwrap();
+        let mut rounds = counted_once(seed, Fate::Delay, "net.delay").unwrap();
         assert_ne!(rounds, all);
         rounds.sort_unstable();
         assert_eq!(rounds, all);
-        assert_eq!(net.world().counts()["net.delay"], 1);
 
-        let (net, rounds) = with_fate(seed, Fate::Replay);
-        let rounds = rounds.unwrap();
+        let rounds = counted_once(seed, Fate::Replay, "net.replay").unwrap();
         assert!(rounds[2] < 2 && rounds[3] == 2 && rounds.len() == 11, "{rounds:?}");
-        assert_eq!(net.world().counts()["net.replay"], 1);
     }
 }
 
 #[test]
 fn every_damaged_frame_is_noticed_by_the_decoder() {
     for seed in 0..2000 {
-        let (net, rounds) = with_fate(seed, Fate::Corrupt);
+        let rounds = counted_once(seed, Fate::Corrupt, "net.corrupt");
         assert!(rounds.is_err(), "seed {seed}: {rounds:?}");
-        assert_eq!(net.world().counts()["net.corrupt"], 1);
     }
 }
 
@@ -152,18 +152,15 @@ fn healing_ends_all_faults_and_lets_flow_what_was_held() {
     };
     for seed in 0..50 {
         let net = net(seed, weather.clone());
-        let ((_reader, mut writer), (far_reader, _far_writer)) = pair(&net);
+        let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
         net.clog(A, B, 1e5);
         net.stall(A, B);
         let there = collect(&net, SERVER, far_reader);
-        let writer = finish(&net, DIALLER, async move {
-            write(&mut writer, b"held").await.unwrap();
-            writer
-        });
+        let writer = send(&net, writer, b"held");
         net.block(A, B);
         run_for(&net, ms(20));
         net.heal();
-        let writer = send_frames(&net, writer.unwrap(), 0..100);
+        let writer = send_frames(&net, writer, 0..100);
         run_for(&net, Duration::from_secs(1));
         assert_eq!(there.len(), 4 + 100 * frame(0).iter().map(Bytes::len).sum::<usize>());
         drop(writer);

@@ -32,19 +32,8 @@ fn net(seed: u64, weather: NetWeather) -> Net {
     Net::new(World::new(seed), weather)
 }
 
-fn run_until(net: &Net, until: Duration) {
-    let mut polls = 0;
-    loop {
-        match net.world().step(until, &mut polls) {
-            Step::Ran => {}
-            Step::Idle => return,
-            Step::Stuck => panic!("tasks wake each other for ever"),
-        }
-    }
-}
-
 fn run_for(net: &Net, duration: Duration) {
-    run_until(net, net.world().now() + duration);
+    assert!(net.world().run_until(net.world().now() + duration), "tasks wake each other for ever");
 }
 
 /// Runs a future of a process to completion, for at most one simulated hour.
@@ -74,8 +63,7 @@ fn pair(net: &Net) -> (Halves, Halves) {
 }
 
 fn dial(net: &Net, listener: &Rc<SimListener>) -> (Halves, Halves) {
-    let dialled = connect(net, TIMEOUT);
-    let here = finish(net, DIALLER, dialled).unwrap().unwrap();
+    let here = try_connect(net).unwrap();
     let listener = listener.clone();
     let (reader, writer, _) =
         finish(net, SERVER, async move { listener.accept().await }).unwrap().unwrap();
@@ -85,6 +73,17 @@ fn dial(net: &Net, listener: &Rc<SimListener>) -> (Halves, Halves) {
 fn connect(net: &Net, timeout: Duration) -> impl Future<Output = io::Result<Halves>> + 'static {
     let net = net.clone();
     async move { net.connect(DIALLER, A, ADDRESS, timeout).await }
+}
+
+fn try_connect(net: &Net) -> Result<Halves, io::ErrorKind> {
+    finish(net, DIALLER, connect(net, TIMEOUT)).unwrap().map_err(|error| error.kind())
+}
+
+/// Writes `bytes` as the connecting side, and hands the writer back.
+fn send(net: &Net, mut writer: SimWriter, bytes: &'static [u8]) -> SimWriter {
+    finish(net, DIALLER, async move { write(&mut writer, bytes).await.map(|()| writer) })
+        .unwrap()
+        .unwrap()
 }
 
 async fn write(writer: &mut SimWriter, bytes: &[u8]) -> io::Result<()> {

@@ -10,8 +10,7 @@ use super::*;
 fn connecting_takes_a_round_trip_and_is_refused_where_nobody_listens() {
     let net = net(1, NetWeather::calm());
     net.name_host("n2", B);
-    let refused = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-    assert_eq!(refused.err().map(|e| e.kind()), Some(io::ErrorKind::ConnectionRefused));
+    assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::ConnectionRefused));
     let before = net.world().now();
     assert!(before >= Duration::from_micros(200) && before < ms(1), "{before:?}");
     let listener = net.listen(SERVER, B, ADDRESS).unwrap();
@@ -19,10 +18,9 @@ fn connecting_takes_a_round_trip_and_is_refused_where_nobody_listens() {
         net.listen(SERVER, B, ADDRESS).err().map(|e| e.kind()),
         Some(io::ErrorKind::AddrInUse)
     );
-    assert!(finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().is_ok());
+    assert!(try_connect(&net).is_ok());
     drop(listener);
-    let refused = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-    assert_eq!(refused.err().map(|e| e.kind()), Some(io::ErrorKind::ConnectionRefused));
+    assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::ConnectionRefused));
 }
 
 #[test]
@@ -31,12 +29,11 @@ fn connecting_across_a_block_times_out_in_either_direction_and_goes_on_when_it_e
         let net = net(1, NetWeather::calm());
         let _listener = net.listen(SERVER, B, ADDRESS).unwrap();
         net.block(from, to);
-        let lost = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-        assert_eq!(lost.err().map(|e| e.kind()), Some(io::ErrorKind::TimedOut));
+        assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::TimedOut));
         assert_eq!(net.world().now(), TIMEOUT);
         let healing = net.clone();
         net.world().call_in(ms(500), move || healing.unblock(from, to));
-        assert!(finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().is_ok());
+        assert!(try_connect(&net).is_ok());
     }
 }
 
@@ -76,15 +73,14 @@ fn a_full_queue_of_a_listener_answers_nobody() {
     let listener = Rc::new(net.listen(SERVER, B, ADDRESS).unwrap());
     let mut waiting = Vec::new();
     for _ in 0..2 {
-        waiting.push(finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().unwrap());
+        waiting.push(try_connect(&net).unwrap());
         run_for(&net, ms(1));
     }
-    let lost = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-    assert_eq!(lost.err().map(|e| e.kind()), Some(io::ErrorKind::TimedOut));
+    assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::TimedOut));
     let accepting = listener.clone();
     let accepted = finish(&net, SERVER, async move { accepting.accept().await }).unwrap();
     assert!(accepted.unwrap().2.starts_with("n1:"));
-    assert!(finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().is_ok());
+    assert!(try_connect(&net).is_ok());
 }
 
 #[test]
@@ -166,12 +162,9 @@ fn a_stream_whose_other_side_is_closed_breaks_after_a_round_trip() {
 #[test]
 fn closing_with_unread_bytes_resets() {
     let net = net(1, NetWeather::calm());
-    let ((reader, mut writer), far) = pair(&net);
+    let ((reader, writer), far) = pair(&net);
     let own = collect(&net, DIALLER, reader);
-    let writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"unread").await.unwrap();
-        writer
-    });
+    let writer = send(&net, writer, b"unread");
     run_for(&net, ms(1));
     drop(far);
     run_for(&net, ms(1));
@@ -232,13 +225,10 @@ fn acknowledgements_are_blocked_too() {
 #[test]
 fn streams_may_break_when_a_block_ends() {
     let net = net(1, NetWeather { reset_after_block: 1.0, ..NetWeather::calm() });
-    let ((_reader, mut writer), (far_reader, _far_writer)) = pair(&net);
+    let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
     let there = collect(&net, SERVER, far_reader);
     net.block(A, B);
-    let _writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"lost").await.unwrap();
-        writer
-    });
+    let _writer = send(&net, writer, b"lost");
     run_for(&net, ms(5));
     net.unblock(A, B);
     run_for(&net, ms(5));
@@ -285,15 +275,14 @@ fn a_dead_process_closes_its_streams_and_listeners() {
         assert_eq!(here.end(), None);
         run_for(&net, ms(1));
         assert_eq!(here.end(), Some(end));
-        let refused = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-        assert_eq!(refused.err().map(|e| e.kind()), Some(io::ErrorKind::ConnectionRefused));
+        assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::ConnectionRefused));
     }
 }
 
 #[test]
 fn a_reset_is_lost_in_a_block_and_comes_again_when_there_is_data() {
     let net = net(1, NetWeather { reset_at_death: 1.0, ..NetWeather::calm() });
-    let ((reader, mut writer), _far) = pair(&net);
+    let ((reader, writer), _far) = pair(&net);
     let here = collect(&net, DIALLER, reader);
     net.block(B, A);
     net.kill_process(SERVER, false);
@@ -301,10 +290,7 @@ fn a_reset_is_lost_in_a_block_and_comes_again_when_there_is_data() {
     net.unblock(B, A);
     run_for(&net, Duration::from_secs(60));
     assert_eq!(here.end(), None);
-    let _writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"anybody?").await.unwrap();
-        writer
-    });
+    let _writer = send(&net, writer, b"anybody?");
     run_for(&net, ms(1));
     assert_eq!(here.end(), Some(Some(io::ErrorKind::ConnectionReset)));
 }
@@ -313,22 +299,18 @@ fn a_reset_is_lost_in_a_block_and_comes_again_when_there_is_data() {
 fn after_a_power_cut_there_is_silence_until_the_host_is_back() {
     let net = net(1, NetWeather::calm());
     let listener = Rc::new(net.listen(SERVER, B, ADDRESS).unwrap());
-    let ((reader, mut writer), far) = dial(&net, &listener);
+    let ((reader, writer), far) = dial(&net, &listener);
     let here = collect(&net, DIALLER, reader);
     net.kill_process(SERVER, true);
     drop((far, listener));
-    let _writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"anybody?").await.unwrap();
-        writer
-    });
+    let _writer = send(&net, writer, b"anybody?");
     run_for(&net, Duration::from_secs(60));
     assert_eq!(here.end(), None);
-    let lost = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap();
-    assert_eq!(lost.err().map(|e| e.kind()), Some(io::ErrorKind::TimedOut));
+    assert_eq!(try_connect(&net).err(), Some(io::ErrorKind::TimedOut));
     let _listener = net.listen(ProcessId(3), B, ADDRESS).unwrap();
     run_for(&net, Duration::from_secs(1));
     assert_eq!(here.end(), Some(Some(io::ErrorKind::ConnectionReset)));
-    assert!(finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().is_ok());
+    assert!(try_connect(&net).is_ok());
 }
 
 #[test]
@@ -336,7 +318,7 @@ fn a_stream_on_its_way_to_a_dead_process_is_not_taken_by_the_next_one() {
     for power_cut in [false, true] {
         let net = net(1, NetWeather::calm());
         let listener = net.listen(SERVER, B, ADDRESS).unwrap();
-        let (reader, _writer) = finish(&net, DIALLER, connect(&net, TIMEOUT)).unwrap().unwrap();
+        let (reader, _writer) = try_connect(&net).unwrap();
         let here = collect(&net, DIALLER, reader);
         net.kill_process(SERVER, power_cut);
         drop(listener);
@@ -350,13 +332,10 @@ fn a_stream_on_its_way_to_a_dead_process_is_not_taken_by_the_next_one() {
 #[test]
 fn a_clog_makes_slow_and_its_end_fast() {
     let net = net(1, NetWeather::calm());
-    let ((_reader, mut writer), (far_reader, _far_writer)) = pair(&net);
+    let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
     let there = collect(&net, SERVER, far_reader);
     net.clog(A, B, 1e6);
-    let _writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"slow").await.unwrap();
-        writer
-    });
+    let _writer = send(&net, writer, b"slow");
     run_for(&net, Duration::from_secs(60));
     assert_eq!(there.len(), 0);
     net.clog(A, B, 1.0);
@@ -367,13 +346,10 @@ fn a_clog_makes_slow_and_its_end_fast() {
 #[test]
 fn a_stalled_receiver_gets_nothing_until_it_is_let_go() {
     let net = net(1, NetWeather::calm());
-    let ((_reader, mut writer), (far_reader, _far_writer)) = pair(&net);
+    let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
     net.stall(A, B);
     let there = collect(&net, SERVER, far_reader);
-    let _writer = finish(&net, DIALLER, async move {
-        write(&mut writer, b"later").await.unwrap();
-        writer
-    });
+    let _writer = send(&net, writer, b"later");
     run_for(&net, Duration::from_secs(60));
     assert_eq!(there.len(), 0);
     net.unstall(A, B);
