@@ -121,9 +121,7 @@ fn measure(
     };
     let mut cluster = Cluster::prepare(spec, monitor, stop.clone())?;
     let begun = Instant::now();
-    for id in cluster.ids() {
-        cluster.start(id)?;
-    }
+    cluster.start_stopped()?;
     let first = cluster.address(1);
     wait_for_leaders(&mut cluster, first, None)?;
     let up = begun.elapsed();

@@ -11,6 +11,7 @@ mod pauses;
 mod reads;
 mod recovery;
 mod report;
+mod ring;
 mod scratch;
 #[cfg(test)]
 mod testing;

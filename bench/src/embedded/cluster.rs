@@ -22,6 +22,9 @@ const TALLIES_WITHIN: Duration = Duration::from_secs(30);
 /// Delay before retrying the shards that did not report.
 const TALLY_PAUSE: Duration = Duration::from_millis(10);
 
+/// The reason that a cluster does not start.
+pub type StartError = Box<dyn std::error::Error + Send + Sync>;
+
 /// A running cluster with handles to its nodes.
 pub struct Cluster {
     nodes: LocalCluster,
@@ -41,7 +44,7 @@ impl Cluster {
         cores: u16,
         shards: u32,
         adjust: impl Fn(&mut Config),
-    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<Self, StartError> {
         Self::start_with(dir, (nodes, cores, shards), adjust, |_| Box::new(Reader::default()))
     }
 
@@ -55,13 +58,9 @@ impl Cluster {
         nodes: u16,
         cores: u16,
         shards: u32,
-    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        Self::start_with(
-            dir,
-            (nodes, cores, shards),
-            |_| {},
-            |_| Box::new(Sessions::new(Reader::ordered())),
-        )
+    ) -> Result<Self, StartError> {
+        let machine = |_| Box::new(Sessions::new(Reader::ordered())) as Box<dyn StateMachine>;
+        Self::start_with(dir, (nodes, cores, shards), |_| {}, machine)
     }
 
     fn start_with(
@@ -69,7 +68,7 @@ impl Cluster {
         (nodes, cores, shards): (u16, u16, u32),
         adjust: impl Fn(&mut Config),
         machine: fn(ShardId) -> Box<dyn StateMachine>,
-    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<Self, StartError> {
         let free = LocalClusterConfig::on_free_ports(dir)?;
         let config = LocalClusterConfig { nodes, cores, shards, ..free };
         let nodes = LocalCluster::start_with(&config, |mut node| {

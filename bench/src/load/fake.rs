@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use coracle_resp::resp::{Reply, parse};
 
 /// The server's reaction to one command.
+#[derive(Clone)]
 pub enum Act {
     /// Executes the command normally.
     Serve,

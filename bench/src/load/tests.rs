@@ -27,6 +27,12 @@ fn measure(addresses: &[SocketAddr], options: &str) -> Outcome {
     execute(&plan, &Progress::new("test", 1)).unwrap()
 }
 
+/// Starts a server that serves all commands except those with the listed numbers.
+fn scripted(acts: Vec<(u64, Act)>) -> Fake {
+    let acts = std::collections::BTreeMap::from_iter(acts);
+    Fake::start(move |number, _| acts.get(&number).cloned().unwrap_or(Act::Serve))
+}
+
 #[test]
 fn a_closed_loop_does_exactly_what_is_asked() {
     let server = Fake::store();
@@ -132,11 +138,10 @@ fn two_servers_that_point_at_each_other_are_given_up() {
 
 #[test]
 fn refused_for_now_is_tried_again() {
-    let server = Fake::start(|number, _| match number {
-        1 => Act::Say("-CLUSTERDOWN Hash slot not served\r\n".into()),
-        2 => Act::Say("-TRYAGAIN no leader yet\r\n".into()),
-        _ => Act::Serve,
-    });
+    let server = scripted(vec![
+        (1, Act::Say("-CLUSTERDOWN Hash slot not served\r\n".into())),
+        (2, Act::Say("-TRYAGAIN no leader yet\r\n".into())),
+    ]);
     let outcome = measure(&[server.address], "--clients 1 --requests 10");
     assert_eq!(outcome.ok, 10, "{outcome:?}");
     assert_eq!(outcome.notices["CLUSTERDOWN, retried"], 1);
@@ -158,10 +163,8 @@ fn other_errors_are_counted_by_their_text_and_not_tried_again() {
 
 #[test]
 fn a_server_that_does_not_know_itself_makes_writes_unknown() {
-    let server = Fake::start(|number, _| match number {
-        3 => Act::Say("-UNKNOWN outcome unknown: leadership was lost\r\n".into()),
-        _ => Act::Serve,
-    });
+    let server =
+        scripted(vec![(3, Act::Say("-UNKNOWN outcome unknown: leadership was lost\r\n".into()))]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
     assert_eq!((outcome.ok, outcome.unknown_writes), (9, 1), "{outcome:?}");
     assert_eq!(outcome.errors["UNKNOWN outcome unknown: leadership was lost"], 1);
@@ -170,10 +173,7 @@ fn a_server_that_does_not_know_itself_makes_writes_unknown() {
 
 #[test]
 fn a_dropped_connection_makes_writes_unknown_and_the_run_goes_on() {
-    let server = Fake::start(|number, _| match number {
-        50 => Act::Drop,
-        _ => Act::Serve,
-    });
+    let server = scripted(vec![(50, Act::Drop)]);
     let outcome = measure(&[server.address], "--single --clients 1 --pipeline 10 --requests 200");
     // Command 50 is the last of its batch of ten; the nine before it were answered.
     assert_eq!(outcome.unknown_writes, 1, "{outcome:?}");
@@ -185,10 +185,7 @@ fn a_dropped_connection_makes_writes_unknown_and_the_run_goes_on() {
 
 #[test]
 fn a_stalled_server_times_out_and_the_run_goes_on() {
-    let server = Fake::start(|number, _| match number {
-        5 => Act::Stall,
-        _ => Act::Serve,
-    });
+    let server = scripted(vec![(5, Act::Stall)]);
     let options = "--single --clients 1 --requests 20 --timeout-ms 300";
     let outcome = measure(&[server.address], options);
     assert_eq!(outcome.errors["write: no reply in time"], 1, "{outcome:?}");
@@ -198,10 +195,7 @@ fn a_stalled_server_times_out_and_the_run_goes_on() {
 
 #[test]
 fn a_server_that_speaks_something_else_is_not_believed() {
-    let server = Fake::start(|number, _| match number {
-        3 => Act::Say("HTTP/1.1 400 Bad Request\r\n\r\n".into()),
-        _ => Act::Serve,
-    });
+    let server = scripted(vec![(3, Act::Say("HTTP/1.1 400 Bad Request\r\n\r\n".into()))]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
     assert_eq!(outcome.errors["write: not RESP"], 1, "{outcome:?}");
     assert_eq!(outcome.ok, 9);
@@ -309,11 +303,7 @@ fn a_server_without_cluster_mode_is_told_apart() {
 
 #[test]
 fn the_table_shows_what_went_wrong() {
-    let server = Fake::start(|number, _| match number {
-        2 => Act::Say("-OOM no\r\n".into()),
-        3 => Act::Drop,
-        _ => Act::Serve,
-    });
+    let server = scripted(vec![(2, Act::Say("-OOM no\r\n".into())), (3, Act::Drop)]);
     let outcome = measure(&[server.address], "--single --clients 1 --requests 10");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("out.json");

@@ -148,12 +148,19 @@ impl Cluster {
     /// # Errors
     /// See [`Cluster::wait_ready`].
     pub fn start_all(&mut self) -> Result<(), TiersError> {
-        for id in self.ids() {
-            if !self.nodes.contains_key(&id) {
-                self.start(id)?;
-            }
-        }
+        self.start_stopped()?;
         self.wait_ready().map(drop)
+    }
+
+    /// Starts all stopped nodes without waiting for them to be ready.
+    ///
+    /// # Errors
+    /// The program cannot be started.
+    pub fn start_stopped(&mut self) -> Result<(), TiersError> {
+        self.ids().try_for_each(|id| match self.nodes.contains_key(&id) {
+            true => Ok(()),
+            false => self.start(id).map(drop),
+        })
     }
 
     /// Waits until a write to every shard is acknowledged. Returns the times of the first and the

@@ -217,19 +217,12 @@ fn judge(args: &EnduranceArgs, parts: &[Part], report: &mut Report) {
         report.targets.push(Target::at_most("disk of the fullest node", disk, budget, "MiB"));
     }
     let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return };
-    report.targets.push(Target::at_least(
-        "throughput of the last part to that of the first",
-        last.span.per_second() / first.span.per_second(),
-        THROUGHPUT_KEPT,
-        "",
-    ));
+    let what = "throughput of the last part to that of the first";
+    let kept = last.span.per_second() / first.span.per_second();
+    report.targets.push(Target::at_least(what, kept, THROUGHPUT_KEPT, ""));
     let Some(second) = parts.get(1) else { return };
     for (nth, (last, second)) in last.rss_mib.iter().zip(&second.rss_mib).enumerate() {
-        report.targets.push(Target::at_most(
-            format!("resident memory of node {}, last part to second", nth + 1),
-            last / second,
-            MEMORY_GROWTH,
-            "",
-        ));
+        let what = format!("resident memory of node {}, last part to second", nth + 1);
+        report.targets.push(Target::at_most(what, last / second, MEMORY_GROWTH, ""));
     }
 }

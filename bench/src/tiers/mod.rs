@@ -174,24 +174,14 @@ pub enum TiersError {
 /// [`TiersError`]. Missed targets are an error only with `--strict`.
 pub fn run(args: &TiersArgs) -> Result<(), TiersError> {
     match &args.scenario {
-        Scenario::Memory(args) => play("memory", &args.common, args.needs(), |stage, report| {
-            memory::run(args, stage, report)
-        }),
+        Scenario::Memory(args) => play("memory", args, &args.common, args.needs(), memory::run),
         Scenario::Endurance(args) => {
-            play("endurance", &args.common, args.needs(), |stage, report| {
-                endurance::run(args, stage, report)
-            })
+            play("endurance", args, &args.common, args.needs(), endurance::run)
         }
-        Scenario::Rejoin(args) => play("rejoin", &args.common, args.needs(), |stage, report| {
-            rejoin::run(args, stage, report)
-        }),
-        Scenario::Restart(args) => play("restart", &args.common, args.needs(), |stage, report| {
-            restart::run(args, stage, report)
-        }),
+        Scenario::Rejoin(args) => play("rejoin", args, &args.common, args.needs(), rejoin::run),
+        Scenario::Restart(args) => play("restart", args, &args.common, args.needs(), restart::run),
         Scenario::Snapshot(args) => {
-            play("snapshot", &args.common, args.needs(), |stage, report| {
-                snapshot::run(args, stage, report)
-            })
+            play("snapshot", args, &args.common, args.needs(), snapshot::run)
         }
     }
 }
@@ -207,20 +197,21 @@ pub struct Needs {
     defaults: settings::Tier,
 }
 
-fn play(
+fn play<A>(
     name: &'static str,
+    args: &A,
     common: &Common,
     needs: Needs,
-    scenario: impl FnOnce(&mut Stage, &mut Report) -> Result<(), TiersError>,
+    scenario: fn(&A, &mut Stage, &mut Report) -> Result<(), TiersError>,
 ) -> Result<(), TiersError> {
     let mut stage = Stage::set_up(common, &needs)?;
     let mut report = Report::new(name, common.node_settings(&needs.defaults));
-    scenario(&mut stage, &mut report)?;
+    scenario(args, &mut stage, &mut report)?;
     drop(stage);
     report.print();
     report::write_json(common.json.as_deref(), &report)?;
     let missed = report.targets.iter().filter(|target| !target.met).count();
-    if common.strict && !report.all_met() { Err(TiersError::Missed(missed)) } else { Ok(()) }
+    if common.strict && missed > 0 { Err(TiersError::Missed(missed)) } else { Ok(()) }
 }
 
 /// Parses a directory path, which must not be empty.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use coracle_wal::AlignedBuf;
 use serde::Serialize;
+use tempfile::TempDir;
 
 /// Size of one request, which measured best for uncached reads.
 const REQUEST_BYTES: u64 = 1 << 20;
@@ -69,7 +70,7 @@ pub struct Relay {
     bytes: u64,
     /// Whether the files were opened with O_DIRECT.
     direct: bool,
-    _scratch: [Scratch; 2],
+    _scratch: TempDir,
 }
 
 impl Relay {
@@ -79,11 +80,12 @@ impl Relay {
     /// Returns any I/O error.
     pub fn prepare(dir: &Path, bytes: u64) -> io::Result<Self> {
         let bytes = bytes.next_multiple_of(REQUEST_BYTES);
-        let scratch = [Scratch::new(dir, "raw-from"), Scratch::new(dir, "raw-to")];
-        let [from, to] = &scratch;
-        let (source, direct) = from.open()?;
+        let scratch = tempfile::tempdir_in(dir)?;
+        let mut options = OpenOptions::new();
+        options.create(true).truncate(true).read(true).write(true);
+        let (source, direct) = open_direct(&mut options, &scratch.path().join("raw-from"))?;
         write(&source, bytes)?;
-        let (target, _) = to.open()?;
+        let (target, _) = open_direct(&mut options, &scratch.path().join("raw-to"))?;
         write(&target, bytes)?;
         Ok(Self { source, target, bytes, direct, _scratch: scratch })
     }
@@ -109,27 +111,6 @@ pub fn read_files(paths: &[PathBuf]) -> io::Result<f64> {
         files.push((file, bytes));
     }
     read(&files)
-}
-
-/// A file that is deleted on drop.
-#[derive(Debug)]
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(dir: &Path, name: &str) -> Self {
-        Self(dir.join(name))
-    }
-
-    fn open(&self) -> io::Result<(File, bool)> {
-        open_direct(OpenOptions::new().create(true).truncate(true).read(true).write(true), &self.0)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // If this fails, the file is removed with its directory.
-        let _ = std::fs::remove_file(&self.0);
-    }
 }
 
 fn open_direct(options: &mut OpenOptions, path: &Path) -> io::Result<(File, bool)> {

@@ -311,24 +311,16 @@ fn transfer(
     let share = rate / beside_load;
     table.row(["to what is possible beside the load".to_owned(), format!("{share:.2}")]);
     report.figure("transfer_mib_per_s", rate);
-    report.targets.push(Target::at_least(
-        "transfer to the least of raw read, raw write, loopback",
-        rate / raw.bound(),
-        OF_RAW,
-        "",
-    ));
+    let what = "transfer to the least of raw read, raw write, loopback";
+    report.targets.push(Target::at_least(what, rate / raw.bound(), OF_RAW, ""));
     if let Some(resumed) = &comeback.resumed {
         let state = (args.state_mib << 20) as f64;
         let missing = (state - resumed.had as f64).max(1.0);
         let received = grown.map_or(f64::NAN, |grown| grown.bytes as f64);
         table.row(["had when it was killed".to_owned(), format!("{:.0} MiB", mib(resumed.had))]);
         report.figure("had_when_killed_mib", mib(resumed.had));
-        report.targets.push(Target::at_most(
-            "received after the restart, to what was missing",
-            received / missing,
-            RESUMED_MAX,
-            "",
-        ));
+        let what = "received after the restart, to what was missing";
+        report.targets.push(Target::at_most(what, received / missing, RESUMED_MAX, ""));
     }
     report.tables.push(table);
 }
@@ -360,12 +352,8 @@ fn growth(begin: Instant, base: u64, samples: &[(Instant, u64)]) -> Option<Growt
 
 fn judge(before: &Span, away: &Span, meanwhile: &Span, report: &mut Report) {
     let ratio = |calm: &Span| meanwhile.us(0.99) / calm.us(0.99);
-    report.targets.push(Target::at_most(
-        "p99 while it comes back, to before",
-        ratio(before),
-        P99_RATIO_MAX,
-        "",
-    ));
+    let what = "p99 while it comes back, to before";
+    report.targets.push(Target::at_most(what, ratio(before), P99_RATIO_MAX, ""));
     report.figure("p99_to_away", ratio(away));
 }
 

@@ -117,9 +117,7 @@ pub fn run(args: &RestartArgs, stage: &mut Stage, report: &mut Report) -> Result
     }
     stage.say("all nodes at once, to the first write");
     let started = Instant::now();
-    for id in stage.cluster.ids() {
-        stage.cluster.start(id)?;
-    }
+    stage.cluster.start_stopped()?;
     let (first, last) = stage.cluster.wait_ready()?;
     let disk = stage.seen.disk_max(1, from, Instant::now());
 

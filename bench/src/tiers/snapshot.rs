@@ -205,19 +205,13 @@ fn judge(args: &SnapshotArgs, stage: &Stage, phases: &[Phase], report: &mut Repo
         if !busy.name.contains("snapshot") {
             continue;
         }
-        report.targets.push(Target::at_most(
-            format!("p99, {} to {}", busy.name, calm.name),
-            busy.span.us(0.99) / calm.span.us(0.99),
-            P99_RATIO_MAX,
-            "",
-        ));
+        let what = format!("p99, {} to {}", busy.name, calm.name);
+        let ratio = busy.span.us(0.99) / calm.span.us(0.99);
+        report.targets.push(Target::at_most(what, ratio, P99_RATIO_MAX, ""));
         let (before, while_busy) = (rss_of(stage, calm), rss_of(stage, busy));
         let extra = before.iter().zip(&while_busy).map(|(before, most)| most - before);
-        report.targets.push(Target::at_most(
-            format!("extra memory of a node, {}", busy.name),
-            extra.fold(0.0, f64::max),
-            state_mib * MEMORY_SHARE_MAX,
-            "MiB",
-        ));
+        let what = format!("extra memory of a node, {}", busy.name);
+        let most = extra.fold(0.0, f64::max);
+        report.targets.push(Target::at_most(what, most, state_mib * MEMORY_SHARE_MAX, "MiB"));
     }
 }

@@ -192,9 +192,7 @@ impl Stage {
         let what = format!("node {id} to catch up");
         self.cluster.until(&what, bound, |_| control.has_probes(address, mark))
     }
-}
 
-impl Stage {
     /// Returns whether all replicas have the same values for the first `keys` keys of the load.
     /// Waits briefly for replicas that are still applying.
     ///

@@ -82,11 +82,6 @@ impl Report {
         self.figures.insert(name.into(), value);
     }
 
-    /// Returns whether all targets were met.
-    pub fn all_met(&self) -> bool {
-        self.targets.iter().all(|target| target.met)
-    }
-
     /// Prints the result in human-readable form.
     pub fn print(&self) {
         self.tables.iter().for_each(Table::print);

@@ -29,8 +29,8 @@ use futures_util::StreamExt;
 use serde::Serialize;
 use thiserror::Error;
 
-use self::raw::Way;
 use crate::report::{self, Progress, Table};
+use crate::ring::Way;
 use crate::scratch::{ScratchError, scratch};
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -133,7 +133,7 @@ pub fn run(args: &TransferArgs) -> Result<(), TransferBenchError> {
     let cpu = |place: usize| args.cpus.as_ref().map(|cpus| cpus[place]);
     let bytes = args.mib << 20;
     let source = from.path().join("raw/source");
-    raw::make(&source, bytes)?;
+    raw::run(&source, bytes, Way::Write)?;
 
     let (address, sender) = start_sender(from.path().join("store"), args.mib, cpu(0))?;
     let receiver = start_receiver(to.path().join("store"), address, args, cpu(1))?;
@@ -204,10 +204,6 @@ fn show(report: &Report) {
 
 type Outcome = Result<(), TransferBenchError>;
 
-fn spec(name: &str, cpu: Option<usize>) -> CoreSpec {
-    CoreSpec::new(name).pinned_to(cpu)
-}
-
 /// Starts a core that serves a snapshot until the program exits.
 fn start_sender(
     dir: PathBuf,
@@ -215,7 +211,8 @@ fn start_sender(
     cpu: Option<usize>,
 ) -> Result<(String, CoreHandle<Outcome>), TransferBenchError> {
     let (told, address) = mpsc::channel();
-    let core = spawn_core(spec("sender", cpu), move |env| send(env, dir, mib, told))?;
+    let core =
+        spawn_core(CoreSpec::new("sender").pinned_to(cpu), move |env| send(env, dir, mib, told))?;
     match address.recv() {
         Ok(address) => Ok((address, core)),
         Err(_) => {
@@ -284,7 +281,7 @@ fn start_receiver(
         sync_every_bytes: args.sync_mib << 20,
         ..PullLimits::default()
     };
-    let core = spawn_core(spec("receiver", cpu), move |env| {
+    let core = spawn_core(CoreSpec::new("receiver").pinned_to(cpu), move |env| {
         receive(env, dir, address, limits, started, told)
     })?;
     Ok(ReceiverCore { core, start, took })

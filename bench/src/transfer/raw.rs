@@ -1,35 +1,19 @@
 //! Measures the raw rates of the device and the loopback interface, which bound a transfer.
 
-#![allow(unsafe_code, reason = "the baseline uses io_uring directly")]
-
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use coracle::uring::bare::{IoUring, opcode, types};
 use coracle_wal::AlignedBuf;
 
-/// Size of one read, write or send, the same as a chunk.
-const STEP: usize = 1 << 20;
+use crate::ring::{BLOCK_BYTES, Way, transfer_blocks};
+
 /// Requests in flight, enough to saturate a fast device.
 const DEPTH: usize = 8;
-
-/// The operation on a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    Read,
-    Write,
-}
-
-/// Creates a durable file of `bytes` bytes with nonzero content.
-pub(super) fn make(path: &Path, bytes: u64) -> io::Result<()> {
-    run(path, bytes, Way::Write).map(|_| ())
-}
 
 /// Reads or writes `bytes` of a file sequentially with O_DIRECT and several requests in flight. As
 /// in a transfer, writes go to a new preallocated file and end with a flush.
@@ -44,59 +28,20 @@ pub(super) fn run(path: &Path, bytes: u64, way: Way) -> io::Result<Duration> {
         options.create_new(true);
     }
     let file = options.open(path)?;
-    let mut bufs: Vec<AlignedBuf> = (0..DEPTH).map(|_| AlignedBuf::zeroed(STEP)).collect();
+    let mut bufs: Vec<AlignedBuf> = (0..DEPTH).map(|_| AlignedBuf::zeroed(BLOCK_BYTES)).collect();
     bufs.iter_mut().for_each(|buf| buf.iter_mut().zip((0..=250).cycle()).for_each(|(b, v)| *b = v));
     let start = Instant::now();
     if way == Way::Write {
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
     }
-    go(&file, bytes, way, &mut bufs)?;
+    let places = (0..bytes).step_by(BLOCK_BYTES).map(|offset| (&file, offset));
+    if transfer_blocks(way, places, &mut bufs)? < bytes {
+        return Err(io::Error::other("a short transfer of the raw file"));
+    }
     if way == Way::Write {
         file.sync_data()?;
     }
     Ok(start.elapsed())
-}
-
-fn go(file: &File, bytes: u64, way: Way, bufs: &mut [AlignedBuf]) -> io::Result<()> {
-    let mut ring = IoUring::new(DEPTH as u32)?;
-    let (mut position, mut running) = (0, 0);
-    let mut free: Vec<usize> = (0..bufs.len()).collect();
-    loop {
-        while position < bytes
-            && let Some(index) = free.pop()
-        {
-            let fd = types::Fd(file.as_raw_fd());
-            let buf = &mut bufs[index];
-            let entry = match way {
-                Way::Read => {
-                    opcode::Read::new(fd, buf.as_mut_ptr(), STEP as u32).offset(position).build()
-                }
-                Way::Write => {
-                    opcode::Write::new(fd, buf.as_ptr(), STEP as u32).offset(position).build()
-                }
-            };
-            position += STEP as u64;
-            running += 1;
-            // SAFETY: the buffer is not touched until its completion is received. On an error, the
-            // program exits.
-            let pushed = unsafe { ring.submission().push(&entry.user_data(index as u64)) };
-            pushed.map_err(io::Error::other)?;
-        }
-        if running == 0 {
-            return Ok(());
-        }
-        ring.submit_and_wait(1)?;
-        for entry in ring.completion() {
-            if entry.result() < 0 {
-                return Err(io::Error::from_raw_os_error(-entry.result()));
-            }
-            if entry.result() as usize != STEP {
-                return Err(io::Error::other("a short transfer of the raw file"));
-            }
-            running -= 1;
-            free.push(entry.user_data() as usize);
-        }
-    }
 }
 
 /// Sends `bytes` from one thread to another over the loopback interface.
@@ -105,16 +50,16 @@ pub(super) fn loopback(bytes: u64) -> io::Result<Duration> {
     let address = listener.local_addr()?;
     let sending = thread::spawn(move || -> io::Result<()> {
         let (mut stream, _) = listener.accept()?;
-        let piece = vec![7; STEP];
-        for _ in 0..bytes / STEP as u64 {
+        let piece = vec![7; BLOCK_BYTES];
+        for _ in 0..bytes / BLOCK_BYTES as u64 {
             stream.write_all(&piece)?;
         }
         Ok(())
     });
     let mut stream = TcpStream::connect(address)?;
-    let mut buf = vec![0; STEP];
+    let mut buf = vec![0; BLOCK_BYTES];
     let start = Instant::now();
-    for _ in 0..bytes / STEP as u64 {
+    for _ in 0..bytes / BLOCK_BYTES as u64 {
         stream.read_exact(&mut buf)?;
     }
     let elapsed = start.elapsed();

@@ -19,12 +19,12 @@ use coracle_wal::AlignedBuf;
 use coracle_wal::limits::HUGE_PAGE_BYTES;
 
 use super::{Mode, Sample, compute};
+use crate::ring::{BLOCK_BYTES, Way, transfer_blocks};
 
 /// Size of the file. Writes wrap around at its end.
 pub(super) const FILE_BYTES: u64 = 64 << 20;
 
-/// The size of each read in [`read_files`], and the number in flight.
-const READ_BYTES: usize = 1 << 20;
+/// The number of reads that [`read_files`] keeps in flight.
 const READ_DEPTH: usize = 16;
 
 /// An io_uring instance and its file.
@@ -130,46 +130,17 @@ impl RawDevice {
 /// Reads the files in full and returns the number of bytes read. Blocks the core.
 pub(crate) fn read_files(paths: &[PathBuf], direct: bool) -> io::Result<u64> {
     let flags = if direct { libc::O_DIRECT } else { 0 };
-    let mut ring = IoUring::new(READ_DEPTH as u32)?;
     let files: Vec<File> = paths
         .iter()
         .map(|path| OpenOptions::new().read(true).custom_flags(flags).open(path))
         .collect::<Result<_, _>>()?;
     let mut places = Vec::new();
-    for (number, file) in files.iter().enumerate() {
-        let bytes = file.metadata()?.len();
-        places.extend((0..bytes).step_by(READ_BYTES).map(|offset| (number, offset)));
+    for file in &files {
+        places
+            .extend((0..file.metadata()?.len()).step_by(BLOCK_BYTES).map(|offset| (file, offset)));
     }
-    let mut slots: Vec<AlignedBuf> =
-        (0..READ_DEPTH).map(|_| AlignedBuf::zeroed(READ_BYTES)).collect();
-    let (mut next, mut running, mut bytes) = (places.iter(), 0, 0);
-    let mut free: Vec<usize> = (0..READ_DEPTH).collect();
-    loop {
-        while let Some(slot) = free.last().copied()
-            && let Some((file, offset)) = next.next()
-        {
-            free.pop();
-            let fd = types::Fd(files[*file].as_raw_fd());
-            let read = opcode::Read::new(fd, slots[slot].as_mut_ptr(), READ_BYTES as u32);
-            let read = read.offset(*offset).build().user_data(slot as u64);
-            // SAFETY: the buffers and files live until all completions are received (on an error
-            // the program exits).
-            unsafe { ring.submission().push(&read) }.map_err(io::Error::other)?;
-            running += 1;
-        }
-        if running == 0 {
-            return Ok(bytes);
-        }
-        ring.submit_and_wait(1)?;
-        for entry in ring.completion() {
-            if entry.result() < 0 {
-                return Err(io::Error::from_raw_os_error(-entry.result()));
-            }
-            bytes += entry.result() as u64;
-            free.push(entry.user_data() as usize);
-            running -= 1;
-        }
-    }
+    let mut bufs: Vec<_> = (0..READ_DEPTH).map(|_| AlignedBuf::zeroed(BLOCK_BYTES)).collect();
+    transfer_blocks(Way::Read, places.into_iter(), &mut bufs)
 }
 
 /// Returns a buffer in huge pages with nonzero data, like the log's. A host may optimize away

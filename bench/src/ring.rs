@@ -1,0 +1,60 @@
+//! Reads or writes files in large blocks through plain io_uring, as a baseline for Coracle's code.
+
+#![allow(unsafe_code, reason = "the baseline uses io_uring directly")]
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+
+use coracle::uring::bare::{IoUring, opcode, types};
+use coracle_wal::AlignedBuf;
+
+/// Size of one read or write, the same as a chunk of a snapshot.
+pub const BLOCK_BYTES: usize = 1 << 20;
+
+/// The operation on a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    Read,
+    Write,
+}
+
+/// Reads or writes a block at each file and offset, with one request in flight for each buffer.
+/// Returns the number of bytes transferred. Blocks the thread.
+pub fn transfer_blocks<'a>(
+    way: Way,
+    mut places: impl Iterator<Item = (&'a File, u64)>,
+    bufs: &mut [AlignedBuf],
+) -> io::Result<u64> {
+    let mut ring = IoUring::new(bufs.len() as u32)?;
+    let mut free: Vec<usize> = (0..bufs.len()).collect();
+    let mut bytes = 0;
+    loop {
+        while let Some(&slot) = free.last()
+            && let Some((file, offset)) = places.next()
+        {
+            free.pop();
+            let (fd, len) = (types::Fd(file.as_raw_fd()), BLOCK_BYTES as u32);
+            let buf = bufs[slot][..BLOCK_BYTES].as_mut_ptr();
+            let entry = match way {
+                Way::Read => opcode::Read::new(fd, buf, len).offset(offset).build(),
+                Way::Write => opcode::Write::new(fd, buf, len).offset(offset).build(),
+            };
+            // SAFETY: the file outlives this call, and the buffer is not touched until its
+            // completion is received. On an error, the program exits.
+            let pushed = unsafe { ring.submission().push(&entry.user_data(slot as u64)) };
+            pushed.map_err(io::Error::other)?;
+        }
+        if free.len() == bufs.len() {
+            return Ok(bytes);
+        }
+        ring.submit_and_wait(1)?;
+        for entry in ring.completion() {
+            if entry.result() < 0 {
+                return Err(io::Error::from_raw_os_error(-entry.result()));
+            }
+            bytes += entry.result() as u64;
+            free.push(entry.user_data() as usize);
+        }
+    }
+}
