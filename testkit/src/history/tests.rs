@@ -23,6 +23,14 @@ fn op(start: u64, end: u64, call: Call, reply: Reply) -> Operation {
     Operation { client: 0, start, call, end: End::Replied(end, reply), times: Times::UNKNOWN }
 }
 
+fn put(start: u64, end: u64, text: &str) -> Operation {
+    op(start, end, set(text), Reply::Ok)
+}
+
+fn get(start: u64, end: u64, found: &str) -> Operation {
+    op(start, end, Call::Get, value(found))
+}
+
 fn lost(start: u64, call: Call) -> Operation {
     Operation { client: 0, start, call, end: End::Unknown, times: Times::UNKNOWN }
 }
@@ -43,32 +51,19 @@ fn bad(history: &[Operation]) {
 
 #[test]
 fn an_acknowledged_write_that_is_lost() {
-    bad(&[op(1, 2, set("a"), Reply::Ok), op(3, 4, Call::Get, Reply::Nil)]);
-    bad(&[
-        op(1, 2, set("a"), Reply::Ok),
-        op(3, 4, set("b"), Reply::Ok),
-        op(5, 6, Call::Get, value("a")),
-    ]);
-    good(&[
-        op(1, 5, set("a"), Reply::Ok),
-        op(2, 4, set("b"), Reply::Ok),
-        op(6, 7, Call::Get, value("a")),
-    ]);
+    bad(&[put(1, 2, "a"), op(3, 4, Call::Get, Reply::Nil)]);
+    bad(&[put(1, 2, "a"), put(3, 4, "b"), get(5, 6, "a")]);
+    good(&[put(1, 5, "a"), put(2, 4, "b"), get(6, 7, "a")]);
 }
 
 #[test]
 fn a_stale_read() {
-    bad(&[
-        op(1, 2, set("a"), Reply::Ok),
-        op(3, 10, set("b"), Reply::Ok),
-        op(4, 5, Call::Get, value("b")),
-        op(6, 7, Call::Get, value("a")),
-    ]);
+    bad(&[put(1, 2, "a"), put(3, 10, "b"), get(4, 5, "b"), get(6, 7, "a")]);
 }
 
 #[test]
 fn a_value_that_nobody_wrote() {
-    let read = op(3, 4, Call::Get, value("x"));
+    let read = get(3, 4, "x");
     let refused = Operation { end: End::Refused, ..lost(1, set("x")) };
     for history in [vec![read.clone()], vec![refused, read.clone()], vec![read, lost(5, set("x"))]]
     {
@@ -78,25 +73,19 @@ fn a_value_that_nobody_wrote() {
 
 #[test]
 fn an_operation_of_unknown_outcome_may_take_effect_late_or_never() {
-    good(&[op(1, 2, set("a"), Reply::Ok), lost(3, set("b")), op(4, 5, Call::Get, value("a"))]);
-    let late = [
-        op(1, 2, set("a"), Reply::Ok),
-        lost(3, set("b")),
-        op(4, 5, Call::Get, value("a")),
-        op(6, 7, Call::Get, value("b")),
-    ];
+    good(&[put(1, 2, "a"), lost(3, set("b")), get(4, 5, "a")]);
+    let late = [put(1, 2, "a"), lost(3, set("b")), get(4, 5, "a"), get(6, 7, "b")];
     good(&late);
-    let back = [&late[..], &[op(8, 9, Call::Get, value("a"))]].concat();
+    let back = [&late[..], &[get(8, 9, "a")]].concat();
     bad(&back);
 }
 
 /// A deletion with an unknown outcome removes the first write's value before any read observes it.
 #[test]
 fn a_deletion_that_finds_nothing_may_have_removed_what_nobody_saw() {
-    let read = |at| op(at, at + 1, Call::Get, value("b"));
+    let read = |at| get(at, at + 1, "b");
     let history = |removed: &[Operation]| {
-        let writes =
-            [op(1, 20, set("a"), Reply::Ok), op(2, 10, Call::SetNx(bytes("b")), Reply::Ok)];
+        let writes = [put(1, 20, "a"), op(2, 10, Call::SetNx(bytes("b")), Reply::Ok)];
         [&writes[..], &[op(3, 4, Call::Get, Reply::Nil)], removed, &[read(12), read(22)]].concat()
     };
     good(&history(&[lost(5, Call::Del)]));
@@ -109,20 +98,20 @@ fn a_deletion_that_finds_nothing_may_have_removed_what_nobody_saw() {
 #[test]
 fn an_increment_counted_twice_or_not_at_all() {
     let one = op(1, 2, Call::Incr(1), Reply::Int(1));
-    bad(&[one.clone(), op(3, 4, Call::Get, value("2"))]);
+    bad(&[one.clone(), get(3, 4, "2")]);
     bad(&[one.clone(), op(3, 4, Call::Incr(1), Reply::Int(1))]);
     let unknown = [one, lost(3, Call::Incr(1)), lost(4, Call::Incr(1))];
     for n in 1..=3 {
         good(&[&unknown[..], &[op(5, 6, Call::Get, value(&n.to_string()))]].concat());
     }
-    bad(&[&unknown[..], &[op(5, 6, Call::Get, value("4"))]].concat());
+    bad(&[&unknown[..], &[get(5, 6, "4")]].concat());
 }
 
 #[test]
 fn appends_conditions_and_deletions() {
-    let begin = [op(1, 2, set("a"), Reply::Ok), op(3, 4, Call::Append(bytes("b")), Reply::Int(2))];
-    good(&[&begin[..], &[op(5, 6, Call::Get, value("ab"))]].concat());
-    bad(&[&begin[..], &[op(5, 6, Call::Get, value("a"))]].concat());
+    let begin = [put(1, 2, "a"), op(3, 4, Call::Append(bytes("b")), Reply::Int(2))];
+    good(&[&begin[..], &[get(5, 6, "ab")]].concat());
+    bad(&[&begin[..], &[get(5, 6, "a")]].concat());
     let taken = op(5, 6, Call::SetNx(bytes("n")), Reply::Nil);
     let free = op(5, 6, Call::SetNx(bytes("n")), Reply::Ok);
     good(&[&begin[..], std::slice::from_ref(&taken)].concat());
@@ -131,17 +120,17 @@ fn appends_conditions_and_deletions() {
     bad(&[op(1, 2, Call::Del, Reply::Int(1))]);
     bad(&[&begin[..], &[op(5, 6, Call::Del, Reply::Int(0))]].concat());
     bad(&[op(1, 2, Call::Del, Reply::Int(0)), taken]);
-    good(&[op(1, 2, set("x"), Reply::Ok), op(3, 4, Call::Incr(1), Reply::Error)]);
-    bad(&[op(1, 2, set("7"), Reply::Ok), op(3, 4, Call::Incr(1), Reply::Error)]);
+    good(&[put(1, 2, "x"), op(3, 4, Call::Incr(1), Reply::Error)]);
+    bad(&[put(1, 2, "7"), op(3, 4, Call::Incr(1), Reply::Error)]);
 }
 
 #[test]
 fn a_key_with_a_time_to_live_may_go_but_does_not_come_back() {
-    let begin = [op(1, 2, set("a"), Reply::Ok), op(3, 4, EXPIRE, Reply::Int(1))];
+    let begin = [put(1, 2, "a"), op(3, 4, EXPIRE, Reply::Int(1))];
     let read = |at, reply| op(at, at + 1, Call::Get, reply);
     good(&[&begin[..], &[read(5, value("a")), read(7, Reply::Nil)]].concat());
     bad(&[&begin[..], &[read(5, Reply::Nil), read(7, value("a"))]].concat());
-    let renewed = [&begin[..], &[op(5, 6, set("b"), Reply::Ok), read(7, Reply::Nil)]].concat();
+    let renewed = [&begin[..], &[put(5, 6, "b"), read(7, Reply::Nil)]].concat();
     bad(&renewed);
     bad(&[op(1, 2, EXPIRE, Reply::Int(1))]);
 }
@@ -357,7 +346,7 @@ fn long_histories_with_much_under_way_are_decided_in_few_steps() {
             continue;
         };
         let end = wrong.len() as u64 * 1000;
-        wrong.push(op(end, end + 1, set("last"), Reply::Ok));
+        wrong.push(put(end, end + 1, "last"));
         wrong.push(op(end + 2, end + 3, Call::Get, old));
         let found = Search::new(&wrong).run();
         caught += u32::from(matches!(found, Err(HistoryError::NotLinearizable { .. })));
@@ -374,7 +363,7 @@ fn dozens_of_lost_increments_are_no_trouble() {
     }
     let steps = Search::new(&history).run().unwrap();
     assert!(steps < 5000, "{steps} steps");
-    history.push(op(200, 201, Call::Get, value("61")));
+    history.push(get(200, 201, "61"));
     bad(&history);
 }
 

@@ -157,6 +157,13 @@ fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
     )))
 }
 
+/// Checks that `node` is a member and responded to the last poll.
+fn check_answers(cluster: &Cluster, node: NodeId) -> Result<(), CtlError> {
+    check_member(cluster, node)?;
+    let Some(reason) = cluster.silence(node) else { return Ok(()) };
+    Err(CtlError::NoAnswer { node, reason: reason.to_owned() })
+}
+
 /// Assigns the same goal to each of `shards`.
 fn same_goal(shards: &[ShardId], goal: &Goal) -> BTreeMap<ShardId, Goal> {
     shards.iter().map(|shard| (*shard, goal.clone())).collect()
@@ -533,10 +540,7 @@ fn spread(session: &mut Session, progress: &mut Progress) -> Result<Done, CtlErr
 
 fn drain(session: &mut Session, node: NodeId) -> Result<Done, CtlError> {
     let cluster = session.look()?;
-    check_member(&cluster, node)?;
-    if let Some(reason) = cluster.silence(node) {
-        return Err(CtlError::NoAnswer { node, reason: reason.to_owned() });
-    }
+    check_answers(&cluster, node)?;
     match session.call(node, Request::Drain, session.left()) {
         Ok(Answer::Drained { handed_over, kept }) if kept.is_empty() => {
             let count = usize::try_from(handed_over).unwrap_or(usize::MAX);
@@ -602,12 +606,7 @@ fn nodes_to_set(
         true => cluster.nodes.keys().copied().collect(),
         false => [node.unwrap_or(cluster.contact)].into(),
     };
-    for &node in &nodes {
-        check_member(&cluster, node)?;
-        if let Some(reason) = cluster.silence(node) {
-            return Err(CtlError::NoAnswer { node, reason: reason.to_owned() });
-        }
-    }
+    nodes.iter().try_for_each(|node| check_answers(&cluster, *node))?;
     Ok(nodes.into_iter().collect())
 }
 
