@@ -281,14 +281,15 @@ impl Plan {
     /// Draws the plan of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let mut rng = Rng::with_seed(super::world::derive(seed, "plan"));
+        let rng_for = |label| Rng::with_seed(super::world::derive(seed, label));
+        let mut rng = rng_for("plan");
         let mut settings = Settings::draw(&mut rng);
-        let mut churn = Rng::with_seed(super::world::derive(seed, "churn"));
+        let mut churn = rng_for("churn");
         let churns = churn.f64() < 0.6;
         if churns {
             settings.draw_joiners(&mut churn);
         }
-        let mut founder = Rng::with_seed(super::world::derive(seed, "founder"));
+        let mut founder = rng_for("founder");
         let founds_alone = settings.nodes > 1 && churns && founder.f64() < 0.15;
         if founds_alone {
             settings.joiners = settings.nodes - 1;
@@ -296,49 +297,40 @@ impl Plan {
         let mut faults = draw_faults(&mut rng, &settings);
         if settings.nodes > 1 && rng.f64() < 0.4 {
             faults.extend(depose_leaders(&mut rng, &mut settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "leadership"));
+        let mut rng = rng_for("leadership");
         settings.draw_leadership(&mut rng);
         if settings.nodes > 1 && rng.f64() < 0.6 {
             faults.extend(move_leadership(&mut rng, &settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
         if churns {
             faults.extend(change_members(&mut churn, &mut settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
         if founds_alone {
             faults.extend(lose_founder(&mut founder, &settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "space"));
+        let mut rng = rng_for("space");
         if rng.f64() < if settings.nodes == 1 { 0.5 } else { 0.15 } {
             faults.extend(fill_disks(&mut rng, &mut settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "program"));
+        let mut rng = rng_for("program");
         if rng.f64() < 0.2 {
             faults.extend(flaw_programs(&mut rng, &settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "lacks"));
+        let mut rng = rng_for("lacks");
         if rng.f64() < 0.5 {
             faults.extend(lack_something(&mut rng, &settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "files"));
+        let mut rng = rng_for("files");
         if rng.f64() < 0.5 {
             faults.extend(tamper_and_restart(&mut rng, &settings));
-            faults.sort_by_key(|timed| timed.at_ms);
         }
-        let mut rng = Rng::with_seed(super::world::derive(seed, "liveness"));
-        settings.draw_liveness(&mut rng);
-        settings.spread_leaders = Rng::with_seed(super::world::derive(seed, "spread")).f64() < 0.4;
+        faults.sort_by_key(|timed| timed.at_ms);
+        settings.draw_liveness(&mut rng_for("liveness"));
+        settings.spread_leaders = rng_for("spread").f64() < 0.4;
         // Sealed pages need more space than the drawn budgets allow for.
         let has_room = settings.tiers.disk_bytes_max == 0 && !settings.fills_up;
-        let mut rng = Rng::with_seed(super::world::derive(seed, "seals"));
-        settings.seals_snapshots = has_room && rng.f64() < 0.4;
+        settings.seals_snapshots = has_room && rng_for("seals").f64() < 0.4;
         Self { seed, settings, faults }
     }
 

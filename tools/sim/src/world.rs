@@ -376,6 +376,19 @@ impl World {
         Step::Ran
     }
 
+    /// Spawns a task, and returns the cell that receives its result.
+    #[cfg(test)]
+    pub(crate) fn spawn_for_result<T: 'static>(
+        &self,
+        process: ProcessId,
+        task: impl Future<Output = T> + 'static,
+    ) -> Rc<RefCell<Option<T>>> {
+        let slot = Rc::new(RefCell::new(None));
+        let result = slot.clone();
+        self.spawn(process, async move { drop(result.replace(Some(task.await))) });
+        slot
+    }
+
     /// Takes steps until the time `until`. Returns false if the tasks got stuck before that.
     pub(crate) fn run_until(&self, until: Duration) -> bool {
         let mut polls = 0;

@@ -1,11 +1,9 @@
 //! Tests the guarantees of each disk operation, and their limits.
 #![allow(clippy::unwrap_used)]
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
-use std::rc::Rc;
 use std::time::Duration;
 
 use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode};
@@ -18,15 +16,9 @@ const P: ProcessId = ProcessId(1);
 
 /// Runs a future to completion.
 fn block_on<T: 'static>(world: &World, future: impl Future<Output = T> + 'static) -> T {
-    let result = Rc::new(RefCell::new(None));
-    let told = result.clone();
-    world.spawn(P, async move {
-        let value = future.await;
-        *told.borrow_mut() = Some(value);
-    });
+    let result = world.spawn_for_result(P, future);
     world.run_until(world.now() + Duration::from_secs(100));
-    let value = result.borrow_mut().take();
-    value.expect("the future ended")
+    result.take().expect("the future ended")
 }
 
 /// Runs a task with its own handle to `disk` to completion.
@@ -352,11 +344,9 @@ fn a_dropped_future_does_not_cancel_its_write_and_a_dead_process_writes_no_more(
 fn a_stalled_device_completes_nothing_until_its_time() {
     let (world, device, disk) = device(1, DiskWeather::calm());
     let task_world = world.clone();
-    let ended = Rc::new(RefCell::new(None));
-    let told = ended.clone();
-    world.spawn(P, async move {
+    let ended = world.spawn_for_result(P, async move {
         half_synced(disk).await;
-        *told.borrow_mut() = Some(task_world.now());
+        task_world.now()
     });
     world.run_until(Duration::from_micros(30));
     device.stall(Duration::from_secs(3));

@@ -332,11 +332,9 @@ fn one_damage(seed: u64) -> &'static str {
         model.acknowledged = model.acknowledged.saturating_sub(last_group);
     }
     let (disk, options, model) = (rig.device.disk(0), rig.options.clone(), rig.model.clone());
-    let outcome = Rc::new(Cell::new(None));
-    let told = outcome.clone();
     let story_world = world.clone();
-    world.spawn(P, async move {
-        told.set(Some(match open(disk, options, &model).await {
+    let outcome = world.spawn_for_result(P, async move {
+        match open(disk, options, &model).await {
             Ok((_, _, recovery)) => {
                 story_world.story(|| format!("{recovery:?}"));
                 "opened"
@@ -345,10 +343,10 @@ fn one_damage(seed: u64) -> &'static str {
             Err(OpenError::Foreign { .. }) => "foreign",
             Err(OpenError::Newer { .. }) => "newer",
             Err(error) => panic!("{error}"),
-        }));
+        }
     });
     rig.run_for(ms(100_000));
-    let outcome = outcome.get().expect("the opening ended");
+    let outcome = outcome.take().expect("the opening ended");
     assert!(!damages.is_empty() || outcome == "opened", "no damage, but {outcome}");
     outcome
 }

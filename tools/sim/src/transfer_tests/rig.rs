@@ -70,8 +70,6 @@ pub(super) struct Faults {
     pub(super) bytes: Cell<u64>,
     /// Number of requests in each write.
     pub(super) requests_sent: RefCell<Vec<usize>>,
-    /// Delay of every read.
-    pub(super) slow: Cell<Duration>,
 }
 
 impl Faults {
@@ -88,7 +86,6 @@ impl Faults {
 
 /// A reader that injects faults.
 struct FaultyReader {
-    env: SimEnv,
     inner: SimReader,
     faults: Rc<Faults>,
     of_connection: u64,
@@ -96,9 +93,6 @@ struct FaultyReader {
 
 impl StreamReader for FaultyReader {
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
-        if !self.faults.slow.get().is_zero() {
-            self.env.sleep(self.faults.slow.get()).await;
-        }
         let before = buf.len();
         let count = self.inner.read(buf).await?;
         self.of_connection += count as u64;
@@ -238,12 +232,7 @@ impl Rig {
 
     /// Runs a future in `process` to completion.
     fn finish<T: 'static>(&self, process: ProcessId, task: impl Future<Output = T> + 'static) -> T {
-        let slot: Rc<RefCell<Option<T>>> = Rc::default();
-        let result = slot.clone();
-        self.world.spawn(process, async move {
-            let value = task.await;
-            *result.borrow_mut() = Some(value);
-        });
+        let slot = self.world.spawn_for_result(process, task);
         self.run_until(|_| slot.borrow().is_some());
         slot.take().unwrap()
     }
@@ -372,18 +361,13 @@ impl Rig {
 
     /// Starts pulling a snapshot.
     pub(super) fn start_pull(&self, id: SnapshotId, limits: PullLimits) -> Pulling {
-        let pulling = Pulling {
-            progress: Rc::default(),
-            cancel: Cancel::default(),
-            faults: Rc::default(),
-            outcome: Rc::default(),
-        };
         let env = self.env(&self.receiver);
         let store = self.receiver.store.clone().unwrap();
         let budget = self.budget.clone();
-        let (progress, cancel) = (pulling.progress.clone(), pulling.cancel.clone());
-        let (faults, outcome) = (pulling.faults.clone(), pulling.outcome.clone());
-        self.world.spawn(self.receiver.process, async move {
+        let (progress, cancel, faults) = <(Rc<PullProgress>, Cancel, Rc<Faults>)>::default();
+        let shared = (progress.clone(), cancel.clone(), faults.clone());
+        let outcome = self.world.spawn_for_result(self.receiver.process, async move {
+            let (progress, cancel, faults) = shared;
             let pull = Pull {
                 env: &env,
                 store: &store,
@@ -395,15 +379,14 @@ impl Rig {
             };
             let connect = async || {
                 let (reader, writer) = env.connect(ADDRESS, Duration::from_secs(2)).await?;
-                let (env, faults) = (env.clone(), faults.clone());
+                let faults = faults.clone();
                 let writer = CountingWriter { inner: writer, faults: faults.clone() };
-                let reader = FaultyReader { env, inner: reader, faults, of_connection: 0 };
+                let reader = FaultyReader { inner: reader, faults, of_connection: 0 };
                 Ok::<_, ConnectError>((reader, writer, BytesMut::new()))
             };
-            let result = pull.run(connect).await;
-            *outcome.borrow_mut() = Some(result);
+            pull.run(connect).await
         });
-        pulling
+        Pulling { progress, cancel, faults, outcome }
     }
 
     /// Runs a pull to completion.

@@ -42,12 +42,7 @@ fn finish<T: 'static>(
     process: ProcessId,
     task: impl Future<Output = T> + 'static,
 ) -> Option<T> {
-    let slot: Shelf<Option<T>> = Rc::default();
-    let result = slot.clone();
-    net.world().spawn(process, async move {
-        let value = task.await;
-        *result.borrow_mut() = Some(value);
-    });
+    let slot = net.world().spawn_for_result(process, task);
     let (mut polls, end) = (0, net.world().now() + Duration::from_secs(3600));
     while slot.borrow().is_none() && net.world().step(end, &mut polls) == Step::Ran {}
     slot.take()
