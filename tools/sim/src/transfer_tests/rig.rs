@@ -70,8 +70,6 @@ pub(super) struct Faults {
     pub(super) bytes: Cell<u64>,
     /// Number of requests in each write.
     pub(super) requests_sent: RefCell<Vec<usize>>,
-    /// Delay of every read.
-    pub(super) slow: Cell<Duration>,
 }
 
 impl Faults {
@@ -88,7 +86,6 @@ impl Faults {
 
 /// A reader that injects faults.
 struct FaultyReader {
-    env: SimEnv,
     inner: SimReader,
     faults: Rc<Faults>,
     of_connection: u64,
@@ -96,9 +93,6 @@ struct FaultyReader {
 
 impl StreamReader for FaultyReader {
     async fn read(&mut self, buf: &mut BytesMut) -> io::Result<usize> {
-        if !self.faults.slow.get().is_zero() {
-            self.env.sleep(self.faults.slow.get()).await;
-        }
         let before = buf.len();
         let count = self.inner.read(buf).await?;
         self.of_connection += count as u64;
@@ -224,8 +218,7 @@ impl Rig {
     }
 
     pub(super) fn run_for(&self, time: Duration) {
-        let (mut polls, end) = (0, self.now() + time);
-        while self.world.step(end, &mut polls) == Step::Ran {}
+        self.world.run_until(self.now() + time);
     }
 
     /// Runs a future in the receiver's process to completion.
@@ -239,12 +232,7 @@ impl Rig {
 
     /// Runs a future in `process` to completion.
     fn finish<T: 'static>(&self, process: ProcessId, task: impl Future<Output = T> + 'static) -> T {
-        let slot: Rc<RefCell<Option<T>>> = Rc::default();
-        let result = slot.clone();
-        self.world.spawn(process, async move {
-            let value = task.await;
-            *result.borrow_mut() = Some(value);
-        });
+        let slot = self.world.spawn_for_result(process, task);
         self.run_until(|_| slot.borrow().is_some());
         slot.take().unwrap()
     }
@@ -373,18 +361,13 @@ impl Rig {
 
     /// Starts pulling a snapshot.
     pub(super) fn start_pull(&self, id: SnapshotId, limits: PullLimits) -> Pulling {
-        let pulling = Pulling {
-            progress: Rc::default(),
-            cancel: Cancel::default(),
-            faults: Rc::default(),
-            outcome: Rc::default(),
-        };
         let env = self.env(&self.receiver);
         let store = self.receiver.store.clone().unwrap();
         let budget = self.budget.clone();
-        let (progress, cancel) = (pulling.progress.clone(), pulling.cancel.clone());
-        let (faults, outcome) = (pulling.faults.clone(), pulling.outcome.clone());
-        self.world.spawn(self.receiver.process, async move {
+        let (progress, cancel, faults) = <(Rc<PullProgress>, Cancel, Rc<Faults>)>::default();
+        let shared = (progress.clone(), cancel.clone(), faults.clone());
+        let outcome = self.world.spawn_for_result(self.receiver.process, async move {
+            let (progress, cancel, faults) = shared;
             let pull = Pull {
                 env: &env,
                 store: &store,
@@ -396,15 +379,14 @@ impl Rig {
             };
             let connect = async || {
                 let (reader, writer) = env.connect(ADDRESS, Duration::from_secs(2)).await?;
-                let (env, faults) = (env.clone(), faults.clone());
+                let faults = faults.clone();
                 let writer = CountingWriter { inner: writer, faults: faults.clone() };
-                let reader = FaultyReader { env, inner: reader, faults, of_connection: 0 };
+                let reader = FaultyReader { inner: reader, faults, of_connection: 0 };
                 Ok::<_, ConnectError>((reader, writer, BytesMut::new()))
             };
-            let result = pull.run(connect).await;
-            *outcome.borrow_mut() = Some(result);
+            pull.run(connect).await
         });
-        pulling
+        Pulling { progress, cancel, faults, outcome }
     }
 
     /// Runs a pull to completion.
@@ -438,11 +420,7 @@ impl Rig {
 fn restart(world: &World, net: &Net, machine: &mut Machine, next: ProcessId, power_cut: bool) {
     net.kill_process(machine.process, power_cut);
     world.kill(machine.process);
-    if power_cut {
-        machine.device.power_cut();
-    } else {
-        machine.device.crash_process();
-    }
+    machine.device.crash(power_cut);
     machine.process = next;
     machine.store = None;
     net.power_on(machine.host);
