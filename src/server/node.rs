@@ -22,12 +22,19 @@ pub fn builder(mut config: Config) -> NodeBuilder {
 /// Returns a builder for a node that serves Redis clients and the configured admin port. The
 /// builder can be customized further before it is started.
 ///
-/// The [server settings](Config#server-settings) come from `server` alone. Any that are set in
-/// `config`, including a password, are ignored with a warning.
+/// The [server settings](Config#server-settings) come from `server`. Any that are set in `config`
+/// are ignored with a warning. So that the server is never left open by mistake, the password and
+/// users of `config` do apply if `server` has neither.
 ///
 /// The node uses the [default memory limit](default_limit) unless [`NodeBuilder::memory_limit`]
 /// sets another.
-pub fn builder_with(config: Config, server: ServerConfig) -> NodeBuilder {
+pub fn builder_with(mut config: Config, mut server: ServerConfig) -> NodeBuilder {
+    if server.requirepass.is_none()
+        && server.requirepass_file.is_none()
+        && server.acl_file.is_none()
+    {
+        server.swap_credentials(&mut config);
+    }
     let merged = server.merged_with(&config);
     let admin = merged.admin_address();
     let limit = MemoryLimit::new(default_limit(&config));

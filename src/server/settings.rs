@@ -79,6 +79,10 @@ impl ServerConfig {
         swap(&mut self.tcp_keepalive_s, &mut config.tcp_keepalive_s);
         swap(&mut self.client_timeout_s, &mut config.client_timeout_s);
         swap(&mut self.value_mib, &mut config.value_mib);
+        self.swap_credentials(config);
+    }
+
+    pub(super) fn swap_credentials(&mut self, config: &mut Config) {
         swap(&mut self.requirepass, &mut config.requirepass);
         swap(&mut self.requirepass_file, &mut config.requirepass_file);
         swap(&mut self.acl_file, &mut config.acl_file);

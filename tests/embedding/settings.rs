@@ -85,3 +85,13 @@ fn server_settings_are_validated() {
     let error = server::builder_with(config(""), server).check().unwrap_err();
     assert!(matches!(error, StartError::Config(ConfigError::Range { what: "value_mib", .. })));
 }
+
+#[test]
+fn a_password_in_the_configuration_applies_if_the_server_settings_have_none() {
+    let protected = || config(&format!("requirepass = '{PASSWORD}'"));
+    assert_eq!(warnings(server::builder_with(protected(), ServerConfig::default())), [""; 0]);
+
+    let mut server = ServerConfig::default();
+    server.requirepass = protected().requirepass;
+    assert_eq!(warnings(server::builder_with(protected(), server)), ["requirepass"]);
+}

@@ -36,11 +36,11 @@ impl Replica {
     /// Returns true if the replica only waits for a leader or its messages. A tick then needs a
     /// visit only if it produces output.
     pub(crate) fn is_passive(&self) -> bool {
-        let serves_clients = self.is_busy() || self.unpublished || self.freshness.is_some();
         self.is_between_visits()
             && self.raft.role() != Role::Leader
             && self.raft.needs_ticks()
-            && !serves_clients
+            && !self.is_busy()
+            && !self.unpublished
             && self.machine.stopped().is_none()
     }
 
