@@ -1,6 +1,6 @@
 //! Valid and invalid histories for each command, and generated histories checked against a
-//! brute-force search with an independent model. The fast path must agree with the search on every
-//! history that it can decide.
+//! brute-force search with an independent model. Wherever the fast path (`zones.rs`) gives a
+//! verdict, the search must agree.
 
 use End::{Refused, Unknown};
 use proptest::prelude::*;

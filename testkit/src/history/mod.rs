@@ -100,7 +100,8 @@ impl From<&resp::Reply<'_>> for Reply {
             resp::Reply::Integer(number) => Self::Int(*number),
             resp::Reply::Nil => Self::Nil,
             resp::Reply::Error(_) => Self::Error,
-            // No modeled command replies like this, so map it to a value that was never written.
+            // No modeled command has any other reply. Map such a reply to a value that was never
+            // written, so that the check fails.
             other => Self::Value(other.to_string().into()),
         }
     }

@@ -100,7 +100,7 @@ impl State {
                 (Reply::Int(1), Next::Changed(Self { deadline: None, ..self.clone() }))
             }
             Call::Persist => (Reply::Int(0), Next::Same),
-            // With a deadline, several replies are valid; see `after`.
+            // The key has no deadline here, because `after` handles keys that have one.
             Call::ExpireTime if old.is_some() => (Reply::Int(-1), Next::Same),
             Call::ExpireTime => (Reply::Int(-2), Next::Same),
         }

@@ -213,8 +213,8 @@ impl<'h> Search<'h> {
         if matches!(operation.call, Call::Set(..)) && operation.start < config.blind_at {
             finish(config.clone(), after); // hidden
         }
-        // Intermediate configurations, each with a flag that is set if its last step is useful only
-        // once observed.
+        // The configurations left to expand. The flag is set if the last step is useful only if a
+        // later operation observes its effect.
         let mut ways = vec![(config.clone(), false)];
         let mut known: HashSet<(Config, bool)> = HashSet::new(); // never iterated
         while let Some((config, unseen)) = ways.pop() {
@@ -262,7 +262,8 @@ impl<'h> Search<'h> {
             let Operation { call, times, .. } = op.operation;
             let state = match config.state.after(call, times, op.reply) {
                 Some(Next::Changed(state)) => self.without_what_nobody_sees(state),
-                // A `DEL` of an absent key may have removed the value of a hidden `SET`.
+                // A `DEL` that leaves the state unchanged still matters if a pending `SET` can be
+                // placed directly before it, where no read observes the `SET`.
                 Some(Next::Same) if op.hides() && self.could_be_hidden(config) => {
                     config.state.clone()
                 }
@@ -289,7 +290,8 @@ impl<'h> Search<'h> {
         next
     }
 
-    /// Returns true if a pending `SET` could be hidden now and could not before.
+    /// Returns true if a pending `SET` began after the last blind write, so that only a new blind
+    /// write can hide the `SET`.
     fn could_be_hidden(&self, config: &Config) -> bool {
         let could = |at: &usize| {
             let Operation { call, start, .. } = self.ops[*at].operation;
@@ -304,7 +306,8 @@ impl<'h> Search<'h> {
     fn without_what_nobody_sees(&self, mut state: State) -> State {
         if let Some(value) = &mut state.value {
             let may_be_number = value.first().is_none_or(|b| *b == b'-' || b.is_ascii_digit());
-            // If any read value starts with this one, the first that is not less than it does.
+            // `self.read` is sorted, so only the first read value that is not less than `value`
+            // needs to be tested for the prefix.
             let at = self.read.partition_point(|read| *read < &value[..]);
             let is_read = self.read.get(at).is_some_and(|read| read.starts_with(value));
             if !may_be_number && !is_read {
@@ -314,9 +317,9 @@ impl<'h> Search<'h> {
         state
     }
 
-    /// Returns true if a write can help the operation that is ending. A `SET` with an unknown
-    /// outcome cannot if that operation read a different value, and no other pending operation
-    /// could depend on the `SET`'s value or its expiry.
+    /// Returns true if the write `op` may help to explain the reply of operation `wanted`. A `SET`
+    /// with an unknown outcome does not help if `wanted` read a different value and no other
+    /// pending operation could depend on the `SET`'s value or expiry.
     fn may_lead_to(&self, op: &Op<'_>, wanted: usize) -> bool {
         let Op { reply: Some(Reply::Value(value)), .. } = &self.ops[wanted] else { return true };
         let Call::Set(part, deadline) = &op.operation.call else { return true };

@@ -165,7 +165,8 @@ fn brute_force(history: &[Operation], placed: u32, state: &State) -> bool {
     if open.iter().all(|at| !known(*at)) {
         return true;
     }
-    // Expiry happens after the operations already placed and before any remaining one ends.
+    // Try letting the key expire at this point in the order. The log time here is at most the upper
+    // bound of each remaining operation that has a reply.
     let highs = open.iter().map(|at| &history[*at]).filter(|op| matches!(op.end, End::Replied(..)));
     let high = highs.map(|op| op.times.high).min().unwrap();
     if state.may_expire(high) && brute_force(history, placed, &State::NONE) {

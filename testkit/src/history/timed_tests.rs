@@ -119,7 +119,7 @@ fn is_accepted(seed: u64, flaw: Flaw) -> bool {
         clients[at] = match std::mem::replace(&mut clients[at], Client::Idle) {
             Client::Idle => {
                 let call = call(&mut rng, now, clock.max(log_time.low()));
-                // A read may advance the log time.
+                // A write always advances the log time to its clock value, but a read might not.
                 let is_read = matches!(call, Call::Get | Call::ExpireTime);
                 let low = if is_read { log_time.low() } else { log_time.low().max(clock) };
                 log_time.begin(clock);
@@ -151,7 +151,8 @@ fn what_expires_in_time_is_accepted_and_nothing_else() {
     }
 }
 
-/// Both writes have unknown outcomes, and only the two together explain the read.
+/// A write of an expiring value and a later write both have unknown outcomes. The final read is
+/// valid only if both took effect and the value expired between them.
 #[test]
 fn a_value_that_expires_makes_room_for_another_one() {
     let times = |low| Times { low, high: u64::MAX, clock: low };
@@ -167,7 +168,7 @@ fn a_value_that_expires_makes_room_for_another_one() {
         Operation { client: 1, start, call, end, times: times(low) }
     };
     let [a, b, c] = ["a", "b", "c"].map(Bytes::from);
-    // Each of these creates its value from an absent key, but would not from `b`.
+    // Pairs of a command and the value that it produces only if the key is absent.
     let makers = [
         (Call::SetNx(c.clone()), c.clone()),
         (Call::Append(c.clone()), c.clone()),

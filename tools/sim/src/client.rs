@@ -88,7 +88,7 @@ impl Way {
         }
     }
 
-    /// Returns the reply if the core can answer without a turn.
+    /// Returns the reply if the core can answer immediately, without running its event loop.
     fn answer_now(&self, request: &Request) -> Option<Bytes> {
         let Self::Handle { core, now: Some(now) } = self else { return None };
         core.answer_now(request.shard, &request.payload, *now)
@@ -220,8 +220,8 @@ impl<W: Workload> Clients<W> {
         });
     }
 
-    /// Returns the start time of an operation that is due after `think`, rounded up to the next
-    /// burst if bursts are enabled.
+    /// Returns the start time of an operation that is due after the pause `think`, rounded up to a
+    /// multiple of `burst_ms` if that is set.
     fn begin(&self, think: Duration) -> Duration {
         let due = self.world.now() + think;
         match self.burst.as_nanos() {
@@ -367,8 +367,8 @@ impl<W: Workload> Clients<W> {
         });
     }
 
-    /// Simulates the network delay between client and node. There is no jitter if bursts are
-    /// enabled.
+    /// Simulates the network delay between client and node. There is no jitter if `burst_ms` is
+    /// set, so that simultaneous requests arrive together.
     async fn way(&self, rng: &mut Rng) {
         let micros = if self.burst.is_zero() { rng.u64(20..500) } else { 20 };
         self.world.sleep(Duration::from_micros(micros)).await;

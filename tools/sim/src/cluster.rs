@@ -87,7 +87,8 @@ pub struct Node {
     /// Whether the disk was damaged. It may hold less than the node promised, and the node may
     /// detect that.
     damaged: bool,
-    /// Pairs of a core and the batch count that its log must reach before it can detect the damage.
+    /// For each injected damage, the affected core and the number of batches that its log must have
+    /// written before recovery can detect the damage.
     vouched: Vec<(u32, u64)>,
     /// Whether a disk operation has failed. The disk cannot be trusted until its cache is dropped.
     disk_failed: bool,
@@ -325,7 +326,8 @@ impl Cluster {
             let mut config = config.clone();
             config.core = CoreId(core as u16);
             config.peer_listen = format!("n{}:{}", node.id, PEER_PORT + core as u16);
-            // A segment keeps its original size even if the configuration changes later.
+            // Sometimes double the segment size, to test that existing segments keep their original
+            // size.
             config.wal.segment_bytes <<= u32::from(self.random.f64() < 0.1);
             config.tiers = self.settings.tier_config(config.wal.segment_bytes);
             config.wal.log_id = log_id(node.id, config.core);
@@ -368,7 +370,8 @@ impl Cluster {
             nodes: self.nodes.iter().map(|node| node.id).collect(),
             voters: node.voters.clone(),
             disk: node.disk_number << 64 | u128::from(node.id.0),
-            // After a disk replacement the node starts with the same options, except for this one.
+            // The operator declares a first start only on the node's first disk, not after a disk
+            // replacement.
             ordered: node.disk_number == 1 && node.voters == [node.id],
             found_after: Duration::from_millis(self.random.u64(0..100)),
         };
@@ -612,7 +615,8 @@ impl Cluster {
     }
 }
 
-/// Moves the memory limit of a node around its usage for some seconds, and then removes it.
+/// Varies a node's memory limit around its current usage for a few seconds, and then removes the
+/// limit.
 async fn vary_limit(env: SimEnv, world: World, limit: MemoryLimit) {
     for _ in 0..8 {
         let bytes = [0, 1, limit.used_bytes() + 200, limit.used_bytes() + 40_000];

@@ -230,8 +230,8 @@ impl Core {
     /// Makes a random shard vote or append entries, possibly replacing existing ones.
     fn write(&mut self) {
         let accepts = self.storage.is_accepting();
-        // A full log still gets the writes that were already in progress. Failed candidacies are
-        // rare.
+        // Occasionally write to a full log, as a real core does for writes that were already in
+        // progress and, rarely, for failed elections.
         if !accepts && (self.storage.is_overdue() || self.rng.u8(..32) > 0) {
             return;
         }
@@ -243,7 +243,8 @@ impl Core {
         let last = shard.newest.entries.len();
         let votes = self.rng.u8(..8) == 0;
         let mut keeps = last;
-        // A write that waits for space cannot replace the entries that block it.
+        // Do not replace entries when the log is nearly full. The write could wait for space that
+        // the replaced entries still occupy.
         let replaces = votes && self.rng.bool() && !self.storage.wal().is_nearly_full();
         if replaces && shard.committed < last {
             keeps = self.rng.usize(shard.committed..last);

@@ -72,8 +72,8 @@ fn record(id: NodeId) -> MemberRecord {
     MemberRecord::new(id, (&host, CLIENT_PORT), (&host, PEER_PORT))
 }
 
-/// Returns the update for the cores of a process. With `is_upgrading`, it never says that the
-/// upgrade is complete.
+/// Returns the membership update for the cores of a process. With `is_upgrading`, the update never
+/// reports the cluster upgrade as complete.
 #[must_use]
 pub fn update(service: &MembershipService, is_upgrading: bool) -> MemberUpdate {
     let Knowledge { identity, book: table, .. } = service.knowledge();

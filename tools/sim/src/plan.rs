@@ -328,7 +328,8 @@ impl Plan {
         faults.sort_by_key(|timed| timed.at_ms);
         settings.draw_liveness(&mut rng_for("liveness"));
         settings.spread_leaders = rng_for("spread").f64() < 0.4;
-        // Sealed pages need more space than the drawn budgets allow for.
+        // Sealed snapshots pad each chunk to whole pages, so use them only when disk space is not
+        // limited.
         let has_room = settings.tiers.disk_bytes_max == 0 && !settings.fills_up;
         settings.seals_snapshots = has_room && rng_for("seals").f64() < 0.4;
         Self { seed, settings, faults }
@@ -386,7 +387,7 @@ fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     settings.operations = settings.operations.max(100);
     settings.chaos_ms = settings.chaos_ms.max(30 * timeout);
     if rng.bool() {
-        // Slow flushes let a lot happen before data is durable.
+        // Slow flushes widen the window in which faults can hit data that is not yet durable.
         settings.flush_ms_max = log_uniform(rng, timeout / 50, timeout / 3);
         settings.tight_limits = true;
     }
@@ -400,8 +401,8 @@ fn depose_leaders(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
         let inbound = rng.f64() < 0.7;
         let who = Who::LeaderOf(shard);
         let fault = match rng.u8(..6) {
-            // Long enough to elect another leader, and short enough that clients still wait for
-            // this one.
+            // The pause is long enough for another leader to be elected, and short enough that
+            // clients still wait for the paused leader.
             0 | 1 => Fault::Pause { who, ms: rng.u64(3 * timeout / 2..4 * timeout) },
             2 => Fault::PowerCut { who, down_ms: ms, mid_write: rng.bool() },
             _ => Fault::Isolate { who, inbound, outbound: !inbound || rng.f64() < 0.8, ms },
@@ -522,8 +523,8 @@ fn fill_disks(rng: &mut Rng, settings: &mut Settings) -> Vec<Timed> {
     settings.chaos_ms = settings.chaos_ms.max(30 * timeout);
     settings.spares = 1;
     if settings.nodes == 1 || rng.bool() {
-        // As in production, segments are large compared to the state and the data in flight.
-        // Followers accept more data in flight.
+        // As in production, segments are large compared to the state and the data in flight. With
+        // several nodes they are larger still, because followers accept more data in flight.
         let (segment_bytes, value_bytes_max) =
             if settings.nodes == 1 { (512 << 10, 40_000) } else { (1 << 20, 20_000) };
         settings.fills_up = true;
@@ -575,7 +576,7 @@ fn lack_something(rng: &mut Rng, settings: &Settings) -> Vec<Timed> {
     for _ in 0..log_uniform(rng, 1, 8) {
         let (at_ms, who) = (rng.u64(..settings.chaos_ms), draw_who(rng, settings));
         let what = one_of(rng, &[Lack::Files, Lack::Memory, Lack::Answers]);
-        // Startup retries for ten seconds.
+        // Keep the shortage below the ten seconds for which a starting node retries.
         let ms = log_uniform(rng, 5, 6 * timeout).min(LACK_MS_MAX);
         faults.push(Timed { at_ms, fault: Fault::DiskLacks { who, what, ms } });
         if rng.f64() < 0.6 {

@@ -51,7 +51,7 @@ impl Programs {
     }
 }
 
-/// Passes the entries of a run to [`StateMachine::apply`], one by one.
+/// Passes consecutive committed entries to [`StateMachine::apply`], one by one.
 pub(super) fn apply_each(
     machine: &mut impl StateMachine,
     run: &mut ApplyRun<'_>,

@@ -137,7 +137,7 @@ pub(super) trait ScopeClients {
     fn tally(&self) -> Tally;
 }
 
-/// Makes the clients of a scope, if it has its own, before any node starts.
+/// Creates the run's [`ScopeClients`], if it has any. Called before any node starts.
 type MakeClients<'a, W> =
     dyn Fn(&W, &Net, &Rc<RefCell<Cluster>>) -> Option<Box<dyn ScopeClients>> + 'a;
 
@@ -149,7 +149,7 @@ struct Driver<W: Workload> {
     programs: Programs,
     operators: Rc<Operators>,
     clients: Rc<Clients<W>>,
-    /// If present, these do the work in place of `clients`.
+    /// Special-purpose clients that, if present, send the requests in place of `clients`.
     users: Option<Box<dyn ScopeClients>>,
     workload: Rc<RefCell<W>>,
     settings: Settings,
@@ -320,8 +320,9 @@ impl<W: Workload> Driver<W> {
         self.net.heal();
         let mut sound = self.sound();
         self.rng.shuffle(&mut sound);
-        // Nodes that lost their data do not count until a majority has readmitted them. A nearly
-        // new cluster needs all nodes.
+        // Find the smallest prefix of the nodes that is a quorum. Nodes that lost their data do not
+        // count until a majority has readmitted them, and a cluster that has only just bootstrapped
+        // needs all nodes.
         let least = (0..sound.len()).find(|size| self.is_quorum(&sound[..*size]));
         let size = self.rng.usize(least.unwrap_or(sound.len())..=sound.len());
         let (quorum, others) = sound.split_at(size);
@@ -535,7 +536,8 @@ impl<W: Workload> Driver<W> {
                     self.cluster.borrow_mut().lose(at, "it refuses its damaged disk");
                 }
                 NodeEvent::Failed(at) => {
-                    // An operator notices after a while.
+                    // Simulate an operator who notices the disk failure after a delay and
+                    // power-cycles the node.
                     let delay = self.rng.u64(..2 * self.settings.election_timeout_ms);
                     let fault =
                         Fault::PowerCut { who: Who::Node(at as u32), down_ms: 1, mid_write: false };

@@ -13,7 +13,7 @@ pub enum Scope {
     Engine,
     /// The RESP server and the client library on top of the engine; see [`connections`].
     Connections,
-    /// Batches, and the runs of entries that they become; see [`batches`].
+    /// Batched proposals and the log entries that they produce; see [`batches`].
     Batches,
 }
 

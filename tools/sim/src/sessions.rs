@@ -160,7 +160,8 @@ impl<W: Workload> WithSessions<W> {
             self.doing.insert(client, Doing::Opening { write, tries: 0 });
             return Request::write(shard, ClientSession::open());
         };
-        // Unanswered requests may fill the window. Expired sessions have already been removed.
+        // If unanswered requests fill the session's window, abandon the oldest. `begin` cannot fail
+        // because of expiry, since expired sessions have already been removed.
         let (request, payload) = loop {
             match session.begin(&write.payload) {
                 Ok(begun) => break begun,
@@ -298,7 +299,8 @@ impl<W: Workload> WithSessions<W> {
                         old.remove(habits.rng.usize(..OLD_MAX));
                     }
                     old.push(Old { payload, reply: answer.reply.clone() });
-                    // If the reply is gone, the write was applied at an unknown time.
+                    // If the session no longer has the reply, report an unknown outcome: the write
+                    // was applied at an unknown time.
                     Ok(Ok(answer.reply.map_or(Outcome::Unknown, Outcome::Replied)))
                 }
                 Err(RequestError::Full) => {

@@ -195,7 +195,7 @@ impl TierSettings {
 /// this adds a margin for rounding.
 const LEASE_DRIFT_PPM: u32 = 223_000;
 
-/// Segments in the smallest budget that is drawn.
+/// Number of log segments in the smallest disk budget that a seed can draw.
 const DISK_SEGMENTS: u64 = 3 * DISK_SEGMENTS_MIN;
 
 /// Draws a number whose logarithm is uniform between those of `low` and `high`.
@@ -209,8 +209,8 @@ pub fn one_of<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.usize(..values.len())]
 }
 
-/// Returns 0 for half of the logs, which then write all data immediately, so that writes overtake
-/// each other.
+/// Returns the batch size at which the log starts a write while another is in flight. The size is 0
+/// if `writes_in_flight` is even, so that writes start immediately and overtake each other.
 pub(super) fn beside_bytes_min(writes_in_flight: usize) -> usize {
     if writes_in_flight.is_multiple_of(2) { 0 } else { BESIDE_BYTES_MIN }
 }
@@ -236,7 +236,8 @@ impl Settings {
         let keys = rng.u32(1..=16);
         let value_bytes_max =
             if large { 40_000 } else { one_of(rng, &[16, 100, 1000, 5000, 5000]) };
-        // A row takes a thousand bytes plus one value, and files occupy whole blocks.
+        // A key that clients append to holds up to a thousand bytes plus one value, and files
+        // occupy whole blocks.
         let needed = u64::from(keys) * (value_bytes_max as u64 + 1200) + u64::from(shards) * 16_384;
         let tiers = TierSettings::draw(rng, election_timeout_ms, segment_bytes, needed);
         Self {

@@ -85,7 +85,7 @@ impl Habits {
             aside: one_of(&mut rng, &[0.05, 0.2, 0.5]),
             cancels: one_of(&mut rng, &[0.0, 0.2, 0.5]),
             horizon_ms: log_uniform(&mut rng, 5, settings.chaos_ms / 2 + 5),
-            // Keep the interval long enough for replicas to converge.
+            // Keep the periodic proposals far enough apart for replicas to converge between them.
             beat: (rng.u8(..3) == 0).then(|| {
                 let least = 5 * settings.heartbeat_interval_ms;
                 Duration::from_millis(log_uniform(&mut rng, least, 10 * least))
@@ -148,7 +148,7 @@ impl Audit {
 
     fn beat(&mut self, call: &HookCall, beat: Duration, now: Duration) {
         let before = self.beats.insert((call.shard, call.term), now);
-        // Clocks may be fast by a tenth.
+        // Tolerate a slightly shorter interval, because a node's clock may run 10% fast.
         if let Some(before) = before.filter(|before| now < *before + beat.mul_f64(0.8)) {
             let (shard, term) = (call.shard, call.term);
             let wrong = format!(

@@ -121,8 +121,8 @@ impl<'w> Scenario<'w> {
             self.trouble_the_opening();
             self.open_again()?;
             for _ in 0..self.rng.u64(1..5) {
-                // Measure in steps of the process, so that a seed's cost does not depend on its
-                // pace.
+                // Scale the run time by the process's pause between steps, so that a seed's cost
+                // does not depend on the length of that pause.
                 let steps = if self.rng.u8(..16) == 0 { 400 } else { 40 };
                 let span = Duration::from_micros(self.habits.pause_us * self.rng.u64(..steps) / 2);
                 self.run_for(span)?;
@@ -147,7 +147,8 @@ impl<'w> Scenario<'w> {
             4 | 5 => self.lose_a_header(),
             _ => {
                 self.open_again()?;
-                // Records that recovery passes to its visitor must be durable.
+                // Cut the power immediately, to check that the records that recovery just returned
+                // are durable.
                 self.crash(true);
                 self.open_again()
             }
@@ -291,7 +292,8 @@ impl<'w> Scenario<'w> {
                 match rng.u8(..64) {
                     draw if draw < habits.trim => trim(&wal, &model, &mut rng),
                     draw if draw < habits.trim + habits.close => {
-                        // Closing does not wait for space.
+                        // Closing does not wait for disk space, so tell the model that the log may
+                        // now fail on a full disk.
                         model.borrow_mut().closing = true;
                         wal.close().await;
                         return;

@@ -179,7 +179,7 @@ impl Checks {
         let watch = self.0.watch.clone();
         net.set_tap(Rc::new(move |sent| {
             let (from, to) = (NodeId(sent.from.0.into()), NodeId(sent.to.0.into()));
-            // A frame that the checks cannot read would escape all of them.
+            // An undecodable frame is a failure, because it would bypass all frame checks.
             let messages = sent.messages().unwrap_or_else(|problem| {
                 panic!("node {from} sends an unreadable frame to node {to}: {problem}")
             });

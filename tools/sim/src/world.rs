@@ -463,8 +463,8 @@ impl Future for Sleep {
         if self.world.now() >= self.at {
             return Poll::Ready(());
         }
-        // One timer is enough, because a task has one waker and a spurious wake-up just polls
-        // again.
+        // Set the timer only on the first poll. A task's waker never changes, and a spurious
+        // wake-up just polls again.
         if !std::mem::replace(&mut self.set, true) {
             self.world.set_timer(self.at, Due::Wake(cx.waker().clone()));
         }

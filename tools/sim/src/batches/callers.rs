@@ -58,7 +58,8 @@ impl Callers {
         has_sessions: bool,
     ) -> Rc<Self> {
         let limits = settings.limits(world.seed());
-        // With tiny limits, each entry takes a message or a write of its own.
+        // Use smaller batches if the limits are so tiny that each entry needs its own message or
+        // disk write.
         let unit = limits.append_bytes_max.min(limits.inflight_bytes_max);
         let sizes: &[u64] = if unit < 1000 { &[4, 8, 20] } else { &[10, 40, 100, 400] };
         Rc::new(Self {
@@ -75,8 +76,8 @@ impl Callers {
         })
     }
 
-    /// Runs up to `rounds` rounds, stopping at `end` during the chaos phase. After that phase, a
-    /// round counts only if it commits something.
+    /// Sends up to `rounds` rounds of proposals. During the fault injection (chaos) phase, stops at
+    /// `end`. After that phase, a round counts only if one of its proposals is committed.
     async fn work(&self, mut rng: Rng, mut rounds: u32, end: Duration) {
         let is_chaos = end <= Duration::from_millis(self.settings.chaos_ms);
         let period_ms = self.settings.burst_ms.max(1);
@@ -268,7 +269,8 @@ fn as_batch(outcome: Result<Committed, ProposeError>) -> Outcome {
     Ok(CommittedBatch::new(term, index, 1, reply.into()))
 }
 
-/// Removes the header of the session layer. A reply without one is left for the ledger to report.
+/// Removes the session header from a reply. A reply without the header becomes a placeholder that
+/// fails the ledger's check.
 fn without_session(reply: Bytes) -> Bytes {
     match SessionReply::decode(&reply) {
         Ok(SessionReply::Applied(inner)) => inner,

@@ -57,12 +57,12 @@ struct Proposal {
     shard: ShardId,
     commands: Vec<Bytes>,
     replies: Replies,
-    /// The proposal that its caller sent just before, to the same core.
+    /// The number of the proposal that the same caller sent to the same core just before this one.
     sent_after: Option<usize>,
-    /// The position of its first command in the history of the shard.
+    /// The position of the proposal's first command in the history of the shard.
     start: usize,
     applied: usize,
-    /// The number of its commands that may ever be applied.
+    /// Upper bound on how many of the proposal's commands may ever be applied.
     applied_max: usize,
     /// Whether a proposal that was sent after this one has been applied.
     is_overtaken: bool,
@@ -302,7 +302,8 @@ mod tests {
     const SHARD: ShardId = ShardId(0);
     const UNKNOWN: ProposeError = ProposeError::OutcomeUnknown { shard: SHARD };
 
-    /// Two batches of three commands from one caller, and one replica.
+    /// A test fixture with one replica and two batches of three commands, both from the same
+    /// caller.
     struct Rig {
         ledger: Ledger,
         commands: Vec<[Bytes; 3]>,

@@ -14,7 +14,7 @@ use super::ledger::{Ledger, State};
 use crate::settings::one_of;
 use crate::world::World;
 
-/// How much of a run a machine takes in one call.
+/// How many of the entries offered to `apply_run` the state machine consumes in one call.
 #[derive(Clone, Copy)]
 enum Share {
     All,

@@ -57,12 +57,12 @@ pub fn run(plan: &Plan, story: bool) -> Report {
 struct Batches {
     world: World,
     ledger: Rc<RefCell<Ledger>>,
-    /// Whether the machines are wrapped in [`Sessions`], which passes runs on without their
-    /// headers.
+    /// Whether the state machines are wrapped in [`Sessions`], which strips the session headers
+    /// from entries before forwarding them.
     has_sessions: bool,
     rng: RefCell<Rng>,
-    /// The shard that each client is reading, and how many commands it had applied when the read
-    /// began.
+    /// For each client, the shard being read and the number of commands that the shard had applied
+    /// when the read began.
     reads: BTreeMap<u32, (ShardId, u64)>,
 }
 

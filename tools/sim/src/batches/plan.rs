@@ -21,7 +21,8 @@ pub fn draw(seed: u64) -> Plan {
     let timeout = settings.election_timeout_ms;
     let mut at_ms = rng.u64(2 * timeout..4 * timeout);
     while at_ms < settings.chaos_ms {
-        // Callers send at multiples of `burst_ms`, and replication takes a few flushes.
+        // Time the fault to hit a batch that is being replicated: callers send at multiples of
+        // `burst_ms`, and replication takes a few flushes.
         let delay_ms = rng.u64(..=2 * settings.flush_ms_max + 1);
         let fault = draw_fault(rng, &settings);
         faults.push(Timed { at_ms: at_ms.next_multiple_of(settings.burst_ms) + delay_ms, fault });
@@ -78,7 +79,8 @@ fn draw_fault(rng: &mut Rng, settings: &Settings) -> Fault {
     let (leader, node) = (Who::LeaderOf(shard), rng.u32(..settings.nodes));
     let (ms, down_ms) = (rng.u64(2 * timeout..4 * timeout), log_uniform(rng, 1, 3 * timeout));
     match rng.u8(..16) {
-        // Without acknowledgements, the leader sends one window of a batch and keeps the rest.
+        // A leader that receives no acknowledgements replicates only the part of a batch that fits
+        // its flow control window.
         0..4 => Fault::Isolate { who: leader, inbound: true, outbound: false, ms },
         4..6 => Fault::Isolate { who: leader, inbound: true, outbound: true, ms },
         6..8 => Fault::PowerCut { who: leader, down_ms, mid_write: true },

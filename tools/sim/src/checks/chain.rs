@@ -1,4 +1,5 @@
-//! Logs as hash chains. Two logs are equal up to an index if their links at that index are equal.
+//! Logs as hash chains. Two logs are equal up to an index if their chain hashes at that index are
+//! equal.
 
 use coracle_engine::raft::EntryKind;
 use coracle_engine::{LogIndex, Term};

@@ -55,8 +55,8 @@ impl Contact {
         self.note_heartbeat(from, to, now);
     }
 
-    /// Records that a node started or resumed after a pause. It needs time to notice that it has no
-    /// quorum.
+    /// Records that a node started or resumed after a pause. Its leaders get a new grace period to
+    /// notice that they have no quorum.
     pub fn resumed(&mut self, node: NodeId) {
         self.alone.retain(|(of, _), _| *of != node);
     }

@@ -56,7 +56,8 @@ pub struct DurableShard {
     pub votes: BTreeMap<Term, NodeId>,
     /// The newest snapshot: index and term.
     pub snapshot: Option<(LogIndex, Term)>,
-    /// The snapshot's history, as long as the log does not contain the snapshot's last entry.
+    /// The committed entries that the newest snapshot covers. Set only while the log does not
+    /// contain the snapshot's last entry.
     installed: Option<Chain>,
     base: LogIndex,
     /// Position of the newest record of each entry.
@@ -104,7 +105,8 @@ impl DurableShard {
                 let same = own.is_some_and(|link| {
                     (link.term, link.hash) == (*term, hash_entry(*kind, payload))
                 });
-                // The entry may have been compacted since it was read.
+                // A rewritten entry must match the original, unless compaction has removed the
+                // original in the meantime.
                 if !same && *index > self.base {
                     let expected = format!("{}, written again", self.log.describe(*index));
                     let seen = format!("another one of term {term}");
@@ -118,7 +120,8 @@ impl DurableShard {
             }
             LogRecord::Base(base) => {
                 let (index, term) = (base.index, base.term);
-                // A damaged replica may have an older snapshot, or none.
+                // The log's base may move back only when a damaged replica resets its log, because
+                // that replica may be left with an older snapshot, or none.
                 if index < self.base && !(base.reset && self.is_returning()) {
                     let expected = format!("a base of at least {}", self.base);
                     let seen = format!("one at {index} on disk");
@@ -182,8 +185,8 @@ impl DurableShard {
     /// Reconciles the snapshot with the log, as recovery does.
     fn settle(&mut self, history: &dyn Fn(LogIndex, Term) -> Checked<Chain>) -> Checked {
         let newest = self.snapshot.map_or(LogIndex(0), |(index, _)| index);
-        // A damaged replica may lack a snapshot of its applied state. It needs one before it
-        // becomes a member.
+        // A snapshot must cover the entries up to the log's base. A replica that is recovering from
+        // damage is exempt until it becomes a full member again.
         if self.base > newest && !self.is_returning() {
             let expected = format!("a snapshot at {} or later on disk", self.base);
             let seen = format!("a log that begins there, and one at {newest}");
@@ -251,8 +254,8 @@ impl DurableShard {
         matches!(self.hard_state.standing, VotingStatus::Returning(_))
     }
 
-    /// Returns true if the log prefix that ends with this link is durable, in the log or in the
-    /// snapshot.
+    /// Returns true if the entries up to `index`, identified by their hash `chain`, are durable in
+    /// the log or in the snapshot.
     #[must_use]
     pub fn has(&self, index: LogIndex, chain: u64) -> bool {
         let same = |log: &Chain| log.at(index).is_some_and(|link| link.chain == chain);

@@ -118,7 +118,8 @@ impl Checker {
             let furthest = truth.acknowledged.entry((to, from)).or_default();
             *furthest = (m.term, matched).max(*furthest);
         }
-        // A deposed leader may have overwritten the entries that it sent.
+        // Compare with the leader's log only while it still leads, because a deposed leader may
+        // have overwritten the entries that it sent.
         let leader = self.leads(to, shard, m.term) && self.is_leading(to, shard, m.term);
         let leaders = leader.then(|| self.link(to, shard, matched));
         let Some(disk) = self.on_disk(from, shard)? else { return Ok(()) };
@@ -184,7 +185,7 @@ impl Checker {
     fn check_mark(&self, shard: ShardId, mark: CommitMark) -> Checked {
         let Some(truth) = self.truth(shard) else { return Ok(()) };
         let known = truth.committed.at(mark.index).map(|link| link.term);
-        // The sender does not know the term if its log starts after the entry.
+        // The sender reports term 0 if the committed entry is no longer in its log.
         if mark.term == Term(0) || known.is_none_or(|term| term == mark.term) {
             return Ok(());
         }

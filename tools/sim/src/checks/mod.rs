@@ -76,8 +76,8 @@ pub struct Checker {
     flawed: BTreeSet<NodeId>,
     /// Nodes whose disks were replaced by empty ones.
     wiped: BTreeSet<NodeId>,
-    /// Cores that have not yet been within their disk budget since startup. Opening a log may
-    /// create a segment.
+    /// Cores that have not yet been within their disk budget since startup. They are exempt from
+    /// the budget check, because opening a log may create a segment.
     started: BTreeSet<(NodeId, CoreId)>,
     /// Number of replicas and frames checked.
     looks: u64,
@@ -187,7 +187,8 @@ impl Checker {
         self.check_queues(core)?;
         check_memory(core).map_err(|violation| Box::new(violation.node(core.node)))?;
         self.check_disk(core).map_err(|violation| Box::new(violation.node(core.node)))?;
-        // Contradictions are expected once a disk has lost promised data.
+        // A peer may contradict its earlier vote or acknowledgement only if a disk was wiped or
+        // damaged.
         if core.faults > 0 && !self.ever_excused {
             let seen = format!("{} contradictions", core.faults);
             let violation = Violation::new(Invariant::Contradiction, "none", seen);
@@ -205,8 +206,8 @@ impl Checker {
             let violation = Violation::new(Invariant::TakesPart, expected, reason);
             return fail(violation.on(core.node, shard));
         }
-        // A replica whose state machine panicked has committed the offending entry, and may have
-        // announced the commit.
+        // On nodes with buggy state machines, check halted replicas too. A replica whose state
+        // machine panicked has committed the offending entry, and may have announced the commit.
         let looks_at = self.flawed.contains(&core.node);
         for replica in core.touched().filter(|replica| looks_at || replica.halted().is_none()) {
             self.replica(core.node, &replica, core.failed)?;
@@ -257,7 +258,8 @@ impl Checker {
                 truth.remember_round(node, replica);
             }
         }
-        // A core whose log has failed makes no further promises.
+        // Skip the durability check if the core's log has failed, because such a core acknowledges
+        // nothing more.
         if failed { Ok(()) } else { self.check_durable(node, replica) }
     }
 
@@ -269,7 +271,8 @@ impl Checker {
         self.note_applied(node, entry, Some(hash_bytes(reply)))
     }
 
-    /// Like [`Checker::applied`], for an entry of a run, which has no reply.
+    /// Like [`Checker::applied`], for an entry applied through `apply_run`, which produces no
+    /// reply.
     fn applied_in_run(&mut self, node: NodeId, entry: &Apply<'_>) -> Checked {
         self.note_applied(node, entry, None)
     }
@@ -383,8 +386,8 @@ impl Checker {
         self.disks.get_mut(&(node, core)).map_or(Ok(()), |disk| disk.catch_up(&history))
     }
 
-    /// Returns a shard's current durable state on a node, or `None` if the node is excused or has
-    /// no registered disk.
+    /// Returns a shard's current durable state on a node, or `None` if the node has no registered
+    /// disk or is excused from disk checks after a wipe or damage.
     fn on_disk(&mut self, node: NodeId, shard: ShardId) -> Checked<Option<&DurableShard>> {
         let Some(place) = self.place(node, shard) else { return Ok(None) };
         self.catch_up(node, place.1)?;
@@ -526,7 +529,7 @@ impl Checker {
                 Some(disk) if disk.log().at(commit).is_none_or(|link| link.chain != wanted) => {
                     lacking.push(format!("node {voter} has {}", disk.log().describe(commit)));
                 }
-                // The voter has the entry, or its promises cannot be verified.
+                // Count the voter if it has the entry, or if its disk cannot be checked.
                 _ => drop(have.insert(voter)),
             }
         }
@@ -623,9 +626,9 @@ fn check_promised(stored: HardState, state: HardState) -> Checked {
     fail(Violation::new(Invariant::Recovery, expected, seen).term(state.term))
 }
 
-/// Checks the memory budget. An entry in memory must be counted against the budget, be not yet
-/// durable, or be uncommitted on a leader. Counted entries may exceed the budget only by such
-/// pending entries plus one group, because eviction works in groups.
+/// Checks the memory budget. Every entry in memory must be counted against the budget unless it is
+/// pending: not yet durable, or uncommitted on a leader. Counted entries may exceed the budget only
+/// by the pending entries plus one group of entries, because entries are evicted in groups.
 fn check_memory(core: &CoreView<'_>) -> Checked {
     let (counted, budget) = core.memory;
     let held = core.shards().map(|shard| shard.raft().log().memory_bytes() as u64).sum::<u64>();
@@ -658,15 +661,16 @@ fn check_bounds(queues: &Queues, limits: &Limits, shards: usize) -> Checked {
         ("bytes of requests", queues.request_bytes, limits.request_bytes_per_core_max),
         ("messages", queues.frames, limits.frames_queued_max),
         ("bytes of messages", queues.frame_bytes, limits.frame_bytes_queued_max + FRAME_BYTES_MAX),
-        // A buffer still accepts the message that fills it, and after that messages without
-        // entries.
+        // A link's send buffer may exceed its limit by the message that fills it, plus a reserve
+        // for messages without entries.
         (
             "bytes of a link",
             queues.link_bytes_max,
             limits.link_buffer_bytes_max + LINK_RESERVE_BYTES + FRAME_BYTES_MAX,
         ),
-        // Each shard may queue two groups beyond the limit: one from the turn in which the limit
-        // was reached, and one from a finished snapshot, which may be needed to free log space.
+        // Record groups that the log refused are queued for a retry. Each shard may queue two
+        // beyond the limit: one from the turn in which the limit was reached, and one from a
+        // finished snapshot, which may be needed to free log space.
         ("refused groups", queues.groups_refused, limits.groups_refused_max + 2 * shards),
     ];
     match bounds.into_iter().find(|(_, value, most)| value > most) {

@@ -23,9 +23,10 @@ const QUESTIONS_MAX: usize = 2 * (2 * VOTERS_MAX + LEARNERS_MAX);
 pub struct Windows {
     /// Maximum append messages in flight to one follower.
     pub inflight_messages_max: usize,
-    /// Maximum cost of the entries in those messages.
+    /// Maximum bytes of entries in flight to one follower, including per-entry overhead.
     pub inflight_bytes_max: usize,
-    /// Maximum cost of the entries that a leader accepts beyond its commit index.
+    /// Maximum bytes of entries that a leader accepts beyond its commit index, including per-entry
+    /// overhead.
     pub uncommitted_bytes_max: usize,
     /// Maximum pending read batches.
     pub read_batches_max: usize,
@@ -55,10 +56,10 @@ pub trait Replica {
     fn applied(&self) -> LogIndex;
     /// Returns how many times the log was truncated.
     fn rewrites(&self) -> u64;
-    /// Returns an entry that is in memory and not part of a longer run. Only normal entries form
-    /// runs.
+    /// Returns the entry at `index` if it is in memory and stored on its own, rather than packed
+    /// into a run of several entries. Only normal entries are packed.
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
-    /// Returns all entries in memory from `first` on, including those in runs.
+    /// Returns all entries in memory from `first` on, including those packed into runs.
     fn entries_from(&self, first: LogIndex) -> impl Iterator<Item = Entry> {
         (first.0..=self.last().0).filter_map(|index| self.entry(LogIndex(index)).cloned())
     }
@@ -84,7 +85,7 @@ pub trait Replica {
     }
     /// Returns a leader's view of its followers.
     fn followers(&self) -> impl Iterator<Item = FollowerStatus>;
-    /// Returns the cost of a leader's uncommitted entries.
+    /// Returns the size of a leader's uncommitted entries, including per-entry overhead.
     fn uncommitted_bytes(&self) -> usize;
     /// Returns the number of pending read batches.
     fn reads_pending(&self) -> usize;
@@ -271,7 +272,8 @@ impl Mirror {
     /// at the first check.
     pub(super) fn is_newly_damaged(&self, replica: &impl Replica) -> bool {
         let status = replica.hard_state().standing;
-        // Each recovery from damage has a new number. An empty replica has nothing to lose.
+        // Each recovery from damage has a new number, so a changed status means new damage. A
+        // replica whose log was empty had nothing to lose.
         let returns_anew = matches!(status, VotingStatus::Returning(_))
             && status != self.state.standing
             && self.log.last() > LogIndex(0);
@@ -300,7 +302,8 @@ impl Mirror {
         let last = replica.last();
         let (base, base_term) = replica.base();
         if replica.rewrites() != self.rewrites || last < self.log.last() {
-            // Committed entries must never be truncated. If any were, this detects it.
+            // Find the prefix that survived the truncation. The search goes back from the commit
+            // index, so that it detects a truncation of committed entries.
             let mut keep = last.min(self.log.last()).min(self.state.commit);
             while !self.agrees(replica, keep) {
                 keep = keep.prev();
@@ -376,7 +379,8 @@ impl Mirror {
         fail(Violation::new(Invariant::LogShrunk, expected, seen).term(term).index(last.next()))
     }
 
-    /// Checks the cursors against their previous values and against each other.
+    /// Checks the term, the vote and the log indexes against their previous values and against each
+    /// other.
     pub(super) fn check_cursors(&self, replica: &impl Replica) -> Checked {
         let (old, new) = (self.state, replica.hard_state());
         if new.term < old.term {
@@ -456,16 +460,17 @@ impl Mirror {
                 return over(what, windows.inflight_bytes_max + one);
             }
         }
-        // Entries inherited from earlier leaders may exceed the limit, but then the total must not
-        // grow.
+        // Uncommitted entries inherited from earlier leaders may exceed the byte limit, but then
+        // their total size must not grow.
         let (before, now) = (self.uncommitted, replica.uncommitted_bytes());
         let grew = self.role == Role::Leader && now > before;
-        // Readmission and configuration entries do not count as proposals.
+        // The leader's own readmission and configuration entries are exempt from the limit on
+        // uncommitted bytes.
         let readmissions = (ENTRY_COST_BYTES + Readmission::BYTES) * replica.followers().count();
         let new = (self.log.last().0 + 1..=last.0).filter_map(|at| replica.entry(LogIndex(at)));
         let changes = new.filter(|entry| entry.kind == EntryKind::Reconfiguration);
         let own = readmissions + changes.map(Entry::cost).sum::<usize>();
-        // An idle leader takes one batch of any size.
+        // A leader without uncommitted entries accepts one batch of any size.
         let was_idle = replica.hard_state().commit >= self.log.last();
         let in_run = |at| replica.entry(LogIndex(at)).is_none();
         if was_idle
@@ -480,7 +485,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Stores the remaining state for the next check.
+    /// Copies the rest of the replica's state into the mirror, for comparison at the next check.
     pub(super) fn remember(&mut self, replica: &impl Replica) {
         self.state = replica.hard_state();
         self.role = replica.role();
@@ -505,8 +510,8 @@ pub(super) fn history(committed: &Chain, base: LogIndex, term: Term) -> Checked<
     fail(Violation::new(Invariant::CommittedImmutable, expected, seen).term(term).index(base))
 }
 
-/// Every entry that any log has held, by index and term. Each link also covers all preceding
-/// entries.
+/// Every entry that any log has held, by index and term. Each entry's chain hash also covers all
+/// preceding entries.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     /// The first entry observed at each index.
@@ -521,7 +526,7 @@ impl Registry {
         let place = (index.0 - 1) as usize;
         match self.first.get(place) {
             None => {
-                // Entries are recorded without gaps.
+                // Indexes are first observed in order, so the new entry belongs at the end.
                 self.first.push(link);
                 true
             }

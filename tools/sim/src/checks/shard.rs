@@ -17,8 +17,8 @@ struct Applied {
     term: Term,
     hash: u64,
     by: NodeId,
-    /// The hash of the first reply, and the node that gave it. Entries that are applied in runs
-    /// have none.
+    /// The hash of the first reply, and the node that gave it. Entries applied through `apply_run`
+    /// have no reply.
     reply: Option<(u64, NodeId)>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct ShardTruth {
     /// The highest index committed in each term. Entries up to that index were committed in that
     /// term or earlier.
     commit_ends: BTreeMap<Term, LogIndex>,
-    /// The mirror of each node's replica.
+    /// The last observed state of each node's replica.
     pub(super) mirrors: BTreeMap<NodeId, Mirror>,
     applied: BTreeMap<LogIndex, Applied>,
     digests: BTreeMap<LogIndex, (NodeId, u64)>,
@@ -157,7 +157,7 @@ impl ShardTruth {
         Ok(())
     }
 
-    /// Stores the confirmed round for the next check.
+    /// Stores the replica's newest confirmed read round for the next check.
     pub(super) fn remember_round(&mut self, node: NodeId, replica: &impl Replica) {
         if let Some(mirror) = self.mirrors.get_mut(&node) {
             mirror.confirmed = (replica.hard_state().term, replica.confirmed_round());

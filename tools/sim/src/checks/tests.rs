@@ -312,8 +312,8 @@ fn a_life_without_faults_violates_nothing() {
 fn two_leaders_of_a_term() {
     let mut rig = Rig::seeing(&fake(1, &[]).leads(A));
     rig.finds(Invariant::ElectionSafety, B, &fake(1, &[]).leads(B));
-    // Also detected from a follower that names a different leader, even after the first leader has
-    // stepped down.
+    // The violation is also detected when a follower names a different leader, even after the first
+    // leader has stepped down.
     let mut rig = Rig::seeing(&fake(1, &[]).leads(A));
     rig.sees(A, &fake(2, &[]));
     rig.finds(Invariant::ElectionSafety, B, &Fake { leader: Some(C), ..fake(1, &[]) });
@@ -348,7 +348,7 @@ fn a_leader_that_cuts_its_log() {
 #[test]
 fn a_log_that_shrinks_without_a_conflict() {
     let mut rig = Rig::seeing(&fake(2, &[1, 1, 1]));
-    // Replaced by fewer entries of another leader, twice.
+    // A log may shrink when a new leader replaces its tail with fewer entries.
     rig.sees(A, &Fake { rewrites: 1, ..fake(2, &[1, 2]) });
     rig.sees(A, &Fake { rewrites: 2, ..fake(3, &[3]) });
     let mut rig = Rig::seeing(&fake(1, &[1, 1]).leads(A));
@@ -383,7 +383,7 @@ fn terms_that_decrease_along_a_log_or_exceed_the_own() {
 fn a_committed_entry_that_is_another_one_elsewhere() {
     let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.finds(Invariant::CommittedImmutable, B, &fake(2, &[1, 2]).commits(2));
-    // Also detected when one process later replaces a committed entry.
+    // The violation is also detected when a replica replaces an entry that it has committed.
     let mut rig = Rig::committed(&fake(1, &[1, 1]));
     rig.sees(B, &fake(1, &[1, 1]).commits(2));
     let replaced = Fake { rewrites: 1, ..fake(2, &[1, 2]) };
@@ -455,7 +455,7 @@ fn a_commit_without_a_durable_majority() {
     let mut rig = Rig::new();
     rig.stores(A, &fake(1, &[1]));
     rig.finds(Invariant::CommitQuorum, A, &fake(1, &[1]).leads(A).commits(1));
-    // A different entry at the same index does not count.
+    // A voter that stores a different entry at the same index does not count toward the quorum.
     let mut rig = Rig::new();
     rig.stores(A, &fake(2, &[2]));
     rig.stores(B, &fake(2, &[1]));
@@ -474,7 +474,7 @@ fn a_vote_that_changes_within_a_term() {
     let voted = |node| fake(1, &[]).votes(node);
     let mut rig = Rig::seeing(&voted(B));
     rig.finds(Invariant::OneVotePerTerm, A, &voted(C));
-    // Also detected on disk, across a restart.
+    // A changed vote is also detected on disk, across a restart.
     let mut rig = Rig::new();
     rig.stores(A, &voted(B));
     rig.0.started(A, 1);
@@ -524,7 +524,7 @@ fn a_durable_cursor_that_is_ahead_of_the_disk() {
     rig.stores(A, &fake(2, &[1]));
     rig.finds(Invariant::DurableCursor, A, &Fake { durable: 1, ..fake(2, &[2]) });
     Rig::new().finds(Invariant::DurableCursor, A, &Fake { durable_term: 1, ..fake(1, &[]) });
-    // A core whose log has failed makes no further promises.
+    // The durability check is skipped for a core whose log has failed.
     let mut rig = Rig::new();
     rig.0.replica(A, &Fake { durable: 1, ..fake(1, &[1]) }, true).unwrap();
 }
@@ -690,7 +690,8 @@ fn windows_beyond_their_limits() {
     Rig::new().finds(Invariant::Limits, A, &leader(follower(5, 0)));
     Rig::new().finds(Invariant::Limits, A, &leader(follower(0, 1001 + 100 + ENTRY_COST_BYTES)));
     Rig::new().finds(Invariant::Limits, A, &Fake { reads: 11, ..fake(1, &[]) });
-    // Inherited entries may exceed the limit, but the total must not grow.
+    // Uncommitted entries from earlier leaders may exceed the byte limit, but their total size must
+    // not grow.
     let mut rig = Rig::seeing(&Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
     rig.sees(A, &Fake { uncommitted: 2000, ..fake(1, &[]).leads(A) });
     rig.finds(Invariant::Limits, A, &Fake { uncommitted: 2001, ..fake(1, &[]).leads(A) });

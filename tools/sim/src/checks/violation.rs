@@ -27,7 +27,8 @@ pub enum Invariant {
     CommitQuorum,
     /// Entries that a leader counts as acknowledged are on the follower's disk.
     Matched,
-    /// A read round that a leader considers confirmed was answered by a majority.
+    /// A leader confirms a round of linearizable reads only after a majority has answered that
+    /// round.
     ReadRound,
     /// A leader commits by counting replicas only for entries of its own term.
     CommitOwnTerm,

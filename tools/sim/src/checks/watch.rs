@@ -26,8 +26,8 @@ struct Inner {
     violation: RefCell<Option<Violation>>,
     /// Approximate size of snapshot chunks.
     chunk_bytes: usize,
-    /// Nodes whose state machines get whole runs. The others get single entries, so that their
-    /// replies can be compared.
+    /// Nodes whose state machines receive many entries per call, through `apply_run`. The others
+    /// receive single entries, so that their replies can be compared.
     takes_runs: RefCell<BTreeSet<NodeId>>,
 }
 
@@ -43,7 +43,7 @@ impl Watch {
         Self(Rc::new(Inner { checker, violation, chunk_bytes, takes_runs: RefCell::default() }))
     }
 
-    /// Passes runs whole to the state machines of `node`, instead of entry by entry.
+    /// Makes the state machines of `node` receive many entries per call, through `apply_run`.
     pub fn pass_runs(&self, node: NodeId) {
         self.0.takes_runs.borrow_mut().insert(node);
     }
@@ -221,8 +221,8 @@ impl StateMachine for Watched {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotStream>, SnapshotError> {
         if let Some(index) = self.applied {
-            // The stream must yield this state, however long it takes and whatever is applied
-            // meanwhile.
+            // Record the current state. The snapshot stream must yield exactly this state, even if
+            // more entries are applied while it is read.
             self.note_digest(index);
         }
         let inner = self.inner.snapshot()?;
@@ -291,8 +291,8 @@ impl SnapshotStream for WatchedStream {
         Ok(more)
     }
 
-    /// Simulated states are too small to throttle writes, so one snapshot in four reports that it
-    /// lags during its first chunks.
+    /// Makes one snapshot in four report that it lags during its first chunks. Otherwise, simulated
+    /// states would be too small for a snapshot ever to throttle writes.
     fn is_behind(&self) -> bool {
         let is_chosen = self.at.is_some_and(|(_, index)| index.0.is_multiple_of(4));
         self.inner.is_behind() || is_chosen && self.image.len() < 2 * self.watch.0.chunk_bytes

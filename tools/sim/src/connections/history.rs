@@ -33,7 +33,7 @@ pub struct Call {
     shard: ShardId,
     /// `None` if the request is not ordered with other requests in flight.
     origin: Option<Origin>,
-    /// The latest position that any reply had shown when the request was sent.
+    /// The latest log position that any client had observed when the request was sent.
     floor: usize,
 }
 
@@ -61,7 +61,7 @@ struct Shard {
     index: LogIndex,
     /// The state at each position.
     states: Vec<State>,
-    /// The latest position that any reply has shown.
+    /// The latest log position that any client has observed in a reply.
     seen: usize,
     flushes: u32,
 }
@@ -163,7 +163,7 @@ impl History {
     ) -> bool {
         let before = self.state(shard).at(after.time_ms);
         let is_flush = id.is_none() && after != before && after.values.iter().all(Option::is_none);
-        // An increment is recognised by its amount.
+        // An increment adds its write ID to the counter, so the difference identifies the write.
         let amount = usize::try_from(after.counter() - before.counter()).unwrap_or(0);
         let is_known = |id: &WriteId| {
             self.writes.get(id.0.wrapping_sub(1)).is_some_and(|write| write.shard == shard)
@@ -190,7 +190,8 @@ impl History {
         let write = &mut self.writes[id.0 - 1];
         let mut expected = before.clone();
         let replies = expected.run(&write.steps);
-        // An aborted transaction, or a duplicate that its session detected.
+        // The entry had no effect: it is an aborted transaction, or a duplicate that its session
+        // rejected.
         if after == before && (expected != *before || write.applied.is_some()) {
             return;
         }

@@ -58,7 +58,8 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
             break;
         }
         if rng.u8(..4) == 0 {
-            // The faults of the plan only break connections between nodes.
+            // Reset the client's connections here, because the plan's faults only break connections
+            // between nodes.
             let (net, node) = (users.net.clone(), rng.u32(1..=users.settings.nodes) as u16);
             let reset = move || net.reset(HostId(FIRST_HOST), HostId(node));
             users.world.call_in(users.mix.pause(&mut rng) / 2, reset);
@@ -81,7 +82,8 @@ pub async fn work(users: &Users, env: SimEnv, mut rng: Rng, rounds: u32, end: Du
     }
 }
 
-/// Returns a number for requests that must keep their order.
+/// Allocates a connection number. The history checks that requests with the same number take effect
+/// in order.
 fn new_connection(users: &Users) -> u32 {
     users.connections.replace(users.connections.get() + 1)
 }
@@ -96,7 +98,7 @@ fn append(users: &Users, shard: ShardId, connection: Option<u32>) -> (WriteId, C
     (id, history.send(shard, origin, Some(id)), payload)
 }
 
-/// Checks the error of writes that are not known to be applied.
+/// Checks the error returned for the writes `ids`, which were not acknowledged.
 fn failed(users: &Users, ids: impl Iterator<Item = WriteId>, error: &ClientError) {
     let mut history = users.history.borrow_mut();
     if error.is_retryable() || *error == ClientError::UpgradeUnfinished {
@@ -136,7 +138,7 @@ async fn produce(
     for _ in 0..2 * count {
         let (id, _, payload) = append(users, shard, connection);
         ids.push(id);
-        // The flush reports a failure.
+        // Ignore the result, because `flush` below reports any failure.
         drop(producer.send(payload).await);
         users.world.sleep_until(users.world.now() + users.mix.pause(&mut rng) / 4).await;
     }

@@ -49,8 +49,8 @@ pub fn run(plan: &Plan, story: bool) -> Report {
         };
         run_with_clients(plan, &Witnessed::make, &users, story)
     };
-    // The server keeps state per thread, such as the length of its longest value. No run may
-    // inherit it from another.
+    // Use a fresh thread, so that no run inherits the server's thread-local state, such as the
+    // length of its longest value.
     std::thread::scope(|scope| scope.spawn(|| run_caught(plan, &runner, story)).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -99,9 +99,10 @@ pub enum Step {
     /// The last field is an optional time to live, in milliseconds.
     Set(Key, Bytes, Option<u64>),
     Append(Key, Bytes),
-    /// Also deletes a nonexistent key whose name contains the id.
+    /// Deletes the key. The command also names a nonexistent key that contains the write ID, so
+    /// that the write can be recognised in the log.
     Del(Key, WriteId),
-    /// Adds the id to the counter.
+    /// Increments the counter by the write ID.
     Incr(WriteId),
 }
 

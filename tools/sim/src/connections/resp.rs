@@ -206,7 +206,7 @@ impl Client<'_> {
                 let is_duplicate = reply[1] == Reply::Integer(1);
                 world.count(if is_duplicate { "resp.once_duplicate" } else { "resp.once" });
                 self.done(call, &Operation::Write(*id), &reply[..1], &[]);
-                // Sometimes act as if the reply was lost.
+                // Half of the time, keep the request for resending, as if its reply had been lost.
                 if let Some(session) = self.sessions[shard].as_mut().filter(|_| self.rng.bool()) {
                     session.repeat = None;
                 }
@@ -236,7 +236,8 @@ impl Client<'_> {
             Operation::Read(steps) => {
                 self.users.world.count("resp.reads");
                 let latest = history.read(call, steps, replies, watched);
-                // A watch begins before the reads that follow it.
+                // This read follows the `WATCH`, so each watch began no later than the read's
+                // position.
                 self.watched
                     .iter_mut()
                     .for_each(|watched| watched.since = watched.since.min(latest));

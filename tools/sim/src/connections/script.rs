@@ -18,14 +18,14 @@ pub struct Mix {
     shards: u32,
     /// Maximum number of commands in a plain pipeline.
     pipeline_max: u32,
-    /// Fractions of the rounds.
+    /// Fractions of the pipelines that use `WATCH` and `FLUSHALL`, respectively.
     watches: f64,
     flushes: f64,
-    /// Fractions of the commands in a plain pipeline.
+    /// Fractions of transactions, session writes and reads among the commands of a plain pipeline.
     transactions: f64,
     once: f64,
     reads: f64,
-    /// Fractions of the values.
+    /// Fractions of the written values that are long and that expire, respectively.
     long: f64,
     expiring: f64,
     long_bytes: usize,
@@ -75,7 +75,7 @@ impl Mix {
             return self.long_read();
         }
         match rng.u8(..6) {
-            // This read distinguishes nearly all states.
+            // Reading all keys at once identifies the shard's state almost uniquely.
             0..3 => Step::MGet(Key::ALL.to_vec()),
             3 => Step::Get(Key::Counter),
             _ => Step::Get(self.key(rng)),
@@ -178,7 +178,7 @@ impl Script<'_> {
             self.push(shard, vec!["FLUSHALL".into()], Kind::Flush);
             self.read(shard);
         } else if self.rng.u8(..5) < 2 {
-            // Reads that do not follow a write can take any read path.
+            // Send only reads, so that no preceding write restricts how the server executes them.
             if self.rng.f64() < self.mix.long / 2.0 {
                 (0..3).for_each(|_| self.read_step(shard, self.mix.long_read()));
             }

@@ -122,7 +122,8 @@ impl StateMachine for Witness {
     fn apply(&mut self, entry: Apply<'_>, reply: &mut BytesMut) {
         self.inner.apply(entry, reply);
         let Apply { shard, index, payload, .. } = entry;
-        // The engine's checks verify that the other replicas behave the same.
+        // Record each entry only once. The engine's checks verify that the other replicas apply it
+        // identically.
         let mut history = self.history.borrow_mut();
         if !history.is_new(shard, index) {
             return;

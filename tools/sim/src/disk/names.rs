@@ -85,9 +85,9 @@ impl Names {
         self.pending.push(Change { number, what, doomed: false });
     }
 
-    /// Makes the changes up to number `covered` durable, and returns true if there were any. Doomed
-    /// changes count as clean, but are written with any later change because a directory is written
-    /// in blocks.
+    /// Makes the changes up to number `covered` durable, and returns true if there were any.
+    /// Changes whose sync failed (`doomed`) count as clean, but are written with any later change
+    /// because a directory is written in blocks.
     pub(super) fn settle(&mut self, covered: u64) -> bool {
         let count = self.pending.partition_point(|change| change.number <= covered);
         let Some(last) = self.pending[..count].iter().rposition(|change| !change.doomed) else {
@@ -99,10 +99,10 @@ impl Names {
         true
     }
 
-    /// Handles a failed sync of the changes up to `covered`. A random prefix becomes durable, and
-    /// the rest is doomed.
+    /// Handles a failed sync of the changes up to `covered`. A random prefix becomes durable. The
+    /// rest is marked `doomed`: considered clean, but not durable.
     pub(super) fn doom(&mut self, covered: u64, fates: &mut Fates<'_>) -> bool {
-        // The journal stops at some point, and no later change is durable.
+        // The file system's journal fails at a random change, and no later change is durable.
         let mut broken = false;
         for change in self.pending.iter_mut().filter(|change| change.number <= covered) {
             broken |= !fates.of_metadata();

@@ -122,7 +122,8 @@ impl Node {
         watch.written(self.id, at);
     }
 
-    /// Makes all changes up to number `covered` durable, except doomed ones.
+    /// Makes all changes up to number `covered` durable, except those that a failed write or sync
+    /// has marked as clean (`doomed`).
     pub(super) fn settle(&mut self, covered: u64, watch: &mut Watch) {
         let grown = self.growth.iter().filter(|growth| growth.number <= covered && !growth.doomed);
         if let Some(size) = grown.map(|growth| growth.size).max() {
@@ -164,7 +165,8 @@ impl Node {
         }
     }
 
-    /// Drops doomed pages from the cache, so that reads return the device's content.
+    /// Drops the cached pages whose write or sync failed, so that reads return the device's
+    /// content.
     pub(super) fn forget_doomed(&mut self) {
         let Self { dirty, cached, durable, .. } = self;
         dirty.retain(|at, versions| {

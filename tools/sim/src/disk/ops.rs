@@ -14,7 +14,7 @@ use coracle_wal::{AlignedBuf, Disk, DiskFile, OpenMode, SyncLatch};
 use super::device::{Device, Done, FileRef, Outcome, Request, SimDevice, Slot, covered};
 use super::watch::DurableChange;
 
-/// Duration of a pause, the same as on a real disk.
+/// Delay before a failed operation is retried while the log opens. The same as on a real disk.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Time until a busy core becomes idle.
@@ -196,7 +196,8 @@ impl Disk for SimDisk {
         self.device.0.world.sleep(PAUSE).await;
     }
 
-    /// Simulates a busy core in every second process incarnation.
+    /// Waits until the core is idle. The core is simulated as busy in every second process
+    /// incarnation.
     async fn lull(&self) {
         if (self.epoch + u64::from(self.core)) % 2 == 1 {
             self.device.0.world.sleep(IDLE_WAIT).await;

@@ -211,7 +211,7 @@ fn any_weather(seed: u64, faults: bool) -> (u64, BTreeMap<&'static str, u64>, Ve
     }
     rig.heal();
     rig.reopen();
-    // Records that recovery passes to its visitor must be durable.
+    // Cut the power immediately, to check that the records that recovery just returned are durable.
     rig.crash(true);
     rig.reopen();
     world.kill(P);

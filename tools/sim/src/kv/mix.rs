@@ -151,7 +151,7 @@ impl Mix {
 
     /// Draws the length of a value.
     pub fn value_bytes(&self, rng: &mut Rng, key: u32) -> usize {
-        /// Appended values are short, because the whole row is read repeatedly.
+        /// Appended values are short, because clients repeatedly read their whole concatenation.
         const IN_ROW: u64 = 40;
         match self.kind(key) {
             Kind::Row => rng.u64(..IN_ROW) as usize,

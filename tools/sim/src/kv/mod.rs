@@ -32,7 +32,7 @@ use super::timers::WithTimers;
 use super::workload::{Ask, Outcome, Request, Then, Workload};
 use super::world::World;
 
-/// A row of appended values is reset once it exceeds this length.
+/// A key that clients append to is reset once its value exceeds this length.
 const ROW_BYTES_MAX: usize = 1000;
 
 /// Upper bound on the ratio of true time to measured time. The slowest clock runs at 0.9 times the
@@ -51,7 +51,7 @@ pub struct KvWorkload {
     log_times: Vec<LogTime>,
     /// The pending operation of each client.
     pending: BTreeMap<u32, Pending>,
-    /// The last observed length of each row.
+    /// The last observed value length of each key that clients append to.
     rows: BTreeMap<u32, usize>,
     /// Maps each simulated time to the first history timestamp at that time.
     moments: BTreeMap<Duration, u64>,
@@ -61,11 +61,12 @@ pub struct KvWorkload {
 struct Pending {
     key: u32,
     action: Action,
-    /// `None` for a tick.
+    /// The operation's ID in the history. `None` for a tick, which only advances the log time.
     id: Option<OperationId>,
     clock: u64,
     request: Request,
-    /// Progress of the tick that a read needs when it is answered that time must advance.
+    /// Progress of the tick that the client proposes when a read gets the reply
+    /// `TIME_MUST_ADVANCE`. The read is retried after the tick.
     advance: Advance,
 }
 
@@ -231,7 +232,7 @@ impl KvWorkload {
                     Some(deadline) => format!("{label} {words} {id} {deadline:?}"),
                     None => format!("{label} {words} {id}"),
                 };
-                // Values in a row are recorded in full, because later reads are matched against
+                // Appended values are recorded in full, because later reads are matched against
                 // their concatenation.
                 let kept = if self.mix.kind(key) == Kind::Row { value } else { id.into() };
                 let call = match when {
@@ -297,7 +298,8 @@ impl KvWorkload {
             return Ok(Then::Ask(Request::write(shard, payload)));
         }
         if pending.request.write {
-            // A read may have been piggybacked on another entry.
+            // A read may have been piggybacked on another entry, so its clock value may not have
+            // entered the log.
             let entry = if pending.action.reads() { Entry::Unknown } else { Entry::Applied };
             self.log_time(shard).end(pending.clock, entry);
         }
@@ -324,7 +326,8 @@ impl KvWorkload {
             | (Action::Del | Action::Expire | Action::Persist, Reply::Int(0 | 1))
             | (Action::Incr, Reply::Int(_))
             | (Action::ExpireTime, Reply::Int(-2..)) => true,
-            // An append to a long row is sent as a `SET`, which resets the row.
+            // An append to a key whose value has grown too long is sent as a `SET`, which resets
+            // the value.
             (Action::Append, Reply::Int(length)) => {
                 self.rows.insert(key, usize::try_from(*length).ok()?);
                 *length > 0

@@ -626,7 +626,8 @@ impl Connection {
                 match end.stage {
                     Stage::Open => both.pipes[side].path.clone(),
                     Stage::Coming => {
-                        // The listener has already completed the handshake.
+                        // The process had not accepted the stream yet, but its listener had already
+                        // completed the handshake.
                         end.stage = if power_cut { Stage::Gone } else { Stage::Closed };
                         continue;
                     }

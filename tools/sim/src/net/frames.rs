@@ -10,8 +10,8 @@ use super::HostId;
 use crate::world::ProcessId;
 
 const MAGIC: [u8; 2] = [0xC0, 0xAC];
-/// Offset of the frame type in a header, followed by the range of Raft types. See
-/// `docs/wire-format.md`.
+/// Offset of the frame type in a header. See `docs/wire-format.md` for this offset and the frame
+/// types below.
 const KIND_AT: usize = 3;
 const RAFT_KINDS: std::ops::RangeInclusive<u8> = 16..=27;
 const BUNDLE: u8 = 9;

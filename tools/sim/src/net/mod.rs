@@ -328,8 +328,8 @@ impl Net {
         path.clone()
     }
 
-    /// Returns a copy of the list, so that no borrow is held while an operation removes a
-    /// connection.
+    /// Returns a copy of the connection list, so that no borrow is held while an operation removes
+    /// a connection.
     fn connections(&self) -> Vec<Rc<Connection>> {
         self.0.connections.borrow().values().cloned().collect()
     }
@@ -362,8 +362,8 @@ impl Net {
         theirs.iter().for_each(|backlog| self.turn_away_all(backlog));
     }
 
-    /// Makes a host respond again, if only to refuse connections. Listening and connecting also do
-    /// this.
+    /// Powers a host on, so that it accepts or refuses connections again. Listening on the host or
+    /// connecting from it has the same effect.
     pub fn power_on(&self, host: HostId) {
         if self.0.down.borrow_mut().remove(&host) {
             for connection in self.connections() {

@@ -233,8 +233,8 @@ impl Path {
         Fate::Pass
     }
 
-    /// Decides whether a piece of a snapshot is corrupted. Pieces are few and large, so each counts
-    /// as many frames.
+    /// Decides whether a piece of a snapshot is corrupted. Pieces are few and large, so their
+    /// corruption rate is a multiple of the rate for frames.
     pub(super) fn damages_bulk(&self) -> bool {
         let rate = self.rates.get().corrupt * BULK_PIECE_FRAMES;
         rate > 0.0 && self.rng.borrow_mut().f64() < rate

@@ -11,7 +11,7 @@ use crate::workload::Workload;
 /// Free space left for each core, in segments.
 const ROOM_SEGMENTS: Range<u64> = 6..12;
 
-/// Number of clients that fill the logs, followed by the maximum operations of each.
+/// Number of clients that fill the logs. Each performs at most `OPERATIONS` operations.
 const CLIENTS: u32 = 8;
 const OPERATIONS: u32 = 600;
 
@@ -25,8 +25,8 @@ impl<W: Workload> Driver<W> {
         }
         let sound = self.sound();
         self.world.story(|| "the disks fill up".to_owned());
-        // If followers fill up before their leader, the leader must not accept entries that they
-        // cannot store.
+        // Sometimes leave one node's disk unlimited. If that node leads, it must not accept entries
+        // that its followers cannot store.
         let roomy = self.rng.usize(..2 * sound.len());
         for at in sound.iter().filter(|at| sound.len() == 1 || sound.get(roomy) != Some(*at)) {
             let mut room = self.rng.u64(ROOM_SEGMENTS);
@@ -38,11 +38,11 @@ impl<W: Workload> Driver<W> {
             let device = cluster.device(*at);
             device.set_capacity(Some(device.used() + segments * self.settings.segment_bytes));
         }
-        // A real disk does not fill up before the node has polled its free space.
+        // Give the nodes time to poll their free space, as they would before a real disk fills up.
         let noticed = self.world.now() + 2 * DISK_LOOK_INTERVAL;
         self.advance(noticed, |_| false)?;
-        // Followers may use up their reserves on entries that were already in flight. Deletes then
-        // wait for a snapshot.
+        // Only a single node must always accept deletes. Followers may use up their reserved space
+        // on entries that were already in flight, and deletes then wait for a snapshot.
         self.clients.expect_reserves(self.settings.nodes == 1);
         let end = self.world.now() + 20 * self.settings.election_timeout();
         for client in 3000..3000 + CLIENTS {

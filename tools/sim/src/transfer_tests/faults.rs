@@ -13,7 +13,7 @@ use crate::disk::DiskWeather;
 use crate::net::NetWeather;
 
 const MIB: u64 = 1 << 20;
-/// Size of an answer's header.
+/// Size of the header of each response from the snapshot sender.
 const HEAD: u64 = 24;
 
 /// Returns the offset of the answer for chunk `number` in the first connection.
@@ -153,7 +153,7 @@ fn a_chunk_that_the_sender_cannot_read_is_named_and_the_rest_is_kept() {
     let disk = rig.sender_disk();
     let files = disk.durable_files();
     let (_, file, _) = files.iter().find(|(_, _, size)| *size >= 81_920).unwrap();
-    // The second block of chunk 4.
+    // Flip a bit in block 9 of the file, which is the second block of chunk 4.
     assert!(disk.rot(*file, 9, 77));
     let pull = rig.start_pull(id(10), PullLimits::default());
     let error = rig.wait(&pull).unwrap_err();

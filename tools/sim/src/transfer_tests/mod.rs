@@ -16,7 +16,7 @@ use coracle_engine::transfer::serve::ServeLimits;
 
 use self::rig::{OfShard, Rig, chunks_of, id};
 
-/// Starts the sender without a budget and with the default limits.
+/// Starts the sender with unlimited bandwidth and the default limits.
 fn serve(rig: &mut Rig) {
     rig.start_sender(ServeLimits::default(), TransferBudget::unlimited());
 }

@@ -167,7 +167,8 @@ impl Rig {
         Self::with_disks(seed, net, [disk.clone(), disk])
     }
 
-    /// Creates a rig in which `disk` applies only to the receiver.
+    /// Creates a rig in which the receiver's disk behaves as `disk` specifies, and the sender's
+    /// disk has no faults.
     pub(super) fn with_receiver_weather(seed: u64, net: NetWeather, disk: DiskWeather) -> Self {
         Self::with_disks(seed, net, [DiskWeather::calm(), disk])
     }

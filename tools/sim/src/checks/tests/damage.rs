@@ -30,7 +30,7 @@ fn so_it_does_when_its_disk_gave_errors() {
     let mut rig = begun();
     rig.0.disk_error(C);
     rig.sees(C, &damaged(1, Some(A)));
-    // The disk still shows the old voting status, but it is not yet safe to damage another replica.
+    // C must not count as intact, although its disk still records it as a full member.
     assert!(!rig.0.is_settled(C, SHARD));
     // Entries received from the leader are checked against the committed history.
     let mut again = fake(1, &[1, 1]);

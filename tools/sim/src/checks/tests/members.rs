@@ -43,7 +43,7 @@ fn a_configuration_that_the_log_does_not_say() {
     rig.sees(A, &fake(1, &[1]));
     let stale = Fake { configuration: voters(&[A, B]), ..fake(1, &[1]) };
     rig.finds(Invariant::Configuration, A, &stale);
-    // A configuration whose entry has been truncated.
+    // A replica must not keep a configuration whose entry has been truncated.
     let mut rig = Rig::committed(&fake(1, &[1]));
     let two = voters(&[A, B]);
     rig.sees(A, &configured(1, &[1], &two).leads(A).commits(1));

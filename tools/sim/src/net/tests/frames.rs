@@ -4,7 +4,8 @@
 
 use super::*;
 
-/// Sends ten frames from A to B and applies `fate` to the third. Returns the rounds that arrive.
+/// Sends ten frames numbered from 0 from A to B, and applies `fate` to the third. Returns the
+/// numbers of the frames that arrive.
 fn with_fate(seed: u64, fate: Fate) -> (Net, Result<Vec<u64>, String>) {
     let net = net(seed, NetWeather { frame_delay_max: ms(50), ..NetWeather::calm() });
     let ((_reader, writer), (far_reader, _far_writer)) = pair(&net);
@@ -17,7 +18,7 @@ fn with_fate(seed: u64, fate: Fate) -> (Net, Result<Vec<u64>, String>) {
     (net, rounds)
 }
 
-/// Returns the rounds that arrive with `fate`, after checking that `counter` counted it once.
+/// Like `with_fate`, but also asserts that the fault counter `counter` is 1.
 fn counted_once(seed: u64, fate: Fate, counter: &str) -> Result<Vec<u64>, String> {
     let (net, rounds) = with_fate(seed, fate);
     assert_eq!(net.world().counts()[counter], 1);
@@ -64,7 +65,8 @@ fn a_ghost_of_an_earlier_connection_appears_on_a_later_one() {
     drop((reader, send_frames(&net, writer, 0..3), far));
     let ((_reader, writer), (far_reader, _far_writer)) = dial(&net, &listener);
     let there = collect(&net, SERVER, far_reader);
-    // This stands for another core of the host, which must not get the first core's frames.
+    // A second listener represents another core of the host, which must not receive the first
+    // core's frames.
     let other = Rc::new(net.listen(SERVER, B, "n2:7101").unwrap());
     let dialling = net.clone();
     let dialled = async move { dialling.connect(DIALLER, A, "n2:7101", TIMEOUT).await };

@@ -163,7 +163,7 @@ fn frame(round: u64) -> Vec<Bytes> {
     bufs
 }
 
-/// Sends frames with these rounds, one at a time.
+/// Sends one heartbeat reply frame for each number in `rounds`, one at a time.
 fn send_frames(net: &Net, mut writer: SimWriter, rounds: std::ops::Range<u64>) -> SimWriter {
     let sent = async move {
         for round in rounds {
