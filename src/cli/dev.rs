@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use coracle::admin::limits::ADMIN_PORT_OFFSET;
 use coracle::admin::{AdminAddress, AdminOptions};
 use coracle::{LocalCluster, LocalClusterConfig, server};
-use tempfile::TempDir;
 
 use super::security::SecurityArgs;
 use super::signals::{Request, StopSignals};
@@ -42,13 +41,12 @@ pub struct Args {
 /// Runs the cluster until the process receives a stop signal.
 pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
     let signals = StopSignals::watch()?;
-    let temporary = match &args.data_dir {
-        Some(_) => None,
-        None => Some(temporary_dir()?),
-    };
-    let data_dir = match (&args.data_dir, &temporary) {
-        (Some(dir), _) => dir.clone(),
-        (None, temporary) => temporary.iter().map(|dir| dir.path().to_owned()).collect(),
+    let (data_dir, temporary) = match &args.data_dir {
+        Some(dir) => (dir.clone(), None),
+        None => {
+            let dir = tempfile::Builder::new().prefix("coracle-dev-").tempdir()?;
+            (dir.path().to_owned(), Some(dir))
+        }
     };
     let config = LocalClusterConfig {
         nodes: args.nodes,
@@ -77,11 +75,6 @@ pub fn run(args: &Args, admin: &AdminOptions) -> Result<(), Box<dyn Error>> {
     }
     cluster.stop();
     Ok(())
-}
-
-/// Creates a data directory in the system's temporary directory, deleted on drop.
-fn temporary_dir() -> std::io::Result<TempDir> {
-    tempfile::Builder::new().prefix("coracle-dev-").tempdir()
 }
 
 fn write_welcome(

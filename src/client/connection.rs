@@ -52,11 +52,7 @@ impl<E: ClientEnv> Connection<E> {
             stream = env.connect(&address, CONNECT_TIMEOUT).await;
             // Stop at a TLS rejection, which is more informative than a timeout at the next
             // address.
-            if stream
-                .as_ref()
-                .err()
-                .is_none_or(|error| error.kind() == io::ErrorKind::PermissionDenied)
-            {
+            if !matches!(&stream, Err(error) if error.kind() != io::ErrorKind::PermissionDenied) {
                 break;
             }
         }
@@ -197,12 +193,6 @@ impl<E: ClientEnv> Connection<E> {
 pub(super) enum Call {
     Sent(u64, oneshot::Receiver<AnyResponse>),
     Refused(Option<AnyResponse>),
-}
-
-impl Call {
-    pub(super) fn is_refused(&self) -> bool {
-        matches!(self, Self::Refused(_))
-    }
 }
 
 impl Future for Call {

@@ -79,7 +79,9 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
     while let Some((request, payload, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.
         match request {
-            Request::Propose(answer) => drop(answer.send(route.propose(payload, deadline).await)),
+            Request::Propose(answer) => {
+                drop(answer.send(route.propose(None, payload, deadline).await))
+            }
             Request::Batch(batch, answer) => {
                 drop(answer.send(route.propose_batch(batch, deadline).await));
             }

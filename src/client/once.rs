@@ -66,7 +66,18 @@ pub(super) async fn run(
     route: &Route<impl ClientEnv>,
     mut calls: mpsc::UnboundedReceiver<Proposal>,
 ) {
-    let mut once = Once::new(route);
+    let mut once = Once {
+        route,
+        pipeline: Pipeline::new(route),
+        bytes_in_flight: 0,
+        session: None,
+        is_expired: false,
+        queue: VecDeque::new(),
+        first: 1,
+        next: 1,
+        unordered_until: None,
+        reply_cost: SESSION_REPLY_COST_BYTES,
+    };
     while let Some(proposal) = calls.next().await {
         once.queue.push_back(proposal);
         while let Some(deadline) = once.queue.front().map(|oldest| oldest.deadline) {
@@ -105,22 +116,7 @@ struct Once<'a, E: ClientEnv> {
     reply_cost: u64,
 }
 
-impl<'a, E: ClientEnv> Once<'a, E> {
-    fn new(route: &'a Route<E>) -> Self {
-        Self {
-            route,
-            pipeline: Pipeline::new(route),
-            bytes_in_flight: 0,
-            session: None,
-            is_expired: false,
-            queue: VecDeque::new(),
-            first: 1,
-            next: 1,
-            unordered_until: None,
-            reply_cost: SESSION_REPLY_COST_BYTES,
-        }
-    }
-
+impl<E: ClientEnv> Once<'_, E> {
     fn can_send(&self, deadline: Instant) -> bool {
         !self.pipeline.is_halted() && self.route.env().instant() < deadline
     }

@@ -68,7 +68,7 @@ impl<'a, E: ClientEnv, T> Pipeline<'a, E, T> {
     /// Sends a proposal. The pipeline must not be halted.
     pub(super) fn send(&mut self, tag: T, request: &AnyRequest) {
         let call = self.connection.as_ref().expect("the request has resumed").start(request);
-        self.is_halted |= call.is_refused();
+        self.is_halted |= matches!(call, Call::Refused(_));
         self.in_flight.push_back((tag, call));
     }
 

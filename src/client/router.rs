@@ -224,16 +224,8 @@ impl<E: ClientEnv> Route<E> {
         )
     }
 
-    pub(super) async fn propose(
-        &self,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<Committed, ClientError> {
-        self.propose_to(None, payload, deadline).await
-    }
-
     /// Proposes a payload. If `cluster` is given, the payload is never sent to any other cluster.
-    pub(super) async fn propose_to(
+    pub(super) async fn propose(
         &self,
         cluster: Option<ClusterUuid>,
         payload: Bytes,

@@ -57,7 +57,7 @@ impl Session {
                 return Err(ClientError::NoSessions(route.shard()));
             }
             let cluster = route.cluster();
-            let reply = match route.propose_to(cluster, Entry::Open.encode(), deadline).await {
+            let reply = match route.propose(cluster, Entry::Open.encode(), deadline).await {
                 Err(_) if cluster != route.cluster() => continue,
                 // Retry. If the attempt did open a session, that session will expire.
                 Err(error) if error.outcome_is_unknown() => continue,
@@ -81,6 +81,6 @@ impl Session {
     pub(super) async fn close(self, route: &Route<impl ClientEnv>) {
         let deadline = route.env().instant() + CLIENT_CLOSE_TIMEOUT;
         let entry = Entry::Close { session: self.id }.encode();
-        drop(route.propose_to(self.cluster, entry, deadline).await);
+        drop(route.propose(self.cluster, entry, deadline).await);
     }
 }

@@ -14,10 +14,15 @@ impl Wake for Unpark {
     }
 }
 
+/// Returns a waker that unparks the calling thread.
+pub(crate) fn thread_waker() -> Waker {
+    Arc::new(Unpark(thread::current())).into()
+}
+
 /// Blocks until `future` completes, or returns `None` at `deadline`.
 pub(crate) fn wait_until<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = thread_waker();
     let mut context = Context::from_waker(&waker);
     loop {
         if let Poll::Ready(outcome) = future.as_mut().poll(&mut context) {

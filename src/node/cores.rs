@@ -105,22 +105,15 @@ pub(super) fn choose_cpus(
     let cpus = runtime::allowed_cpus();
     let cores = usize::from(config.cores);
     // Other members on this host need CPUs too, even if they are not running now.
-    let needed = membership.members_here().len() * cores;
-    match config.pin {
-        Pin::Never => (None, Vec::new()),
-        Pin::Always => (Some((0..cores).map(|core| cpus[core % cpus.len()]).collect()), Vec::new()),
-        Pin::Auto if needed > cpus.len() => {
-            tracing::info!("{needed} cores for {} CPUs: running unpinned", cpus.len());
-            (None, Vec::new())
-        }
-        Pin::Auto => match runtime::cpus::reserve(&cpus, cores) {
-            Ok((chosen, held)) => (Some(chosen), held),
-            Err(reason) => {
-                tracing::info!("{reason}: running unpinned");
-                (None, Vec::new())
-            }
-        },
-    }
+    let needed = membership.members_here() * cores;
+    let reserved = match config.pin {
+        Pin::Never => return (None, Vec::new()),
+        Pin::Always => Ok(((0..cores).map(|core| cpus[core % cpus.len()]).collect(), Vec::new())),
+        Pin::Auto if needed > cpus.len() => Err(format!("{needed} cores for {} CPUs", cpus.len())),
+        Pin::Auto => runtime::cpus::reserve(&cpus, cores).map_err(str::to_owned),
+    };
+    let reserved = reserved.inspect_err(|reason| tracing::info!("{reason}: running unpinned"));
+    reserved.map_or((None, Vec::new()), |(chosen, held)| (Some(chosen), held))
 }
 
 /// Starts all cores, and returns once each of them has read its log.
@@ -166,20 +159,15 @@ pub(super) fn start_cores(
         node.threads.push(thread);
     }
     drop(ready);
-    // Dropped before `node`, which waits for the cores.
-    let mut opened = Vec::new();
-    let mut failure = None;
-    for _ in 0..shared.config.cores {
-        match started.recv() {
-            Ok(Ok(core)) => opened.push(core),
-            Ok(Err(error)) => drop(failure.get_or_insert(error)),
-            Err(mpsc::RecvError) => {
-                let reason = "its thread exited before it was ready".to_owned();
-                failure.get_or_insert(StartError::Core { core: CoreId(0), reason });
-            }
-        }
-    }
-    failure.map_or(Ok(()), Err)?;
+    let exited = |mpsc::RecvError| {
+        let reason = "its thread exited before it was ready".to_owned();
+        Err(StartError::Core { core: CoreId(0), reason })
+    };
+    // Wait for every core before reporting a failure. The opened cores are dropped before `node`,
+    // whose drop waits for their threads.
+    let outcomes: Vec<_> =
+        node.threads.iter().map(|_| started.recv().unwrap_or_else(exited)).collect();
+    let opened = outcomes.into_iter().collect::<Result<_, _>>()?;
     let layers = record_layers(shared, opened)?;
     node.handle.0.layers.get_or_init(|| layers);
     Ok(node)

@@ -141,7 +141,7 @@ fn free_port_range() -> io::Result<u16> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
 
     use bytes::{Bytes, BytesMut};
@@ -151,17 +151,20 @@ mod tests {
     use super::*;
     use crate::{Apply, Consistency, ProposeError, QueryError};
 
-    struct Nothing;
+    /// Returns the configuration of a cluster with two shards, on free ports.
+    pub(crate) fn two_shards(dir: &tempfile::TempDir, nodes: u16) -> LocalClusterConfig {
+        let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
+        LocalClusterConfig { nodes, shards: 2, ..free }
+    }
+
+    pub(crate) struct Nothing;
 
     impl StateMachine for Nothing {
         fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
         fn query(&self, _: &Bytes, _: &mut BytesMut) {}
     }
 
-    fn wait<T>(answer: impl Future<Output = T> + Send + 'static) -> T
-    where
-        T: Send + 'static,
-    {
+    fn wait<T: Send + 'static>(answer: impl Future<Output = T> + Send + 'static) -> T {
         crate::io::wal::run(|_| answer).unwrap()
     }
 
@@ -180,9 +183,7 @@ mod tests {
     #[test]
     fn subscribers_hear_who_leads_each_change_once_until_the_node_ends() {
         let dir = tempfile::tempdir().unwrap();
-        let free = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-        let config = LocalClusterConfig { shards: 2, ..free };
-        let cluster = LocalCluster::start(&config, |_| Box::new(Nothing)).unwrap();
+        let cluster = LocalCluster::start(&two_shards(&dir, 3), |_| Box::new(Nothing)).unwrap();
         let nodes = cluster.handles();
         let mut events = nodes[0].subscribe().unwrap();
         let too_many: Vec<_> = std::iter::from_fn(|| nodes[0].subscribe()).collect();
@@ -217,12 +218,7 @@ mod tests {
     #[test]
     fn a_handle_outlives_its_node() {
         let dir = tempfile::tempdir().unwrap();
-        let config = LocalClusterConfig {
-            nodes: 1,
-            shards: 2,
-            ..LocalClusterConfig::on_free_ports(dir.path()).unwrap()
-        };
-        let cluster = LocalCluster::start(&config, |_| Box::new(Nothing)).unwrap();
+        let cluster = LocalCluster::start(&two_shards(&dir, 1), |_| Box::new(Nothing)).unwrap();
         let handle = cluster.handles().remove(0);
         cluster.stop();
         let shard = ShardId(1);

@@ -15,7 +15,7 @@ pub mod data_dir;
 mod error;
 mod handle;
 pub(crate) mod local_cluster;
-mod members;
+pub(crate) mod members;
 pub mod memory;
 mod monitor;
 pub(crate) mod panics;

@@ -288,14 +288,14 @@ where
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::path::Path;
     use std::time::Duration;
 
     use bytes::{BufMut, BytesMut};
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::{Apply, Consistency, LocalCluster, LocalClusterConfig, Sessions, StateMachine};
+    use crate::node::local_cluster::tests::two_shards;
+    use crate::{Apply, Consistency, LocalCluster, Sessions, StateMachine};
 
     #[derive(Default)]
     struct Counter(u64);
@@ -313,11 +313,9 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn counters(dir: &Path, nodes: u16) -> LocalCluster {
-        let free = LocalClusterConfig::on_free_ports(dir).unwrap();
-        let config = LocalClusterConfig { nodes, shards: 2, ..free };
+    fn counters(dir: &tempfile::TempDir, nodes: u16) -> LocalCluster {
         let machines = |_| Box::new(Sessions::new(Counter::default())) as Box<dyn StateMachine>;
-        LocalCluster::start(&config, machines).unwrap()
+        LocalCluster::start(&two_shards(dir, nodes), machines).unwrap()
     }
 
     /// Gives an election time to complete. Blocking is fine, since the test's thread has no other
@@ -371,7 +369,7 @@ mod tests {
     #[test]
     fn requests_find_the_leader_and_are_applied_once() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = counters(dir.path(), 3);
+        let cluster = counters(&dir, 3);
         let nodes = cluster.handles();
         crate::io::wal::run(|_| requests(nodes)).unwrap();
         cluster.stop();
@@ -380,7 +378,7 @@ mod tests {
     #[test]
     fn attempts_have_an_end() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = counters(dir.path(), 1);
+        let cluster = counters(&dir, 1);
         let nodes = cluster.handles();
         cluster.stop();
         let opened = crate::io::wal::run(|_| SessionClient::open(nodes, SHARD, 3, pause)).unwrap();

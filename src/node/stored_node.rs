@@ -14,8 +14,8 @@ use thiserror::Error;
 
 use crate::node::data_dir::sealed::Identity;
 use crate::node::data_dir::{
-    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, lock, random_u128,
-    read_identity, write_identity,
+    CORE_PREFIX, DataDirError, FORMAT, IDENTITY_FILE, LOCK_FILE, core_dir, io_error, lock,
+    random_u128, read_identity, write_identity,
 };
 use crate::node::members::stored as members;
 
@@ -76,12 +76,11 @@ impl StoredNode {
     /// # Errors
     /// [`StoredNodeError`] with the reason.
     pub fn read(path: &Path) -> Result<Self, StoredNodeError> {
-        let fail = |path: PathBuf, source| DataDirError::Io { path, what: "read it", source };
         match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(StoredNodeError::NotThere(path.to_owned()));
             }
-            Err(error) => return Err(fail(path.to_owned(), error).into()),
+            Err(error) => return Err(io_error(path, "read it")(error).into()),
             Ok(found) if !found.is_dir() => return Err(StoredNodeError::File(path.to_owned())),
             Ok(_) => {}
         }
@@ -92,8 +91,7 @@ impl StoredNode {
         };
         let file = path.join(IDENTITY_FILE);
         let damaged = |reason: String| DataDirError::Damaged { path: file.clone(), reason };
-        let incarnation = u128::from_str_radix(&identity.incarnation, 16)
-            .map_err(|error| damaged(format!("incarnation: {error}")))?;
+        let incarnation = identity.number().map_err(damaged)?;
         let in_range = |count: u64, max: u64| (1..=max).contains(&count);
         if !in_range(identity.cores.into(), crate::limits::CORES_MAX.into())
             || !in_range(identity.shards.into(), crate::limits::SHARDS_MAX.into())
@@ -186,34 +184,30 @@ impl StoredNode {
     /// [`DataDirError::InUse`] if a node is running in the directory.
     pub fn lock(&self) -> Result<StoredNodeLock, DataDirError> {
         let fail = |source| DataDirError::Io { path: self.path.clone(), what: "lock it", source };
-        let in_use = || DataDirError::InUse(self.path.clone());
-        let own = match File::open(self.path.join(LOCK_FILE)) {
-            Ok(file) => match file.try_lock() {
-                Ok(()) => file,
-                Err(TryLockError::WouldBlock) => return Err(in_use()),
+        let lock_by = |file: File, deadline: Instant| loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                    std::thread::sleep(WRITES_PAUSE)
+                }
+                Err(TryLockError::WouldBlock) => {
+                    return Err(DataDirError::InUse(self.path.clone()));
+                }
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
-            },
+            }
+        };
+        let own = match File::open(self.path.join(LOCK_FILE)) {
+            Ok(file) => lock_by(file, Instant::now())?,
             // The directory is a copy that was made without the lock file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => lock(&self.path)?,
             Err(error) => return Err(fail(error)),
         };
         let mut files = vec![own];
-        let began = Instant::now();
+        let deadline = Instant::now() + WRITES_TIMEOUT;
         for core in (0..self.cores()).map(CoreId) {
             let dir = self.core_dir(core);
-            let opened = File::open(&dir);
-            let file = opened.map_err(|_| DataDirError::CoreMissing(dir))?;
-            loop {
-                match file.try_lock() {
-                    Ok(()) => break,
-                    Err(TryLockError::WouldBlock) if began.elapsed() < WRITES_TIMEOUT => {
-                        std::thread::sleep(WRITES_PAUSE);
-                    }
-                    Err(TryLockError::WouldBlock) => return Err(in_use()),
-                    Err(TryLockError::Error(source)) => return Err(fail(source)),
-                }
-            }
-            files.push(file);
+            let file = File::open(&dir).map_err(|_| DataDirError::CoreMissing(dir))?;
+            files.push(lock_by(file, deadline)?);
         }
         Ok(StoredNodeLock { _files: files })
     }
@@ -229,7 +223,7 @@ impl StoredNode {
         path: &Path,
         cluster: ClusterUuid,
     ) -> Result<Successor, DataDirError> {
-        let fail = |what| move |source| DataDirError::Io { path: path.to_owned(), what, source };
+        let fail = |what| io_error(path, what);
         let incarnation = random_u128().map_err(fail("generate random numbers"))?;
         // Use the newest format, because the directory may receive entries from nodes with a newer
         // format than this one.
@@ -323,8 +317,8 @@ impl Successor {
     /// [`DataDirError::Io`].
     pub fn finish(self) -> Result<StoredNode, DataDirError> {
         let path = &self.node.path;
-        let fail = |what| move |source| DataDirError::Io { path: path.clone(), what, source };
-        members::write(path, &self.node.identity, &self.node.knowledge)?;
+        let fail = |what| io_error(path, what);
+        members::write((path, &self.node.identity), None, &self.node.knowledge)?;
         crate::node::data_dir::layer_record::copy(&self.model, path, &self.node.identity)?;
         write_identity(path, &self.node.identity).map_err(fail("write its identity file"))?;
         like(path, &self.model)

@@ -49,15 +49,9 @@ impl Env for MemoryEnv {
     }
 
     async fn yield_now(&self) {
-        let mut has_yielded = false;
-        poll_fn(|cx| {
-            if std::mem::replace(&mut has_yielded, true) {
-                return Poll::Ready(());
-            }
-            cx.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await;
+        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        waker.wake();
+        futures_util::pending!();
     }
 
     async fn connect(&self, address: &str, _timeout: Duration) -> io::Result<(Stream, Stream)> {

@@ -7,12 +7,14 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+
+use crate::io::wait::thread_waker;
 
 /// Maximum time that one round of polling adds to the clock, however long it really takes. An
 /// election needs a few dozen rounds, which must fit well into an election timeout.
@@ -123,7 +125,7 @@ pub(super) struct Executor {
 
 impl Executor {
     pub(super) fn new() -> Self {
-        let signal = Signal { is_woken: AtomicBool::new(false), thread: thread::current() };
+        let signal = Signal { is_woken: AtomicBool::new(false), thread: thread_waker() };
         Self { clock: Rc::default(), signal: Arc::new(signal) }
     }
 
@@ -155,12 +157,12 @@ impl Executor {
 /// The waker of the executor's thread.
 struct Signal {
     is_woken: AtomicBool,
-    thread: Thread,
+    thread: Waker,
 }
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
-        self.thread.unpark();
+        self.thread.wake_by_ref();
     }
 }

@@ -26,6 +26,7 @@ use super::env::MemoryEnv;
 use super::executor::{Executor, Idle, Tasks};
 use super::network::{Host, Network};
 use crate::limits::CLIENT_TIMEOUT;
+use crate::node::members::view_of;
 use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, StateMachine, client};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
@@ -251,16 +252,8 @@ impl World {
         let record = |id| MemberRecord::new(id, (HOST, port(id)), (HOST, port(id)));
         let mut table = MemberTable::default();
         table.merge(self.ids().into_iter().map(record));
-        let view = |record: &MemberRecord| MemberView {
-            id: record.id,
-            client_host: record.client_host.clone(),
-            client_port: record.client_port,
-            peer_host: record.peer_host.clone(),
-            peer_port: record.peer_port,
-            cores: None,
-            protocol: Some(VERSION),
-            up: false,
-        };
+        let view =
+            |record| MemberView { protocol: Some(VERSION), ..view_of(record, str::to_owned) };
         let mut wal = coracle_wal::Options::default();
         (wal.segment_bytes, wal.spares) = (SEGMENT_BYTES, 1);
         CoreConfig {

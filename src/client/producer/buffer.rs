@@ -14,7 +14,6 @@ use super::ProducerError;
 use crate::client::{ClientError, THREAD_ENDED};
 use crate::limits::{
     PRODUCER_BATCH_BYTES, PRODUCER_BATCH_COMMANDS, PRODUCER_BATCHES_PER_WINDOW, PRODUCER_BYTES_MAX,
-    PRODUCER_IN_FLIGHT,
 };
 
 #[derive(Debug, Default)]
@@ -24,7 +23,7 @@ pub(super) struct Buffer {
     acknowledged: AtomicU64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// Batches that have reached their limit, oldest first.
     full: VecDeque<Batch>,
@@ -41,22 +40,6 @@ struct State {
     taker: Option<(Waker, bool)>,
     is_closed: bool,
     failure: Option<ClientError>,
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            full: VecDeque::new(),
-            open: Batch::new(),
-            commands: 0,
-            bytes: 0,
-            window: PRODUCER_IN_FLIGHT,
-            caller: None,
-            taker: None,
-            is_closed: false,
-            failure: None,
-        }
-    }
 }
 
 impl State {
@@ -150,13 +133,9 @@ impl Buffer {
 
 /// The consumer end of a buffer, owned by the client's thread. Dropping it fails the producer.
 #[derive(Debug)]
-pub(in crate::client) struct Outlet(Arc<Buffer>);
+pub(in crate::client) struct Outlet(pub(super) Arc<Buffer>);
 
 impl Outlet {
-    pub(super) fn new(buffer: Arc<Buffer>) -> Self {
-        Self(buffer)
-    }
-
     /// Takes the next batch, accepting a small one only if `takes_any` is set. Returns `None` once
     /// the producer is dropped and the buffer is empty.
     pub(super) fn poll_take(&self, cx: &Context<'_>, takes_any: bool) -> Poll<Option<Payloads>> {

@@ -18,6 +18,7 @@ pub(super) use self::buffer::Outlet;
 pub(super) use self::delivery::deliver;
 use super::ClientError;
 use super::session::check_size;
+use crate::limits::PRODUCER_IN_FLIGHT;
 
 /// Sends commands to one shard, where they are applied **exactly once and in the order sent**,
 /// across leader changes, restarts and snapshots. Created by
@@ -79,7 +80,8 @@ impl Producer {
     /// Creates a producer and the consumer end of its buffer, for the client's thread.
     pub(super) fn new() -> (Self, Outlet) {
         let buffer = Arc::new(Buffer::default());
-        (Self { origin: Origin::current(), buffer: buffer.clone() }, Outlet::new(buffer))
+        buffer.set_window(PRODUCER_IN_FLIGHT);
+        (Self { origin: Origin::current(), buffer: buffer.clone() }, Outlet(buffer))
     }
 
     /// Sets the maximum number of unacknowledged commands. The default is 65,536 and the minimum

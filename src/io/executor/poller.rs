@@ -54,20 +54,8 @@ impl Readiness {
     }
 }
 
-#[derive(Debug, Default)]
-struct Ready {
-    incoming: Readiness,
-    outgoing: Readiness,
-}
-
-impl Ready {
-    fn of(&self, way: Way) -> &Readiness {
-        match way {
-            Way::In => &self.incoming,
-            Way::Out => &self.outgoing,
-        }
-    }
-}
+/// The readiness of a socket, indexed by [`Way`].
+type Ready = [Readiness; 2];
 
 /// The socket poller of one core. Clones share the same state.
 #[derive(Clone)]
@@ -157,11 +145,12 @@ impl Poller {
         let sockets = inner.sockets.borrow();
         for event in &*events {
             let Some(Some(ready)) = sockets.get(event.token().0) else { continue };
+            let [incoming, outgoing] = &**ready;
             if event.is_readable() || event.is_read_closed() || event.is_error() {
-                ready.incoming.set(event.is_read_closed() || event.is_error());
+                incoming.set(event.is_read_closed() || event.is_error());
             }
             if event.is_writable() || event.is_write_closed() || event.is_error() {
-                ready.outgoing.set(event.is_write_closed() || event.is_error());
+                outgoing.set(event.is_write_closed() || event.is_error());
             }
         }
     }
@@ -189,7 +178,7 @@ pub(crate) struct Watched {
 impl Watched {
     /// Returns `Ready` when a transfer may succeed.
     fn poll_ready(&self, way: Way, cx: &Context<'_>) -> Poll<()> {
-        let readiness = self.ready.of(way);
+        let readiness = &self.ready[way as usize];
         if readiness.ready.get() {
             return Poll::Ready(());
         }
@@ -203,7 +192,7 @@ impl Watched {
 
     /// Clears the cached readiness, unless this direction is closed.
     pub(crate) fn used_up(&self, way: Way) {
-        let readiness = self.ready.of(way);
+        let readiness = &self.ready[way as usize];
         readiness.ready.set(readiness.ended.get());
     }
 
@@ -219,7 +208,7 @@ impl Watched {
             ready!(self.poll_ready(way, cx));
             match transfer() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let readiness = self.ready.of(way);
+                    let readiness = &self.ready[way as usize];
                     readiness.ready.set(false);
                     readiness.ended.set(false);
                 }

@@ -54,7 +54,7 @@ struct Handshakes {
 
 impl TcpListener {
     pub(super) fn new(socket: SocketListener, port: Option<Port>, refusal: &'static [u8]) -> Self {
-        let (address, (running, reported)) = (socket.address(), Default::default());
+        let (address, (running, reported)) = (socket.address, Default::default());
         Self {
             socket,
             tls: port.map(|port| Rc::new(Handshakes { port, address, refusal, running, reported })),
@@ -63,7 +63,7 @@ impl TcpListener {
 
     /// Returns the bound address, including the assigned port.
     pub fn address(&self) -> SocketAddr {
-        self.socket.address()
+        self.socket.address
     }
 }
 

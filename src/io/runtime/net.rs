@@ -62,11 +62,6 @@ impl Socket {
         let socket = Rc::new(Self { transfers, stream: CloseOnFork::new(stream) });
         Ok((SocketReader(socket.clone()), SocketWriter(socket)))
     }
-
-    fn shutdown(&self) {
-        // An error means that the peer closed the connection first.
-        let _ = self.stream.shutdown(Shutdown::Both);
-    }
 }
 
 /// The receiving half of a TCP connection.
@@ -220,7 +215,7 @@ impl StreamWriter for SocketWriter {
     }
 
     fn shutdown(&mut self) {
-        self.0.shutdown();
+        let _ = self.0.stream.shutdown(Shutdown::Both); // the peer may have closed first
     }
 }
 
@@ -246,7 +241,8 @@ pub(super) struct SocketListener {
     watched: Watched,
     poller: Poller,
     listener: CloseOnFork<std::net::TcpListener>,
-    address: SocketAddr,
+    /// The bound address, including the assigned port.
+    pub(super) address: SocketAddr,
 }
 
 impl SocketListener {
@@ -275,11 +271,6 @@ impl SocketListener {
         listener.set_nonblocking(true).map_err(explain)?;
         let watched = poller.watch(listener.as_raw_fd()).map_err(explain)?;
         Ok(Self { watched, poller: poller.clone(), listener, address })
-    }
-
-    /// Returns the bound address, including the assigned port.
-    pub(super) fn address(&self) -> SocketAddr {
-        self.address
     }
 }
 
@@ -342,20 +333,20 @@ pub(super) async fn connect(
     Socket::halves(poller, stream).map_err(explain)
 }
 
-fn receive(fd: RawFd, spare: &mut [MaybeUninit<u8>]) -> io::Result<usize> {
+/// Repeats a system call while it is interrupted, and returns its byte count.
+fn uninterrupted(mut call: impl FnMut() -> isize) -> io::Result<usize> {
     loop {
-        // SAFETY: the kernel writes at most `len` bytes into `spare`, which is exclusively
-        // borrowed.
-        let count =
-            unsafe { libc::recv(fd, spare.as_mut_ptr().cast(), spare.len(), libc::MSG_DONTWAIT) };
-        match usize::try_from(count) {
-            Ok(count) => return Ok(count),
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::Interrupted => {}
-                error => return Err(error),
-            },
+        match usize::try_from(call()).map_err(|_| io::Error::last_os_error()) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
         }
     }
+}
+
+fn receive(fd: RawFd, spare: &mut [MaybeUninit<u8>]) -> io::Result<usize> {
+    let (start, len) = (spare.as_mut_ptr().cast(), spare.len());
+    // SAFETY: the kernel writes at most `len` bytes into `spare`, which is exclusively borrowed.
+    uninterrupted(|| unsafe { libc::recv(fd, start, len, libc::MSG_DONTWAIT) })
 }
 
 fn send(fd: RawFd, bufs: &[Bytes]) -> io::Result<usize> {
@@ -368,17 +359,10 @@ fn send(fd: RawFd, bufs: &[Bytes]) -> io::Result<usize> {
     let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
     message.msg_iov = slices.as_mut_ptr();
     message.msg_iovlen = count as _;
-    loop {
-        // SAFETY: the header points to `count` byte slices that are borrowed for this call.
-        let sent = unsafe { libc::sendmsg(fd, &message, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
-        match usize::try_from(sent) {
-            Ok(sent) => return Ok(sent),
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::Interrupted => {}
-                error => return Err(error),
-            },
-        }
-    }
+    // SAFETY: the header points to `count` byte slices that are borrowed for this call.
+    uninterrupted(|| unsafe {
+        libc::sendmsg(fd, &message, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
+    })
 }
 
 /// The category of an `accept` error.

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_engine::env::{Env, Listener, StreamReader, StreamWriter};
 use coracle_wal::AlignedBuf;
 
-use super::{CoreSpec, GlommioEnv, RuntimeError, TcpReader, spawn_core};
+use super::{CoreSpec, GlommioEnv, RuntimeError, TcpListener, TcpReader, spawn_core};
 
 const ANY_PORT: &str = "127.0.0.1:0";
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,6 +23,12 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     spawn_core(CoreSpec::new("test"), test).unwrap().join().unwrap();
+}
+
+async fn listen(env: &GlommioEnv) -> (TcpListener, String) {
+    let listener = env.listen(ANY_PORT).await.unwrap();
+    let address = listener.address().to_string();
+    (listener, address)
 }
 
 async fn read_exactly(reader: &mut TcpReader, len: usize) -> Vec<u8> {
@@ -60,8 +66,7 @@ fn a_core_whose_backlog_never_ends_still_accepts_and_receives() {
 #[test]
 fn bytes_come_back_whole_and_in_order_whatever_the_slices_and_sizes() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         env.spawn(async move {
             let (mut reader, mut writer, peer) = listener.accept().await.unwrap();
             assert!(peer.starts_with("127.0.0.1:"), "{peer}");
@@ -90,8 +95,7 @@ fn bytes_come_back_whole_and_in_order_whatever_the_slices_and_sizes() {
 #[test]
 fn aligned_reads_take_exactly_what_they_ask_for() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let all: Vec<u8> = (0..3_000_000_usize).map(|i| (i % 251) as u8).collect();
         let sent = Bytes::from(all.clone());
         env.spawn(async move {
@@ -126,8 +130,7 @@ fn aligned_reads_take_exactly_what_they_ask_for() {
 fn a_writer_waits_for_a_slow_reader_and_loses_nothing() {
     const LEN: usize = 24 << 20; // more than the socket buffers of both ends
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let sent = Rc::new(RefCell::new(false));
         let done = sent.clone();
         env.spawn(async move {
@@ -155,8 +158,7 @@ fn streams_that_nobody_reads_hold_up_no_others() {
     const STREAMS: usize = 200;
     const LEN: usize = 300_000;
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let sender = env.clone();
         env.spawn(async move {
             for i in 0..=STREAMS {
@@ -183,8 +185,7 @@ fn streams_that_nobody_reads_hold_up_no_others() {
 #[test]
 fn shutdown_ends_a_pending_read_here_and_there() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let (mut reader, mut writer) = env.connect(&address, TIMEOUT).await.unwrap();
         let (mut far, _far_writer, _) = listener.accept().await.unwrap();
         let stopper = env.clone();
@@ -201,8 +202,7 @@ fn shutdown_ends_a_pending_read_here_and_there() {
 #[test]
 fn dropping_both_halves_closes_the_connection_for_the_peer() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let near = env.connect(&address, TIMEOUT).await.unwrap();
         let (mut far, mut far_writer, _) = listener.accept().await.unwrap();
         drop(near);
@@ -224,8 +224,7 @@ fn dropping_both_halves_closes_the_connection_for_the_peer() {
 #[test]
 fn a_port_in_use_and_nonsense_addresses_are_explained() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let error = env.listen(&address).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::AddrInUse);
         assert!(error.to_string().contains(&address), "{error}");
@@ -239,8 +238,7 @@ fn a_port_in_use_and_nonsense_addresses_are_explained() {
 #[test]
 fn a_port_is_free_again_at_once_after_its_listener_went() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let near = env.connect(&address, TIMEOUT).await.unwrap();
         let far = listener.accept().await.unwrap();
         drop((far, near, listener));
@@ -259,8 +257,7 @@ fn a_port_is_free_again_at_once_after_its_listener_went() {
 #[test]
 fn nobody_listening_and_nobody_answering_are_told_apart() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         drop(listener);
         let error = env.connect(&address, TIMEOUT).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{error}");
@@ -328,8 +325,7 @@ fn tasks_are_woken_by_other_threads_while_the_core_sleeps_and_while_it_works() {
 #[test]
 fn io_is_not_forgotten_beside_a_task_that_computes() {
     on_core(|env| async move {
-        let listener = env.listen(ANY_PORT).await.unwrap();
-        let address = listener.address().to_string();
+        let (listener, address) = listen(&env).await;
         let (mut reader, _writer) = env.connect(&address, TIMEOUT).await.unwrap();
         let (_far, mut far_writer, _) = listener.accept().await.unwrap();
         let steps = Rc::new(std::cell::Cell::new(0));

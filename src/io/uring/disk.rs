@@ -260,8 +260,9 @@ impl Drop for Directory {
 }
 
 impl Directory {
-    async fn op(&self, payload: Payload, request: Request) -> (Outcome, Payload) {
-        self.operations.run(payload, &self.fd, request).await
+    /// Runs an operation on the directory and returns its raw result.
+    async fn op(&self, payload: Payload, request: Request) -> i32 {
+        self.operations.run(payload, &self.fd, request).await.0.result
     }
 
     fn named(&self, error: io::Error, what: &'static str, name: &str) -> io::Error {
@@ -281,9 +282,8 @@ impl Disk for UringDisk {
         if directory.direct {
             flags |= libc::O_DIRECT;
         }
-        let (outcome, _) =
-            directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
-        let fd = check(outcome.result).map_err(|e| directory.named(e, "open", name))?;
+        let result = directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
+        let fd = check(result).map_err(|e| directory.named(e, "open", name))?;
         // SAFETY: the kernel has just created this descriptor, and it has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
         if mode == OpenMode::CreateNew
@@ -316,27 +316,22 @@ impl Disk for UringDisk {
     }
 
     async fn remove(&self, name: &str) -> io::Result<()> {
-        let (outcome, _) = self.0.op(Payload::Name(file_name(name)?), Request::Remove).await;
-        check(outcome.result).map_err(|e| self.0.named(e, "remove", name))?;
-        Ok(())
+        let result = self.0.op(Payload::Name(file_name(name)?), Request::Remove).await;
+        check(result).map(drop).map_err(|e| self.0.named(e, "remove", name))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let names = Payload::Names(file_name(from)?, file_name(to)?);
-        let (outcome, _) = self.0.op(names, Request::Rename).await;
-        check(outcome.result).map_err(|e| self.0.named(e, "rename", from))?;
-        Ok(())
+        let result = self.0.op(names, Request::Rename).await;
+        check(result).map(drop).map_err(|e| self.0.named(e, "rename", from))
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
         if self.0.choice.method == SyncMethod::BufferedNone {
             return Ok(());
         }
-        let sync = async {
-            let (outcome, _) = self.0.op(Payload::None, Request::Sync { data_only: false }).await;
-            check_sync(outcome.result)
-        };
-        let result = self.0.names.sync(sync).await;
+        let sync = self.0.op(Payload::None, Request::Sync { data_only: false });
+        let result = self.0.names.sync(async { check_sync(sync.await) }).await;
         result.map_err(|e| on(e, "sync the directory", self.0.path.display()))
     }
 

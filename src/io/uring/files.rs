@@ -15,6 +15,7 @@ use std::path::Path;
 
 use coracle_wal::AlignedBuf;
 use coracle_wal::limits::BLOCK_BYTES;
+use rustix::fs::{IFlags, fstatfs, fstatvfs, ioctl_getflags, ioctl_setflags};
 
 /// Name of the probe file on file systems that do not support unnamed files.
 const PROBE: &str = ".coracle-probe";
@@ -78,40 +79,17 @@ fn direct_align(file: &File) -> io::Result<Option<u32>> {
 
 /// Returns true if the file system of an open directory is copy-on-write.
 pub(super) fn copies_on_write(dir: &OwnedFd) -> io::Result<bool> {
-    // SAFETY: a statfs structure holds only integers, so all zeros is valid.
-    let mut stat: libc::statfs = unsafe { mem::zeroed() };
-    // SAFETY: an open descriptor, and a structure to be filled.
-    if unsafe { libc::fstatfs(dir.as_raw_fd(), &raw mut stat) } < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(stat.f_type as u64 == libc::BTRFS_SUPER_MAGIC as u64)
+    Ok(fstatfs(dir)?.f_type as u64 == libc::BTRFS_SUPER_MAGIC as u64)
 }
 
 /// Returns the bytes available for new files in an open directory. Space reserved for root is
 /// excluded, even if the process runs as root.
 pub(super) fn free_bytes(dir: &File) -> io::Result<u64> {
-    // SAFETY: a statvfs structure holds only integers, so all zeros is valid.
-    let mut stat: libc::statvfs = unsafe { mem::zeroed() };
-    // SAFETY: an open descriptor, and a structure to be filled.
-    if unsafe { libc::fstatvfs(dir.as_raw_fd(), &raw mut stat) } < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let stat = fstatvfs(dir)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// Disables copy-on-write for a new, empty file, so that a segment keeps its preallocated blocks.
 pub(super) fn overwrite_in_place(file: &OwnedFd) -> io::Result<()> {
-    /// `FS_NOCOW_FL` of `linux/fs.h`.
-    const NO_COPY_ON_WRITE: libc::c_int = 0x0080_0000;
-    let mut flags: libc::c_int = 0;
-    // SAFETY: an open descriptor, and an integer to be filled. The kernel reads and writes an
-    // `int`, despite the type that the request declares.
-    let got = unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) };
-    if got < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    flags |= NO_COPY_ON_WRITE;
-    // SAFETY: as above, and the integer is only read.
-    let set = unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) };
-    if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)?)
 }

@@ -57,7 +57,9 @@ pub(super) enum Durable {
 }
 
 /// The memory that an operation owns while it runs.
+#[derive(Default)]
 pub(super) enum Payload {
+    #[default]
     None,
     Buf(AlignedBuf),
     Name(CString),
@@ -75,7 +77,7 @@ pub(super) struct Outcome {
 }
 
 /// The category of an operation, used for pacing and cleanup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A durable write.
     Log,
@@ -83,6 +85,7 @@ pub(super) enum Kind {
     Transfer(usize),
     /// Returns a new descriptor, which must be closed if the result is not claimed.
     Opens,
+    #[default]
     Other,
 }
 

@@ -18,6 +18,7 @@ use std::io;
 use std::sync::OnceLock;
 
 use io_uring::{IoUring, Probe, opcode};
+use rustix::process::{Resource, getrlimit};
 use thiserror::Error;
 
 pub use crate::io::affinity::allowed_cpus;
@@ -157,7 +158,7 @@ fn version(found: &Option<KernelVersion>) -> String {
 /// Inspects the host. Blocks, so use it only at startup.
 pub fn probe() -> HostFacts {
     let (setup_errno, missing) = probe_ring();
-    let (memlock_soft, memlock_hard) = memlock();
+    let (memlock_soft, memlock_hard) = limits(Resource::Memlock);
     let read = |path: &str| fs::read_to_string(path).ok();
     let status = read("/proc/self/status").unwrap_or_default();
     let seccomp = status.lines().find_map(|line| line.strip_prefix("Seccomp:"));
@@ -226,7 +227,7 @@ fn denied(facts: &HostFacts, errno: i32, cores: usize, io_memory_bytes: usize) -
 
 /// Returns the error for a core whose rings could not be created for lack of locked memory.
 pub(crate) fn locked_memory_used_up(io_memory_bytes: usize) -> PreflightError {
-    let limit = memlock().0;
+    let limit = limits(Resource::Memlock).0;
     PreflightError::LockedMemory { limit, wanted: limit + wanted(1, io_memory_bytes), cores: 1 }
 }
 
@@ -327,22 +328,16 @@ pub(crate) fn is_uring_required() -> bool {
     std::env::var(IO_VARIABLE).is_ok_and(|wanted| wanted == "uring")
 }
 
-fn memlock() -> (u64, u64) {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: fills the structure it is given.
-    if unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) } != 0 {
-        return (0, 0);
-    }
-    (limit.rlim_cur, limit.rlim_max)
+/// Returns the soft and the hard limit on `resource`, or `u64::MAX` where there is none.
+fn limits(resource: Resource) -> (u64, u64) {
+    let limit = getrlimit(resource);
+    (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
 }
 
 /// Returns the limit on open file descriptors.
 #[cfg(feature = "server")]
 pub(crate) fn open_files_max() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: fills the structure it is given, and leaves it unchanged on failure.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
-    limit.rlim_cur
+    limits(Resource::Nofile).0
 }
 
 /// Tries to create a ring. Returns the error number if that fails, and the required operations that

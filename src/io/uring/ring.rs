@@ -23,7 +23,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 use coracle_wal::AlignedBuf;
 use io_uring::squeue::{Entry, Flags};
 use io_uring::{IoUring, opcode, types};
+use rustix::event::{EventfdFlags, eventfd};
 
 use super::operation::{Entries, Kind, Outcome, Payload, Request};
 use super::pace::Pace;
@@ -56,6 +57,7 @@ enum Slot {
     Done(Payload, Outcome),
 }
 
+#[derive(Default)]
 struct Busy {
     payload: Payload,
     /// Keeps the requests' descriptor open. The kernel resolves the descriptor number when it
@@ -117,7 +119,10 @@ impl Ring {
     /// Creates a ring for the calling task's core.
     pub(super) fn new(spin: Duration) -> io::Result<Self> {
         let uring = CloseOnFork::new(IoUring::builder().dontfork().build(SQ_ENTRIES as u32)?);
-        let signal = eventfd()?;
+        // The ring signals every completion, even while the core is awake. Signaling could be
+        // disabled meanwhile, but the kernel reads that flag without a barrier after publishing a
+        // completion, so it could miss that signaling was enabled again.
+        let signal = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let fd = signal.as_raw_fd();
         uring.submitter().register_eventfd(fd)?;
         let skips_success = uring.params().is_feature_skip_cqe_on_success();
@@ -254,20 +259,6 @@ impl Completions for Ring {
     }
 }
 
-/// Creates the eventfd that the ring signals for every completion, even while the core is awake.
-///
-/// Signaling could be disabled while the core is awake. However, the kernel reads that flag without
-/// a barrier after publishing a completion, so it could miss signaling being re-enabled.
-fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: a plain system call that returns a descriptor with no other owner.
-    let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just created and checked.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
 impl Inner {
     /// Fills a vacant slot and submits its requests. The caller must ensure that a slot is vacant.
     fn start(
@@ -279,19 +270,8 @@ impl Inner {
     ) -> u32 {
         let index = self.vacant.pop().expect("the caller waited for room");
         let at = index as usize;
-        self.slots[at] = Slot::Busy(Busy {
-            payload,
-            _descriptor: descriptor,
-            left: 1,
-            result: None,
-            sync: None,
-            silent_result: None,
-            waker: None,
-            abandoned: false,
-            kind,
-            held: None,
-            split: false,
-        });
+        let busy = Busy { payload, _descriptor: descriptor, left: 1, kind, ..Busy::default() };
+        self.slots[at] = Slot::Busy(busy);
         let begins = self.pace.begin(index, kind, Instant::now());
         let Slot::Busy(busy) = &mut self.slots[at] else {
             unreachable!("the slot was just filled")

@@ -36,10 +36,8 @@ impl Administered {
         let wait = envelope.wait_ms.map_or(WAIT_DEFAULT, Duration::from_millis).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
         let result = self.check_recipient(&envelope, deadline);
-        match result.and_then(|()| self.carry_out(envelope.request, deadline, follows)) {
-            Ok(answer) => Reply::Ok(answer),
-            Err(failure) => Reply::Error(failure),
-        }
+        let result = result.and_then(|()| self.carry_out(envelope.request, deadline, follows));
+        result.map_or_else(Reply::Error, Reply::Ok)
     }
 
     fn check_recipient(&self, envelope: &Envelope, deadline: Instant) -> Result<(), Failure> {
@@ -83,7 +81,7 @@ impl Administered {
             Request::Status => Ok(Answer::Status(Box::new(self.status(deadline)?))),
             Request::Members => Ok(Answer::Members(self.members(deadline)?)),
             Request::Shards => {
-                let cores = self.cores(deadline)?;
+                let cores = within(deadline, self.handle.status())?;
                 let all =
                     cores.iter().flat_map(|core| core.shards.iter().map(move |s| (core.core, s)));
                 Ok(Answer::Shards(all.map(|(core, shard)| replica_info(core.0, shard)).collect()))
@@ -106,7 +104,9 @@ impl Administered {
                 let index = taken.map_err(|error| snapshot_failure(&error))?;
                 Ok(Answer::Snapshot { index: index.0 })
             }
-            Request::Settings => Ok(Answer::Settings(self.settings(&self.cores(deadline)?))),
+            Request::Settings => {
+                Ok(Answer::Settings(self.settings(&within(deadline, self.handle.status())?)))
+            }
             Request::Set { name, value } => self.set(&name, &value, deadline),
             Request::AddMember { member } => {
                 let member: Member = member.parse().map_err(|error| refused(&error))?;
@@ -123,12 +123,8 @@ impl Administered {
         }
     }
 
-    fn cores(&self, deadline: Instant) -> Result<Vec<CoreStatus>, Failure> {
-        within(deadline, self.handle.status())
-    }
-
     fn status(&self, deadline: Instant) -> Result<NodeStatus, Failure> {
-        let cores = self.cores(deadline)?;
+        let cores = within(deadline, self.handle.status())?;
         let identity = cores.iter().find_map(|core| core.identity);
         let waiting = match identity {
             None => within(deadline, self.handle.waits_for())?,
@@ -263,6 +259,10 @@ impl Administered {
 
 pub(super) fn refused(message: impl ToString) -> Failure {
     Failure::new(FailureKind::Refused, message.to_string())
+}
+
+pub(super) fn not_yet(message: impl ToString) -> Failure {
+    Failure::new(FailureKind::NotYet, message.to_string())
 }
 
 pub(super) fn within<F: Future>(deadline: Instant, future: F) -> Result<F::Output, Failure> {

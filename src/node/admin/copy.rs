@@ -8,8 +8,8 @@ use coracle_engine::core::RemoteCore;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::{CoreId, QueryError, ShardId};
 
-use super::answer::{Administered, snapshot_failure, within};
-use super::protocol::{Answer, Failure, FailureKind};
+use super::answer::{Administered, not_yet, refused, snapshot_failure, within};
+use super::protocol::{Answer, Failure};
 
 /// The open files of a snapshot. They stay readable when the core deletes them.
 pub(super) struct SnapshotCopy {
@@ -26,16 +26,12 @@ impl Administered {
                 QueryError::NotLeader { leader, .. } => {
                     self.not_leader(leader, error.to_string(), deadline)
                 }
-                QueryError::UnknownShard(_) => {
-                    Failure::new(FailureKind::Refused, error.to_string())
-                }
-                _ => Failure::new(FailureKind::NotYet, error.to_string()),
+                QueryError::UnknownShard(_) => refused(error),
+                _ => not_yet(error),
             })?;
         let index = within(deadline, self.handle.snapshot(shard))?
             .map_err(|error| snapshot_failure(&error))?;
-        let again = |reason: String| {
-            Failure::new(FailureKind::NotYet, format!("the snapshot of shard {shard}: {reason}"))
-        };
+        let again = |reason: String| not_yet(format!("the snapshot of shard {shard}: {reason}"));
         if index < confirmed.applied {
             return Err(again("an older snapshot was in progress".to_owned()));
         }

@@ -6,8 +6,8 @@ use coracle_engine::core::MemberStatus;
 use coracle_engine::members::MemberRecord;
 use coracle_engine::{AddMemberError, NodeId, RemoveMemberError};
 
-use super::answer::{Administered, refused, within};
-use super::protocol::{Answer, Failure, FailureKind, MemberInfo};
+use super::answer::{Administered, not_yet, refused, within};
+use super::protocol::{Answer, Failure, MemberInfo};
 use crate::node::config::Member;
 
 impl Administered {
@@ -19,7 +19,12 @@ impl Administered {
 
     pub(super) fn add_member(&self, member: &Member, end: Instant) -> Result<Answer, Failure> {
         let added = within(end, self.handle.add_member(member.record()))?;
-        added.map(|_| Answer::Done).map_err(|error| add_failure(&error))
+        added.map(|_| Answer::Done).map_err(|error| match error {
+            AddMemberError::Full | AddMemberError::Flaw { .. } | AddMemberError::Storage { .. } => {
+                refused(error)
+            }
+            AddMemberError::Overloaded(_) | AddMemberError::ShuttingDown => not_yet(error),
+        })
     }
 
     pub(super) fn remove_member(&self, id: NodeId, end: Instant) -> Result<Answer, Failure> {
@@ -56,15 +61,6 @@ fn member_info(member: &MemberStatus) -> MemberInfo {
     }
 }
 
-fn add_failure(error: &AddMemberError) -> Failure {
-    match error {
-        AddMemberError::Full | AddMemberError::Flaw { .. } | AddMemberError::Storage { .. } => {
-            refused(error)
-        }
-        AddMemberError::Overloaded(_) | AddMemberError::ShuttingDown => not_yet(error),
-    }
-}
-
 fn remove_failure(error: &RemoveMemberError) -> Failure {
     match error {
         RemoveMemberError::Unknown(_) | RemoveMemberError::Storage { .. } => refused(error),
@@ -73,8 +69,4 @@ fn remove_failure(error: &RemoveMemberError) -> Failure {
         | RemoveMemberError::Overloaded(_)
         | RemoveMemberError::ShuttingDown => not_yet(error),
     }
-}
-
-fn not_yet(error: &impl ToString) -> Failure {
-    Failure::new(FailureKind::NotYet, error.to_string())
 }

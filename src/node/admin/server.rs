@@ -48,11 +48,8 @@ pub(crate) fn start(
                 // Closing with unread bytes would reset the connection, and the error reply might
                 // be lost.
                 socket.shutdown(Shutdown::Write)?;
-                io::copy(
-                    &mut Timed { stream: &socket, deadline: Instant::now() + LOGIN_MAX },
-                    &mut io::sink(),
-                )
-                .map(drop)
+                let mut rest = Timed { stream: &socket, deadline: Instant::now() + LOGIN_MAX };
+                io::copy(&mut rest, &mut io::sink()).map(drop)
             }
             ended => ended,
         }

@@ -6,24 +6,18 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::limits::{CONNECTIONS_MAX, REQUEST_BYTES_MAX};
 use super::protocol::{Answer, Envelope, FailureKind, MemberChange, Reply, Request, Role};
 use super::{AdminAddress, AdminOptions, LogFilter, SETTINGS};
 use crate::io::wait::wait_until;
-use crate::{Apply, LocalClusterConfig, Node, ShardId, StateMachine};
+use crate::node::local_cluster::tests::{Nothing, two_shards};
+use crate::{LocalClusterConfig, Node, ShardId};
 
 /// Timeout for every wait. Generous, because the machine may be slow and busy.
 const SOON: Duration = Duration::from_secs(30);
-
-struct Nothing;
-
-impl StateMachine for Nothing {
-    fn apply(&mut self, _: Apply<'_>, _: &mut BytesMut) {}
-    fn query(&self, _: &Bytes, _: &mut BytesMut) {}
-}
 
 /// A log filter that accepts only `debug`.
 struct OneWord;
@@ -48,8 +42,7 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ports = LocalClusterConfig::on_free_ports(dir.path()).unwrap();
-        let config = LocalClusterConfig { nodes: 1, shards: 2, ..ports }.nodes().remove(0);
+        let config = two_shards(&dir, 1).nodes().remove(0);
         let node = Node::builder(config, |_| Box::new(Nothing))
             .admin("127.0.0.1:0")
             .admin_options(AdminOptions { log: Some(std::sync::Arc::new(OneWord)) })

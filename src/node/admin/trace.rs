@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use super::answer::{Administered, within};
+use super::answer::{Administered, not_yet, within};
 use super::limits::{TRACE_SPANS_MAX, WAIT_DEFAULT};
-use super::protocol::{Answer, Failure, FailureKind, SpanInfo};
+use super::protocol::{Answer, Failure, SpanInfo};
 
 impl Administered {
     pub(super) fn trace(&self, time: Duration, shortest: Duration) -> Result<Answer, Failure> {
-        let not_yet = |message| Failure::new(FailureKind::NotYet, message);
         let _alone =
             self.tracing.try_lock().map_err(|_| not_yet("another trace is being recorded"))?;
         let cores = self.handle.cores();

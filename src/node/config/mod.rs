@@ -141,31 +141,27 @@ impl From<DetectorKind> for Detection {
 /// `server::ServerConfig`. Any other node ignores them, and logs a warning for each one that is
 /// set.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default = "Config::unset", deny_unknown_fields)]
 pub struct Config {
     /// This node's ID, which must appear in `members`.
-    #[serde(deserialize_with = "node_id", serialize_with = "node_number", default = "no_node")]
+    #[serde(deserialize_with = "node_id", serialize_with = "node_number")]
     pub id: NodeId,
     /// The data directory. It is created if missing, and belongs to exactly one node and one
     /// process.
-    #[serde(default)]
     pub data_dir: PathBuf,
     /// Number of cores to run, each with its own log, ports and shards.
-    #[serde(default = "one")]
     pub cores: u16,
     /// Number of shards (Raft groups) in the cluster. Must be the same on all nodes and cannot be
     /// changed later.
-    #[serde(default = "sixteen")]
     pub shards: u32,
     /// The known members, including this node. A running cluster propagates added, removed and
     /// moved members, and each node persists those changes. An entry that was edited since the last
     /// start takes precedence.
-    #[serde(default)]
     pub members: Vec<Member>,
     /// Host to listen on, if it differs from the hosts in this node's member entry. For example,
     /// use `0.0.0.0` in a container whose external address differs from its own. The ports stay the
     /// same.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,
     /// IDs of the initial voters of every shard in a new cluster.
     ///
@@ -173,14 +169,14 @@ pub struct Config {
     /// have: a node stores the list from its first start and rejects a different one. Defaults to
     /// all members, or to none with `join`, in which case the shard leaders notify the node when it
     /// is added. Unlisted members belong to no shard until they are added.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub voters: Option<Vec<u64>>,
     /// Joins an existing cluster through the peer address (`HOST:PORT`) of any core of any member.
     ///
     /// The node learns the other members from that address, so `members` only needs to list this
     /// node. It belongs to no shard until a membership change adds it. This setting has no effect
     /// once the cluster knows the node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
     /// Creates a new cluster even though this node has no data and knows no other node.
     ///
@@ -188,18 +184,14 @@ pub struct Config {
     /// network, because a node without data cannot distinguish a new cluster from one whose other
     /// nodes are down. Remove it after that start. Otherwise, if the node loses its disk, it
     /// creates a second, empty cluster and serves it until a member of the old one makes contact.
-    #[serde(default)]
     pub new_cluster: bool,
     /// The cluster name, the same on all nodes. Clusters are distinguished by a UUID assigned at
     /// creation, not by this name.
-    #[serde(default = "default_cluster_id")]
     pub cluster_id: String,
     /// Minimum time without a leader before a replica starts an election, in milliseconds. Each
     /// replica waits a random time between one and two times this value.
-    #[serde(default = "default_election_timeout_ms")]
     pub election_timeout_ms: u64,
     /// Interval between leader heartbeats in milliseconds. At most a fifth of the election timeout.
-    #[serde(default = "default_heartbeat_interval_ms")]
     pub heartbeat_interval_ms: u64,
     /// Enables leader leases, which serve linearizable reads without contacting other nodes.
     ///
@@ -208,15 +200,13 @@ pub struct Config {
     /// must be the same on all nodes. Do not use leases on machines that can be suspended or
     /// paused, such as virtual machines, because their clocks stop. If unset, no read depends on a
     /// clock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_drift_ppm: Option<u32>,
     /// Leader priority, from -8 to 8. A node with a negative priority leads only if no other node
     /// can. A leader transfers leadership to a node with a higher priority.
-    #[serde(default)]
     pub priority: i8,
     /// Balances leadership, a few shards at a time, until all nodes lead about the same number of
     /// shards. A restarted node soon regains its share. Balancing can also undo manual transfers.
-    #[serde(default)]
     pub spread_leaders: bool,
     /// Maximum staleness of follower reads in milliseconds, for connections that have sent
     /// `READONLY`. A follower that cannot prove that its state is recent enough asks the leader
@@ -224,103 +214,80 @@ pub struct Config {
     ///
     /// Only a [service](crate::service) such as the server can use this setting. Other queries
     /// choose their own [`Consistency`](crate::Consistency).
-    #[serde(default)]
     pub replica_read_staleness_ms: u64,
     /// The method for detecting that another node has failed. Quiescent shards exchange no
     /// heartbeats, so their replicas rely on it.
-    #[serde(default)]
     pub failure_detector: DetectorKind,
     /// How writes are made durable.
-    #[serde(default)]
     pub sync_method: SyncMethod,
     /// Size of a log segment in MiB.
-    #[serde(default = "default_segment_mib")]
     pub segment_mib: u32,
     /// Memory for the log in MiB, for the whole node, divided equally among the cores. Three
     /// quarters hold the newest entries, and older entries are only on disk. The rest is for read,
     /// write and send buffers. Must be at least 1 per core.
-    #[serde(default = "default_log_memory_mib")]
     pub log_memory_mib: u64,
     /// Disk space for logs and snapshots in MiB, for the whole node, divided equally among the
     /// cores. Old log is freed as usage nears the limit, and writes are rejected at the limit. 0
     /// means no limit. Other values must cover at least 8 segments per core, and four times the
     /// size of the state is recommended.
-    #[serde(default)]
     pub log_disk_mib: u64,
     /// Log size in MiB that triggers a snapshot. A shard takes a snapshot when its log since the
     /// last one exceeds both this value and the size of that snapshot. Small values speed up
     /// restarts, which read at most about `shards` times this much log.
-    #[serde(default = "default_snapshot_log_mib")]
     pub snapshot_log_mib: u64,
     /// Interval in seconds after which a shard with any writes takes a snapshot, regardless of log
     /// size. 0 disables it.
-    #[serde(default)]
     pub snapshot_interval_s: u64,
     /// Log to retain per shard after a snapshot, in MiB, for followers that lag slightly.
-    #[serde(default = "default_keep_log_mib")]
     pub keep_log_mib: u64,
     /// Time in seconds to retain extra log for a follower that is down or slow, as far as
     /// `log_disk_mib` allows. After that, the follower is sent a snapshot.
-    #[serde(default = "default_keep_log_s")]
     pub keep_log_s: u64,
     /// Rate limit for sending snapshots to other nodes, in MiB per second per core. 0 means no
     /// limit.
-    #[serde(default)]
     pub transfer_mib_per_s: u64,
     /// Keeps obsolete segments as `archive-N` files instead of recycling them. You must delete
     /// these files yourself, and they do not count toward `log_disk_mib`.
-    #[serde(default)]
     pub archive: bool,
     /// Policy for pinning cores to CPUs.
-    #[serde(default)]
     pub pin: Pin,
     /// *Server only.* The admin address: `HOST:PORT` or `off`. Defaults to 127.0.0.1, at the client
     /// port of this node's core 0 plus 2000. Other nodes use
     /// [`NodeBuilder::admin`](crate::NodeBuilder::admin).
-    #[serde(default, skip_serializing_if = "AdminAddress::is_default")]
+    #[serde(skip_serializing_if = "AdminAddress::is_default")]
     pub admin: AdminAddress,
     /// `HOST:PORT` of the HTTP port for metrics, health checks and the live page. Disabled by
     /// default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<String>,
     /// *Server only.* Maximum number of concurrent client connections per core.
-    #[serde(default = "default_clients_max")]
     pub clients_max: usize,
     /// *Server only.* Idle time in seconds before TCP keepalive probes a client. 0 disables
     /// keepalive.
-    #[serde(default = "default_tcp_keepalive_s")]
     pub tcp_keepalive_s: u64,
     /// *Server only.* Time in seconds after which an idle client is disconnected. 0 disables the
     /// timeout.
-    #[serde(default)]
     pub client_timeout_s: u64,
     /// *Server only.* Maximum size of a stored value in MiB, from 1 to 16. Use the same value on
     /// all nodes.
-    #[serde(default = "default_value_mib")]
     pub value_mib: u64,
     /// Starts even if the log is damaged before a position known to be durable. The damaged data is
     /// lost on this node, so use this only if the peers have the data or you accept the loss.
-    #[serde(default)]
     pub start_on_damage: bool,
     /// *Server only.* The password of the server's default user. It is serialized as a placeholder.
     #[serde(
-        default,
         skip_serializing_if = "Option::is_none",
         serialize_with = "hidden",
         deserialize_with = "password"
     )]
     pub requirepass: Option<Secret>,
     /// *Server only.* A file that contains the password, as an alternative to `requirepass`.
-    #[serde(default)]
     pub requirepass_file: Option<PathBuf>,
     /// *Server only.* A file that defines the server's users, in the ACL syntax of Redis.
-    #[serde(default)]
     pub acl_file: Option<PathBuf>,
     /// A file with the token that grants access to the admin port.
-    #[serde(default)]
     pub admin_token_file: Option<PathBuf>,
     /// Certificates and the ports that use them. If omitted, all ports use plain text.
-    #[serde(default)]
     pub tls: Option<TlsConfig>,
 }
 
@@ -343,39 +310,6 @@ fn node_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeId, D::Erro
 }
 fn node_number<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u64(id.0)
-}
-fn no_node() -> NodeId {
-    NodeId(0)
-}
-fn one() -> u16 {
-    1
-}
-fn sixteen() -> u32 {
-    16
-}
-fn default_cluster_id() -> String {
-    "coracle".to_owned()
-}
-fn default_election_timeout_ms() -> u64 {
-    500
-}
-fn default_heartbeat_interval_ms() -> u64 {
-    100
-}
-fn default_segment_mib() -> u32 {
-    64
-}
-fn default_log_memory_mib() -> u64 {
-    256
-}
-fn default_snapshot_log_mib() -> u64 {
-    64
-}
-fn default_keep_log_mib() -> u64 {
-    32
-}
-fn default_keep_log_s() -> u64 {
-    60
 }
 pub(crate) fn default_clients_max() -> usize {
     10_000
@@ -503,29 +437,29 @@ impl Config {
         Self {
             id,
             data_dir: data_dir.into(),
-            cores: one(),
-            shards: sixteen(),
+            cores: 1,
+            shards: 16,
             members,
             listen: None,
             voters: None,
             join: None,
             new_cluster: false,
-            cluster_id: default_cluster_id(),
-            election_timeout_ms: default_election_timeout_ms(),
-            heartbeat_interval_ms: default_heartbeat_interval_ms(),
+            cluster_id: "coracle".to_owned(),
+            election_timeout_ms: 500,
+            heartbeat_interval_ms: 100,
             lease_drift_ppm: None,
             priority: 0,
             spread_leaders: false,
             replica_read_staleness_ms: 0,
             failure_detector: DetectorKind::default(),
             sync_method: SyncMethod::default(),
-            segment_mib: default_segment_mib(),
-            log_memory_mib: default_log_memory_mib(),
+            segment_mib: 64,
+            log_memory_mib: 256,
             log_disk_mib: 0,
-            snapshot_log_mib: default_snapshot_log_mib(),
+            snapshot_log_mib: 64,
             snapshot_interval_s: 0,
-            keep_log_mib: default_keep_log_mib(),
-            keep_log_s: default_keep_log_s(),
+            keep_log_mib: 32,
+            keep_log_s: 60,
             transfer_mib_per_s: 0,
             archive: false,
             pin: Pin::default(),
@@ -544,6 +478,11 @@ impl Config {
         }
     }
 
+    /// Returns the configuration of an empty file, which supplies the values of omitted keys.
+    fn unset() -> Self {
+        Self::new(NodeId(0), "", Vec::new())
+    }
+
     /// Parses a TOML document.
     ///
     /// # Errors
@@ -557,16 +496,11 @@ impl Config {
             // misspelled key.
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = before.filter(|byte| *byte == b'\n').count();
-            ConfigError::Toml(
-                match text
-                    .lines()
-                    .nth(line)
-                    .is_some_and(|line| line.to_lowercase().contains("pass"))
-                {
-                    true => format!("line {}: {}", line + 1, error.message()),
-                    false => error.to_string(),
-                },
-            )
+            let source = text.lines().nth(line).unwrap_or_default();
+            ConfigError::Toml(match source.to_lowercase().contains("pass") {
+                true => format!("line {}: {}", line + 1, error.message()),
+                false => error.to_string(),
+            })
         })
     }
 

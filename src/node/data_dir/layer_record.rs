@@ -19,8 +19,8 @@ use std::path::Path;
 use coracle_engine::layers::{Layer, LayerMap};
 use serde::{Deserialize, Serialize};
 
-use super::DataDirError;
-use super::sealed::{self, Identity, Seal, Unusable};
+use super::sealed::{self, Found, Identity, Seal};
+use super::{DataDirError, io_error};
 
 const FILE: &str = "layers.toml";
 const FORMAT: u32 = 1;
@@ -45,18 +45,16 @@ struct Run {
 /// record reads as empty, so that the layers are checked against the data instead.
 pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
     match sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body)) {
-        Ok(Some(found)) => match found.value {
-            Ok(map) => Ok((map, found.whole)),
-            Err(found) => Err(DataDirError::Newer { path: dir.to_owned(), found }),
-        },
-        Ok(None) => Ok((LayerMap::default(), false)),
-        Err(Unusable::Io { path, source }) => {
-            Err(DataDirError::Io { path, what: "read it", source })
+        Ok(Some(Found { value: Ok(map), whole, .. })) => Ok((map, whole)),
+        Ok(Some(Found { value: Err(found), .. })) => {
+            Err(DataDirError::Newer { path: dir.to_owned(), found })
         }
-        Err(Unusable::Damaged { path, reason }) => {
+        Ok(None) => Ok((LayerMap::default(), false)),
+        Err(DataDirError::Damaged { path, reason }) => {
             tracing::warn!("{} is damaged ({reason}) and will be rewritten", path.display());
             Ok((LayerMap::default(), false))
         }
+        Err(error) => Err(error),
     }
 }
 
@@ -65,16 +63,12 @@ pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
 pub(crate) fn write(dir: &Path, owner: &Identity, map: &LayerMap) -> Result<(), DataDirError> {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     let seal = Seal { owner: owner.clone(), voters: None, cluster: None };
-    match render(map).and_then(|text| sealed::write(dir, FILE, &seal, &text)) {
+    match sealed::write(dir, FILE, &seal, "", &record_of(map)) {
         Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
             tracing::warn!("{FILE} will be written at the next start: {error}");
             Ok(())
         }
-        written => written.map_err(|source| DataDirError::Io {
-            path: dir.to_owned(),
-            what: "record the layers of its shards",
-            source,
-        }),
+        written => written.map_err(io_error(dir, "record the layers of its shards")),
     }
 }
 
@@ -89,16 +83,10 @@ pub(crate) fn copy(from: &Path, to: &Path, owner: &Identity) -> Result<(), DataD
 
 /// Parses the record. The inner error is the format number if that is too new.
 fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
-    #[derive(Deserialize)]
-    struct Format {
-        format: u32,
-    }
-    let describe = |error: toml::de::Error| error.message().to_owned();
-    let Format { format } = toml::from_str(text).map_err(describe)?;
-    if format > FORMAT {
-        return Ok(Err(format));
-    }
-    let record: Record = toml::from_str(text).map_err(describe)?;
+    let record: Record = match sealed::parse_toml(text, FORMAT)? {
+        Ok(record) => record,
+        Err(format) => return Ok(Err(format)),
+    };
     let runs = record.shards.into_iter().map(|run| {
         let layers = run.layers.iter().map(|name| name.parse::<Layer>());
         Ok((run.first..=run.last, layers.collect::<Result<_, _>>()?))
@@ -107,13 +95,13 @@ fn parse(text: &str) -> Result<Result<LayerMap, u32>, String> {
     Ok(Ok(map.ok_or("its shard ranges overlap or are empty")?))
 }
 
-fn render(map: &LayerMap) -> io::Result<String> {
+fn record_of(map: &LayerMap) -> Record {
     let shards = map.runs().iter().map(|(shards, layers)| Run {
         first: *shards.start(),
         last: *shards.end(),
         layers: layers.iter().map(Layer::to_string).collect(),
     });
-    toml::to_string(&Record { format: FORMAT, shards: shards.collect() }).map_err(io::Error::other)
+    Record { format: FORMAT, shards: shards.collect() }
 }
 
 #[cfg(test)]
@@ -139,7 +127,7 @@ layers = ["sessions", "timers"]
     fn the_format_is_stable() {
         let map = parse(GOLDEN).unwrap().unwrap();
         assert_eq!(map.get(crate::ShardId(3)).unwrap(), [Layer::Sessions, Layer::Timers]);
-        assert_eq!(render(&map).unwrap(), GOLDEN);
+        assert_eq!(toml::to_string(&record_of(&map)).unwrap(), GOLDEN);
         assert_eq!(parse("format = 2\nshards = 1"), Ok(Err(2)));
         assert!(parse(&GOLDEN.replace("first = 3", "first = 2")).is_err());
     }

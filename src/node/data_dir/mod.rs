@@ -33,7 +33,7 @@ use coracle_wal::limits::BLOCK_BYTES;
 use serde::Deserialize;
 use thiserror::Error;
 
-use self::sealed::{Identity, Seal, Text, Unusable};
+use self::sealed::{Found, Identity, Seal, Text};
 use crate::io::uring::LOCKS_NEEDED;
 use crate::node::config::Config;
 
@@ -140,6 +140,14 @@ pub enum DataDirError {
     NotOurs(PathBuf),
 }
 
+/// Returns a function that wraps the I/O error of the operation `what` on `path`.
+pub(crate) fn io_error(
+    path: impl Into<PathBuf>,
+    what: &'static str,
+) -> impl FnOnce(io::Error) -> DataDirError {
+    move |source| DataDirError::Io { path: path.into(), what, source }
+}
+
 /// An open, locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "internals"), deprecated = "internal to Coracle; see the upgrade notes")]
@@ -160,10 +168,7 @@ impl DataDir {
         // The program may change its working directory later.
         let path =
             std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-        let fail = |what| {
-            let path = path.clone();
-            move |source| DataDirError::Io { path, what, source }
-        };
+        let fail = |what| io_error(path.clone(), what);
         fs::create_dir_all(&path).map_err(fail("create it"))?;
         let lock = crate::io::fork::CloseOnFork::new(lock(&path)?);
         let cores = (0..config.cores).map(|core| core_dir(&path, CoreId(core)));
@@ -239,16 +244,13 @@ fn is_empty(path: &Path) -> bool {
 }
 
 pub(crate) fn lock(path: &Path) -> Result<File, DataDirError> {
-    let fail = |source| DataDirError::Io { path: path.to_owned(), what: "create its lock", source };
-    let denied = |error| {
-        let source = io::Error::other(format!("{error}: {LOCKS_NEEDED}"));
-        DataDirError::Io { path: path.to_owned(), what: "lock it", source }
-    };
-    let file = File::create(path.join(LOCK_FILE)).map_err(fail)?;
+    let file = File::create(path.join(LOCK_FILE)).map_err(io_error(path, "create its lock"))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
-        Err(TryLockError::Error(error)) => Err(denied(error)),
+        Err(TryLockError::Error(error)) => {
+            Err(io_error(path, "lock it")(io::Error::other(format!("{error}: {LOCKS_NEEDED}"))))
+        }
     }
 }
 
@@ -257,20 +259,15 @@ pub(crate) fn lock(path: &Path) -> Result<File, DataDirError> {
 pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, DataDirError> {
     let log = log_number(path);
     let agrees = |identity: &Identity| log.is_none_or(|log| identity.number() == Ok(log));
-    let parse = |text: &Text| {
-        let identity = parse_identity(&text.body)?;
-        match identity {
-            Ok(ref ours) if !agrees(ours) => {
-                Err(format!("it belongs to {}, but the log does not", ours.name()))
-            }
-            identity => Ok(identity),
+    let parse = |text: &Text| match parse_identity(&text.body)? {
+        Ok(ours) if !agrees(&ours) => {
+            Err(format!("it belongs to {}, but the log does not", ours.name()))
         }
+        identity => Ok(identity),
     };
     let error = match sealed::read(path, IDENTITY_FILE, IDENTITY_BYTES_MAX, parse) {
-        Ok(Some(sealed::Found { value: Ok(identity), whole, .. })) => {
-            return Ok(Some((identity, whole)));
-        }
-        Ok(Some(sealed::Found { value: Err(found), .. })) => {
+        Ok(Some(Found { value: Ok(identity), whole, .. })) => return Ok(Some((identity, whole))),
+        Ok(Some(Found { value: Err(found), .. })) => {
             return Err(DataDirError::Newer { path: path.to_owned(), found });
         }
         Ok(None) => None,
@@ -293,10 +290,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
         return Ok(Some((found.value, true)));
     }
     match error {
-        Some(Unusable::Io { path, source }) => {
-            Err(DataDirError::Io { path, what: "read it", source })
-        }
-        Some(Unusable::Damaged { path, reason }) => Err(DataDirError::Damaged { path, reason }),
+        Some(error) => Err(error),
         None if has_strays(path)? => Err(DataDirError::NotOurs(path.to_owned())),
         None => Ok(None),
     }
@@ -304,8 +298,7 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
 
 /// Returns true if `path` contains anything that an interrupted first start would not have left.
 fn has_strays(path: &Path) -> Result<bool, DataDirError> {
-    let fail = |source| DataDirError::Io { path: path.to_owned(), what: "list it", source };
-    let mut entries = fs::read_dir(path).map_err(fail)?.filter_map(Result::ok);
+    let mut entries = fs::read_dir(path).map_err(io_error(path, "list it"))?.filter_map(Result::ok);
     let ours = |entry: &fs::DirEntry| {
         let name = entry.file_name();
         name == LOCK_FILE
@@ -318,19 +311,11 @@ fn has_strays(path: &Path) -> Result<bool, DataDirError> {
 
 /// Parses an identity file. The inner error is the format number if that is too new.
 fn parse_identity(text: &str) -> Result<Result<Identity, u32>, String> {
-    // Check the format first, because a newer one may have unknown keys.
-    #[derive(Deserialize)]
-    struct Format {
-        format: u32,
+    let identity = sealed::parse_toml::<Identity>(text, FORMAT)?;
+    if let Ok(identity) = &identity {
+        identity.number()?;
     }
-    let describe = |error: toml::de::Error| error.message().to_owned();
-    let Format { format } = toml::from_str(text).map_err(describe)?;
-    if format > FORMAT {
-        return Ok(Err(format));
-    }
-    let identity: Identity = toml::from_str(text).map_err(describe)?;
-    identity.number()?;
-    Ok(Ok(identity))
+    Ok(identity)
 }
 
 /// Returns the incarnation number recorded in the log of core 0, if a segment is readable.
@@ -373,10 +358,9 @@ pub(crate) fn random_u128() -> io::Result<u128> {
 }
 
 pub(crate) fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
-    let text = toml::to_string(identity).map_err(io::Error::other)?;
-    let comment = "# Whose data this is. Do not edit.";
+    let comment = "# Whose data this is. Do not edit.\n";
     let seal = Seal { owner: identity.clone(), voters: None, cluster: None };
-    sealed::write(path, IDENTITY_FILE, &seal, &format!("{comment}\n{text}"))
+    sealed::write(path, IDENTITY_FILE, &seal, comment, identity)
 }
 
 fn check(path: &Path, identity: &Identity, config: &Config) -> Result<(), DataDirError> {

@@ -22,9 +22,12 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use super::{DataDirError, io_error};
 
 const MARK: &str = "# seal ";
 const HINT: &str = "# To change this file by hand, stop the node and remove the line above.\n";
@@ -69,8 +72,8 @@ pub(crate) struct Seal {
     pub(crate) cluster: Option<String>,
 }
 
-/// A file's text, and its checksum if it has one.
-#[derive(Debug)]
+/// A file's text, split into its seal, if it has one, and the rest.
+#[derive(Debug, PartialEq)]
 pub(crate) struct Text {
     pub(crate) seal: Option<Seal>,
     pub(crate) body: String,
@@ -83,15 +86,6 @@ pub(crate) struct Found<T> {
     pub(crate) seal: Option<Seal>,
     /// Whether both copies exist and match.
     pub(crate) whole: bool,
-}
-
-/// The reason that neither copy of a file is usable.
-#[derive(Debug)]
-pub(crate) enum Unusable {
-    /// The file could not be read.
-    Io { path: PathBuf, source: io::Error },
-    /// The file is corrupt or belongs to another directory.
-    Damaged { path: PathBuf, reason: String },
 }
 
 /// Returns the file name of the second copy.
@@ -109,44 +103,47 @@ pub(crate) fn read<T>(
     name: &str,
     bytes_max: u64,
     parse: impl Fn(&Text) -> Result<T, String>,
-) -> Result<Option<Found<T>>, Unusable> {
-    let (mut unusable, mut chosen) = (None, None::<(Found<T>, String)>);
-    for (generation, name) in [name.to_owned(), copy_of(name)].iter().enumerate() {
-        let path = dir.join(name);
-        let read = match read_text(&path, bytes_max) {
-            Ok(None) => continue,
-            Ok(Some(Ok(text))) => Ok(text),
-            Ok(Some(Err(reason))) => Err(Unusable::Damaged { path, reason }),
-            Err(source) => Err(Unusable::Io { path, source }),
-        };
-        let parsed = read.and_then(|text| match (parse(&text), &chosen) {
-            (_, Some((_, first))) => Ok((None, text.seal, *first == text.body)),
-            (Ok(value), None) => Ok((Some((value, text.body)), text.seal, false)),
-            (Err(reason), None) => Err(Unusable::Damaged { path: dir.join(name), reason }),
-        });
-        match parsed {
-            Ok((Some((value, body)), seal, _)) => {
-                if generation > 0 {
-                    tracing::warn!(
-                        "{} is missing, damaged or from another node: restoring it from its second \
-                         copy",
-                        dir.join(name.replace(".copy", ".toml")).display()
-                    );
-                }
-                chosen = Some((Found { value, seal, whole: false }, body));
-            }
-            Ok((None, seal, same)) => {
-                if let Some((found, _)) = &mut chosen {
-                    found.whole = same && seal.is_some() && seal == found.seal;
-                }
-            }
-            Err(error) => drop(unusable.get_or_insert(error)),
+) -> Result<Option<Found<T>>, DataDirError> {
+    let load = |path: &Path| {
+        let text = read_text(path, bytes_max).map_err(io_error(path, "read it"))?;
+        let parsed = text.map(|text| text.and_then(|text| Ok((parse(&text)?, text))));
+        parsed.transpose().map_err(|reason| DataDirError::Damaged { path: path.into(), reason })
+    };
+    let path = dir.join(name);
+    match (load(&path), load(&dir.join(copy_of(name)))) {
+        (Ok(Some((value, text))), copy) => {
+            let whole = text.seal.is_some() && matches!(copy, Ok(Some((_, copy))) if copy == text);
+            Ok(Some(Found { value, seal: text.seal, whole }))
         }
+        (_, Ok(Some((value, text)))) => {
+            tracing::warn!(
+                "{} is missing, damaged or from another node: restoring it from its second copy",
+                path.display()
+            );
+            Ok(Some(Found { value, seal: text.seal, whole: false }))
+        }
+        (Err(error), _) | (_, Err(error)) => Err(error),
+        (Ok(None), Ok(None)) => Ok(None),
     }
-    match (chosen, unusable) {
-        (Some((found, _)), _) => Ok(Some(found)),
-        (None, Some(error)) => Err(error),
-        (None, None) => Ok(None),
+}
+
+/// Parses TOML that has a `format` key. The inner error is the format number if that exceeds
+/// `format_max`.
+pub(crate) fn parse_toml<T: DeserializeOwned>(
+    text: &str,
+    format_max: u32,
+) -> Result<Result<T, u32>, String> {
+    // Check the format first, because a newer one may have unknown keys.
+    #[derive(Deserialize)]
+    struct Format {
+        format: u32,
+    }
+    let describe = |error: toml::de::Error| error.message().to_owned();
+    let Format { format } = toml::from_str(text).map_err(describe)?;
+    if format > format_max {
+        Ok(Err(format))
+    } else {
+        toml::from_str(text).map(Ok).map_err(describe)
     }
 }
 
@@ -163,10 +160,7 @@ fn read_text(path: &Path, bytes_max: u64) -> io::Result<Option<Result<Text, Stri
     if bytes.len() as u64 > bytes_max {
         return Ok(Some(Err(format!("it has more than {bytes_max} bytes"))));
     }
-    Ok(Some(match String::from_utf8(bytes) {
-        Ok(text) => unseal(&text),
-        Err(error) => Err(error.to_string()),
-    }))
+    Ok(Some(String::from_utf8(bytes).map_err(|e| e.to_string()).and_then(|text| unseal(&text))))
 }
 
 /// Normalizes text for the checksum.
@@ -193,18 +187,21 @@ fn unseal(text: &str) -> Result<Text, String> {
     Ok(Text { seal: Some(seal), body: body.strip_prefix(HINT).unwrap_or(body).to_owned() })
 }
 
-fn seal(seal: &Seal, body: &str) -> io::Result<String> {
-    let seal = serde_json::to_string(seal)?;
-    let rest = plain(&format!("{seal}\n{HINT}{body}"));
-    Ok(format!("{MARK}{:08x} {rest}\n", crc32fast::hash(rest.as_bytes())))
-}
-
 /// Replaces both copies of the file `name` in `dir` in turn, each atomically and durably.
 ///
 /// # Errors
 /// Returns the I/O error. The file then has either its old or its new contents.
-pub(crate) fn write(dir: &Path, name: &str, owner: &Seal, body: &str) -> io::Result<()> {
-    let text = seal(owner, body)?;
+pub(crate) fn write(
+    dir: &Path,
+    name: &str,
+    seal: &Seal,
+    comment: &str,
+    content: &impl Serialize,
+) -> io::Result<()> {
+    let (seal, body) =
+        (serde_json::to_string(seal)?, toml::to_string(content).map_err(io::Error::other)?);
+    let rest = plain(&format!("{seal}\n{HINT}{comment}{body}"));
+    let text = format!("{MARK}{:08x} {rest}\n", crc32fast::hash(rest.as_bytes()));
     replace(dir, &copy_of(name), &text)?;
     replace(dir, name, &text)
 }

@@ -48,13 +48,14 @@ use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::node::config::host_port;
-use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text, Unusable};
+use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text};
 use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
-    REVERSIBLE_FORMAT, random_u128, write_identity,
+    REVERSIBLE_FORMAT, io_error, random_u128, write_identity,
 };
 
 /// Maximum file size, far more than a full member table needs.
@@ -207,9 +208,7 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                 Some(seal) => seal.cluster.as_ref().and_then(|uuid| uuid.parse().ok()),
                 None => {
                     cluster?;
-                    let path = dir.join(CLUSTER_FILE);
-                    let fail =
-                        |source| DataDirError::Io { path, what: "generate its identity", source };
+                    let fail = io_error(dir.join(CLUSTER_FILE), "generate its identity");
                     Some(ClusterUuid::from_random(random_u128().map_err(fail)?))
                 }
             };
@@ -274,38 +273,25 @@ fn read_as<T>(
         _ => parse(&text.body),
     };
     sealed::read(dir, name, BYTES_MAX, parse).map_err(|error| match error {
-        Unusable::Io { path, source } => DataDirError::Io { path, what: "read it", source },
-        Unusable::Damaged { path, reason } => DataDirError::Members { path, reason },
+        DataDirError::Damaged { path, reason } => DataDirError::Members { path, reason },
+        error => error,
     })
 }
 
-/// Checks the format before the rest is parsed, because a newer format may have unknown keys.
-fn check_format(text: &str) -> Result<(), String> {
-    #[derive(Deserialize)]
-    struct Format {
-        format: u32,
-    }
-    let Format { format } = toml::from_str(text).map_err(describe)?;
-    if format > FORMAT {
-        return Err(format!("it has format {format}, but this version supports up to {FORMAT}"));
-    }
-    Ok(())
-}
-
-fn describe(error: toml::de::Error) -> String {
-    error.message().to_owned()
+fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    sealed::parse_toml(text, FORMAT)?.map_err(|format| {
+        format!("it has format {format}, but this version supports up to {FORMAT}")
+    })
 }
 
 /// Returns the identity, the join address, and whether the upgrade is complete.
 fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, bool), String> {
-    check_format(text)?;
-    let cluster: Cluster = toml::from_str(text).map_err(describe)?;
+    let cluster: Cluster = parse_toml(text)?;
     Ok((cluster.identity()?, cluster.join, cluster.protocol >= Some(FLOOR_VERSION)))
 }
 
 fn parse(text: &str) -> Result<Knowledge, String> {
-    check_format(text)?;
-    let content: Content = toml::from_str(text).map_err(describe)?;
+    let content: Content = parse_toml(text)?;
     if content.member.len() > MEMBER_RECORDS_MAX {
         return Err(format!("it has more than {MEMBER_RECORDS_MAX} members"));
     }
@@ -329,13 +315,12 @@ fn parse(text: &str) -> Result<Knowledge, String> {
 ///
 /// # Errors
 /// [`DataDirError::Io`]. Files that were not yet replaced keep their previous contents.
-pub(super) fn write(
+pub(crate) fn write(
     (dir, owner): (&Path, &Identity),
     before: Option<&Knowledge>,
     now: &Knowledge,
 ) -> Result<(), DataDirError> {
-    let fail =
-        |name| move |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
+    let fail = |name| io_error(dir.join(name), "write it");
     if let Some(fence) = now.book.fence() {
         write_fence(dir, &fence.to_string()).map_err(fail(FENCE_FILE))?;
     }
@@ -395,9 +380,8 @@ fn write_as(
     comment: &str,
     content: &impl Serialize,
 ) -> Result<(), DataDirError> {
-    let fail = |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
-    let text = toml::to_string(content).map_err(io::Error::other).map_err(fail)?;
-    sealed::write(dir, name, seal, &format!("{comment}{text}")).map_err(fail)
+    let written = sealed::write(dir, name, seal, comment, content);
+    written.map_err(io_error(dir.join(name), "write it"))
 }
 
 #[cfg(test)]

@@ -35,11 +35,6 @@ struct Flags {
 }
 
 impl Flags {
-    fn of(config: &Config, replaced: Vec<(u64, u64)>) -> Self {
-        let members = config.members.iter().map(|member| member.record().to_string()).collect();
-        Self { members, join: config.join.clone(), replaced }
-    }
-
     fn read(dir: &Path) -> Option<Self> {
         toml::from_str(&std::fs::read_to_string(dir.join(FILE)).ok()?).ok()
     }
@@ -136,7 +131,8 @@ pub(super) fn replaced_versions(
 
 /// Stores the flags for the next start. Call it once the member table reflects them. Blocking.
 pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
-    let flags = Flags::of(config, replaced);
+    let members = config.members.iter().map(|member| member.record().to_string()).collect();
+    let flags = Flags { members, join: config.join.clone(), replaced };
     let write = || -> io::Result<()> {
         let text = toml::to_string(&flags).map_err(io::Error::other)?;
         let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(dir)?;

@@ -26,8 +26,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, JoinHandle, Thread};
+use std::task::{Context, Poll};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::{
@@ -39,6 +39,7 @@ use coracle_engine::members::{
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
+use crate::io::wait::thread_waker;
 use crate::limits::{
     FOUND_LOOK_INTERVAL, FOUND_REPORT_AFTER, MEMBERS_RESOLVE_INTERVAL, MEMBERS_RETRY_INTERVAL,
     MEMBERS_TELL_INTERVAL,
@@ -46,7 +47,7 @@ use crate::limits::{
 use crate::node::StartError;
 use crate::node::config::{Config, ConfigError, host_port};
 use crate::node::data_dir::sealed::Identity;
-use crate::node::data_dir::{DataDir, random_u128};
+use crate::node::data_dir::{DataDir, DataDirError, random_u128};
 
 use founding::Prospects;
 use names::Names;
@@ -177,7 +178,11 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        handle.resolve_join()?;
+        // Fail early if the join host does not resolve. The hosts of members may resolve later, as
+        // in Kubernetes, where a pod has no address before it runs.
+        if let Some((host, _)) = handle.stored.join.as_deref().and_then(host_port) {
+            resolve(&host)?;
+        }
         let before = found.as_ref().filter(|_| whole);
         if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
             // The disk may be full. Continue with the stored state and write the changes later.
@@ -218,24 +223,15 @@ impl MembershipHandle {
         }
     }
 
-    /// Returns the known nodes on this host. If the node joins through this host, a placeholder for
-    /// that node comes first.
-    pub(crate) fn members_here(&self) -> Vec<NodeId> {
-        let own_id = self.service.own().id;
+    /// Returns the number of known nodes on this host, including the node at the join address if
+    /// that is on this host and no other member is known yet.
+    pub(crate) fn members_here(&self) -> usize {
         let members = &self.update.members;
-        let own = members.iter().find(|member| member.id == own_id);
+        let own = members.iter().find(|member| member.id == self.service.own().id);
         let host = own.map(|own| own.peer_host.as_str());
-        let mut here: Vec<NodeId> = members
-            .iter()
-            .filter(|member| Some(member.peer_host.as_str()) == host)
-            .map(|member| member.id)
-            .collect();
-        here.sort();
+        let here = members.iter().filter(|member| Some(member.peer_host.as_str()) == host).count();
         let joined = self.stored.join.as_ref().and_then(|join| join.rsplit_once(':'));
-        if members.len() == 1 && joined.map(|(host, _)| host) == host {
-            here.insert(0, NodeId(0));
-        }
-        here
+        here + usize::from(members.len() == 1 && joined.map(|(host, _)| host) == host)
     }
 
     /// If this node is about to create a cluster on its own, returns a receiver that disconnects
@@ -261,7 +257,7 @@ impl MembershipHandle {
     }
 
     fn run(mut self) {
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let waker = thread_waker();
         let cx = Context::from_waker(&waker);
         self.began = Instant::now(); // others can reach this node from now on
         loop {
@@ -500,13 +496,10 @@ impl MembershipHandle {
     /// Stores an operator's change and sends it to the cores. Rolls back to `before` if it cannot
     /// be stored.
     fn carry_out(&mut self, before: Knowledge) -> Result<(), String> {
-        if let Err(error) =
-            file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())
-        {
+        if let Err(error) = self.store() {
             self.service.restore(before);
             return Err(error.to_string());
         }
-        self.stored = self.service.knowledge().clone();
         self.note_changes(&before);
         self.tell();
         Ok(())
@@ -517,19 +510,18 @@ impl MembershipHandle {
         if !self.is_unsaved() {
             return true;
         }
-        match file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge()) {
-            Ok(()) => {
-                self.stored = self.service.knowledge().clone();
-                self.failing = false;
-                true
-            }
-            Err(error) => {
-                if !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!("changes to the member table are not stored yet: {error}");
-                }
-                false
-            }
+        let result = self.store();
+        if let (Err(error), false) = (&result, self.failing) {
+            tracing::warn!("changes to the member table are not stored yet: {error}");
         }
+        self.failing = result.is_err();
+        result.is_ok()
+    }
+
+    fn store(&mut self) -> Result<(), DataDirError> {
+        file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())?;
+        self.stored = self.service.knowledge().clone();
+        Ok(())
     }
 
     /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
@@ -573,15 +565,6 @@ impl MembershipHandle {
         self.names.keep(&shown);
         shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
     }
-
-    /// Checks that the join host resolves, in order to fail early. Members may resolve later, as in
-    /// Kubernetes, where a pod has no address before it runs.
-    fn resolve_join(&self) -> Result<(), StartError> {
-        if let Some((host, _)) = self.service.knowledge().join.as_deref().and_then(host_port) {
-            resolve(&host)?;
-        }
-        Ok(())
-    }
 }
 
 fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
@@ -607,7 +590,7 @@ fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> 
 
 /// Resolves only the peer host, which this node connects to. Clients receive the client host as
 /// configured.
-fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
+pub(crate) fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
     MemberView {
         id: record.id,
         client_host: record.client_host.clone(),
@@ -617,14 +600,5 @@ fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> Membe
         cores: None,
         protocol: None,
         up: false,
-    }
-}
-
-/// A waker that unparks a thread.
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use crate::node::data_dir::DataDirError;
+use crate::node::data_dir::{DataDirError, io_error};
 
 /// An empty file that exists while the move is unconfirmed. Older releases ignore it.
 const FILE: &str = "MOVING";
@@ -17,7 +17,7 @@ pub(super) fn is_marked(dir: &Path) -> bool {
 pub(super) fn mark(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(FILE);
     let marked = File::create(&path).and_then(|_| File::open(dir)?.sync_all());
-    marked.map_err(|source| DataDirError::Io { path, what: "create it", source })
+    marked.map_err(io_error(path, "create it"))
 }
 
 /// Removes the mark. If that fails, the members confirm the move again after the next start.

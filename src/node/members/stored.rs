@@ -5,6 +5,7 @@ use std::path::Path;
 use coracle_engine::members::Knowledge;
 
 use super::file;
+pub(crate) use super::file::write;
 use crate::node::data_dir::DataDirError;
 use crate::node::data_dir::sealed::Identity;
 
@@ -18,13 +19,4 @@ pub(crate) fn read(dir: &Path, owner: &Identity) -> Result<Option<Knowledge>, Da
         false => found.knowledge,
         true => Knowledge { identity: None, ..found.knowledge },
     }))
-}
-
-/// Writes both files for `owner` to `dir`, which must not contain them yet.
-pub(crate) fn write(
-    dir: &Path,
-    owner: &Identity,
-    knowledge: &Knowledge,
-) -> Result<(), DataDirError> {
-    file::write((dir, owner), None, knowledge)
 }
