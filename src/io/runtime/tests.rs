@@ -224,7 +224,7 @@ fn dropping_both_halves_closes_the_connection_for_the_peer() {
 #[test]
 fn a_port_in_use_and_nonsense_addresses_are_explained() {
     on_core(|env| async move {
-        let (listener, address) = listen(&env).await;
+        let (_listener, address) = listen(&env).await;
         let error = env.listen(&address).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::AddrInUse);
         assert!(error.to_string().contains(&address), "{error}");

@@ -30,7 +30,6 @@ use std::path::{Path, PathBuf};
 
 use coracle_engine::CoreId;
 use coracle_wal::limits::BLOCK_BYTES;
-use serde::Deserialize;
 use thiserror::Error;
 
 use self::sealed::{Found, Identity, Seal, Text};
