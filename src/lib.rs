@@ -70,7 +70,7 @@
 mod client;
 mod io;
 pub mod limits;
-// Public only because `coracle::node::Node` and similar paths are released.
+// This module is public only because existing programs use paths such as `coracle::node::Node`.
 #[doc(hidden)]
 pub mod node;
 #[cfg(feature = "server")]
@@ -215,7 +215,8 @@ pub mod service {
 /// change the [limits](sessions::SessionLimits), or to propose through a [`NodeHandle`]. The
 /// [guide](guide#sessions) describes the protocol, expiry and limits.
 pub mod sessions {
-    // The rest, such as `ClientSession`, is kept for compatibility.
+    // Items that are not listed below, such as `ClientSession`, are exported only for
+    // compatibility.
     #[doc(hidden)]
     pub use coracle_engine::session::*;
     pub use coracle_engine::session::{

@@ -22,8 +22,8 @@ pub const MEMBERS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Retry interval for sending a membership change to a core whose mailbox was full.
 pub const MEMBERS_TELL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Time that a node without data waits for contact from unknown nodes before it creates a cluster.
-/// Those nodes retry every second.
+/// Time that a node without data waits before it creates a cluster, in case members of an existing
+/// cluster are trying to reach it. Such members retry every second.
 pub const FOUND_AFTER: Duration = Duration::from_secs(2);
 
 /// Replaces `FOUND_AFTER` when all nodes are on one machine, where they retry more often.
@@ -35,7 +35,8 @@ pub const FOUND_LOOK_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after which a node that still has no cluster logs the reason.
 pub const FOUND_REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// Maximum number of a data directory's siblings to scan for other nodes of the cluster.
+/// Maximum number of directories next to the data directory that are scanned for other nodes of the
+/// cluster.
 pub const NEIGHBOURS_MAX: usize = 1000;
 
 /// Time that a stopping node waits for its services to finish in-flight requests.
@@ -58,7 +59,7 @@ pub const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Memory limit for a client's unfinished requests.
 pub const CLIENT_QUEUE_BYTES_MAX: usize = 256 << 20;
 
-/// Overhead charged against that limit for each request, in addition to its payload.
+/// Overhead charged against `CLIENT_QUEUE_BYTES_MAX` for each request, in addition to its payload.
 pub const CLIENT_REQUEST_BYTES: usize = 1 << 10;
 
 /// Maximum number of requests that a client has in flight to one shard. Further requests are
@@ -98,7 +99,8 @@ const _: () = assert!(
 /// Maximum number of batches that a producer has in flight.
 pub const PRODUCER_BATCHES_MAX: usize = 16;
 
-/// A batch counts as small if this many batches of its size would not fill the producer's window.
+/// A batch counts as small if this many batches of its size would not reach the producer's limit on
+/// unacknowledged commands.
 pub const PRODUCER_BATCHES_PER_WINDOW: usize = 2;
 
 /// With this many batches in flight, a producer lets a small batch grow, unless the caller is
@@ -119,7 +121,7 @@ pub(crate) const MEMORY_STREAM_BYTES_MAX: usize = 1 << 20;
 /// state machine that blocks should take this long.
 pub(crate) const MEMORY_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sampling interval of the live page.
+/// Sampling interval of the live page, the dashboard on the monitoring port.
 pub const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Length of the history shown on the live page.
@@ -149,8 +151,8 @@ pub const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a password or token.
 pub const SECRET_BYTES_MAX: usize = 1024;
 
-/// Maximum number of concurrent TLS handshakes per port. They use descriptors reserved outside the
-/// client limit.
+/// Maximum number of concurrent TLS handshakes per port. Their file descriptors are reserved
+/// separately and do not count toward the limit on clients.
 pub const TLS_HANDSHAKES_MAX: usize = 128;
 
 /// Timeout for a TLS handshake.

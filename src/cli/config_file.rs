@@ -20,7 +20,8 @@ pub fn parse(text: &str) -> Result<(Config, Option<u64>), ConfigError> {
     };
     let invalid = |error: ParseSizeError| ConfigError::Toml(format!("maxmemory: {error}"));
     let bytes = bytes.map_err(invalid)?;
-    // Keep the newline, so that later errors report the right line numbers.
+    // Remove the `maxmemory` entry but keep its newline, so that later errors report the right line
+    // numbers.
     let rest = [&text[..key.span().start], &text[value.span().end..]].concat();
     Ok((Config::from_toml(&rest)?, Some(bytes)))
 }

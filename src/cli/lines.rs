@@ -13,7 +13,7 @@ use tracing_subscriber::fmt::MakeWriter;
 /// Maximum number of queued lines. Further lines are dropped and counted.
 const LINES_MAX: usize = 4096;
 
-/// Longer lines are truncated.
+/// Maximum length of a line. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum time to wait for a slow log reader at exit.
@@ -40,8 +40,8 @@ impl Lines {
     pub fn start() -> io::Result<Self> {
         let (lines, items) = Self::queue(LINES_MAX);
         let dropped = lines.dropped.clone();
-        // Report through the queue, which is empty by then, so that the line is formatted like all
-        // others.
+        // Report dropped lines with `tracing`, so that the report is formatted like all other
+        // lines. The queue is empty by then, so the report fits.
         let report = |lost| tracing::error!("{lost} log lines were dropped: stderr was blocked");
         let write = move || write_out(&items, &dropped, &mut io::stderr(), report);
         thread::Builder::new().name("log".to_owned()).spawn(write)?;

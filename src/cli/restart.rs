@@ -1,6 +1,6 @@
-//! Restarts the node in the same process after its log fails. Only recovery at startup can
-//! determine which part of the log is on disk, so a failed write or flush must never simply be
-//! retried.
+//! Restarts the node by re-executing the program after its write-ahead log fails. Only recovery at
+//! startup can determine which part of the log is on disk, so a failed write or flush must never
+//! simply be retried.
 
 use std::env;
 use std::error::Error;

@@ -130,7 +130,7 @@ pub struct Args {
     /// Start even if the log is damaged, discarding the damaged part.
     #[arg(long)]
     start_on_damage: bool,
-    // Keep these last, because a help heading applies to all later arguments.
+    // Keep these option groups last, because a help heading applies to all later arguments.
     #[command(flatten)]
     security: SecurityArgs,
     #[command(flatten)]

@@ -25,7 +25,8 @@ const TRIM_AT_POLLS: [u32; 7] = [0, 1, 2, 4, 10, 30, 120];
 /// process ends.
 pub fn start(limits: Vec<MemoryLimit>) -> io::Result<()> {
     let run = move || {
-        // Recovery and the first elections leave freed memory behind, like a decrease.
+        // Recovery and the first elections leave freed memory behind, so treat startup like a
+        // decrease in usage.
         let mut schedule = Schedule { polls_since_decrease: Some(0), ..Schedule::default() };
         let mut pause = POLL;
         loop {

@@ -30,7 +30,7 @@ const DESCRIBE: u64 = 0;
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
-    /// The core's description from the handshake.
+    /// The description that the remote core sent in the handshake.
     pub(super) peer: Box<Description>,
     /// The socket, until [`Connection::run`] takes it.
     stream: Cell<Option<(E::Reader, E::Writer)>>,
@@ -38,8 +38,8 @@ pub(super) struct Connection<E: ClientEnv> {
     sender: AtomicWaker,
     last_id: Cell<u64>,
     waiting: RefCell<HashMap<u64, oneshot::Sender<AnyResponse>>>,
-    /// Heartbeats sent since the last byte was received. Unlike a clock, this does not advance
-    /// while the process is paused.
+    /// Heartbeats sent since the last byte was received. Unlike a clock, this count does not
+    /// advance while the process is paused.
     unanswered: Cell<u32>,
     /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
@@ -101,7 +101,7 @@ impl<E: ClientEnv> Connection<E> {
         response.flatten().unwrap_or_else(|| self.abandon(&call))
     }
 
-    /// Sends a request after all earlier ones.
+    /// Queues a request to be sent after all earlier ones, and returns the future of its response.
     pub(super) fn start(&self, request: &AnyRequest) -> Call {
         if let Some(reason) = &*self.ended.borrow() {
             return Call::Refused(Some(failed(Cause::Elsewhere, reason)));

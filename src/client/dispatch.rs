@@ -19,7 +19,7 @@ use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
-    /// Unordered requests and their deadlines.
+    /// Requests that may run in any order, each with its payload, deadline and permit.
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
 }

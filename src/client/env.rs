@@ -53,8 +53,8 @@ pub(super) async fn before<T>(
     }
 }
 
-/// A timer for a deadline that is often postponed. After a postponement, it is rearmed only when it
-/// expires.
+/// A timer for a deadline that is often postponed. A postponement does not rearm the timer; the
+/// timer is rearmed only when the old deadline expires.
 pub(super) struct Alarm<E> {
     env: E,
     timer: Option<(Instant, LocalBoxFuture<'static, ()>)>,

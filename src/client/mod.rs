@@ -67,7 +67,7 @@ use crate::limits::{
 #[derive(Clone, Debug)]
 pub struct Client {
     origin: Origin,
-    /// Bounded by `queued_bytes`.
+    /// The channel is unbounded, but `queued_bytes` limits how much is sent to it.
     jobs: mpsc::UnboundedSender<Job>,
     queued_bytes: Arc<AtomicUsize>,
     shards: u32,
@@ -122,7 +122,8 @@ impl ClientBuilder {
     }
 }
 
-/// Connects, sends the handle to `answer`, and serves it until all its clones are dropped.
+/// Connects, sends the new `Client` to `answer`, and serves its requests until all its clones are
+/// dropped.
 pub(crate) async fn run(
     env: impl ClientEnv,
     seeds: Vec<(String, u16)>,
@@ -386,7 +387,7 @@ impl Kind {
     }
 }
 
-/// A request that does not depend on others.
+/// A request that needs no ordering relative to other requests.
 #[derive(Debug)]
 enum Request {
     Propose(Reply<Committed>),

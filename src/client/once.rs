@@ -1,9 +1,9 @@
 //! Exactly-once proposals to one shard, applied in call order.
 //!
 //! The proposals share one session and one [`Pipeline`]. Each is a separate request on the wire, so
-//! that it has its own reply and can be rejected individually. The leader merges them into runs.
-//! Until all nodes support ordered entries, plain session requests are sent instead, which keep
-//! their order only as long as none has to be retried.
+//! that it has its own reply and can be rejected individually. The leader batches consecutive
+//! proposals. Until all nodes support ordered session entries (`OrderedEntry`), plain session
+//! requests are sent instead, which keep their order only as long as none has to be retried.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -109,10 +109,10 @@ struct Once<'a, E: ClientEnv> {
     first: u64,
     /// The number of the proposal to send next.
     next: u64,
-    /// `None` while ordered entries are in use. Otherwise, when to check again whether they are
-    /// available.
+    /// `None` while ordered entries are in use. Otherwise, the time at which to check again whether
+    /// the cluster supports them.
     unordered_until: Option<Instant>,
-    /// Moving average of the bytes that a reply is charged in the session.
+    /// Moving average of the bytes that one stored reply counts toward the session's size limit.
     reply_cost: u64,
 }
 
@@ -126,7 +126,7 @@ impl<E: ClientEnv> Once<'_, E> {
             self.queue.pop_front();
             self.first += 1;
         }
-        // Finished proposals may lie beyond the window that was last sent.
+        // Proposals can finish before they are resent, so `first` may have overtaken `next`.
         self.next = self.next.max(self.first);
     }
 
@@ -139,8 +139,8 @@ impl<E: ClientEnv> Once<'_, E> {
             self.unordered_until = Some(route.env().instant());
         }
         if self.unordered_until.is_some() {
-            // Unordered entries can leave gaps, and an ordered entry in such a gap would be
-            // mistaken for a duplicate.
+            // Unordered entries can leave gaps in the request IDs, and an ordered entry whose ID is
+            // in such a gap would be mistaken for a duplicate.
             let is_clean = self.queue.iter().all(|it| it.answer.is_some() && !it.is_in_doubt);
             let is_ordered = is_clean && route.has_batches(deadline).await? == Some(true);
             self.unordered_until =

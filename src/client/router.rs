@@ -39,7 +39,7 @@ pub(super) struct Router<E: ClientEnv> {
     seeds: Vec<Address>,
     identity: Cell<Option<ClusterIdentity>>,
     members: RefCell<MemberTable>,
-    /// The node that responded first. Every route starts there.
+    /// The node that responded first. Each shard's first request goes to this node.
     nearest: Cell<NodeId>,
     dials: RefCell<BTreeMap<Address, Dial<E>>>,
     /// UUID of the cluster, once it is known to support batches.
@@ -151,8 +151,8 @@ impl<E: ClientEnv> Router<E> {
             self.dial((member.peer_host.clone(), member.peer_port.saturating_add(core.0)))
         };
         let first = dial(CoreId(0)).await.inspect_err(|_| {
-            // All members may have changed address, and a seed's host name may resolve to the new
-            // one.
+            // All members may have changed address, so dial the seeds again: a seed's host name may
+            // resolve to a new address.
             self.seeds.iter().for_each(|seed| drop(self.dial(seed.clone())));
         })?;
         if shard.0 >= first.peer.shards {
@@ -198,7 +198,8 @@ impl<E: ClientEnv> Route<E> {
         self.shard
     }
 
-    /// Returns true if no member still runs the first release.
+    /// Returns true if no member still runs the first release of Coracle, which does not support
+    /// `RequestInTurn` entries.
     pub(super) fn is_upgraded(&self) -> bool {
         self.router.identity.get().is_some_and(|identity| identity.settled)
     }
@@ -397,7 +398,8 @@ impl<E: ClientEnv> Route<E> {
         let is_out_of_memory = text == coracle_engine::wire::client::OUT_OF_MEMORY_TEXT;
         let text = format!("node {node}: {text}");
         self.failure.replace(Some(text.clone()));
-        // Many requests fail together, and only the first should advance the target.
+        // Many requests can fail at the same node together, and only the first of them should move
+        // the target on to another node.
         if matches!(cause, Cause::Elsewhere | Cause::OutcomeUnknown) && target.node.get() == node {
             target.node.set(leader.unwrap_or_else(|| self.router.member_after(node)));
         }

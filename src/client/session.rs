@@ -11,7 +11,8 @@ use super::env::ClientEnv;
 use super::router::Route;
 use crate::limits::CLIENT_CLOSE_TIMEOUT;
 
-/// The largest payload in a session, which leaves room for a tag and three numbers.
+/// The largest payload in a session. It leaves room for the entry's header: a tag and three
+/// numbers.
 const SESSION_PAYLOAD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Checks that a payload of this length fits in a session entry.
@@ -31,8 +32,8 @@ pub(super) fn in_doubt(error: ClientError) -> ClientError {
     }
 }
 
-/// The error for an in-doubt proposal whose session is gone. Only the original session can detect a
-/// duplicate.
+/// The error for a proposal that may have been applied and whose session is gone. Only the original
+/// session can detect a duplicate.
 pub(super) const EXPIRED: ClientError = ClientError::OutcomeUnknown(std::borrow::Cow::Borrowed(
     "the session expired between two attempts, or the cluster has a new identity",
 ));

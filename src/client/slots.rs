@@ -68,7 +68,8 @@ fn hash_tag(key: &[u8]) -> &[u8] {
 /// Returns the shard that owns `slot` in a cluster of `shards` shards.
 #[must_use]
 pub fn shard_of_slot(slot: u16, shards: u32) -> ShardId {
-    // The result is less than `shards`, because the slot is less than `SLOTS`.
+    // The cast cannot truncate: the result is less than `shards`, because the slot is less than
+    // `SLOTS`.
     ShardId((u64::from(slot) * u64::from(shards) / u64::from(SLOTS)) as u32)
 }
 

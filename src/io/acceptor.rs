@@ -82,7 +82,8 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 
 impl Shared {
     fn connections(&self) -> MutexGuard<'_, BTreeMap<u64, TcpStream>> {
-        // A panic can at worst leave a stale stream in the map, which is harmless.
+        // Ignore poisoning: a panic can at worst leave a stale stream in the map, which is
+        // harmless.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

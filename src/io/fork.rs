@@ -20,10 +20,11 @@ const DESCRIPTORS_MAX: usize = 1 << 20;
 /// held at the fork.
 static MARKED: [AtomicU64; DESCRIPTORS_MAX / 64] =
     [const { AtomicU64::new(0) }; DESCRIPTORS_MAX / 64];
-/// Length of the prefix of [`MARKED`] that has been used.
+/// Number of leading words of [`MARKED`] in which a bit may be set.
 static WORDS_USED: AtomicUsize = AtomicUsize::new(0);
 
-/// Installs the handler, unless it is installed already. It touches only Coracle's own state.
+/// Installs the fork handler, unless it is installed already. The handler touches only Coracle's
+/// own state.
 pub(crate) fn watch() {
     static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
     if IS_INSTALLED.load(Ordering::Relaxed) || IS_INSTALLED.swap(true, Ordering::Relaxed) {
@@ -35,8 +36,8 @@ pub(crate) fn watch() {
     }
 }
 
-/// Replaces each marked descriptor with a placeholder. Closing it would free its number, and the
-/// inherited owner could later close an unrelated file.
+/// Replaces each marked descriptor with a placeholder. Closing the descriptor would free its number
+/// for reuse, and the value that owns the descriptor could later close an unrelated file.
 extern "C" fn in_child() {
     note_fork();
     // SAFETY: a plain system call. Unlike `/dev/null`, an eventfd is available in every sandbox.

@@ -244,8 +244,8 @@ fn with_sources(error: &(dyn StdError + 'static)) -> String {
 
 /// Binds `address`, unless its port belongs to one of the node's cores.
 fn listen_beside_cores(config: &Config, address: &str) -> io::Result<AdminListener> {
-    // Report the conflict here. Otherwise it would surface later as a failure of the client or peer
-    // port.
+    // Report a conflict with a core's port here. Otherwise it would surface later as a failure of
+    // the client or peer port.
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     let is_in = |first: u16| port.is_some_and(|port| port >= first && port - first < config.cores);
     let own = config.own_member().is_some_and(|own| is_in(own.client_port) || is_in(own.peer_port));

@@ -46,7 +46,7 @@ pub(super) struct CoreStart {
     pub(super) memory_limit: Option<MemoryLimit>,
     pub(super) data_dir: Arc<DataDir>,
     pub(super) machines: TryFactory,
-    /// The recorded layers, and whether both copies of the file are intact.
+    /// The layers recorded in `layers.toml`, and whether both copies of that file are intact.
     pub(super) recorded: (LayerMap, bool),
     pub(super) service: Option<Service>,
     pub(super) detectors: Option<DetectorFactory>,
@@ -176,7 +176,8 @@ pub(super) fn start_cores(
 /// A core that has read its log.
 struct OpenedCore {
     layers: CoreLayers,
-    /// Releases the core if it is waiting for its layers to be recorded.
+    /// Tells the core that its layers are recorded on disk. A core whose layers have changed does
+    /// not run before then.
     recorded: oneshot::Sender<()>,
 }
 
@@ -235,7 +236,7 @@ async fn run_core(
 
 /// Opens the directory of a core's log, waiting while the log is locked. The data directory lock
 /// excludes other live processes, so a locked log belongs to a killed process whose last writes the
-/// kernel is still finishing. That takes as long as the disk is stalled.
+/// kernel is still finishing. The wait lasts as long as the disk is stalled.
 async fn open_disk(dir: &Path, method: SyncMethod) -> io::Result<UringDisk> {
     for _ in 1..EARLIER_WRITES_WAITS {
         match UringDisk::open(dir, method).await {

@@ -41,7 +41,7 @@ pub(super) struct HandleInner {
     pub(super) core_dirs: Vec<PathBuf>,
     /// Set once the cores have created their state machines.
     pub(super) layers: OnceLock<LayerMap>,
-    /// Its reference count tracks the number of subscriptions.
+    /// Each subscription holds a clone, so the reference count tracks the number of subscriptions.
     pub(super) subscribers: Arc<()>,
 }
 

@@ -126,8 +126,8 @@ impl LocalCluster {
     }
 }
 
-/// Finds a base port at which all client and peer ports of a small cluster are currently free. It
-/// lies below the kernel's ephemeral range, so that outgoing connections do not take the ports.
+/// Finds a base port at which all client and peer ports of a small cluster are currently free. The
+/// ports lie below the kernel's ephemeral range, so that outgoing connections do not take them.
 fn free_port_range() -> io::Result<u16> {
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     for _ in 0..100 {

@@ -48,7 +48,8 @@ pub fn default_limit(config: &Config) -> u64 {
 fn limit_within(available: u64, config: &Config) -> u64 {
     let log = config.log_memory_mib.saturating_mul(1 << 20);
     let reserved = log.saturating_add(PROCESS_BYTES + u64::from(config.cores) * CORE_BYTES);
-    // The log rarely fills its memory, so a small machine still gets a usable limit.
+    // Allow at least an eighth of the memory, so that a small machine still gets a usable limit.
+    // The log rarely uses its whole budget.
     (available.saturating_sub(reserved) / 3 * 2).max(available / 8)
 }
 

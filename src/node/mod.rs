@@ -3,8 +3,8 @@
 //! `builder` checks the configuration and starts the parts in order, `cores` starts the thread of
 //! each core, `running` stops them again, and `handle` passes requests to them.
 
-// Hiding this module from the documentation turns the lint off, but its items are documented under
-// the paths that the crate root gives them.
+// `#[doc(hidden)]` on this module turns `missing_docs` off. Turn it back on, because the crate root
+// re-exports the module's items.
 #![warn(missing_docs)]
 
 pub mod admin;

@@ -12,7 +12,7 @@ use coracle_engine::core::{is_panic_contained, is_request_panic};
 /// way, no acknowledgment depends on state left behind by the panic. Call this once at program
 /// start. It wraps the current panic hook.
 ///
-/// It includes [`silence_request_panics`].
+/// This function also calls [`silence_request_panics`].
 pub fn abort_on_panic() {
     silence_request_panics();
     let report = std::panic::take_hook();

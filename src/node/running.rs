@@ -16,9 +16,11 @@ pub struct Node {
     pub(super) handle: NodeHandle,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) threads: Vec<CoreThread<()>>,
-    /// Must stop before the directory lock is released, because it writes to the directory.
+    /// The membership thread writes to the data directory, so it must stop before the directory
+    /// lock is released.
     pub(super) membership: Option<MembershipThread>,
-    /// Dropped after the cores exit, so that their status can be queried until then.
+    /// The admin port closes only after the cores exit, so that their status can be queried until
+    /// then.
     pub(super) admin: Option<Acceptor>,
     pub(super) monitor: Option<Monitor>,
     /// Keeps the directory locked until all cores have exited.
@@ -46,7 +48,8 @@ impl Node {
 
     fn stop_cores(&mut self, stop: fn(&Mailbox) -> bool) {
         if self.threads.iter().any(CoreThread::is_inherited) {
-            // Dropping these would wait for threads that exist only in the parent process.
+            // This process is a forked child. Dropping these handles would wait for threads that
+            // exist only in the parent.
             std::mem::forget((self.membership.take(), self.admin.take(), self.monitor.take()));
             return self.threads.clear();
         }

@@ -95,7 +95,7 @@ pub enum SessionError {
 #[derive(Debug)]
 pub struct SessionClient<P> {
     way: Way<P>,
-    /// Held for a few instructions, never across an await.
+    /// The lock is held only briefly, and never across an await.
     session: Mutex<ClientSession>,
 }
 
@@ -119,7 +119,8 @@ where
     /// to `attempts_max` attempts.
     ///
     /// # Errors
-    /// [`SessionError`]. If a session was opened despite the error, it expires.
+    /// [`SessionError`]. If the shard opened a session despite the error, that session eventually
+    /// expires.
     pub async fn open(
         nodes: Vec<NodeHandle>,
         shard: ShardId,
@@ -223,7 +224,7 @@ where
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientSession> {
-        // No panic can occur midway through a session update.
+        // Ignore poisoning, because no panic can occur midway through a session update.
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -233,7 +234,8 @@ where
     P: Fn(u32) -> F,
     F: Future<Output = ()>,
 {
-    /// Returns true if no member still runs the first release.
+    /// Returns true if no member still runs the first release of Coracle, which does not support
+    /// `RequestInTurn` entries.
     async fn is_upgraded(&self) -> bool {
         let cores = self.nodes[self.leader.load(Ordering::Relaxed)].status().await;
         cores.iter().any(|core| core.identity.is_some_and(|identity| identity.settled))

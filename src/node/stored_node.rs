@@ -19,7 +19,7 @@ use crate::node::data_dir::{
 };
 use crate::node::members::stored as members;
 
-/// Maximum time to wait for the last writes of a killed process.
+/// Maximum time to wait for the kernel to finish the writes of a killed process.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITES_PAUSE: Duration = Duration::from_millis(20);
 
@@ -237,8 +237,8 @@ impl StoredNode {
         let others: Vec<MemberRecord> =
             table.members().filter(|record| record.id != self.node()).cloned().collect();
         for record in others {
-            // Validation and capacity errors do not matter, since the record was already in the
-            // table.
+            // Ignore the result: the record is already in the table, so it is valid and needs no
+            // extra room.
             let _ = table.put(MemberRecord { removed: true, ..record });
         }
         let own = ClusterIdentity { uuid: cluster, phase: Phase::Formed, settled: true };
@@ -261,7 +261,7 @@ pub fn random_cluster_uuid() -> io::Result<ClusterUuid> {
     random_u128().map(ClusterUuid::from_random)
 }
 
-/// Determines why the directory `path` has no identity file.
+/// Returns the error that best explains why the directory `path` has no identity file.
 fn no_identity(path: &Path) -> StoredNodeError {
     let entries = fs::read_dir(path).into_iter().flatten().filter_map(Result::ok);
     let (mut is_empty, mut found, mut is_core) = (true, Vec::new(), false);

@@ -20,7 +20,7 @@ use crate::io::wait::thread_waker;
 /// election needs a few dozen rounds, which must fit well into an election timeout.
 const ROUND_MAX: Duration = Duration::from_micros(200);
 
-/// Maximum time that an idle thread waits, or skips, at once.
+/// Maximum time by which the clock advances in one round when no task can run.
 const IDLE_MAX: Duration = Duration::from_millis(100);
 
 type Task = LocalBoxFuture<'static, ()>;
@@ -47,7 +47,7 @@ impl Tasks {
     }
 }
 
-/// Adds tasks to a [`Tasks`], unless that has been dropped.
+/// A handle that adds tasks to a [`Tasks`]. It does nothing once the `Tasks` is dropped.
 #[derive(Clone)]
 pub(super) struct Spawner(Weak<RefCell<Vec<Task>>>);
 
@@ -108,7 +108,7 @@ impl Clock {
     }
 }
 
-/// What the executor does when no task can run.
+/// The executor's behavior when no task can run.
 #[derive(Clone, Copy)]
 pub(super) enum Idle {
     /// Parks the thread until the next timer is due or the thread is unparked.

@@ -181,7 +181,8 @@ impl MemoryCluster {
     ///
     /// # Errors
     /// If no leader is elected, [`Error::Halted`] when a replica of the shard has halted, and
-    /// otherwise [`Error::NoLeader`]. Neither takes long. [`Error::UnknownShard`].
+    /// otherwise [`Error::NoLeader`]. Both are returned quickly. [`Error::UnknownShard`] if there
+    /// is no such shard.
     pub fn leader(&self, shard: ShardId) -> Result<NodeId, Error> {
         self.thread.call(move |world| world.leader(shard))
     }
@@ -257,8 +258,8 @@ impl MemoryCluster {
 /// The thread that owns the [`World`].
 #[derive(Debug)]
 struct WorldThread {
-    /// Callers wait for their jobs, so this holds about one job per calling thread. `None` ends the
-    /// thread.
+    /// Callers wait for their jobs, so this channel holds about one job per calling thread. `None`
+    /// ends the thread.
     jobs: mpsc::Sender<Option<Job>>,
     /// `None` once the thread has been joined.
     handle: Option<JoinHandle<()>>,

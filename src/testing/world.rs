@@ -31,20 +31,22 @@ use crate::{Client, CoreId, NodeId, ShardId, ShardStatus, StateMachine, client};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
-/// Time to skip after a change. It covers the longest pause between two connection attempts and an
-/// election.
+/// Time by which the clock skips ahead after a change to the cluster. It covers the longest pause
+/// between two connection attempts and an election.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Time on the cluster's clock after which a wait fails. It covers dozens of elections.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Small enough to prepare quickly, and large enough for the largest group of log records.
+/// Size of a log segment: small enough to prepare quickly, and large enough for the largest group
+/// of log records.
 const SEGMENT_BYTES: u64 = 2304 << 10;
-/// Only the world uses the mailboxes, for one request at a time.
+/// Capacity of a core's mailbox. It can be small, because only the `World` sends requests, one at a
+/// time.
 const MAILBOX_COMMANDS: usize = 16;
 /// The host in every node's address. No socket is opened, but the engine reconnects sooner to peers
 /// that have a loopback address.
 const HOST: &str = "127.0.0.1";
 
-/// Work that another thread sends to the world.
+/// A closure that another thread sends to run on the `World`.
 pub(super) type Job = Box<dyn FnOnce(&mut World) + Send>;
 
 pub(super) struct World {

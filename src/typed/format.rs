@@ -18,8 +18,8 @@ const ERR: u8 = 1;
 const UNDECODABLE: u8 = 2;
 const UNENCODABLE: u8 = 3;
 
-/// Maximum nesting of a command or query. It decides which commands are applied, so changing it
-/// would change the result of replaying a log.
+/// Maximum nesting of a command or query. This limit decides which commands are applied, so
+/// changing it would change the result of replaying a log.
 const REQUEST_DEPTH_MAX: usize = 64;
 
 /// Maximum nesting of a state or reply, which leaves room to store any command inside one.
@@ -100,8 +100,8 @@ fn write_value(value: &impl Serialize, out: impl Write) -> Result<(), String> {
 }
 
 fn read_value<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, String> {
-    // Collections reserve memory for the length that the input claims. A first pass that builds
-    // nothing proves that all those elements are present.
+    // Collections reserve memory for the length that the input claims. To prevent a huge
+    // allocation, a first pass that builds nothing checks that the claimed elements are present.
     read_once::<IgnoredAny>(bytes, depth_max)?;
     read_once(bytes, depth_max)
 }

@@ -42,11 +42,11 @@
 //! ```
 //!
 //! # Changing the types
-//! A replica skips a command that it cannot decode, and ignores fields that it does not know. Newer
-//! replicas would apply both, and the states would differ. Therefore, **upgrade all nodes before
-//! any client uses a new variant or field, and do not downgrade a node afterwards**. Existing
-//! commands must keep their effect and their reply. The chapter "Typed state machines" of the
-//! [guide](crate::guide) lists the changes that are safe.
+//! A replica skips a command that it cannot decode, and ignores fields that it does not know.
+//! Replicas with newer types would use that command or field, and the states would diverge.
+//! Therefore, **upgrade all nodes before any client uses a new variant or field, and do not
+//! downgrade a node afterwards**. Existing commands must keep their effect and their reply. The
+//! chapter "Typed state machines" of the [guide](crate::guide) lists the changes that are safe.
 //!
 //! # Limits
 //! A snapshot encodes the whole state in one step, and decodes the result to check that it can be

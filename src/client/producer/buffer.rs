@@ -1,7 +1,7 @@
 //! The buffer that passes a producer's commands to the client's thread.
 //!
-//! A command costs one uncontended lock and one copy. Each thread wakes the other only when that
-//! thread can make progress.
+//! A command costs one uncontended lock and one copy. The caller's thread and the client's thread
+//! wake each other only when the woken thread can make progress.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,15 +28,15 @@ struct State {
     /// Batches that have reached their limit, oldest first.
     full: VecDeque<Batch>,
     open: Batch,
-    /// Number of unacknowledged commands. The next two fields are their size, as in
-    /// [`Batch::bytes`], and the limit on their number.
+    /// Number of unacknowledged commands. `bytes` is their size, as in [`Batch::bytes`], and
+    /// `window` is the limit on their number.
     commands: usize,
     bytes: usize,
     window: usize,
     /// Set while the caller is waiting, which means that the open batch will not grow.
     caller: Option<Waker>,
-    /// Set while the client's thread is waiting for commands. The flag is true if it accepts a
-    /// batch of any size.
+    /// Set while the client's thread is waiting for commands. The flag is true if that thread
+    /// accepts a batch of any size.
     taker: Option<(Waker, bool)>,
     is_closed: bool,
     failure: Option<ClientError>,

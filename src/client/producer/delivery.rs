@@ -83,7 +83,7 @@ impl<E: ClientEnv> Delivery<'_, E> {
                 }
                 poll_fn(|cx| self.poll_exchange(cx)).await;
                 // A rejection for lack of space does not settle the outcome of earlier attempts, so
-                // retry in that case.
+                // keep retrying while an earlier attempt may have been applied.
                 let is_in_doubt = self.is_in_doubt();
                 match self.refusal.take() {
                     Some(error) if !(is_in_doubt && error.is_retryable()) => return Err(error),
@@ -157,7 +157,8 @@ impl<E: ClientEnv> Delivery<'_, E> {
         match outcome {
             Ok(Some(AnyResponse::Committed(applied))) => {
                 match applied.replies.iter_shared().next().map(|it| SessionReply::decode(&it)) {
-                    // A missing reply was too large to send, so it came from the state machine.
+                    // A reply is missing only if it was too large to send. Only the state machine
+                    // produces such replies, so the command was applied.
                     None | Some(Ok(SessionReply::Applied(_) | SessionReply::ReplyGone)) => {
                         return self.acknowledge(end);
                     }

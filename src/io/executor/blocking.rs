@@ -24,9 +24,9 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 type Job = Box<dyn FnOnce() + Send>;
 
 struct Pool {
-    /// Bounded by the callers, which limit their operations and open files.
+    /// The channel is unbounded, but the callers limit their operations and open files.
     jobs: Sender<Job>,
-    /// Each thread holds a reference.
+    /// Each pool thread holds a reference, so the reference count gives the number of threads.
     shared: Arc<Shared>,
     has_thread: Cell<bool>,
 }

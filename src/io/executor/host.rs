@@ -29,8 +29,8 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use super::waiter::Waiter;
 use super::{Core, with_core};
 
-/// The interval at which glommio runs in exclusive mode. It exceeds glommio's time slice of 100 ms,
-/// so glommio polls its reactor in each probe.
+/// The interval at which glommio runs in exclusive mode. Each such run is a *probe*. The interval
+/// exceeds glommio's time slice of 100 ms, so glommio polls its reactor in each probe.
 const PROBE_EVERY: Duration = Duration::from_millis(120);
 /// The interval at which a busy core in shared mode lets glommio poll for I/O and timers.
 const POLL_EVERY: Duration = Duration::from_micros(500);
@@ -42,9 +42,10 @@ const BACKSTOPS: [Duration; 3] =
 thread_local! {
     /// `Ok` if this thread has a glommio executor, otherwise the reason that it has none.
     static STARTED: OnceCell<Result<(), String>> = const { OnceCell::new() };
-    /// Set in shared mode.
+    /// The waiter through which glommio's reactor watches this core's events. Set only in shared
+    /// mode.
     static WAITER: OnceCell<Rc<Waiter>> = const { OnceCell::new() };
-    /// True while the loop is suspended and has received no new work.
+    /// True while the core's event loop is suspended and has received no new work.
     static IS_SUSPENDED: Cell<bool> = const { Cell::new(false) };
     static WAKER: Cell<Option<Waker>> = const { Cell::new(None) };
 }
@@ -54,7 +55,7 @@ thread_local! {
 /// Call this before pinning the thread: glommio starts a helper thread, which would inherit the
 /// CPU.
 pub(crate) fn start(name: &str, io_memory_bytes: usize, uses_uring: bool) -> Option<LocalExecutor> {
-    // Any other placement makes glommio read `/sys`, and panic without it.
+    // Any placement other than `Unbound` makes glommio read `/sys`, and panic if `/sys` is missing.
     let builder =
         LocalExecutorBuilder::new(Placement::Unbound).name(name).io_memory(io_memory_bytes);
     let made = match uses_uring {
@@ -161,7 +162,7 @@ async fn poll_reactor(always_writable: &OwnedFd) {
 /// Lets glommio run. Returns true if it ran another task, or woke one of the core's.
 async fn probe() -> bool {
     // After the first yield glommio polls its reactor, after the second it runs the woken tasks,
-    // and after the third it has counted them.
+    // and after the third its statistics include those tasks.
     const YIELDS: u64 = 3;
     IS_SUSPENDED.set(true);
     for _ in 0..YIELDS {

@@ -51,13 +51,13 @@ const LOOK_EVERY: Duration = Duration::from_micros(200);
 /// Number of runnable tasks at which the core stops receiving. Values of 4 and 24 performed the
 /// same on one node, but 4 was worse on three nodes.
 const BACKLOG_TASKS: usize = 24;
-/// Maximum time for which a backlog delays receiving.
+/// Maximum time for which a backlog of runnable tasks delays receiving from sockets.
 const INTAKE_PAUSE_MAX: Duration = Duration::from_millis(2);
 /// Maximum time that an idle core sleeps.
 const SLEEP_MAX: Duration = Duration::from_millis(40);
-/// Maximum time that a task waits for an idle moment on a busy core. A durable write costs as much
-/// CPU time as several requests, so a saturated core serves more requests if it makes fewer writes.
-/// Longer waits gained nothing.
+/// Maximum time that a task waits for an idle moment on a busy core. The log waits for such a
+/// moment before it writes. A durable write costs as much CPU time as several requests, so a
+/// saturated core serves more requests if it makes fewer writes. Longer waits gained nothing.
 const IDLE_WAIT_MAX: Duration = Duration::from_millis(1);
 /// Delay before resubmitting requests that the kernel has temporarily refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
@@ -73,8 +73,8 @@ pub(crate) trait Completions {
 pub(crate) enum Found {
     /// Some operations completed.
     Some,
-    /// No operation completed. The source signals the next completion, but busy-polling for `spin`
-    /// is worthwhile.
+    /// No operation completed. The source will signal its next completion, but the core should
+    /// busy-poll for `spin` before it sleeps.
     None { spin: Duration },
     /// No operation completed. The kernel is temporarily refusing requests, so they must be
     /// resubmitted.

@@ -1,7 +1,7 @@
 //! Tracks the readiness of all sockets of a core with one epoll instance.
 //!
-//! Each socket is registered once. Its readiness is cached until a transfer exhausts it, so most
-//! transfers take a single system call.
+//! Each socket is registered once. Its readiness is cached until a transfer shows that the socket
+//! is no longer ready, so most transfers take a single system call.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -120,8 +120,8 @@ impl Poller {
         self.0.registry.register(&mut SourceFd(&signal), SIGNAL, Interest::READABLE)
     }
 
-    /// Must be called before a watched signal is closed. Only the ring needs this, since epoll
-    /// removes closed files itself.
+    /// Must be called before a watched signal is closed. Only the io_uring backend needs this,
+    /// since epoll removes closed files itself.
     pub(super) fn forget_signal(&self, signal: RawFd) {
         if let Some(ring) = self.ring() {
             ring.forget_signal(signal);

@@ -38,7 +38,7 @@ const BUFFERS: u16 = 512;
 /// Size of each buffer. Deliberately not a power of two: most requests fill only a buffer's first
 /// cache lines, which would all map to a few cache sets.
 const BUFFER_BYTES: usize = (8 << 10) - 192;
-/// The pool's buffer group ID.
+/// The ID under which the buffer pool is registered with io_uring.
 const GROUP: u16 = 0;
 /// Number of unread buffers at which a stream stops receiving.
 const HELD_MAX: usize = 8;
@@ -103,8 +103,8 @@ impl Pool {
         let first = self.offered.as_mut_ptr().cast::<BufRingEntry>();
         let data = self.data[usize::from(buffer) * BUFFER_BYTES..].as_ptr();
         // SAFETY: the ring has `BUFFERS` entries, and the kernel reads none of them beyond the
-        // tail, which is published after the entry is written. The tail lies in a part of the first
-        // entry that no other field shares.
+        // tail, which is published after the entry is written. The tail is stored in a reserved
+        // field of the first entry, which the setters do not touch.
         unsafe {
             let entry = &mut *first.add(usize::from(self.tail % BUFFERS));
             entry.set_addr(data as u64);
@@ -172,7 +172,7 @@ pub(crate) struct Ring(Rc<Inner>);
 
 struct Inner {
     uring: RefCell<CloseOnFork<IoUring>>,
-    /// Freed by `drop`, unless the kernel may still write to it.
+    /// The receive buffers. `drop` frees them, unless the kernel may still write to them.
     pool: ManuallyDrop<RefCell<Pool>>,
     streams: RefCell<Vec<Option<Rc<State>>>>,
     vacant: RefCell<Vec<usize>>,
@@ -240,7 +240,8 @@ impl Ring {
         }
     }
 
-    /// Wakes the core whenever `signal` fires. It is never read.
+    /// Wakes the core whenever the descriptor `signal` becomes readable. The descriptor is never
+    /// read.
     pub(super) fn watch_signal(&self, signal: RawFd) {
         let mut signals = self.0.signals.borrow_mut();
         signals.push(Some(signal));

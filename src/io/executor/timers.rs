@@ -1,4 +1,4 @@
-//! Timers.
+//! The timers of a core's event loop.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

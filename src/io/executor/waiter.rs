@@ -26,7 +26,7 @@ pub(super) struct Waiter {
     timer: OwnedFd,
     /// Signalled by the ring. The ring's own descriptor does not report deferred completions.
     ring_signal: OwnedFd,
-    /// Number of the ring's signals that are already watched.
+    /// Number of the ring's wakeup descriptors that are already registered with `epoll`.
     signals: Cell<usize>,
 }
 
@@ -69,7 +69,8 @@ impl Waiter {
                 tracing::warn!(%error, "this core may wake up late");
             }
         }
-        // Clear earlier edges. The ring still holds the underlying events, and `flush` finds them.
+        // Discard earlier edge-triggered notifications. The ring still holds the underlying events,
+        // and `flush` finds them.
         epoll::wait(&self.epoll, &mut [MaybeUninit::uninit(); 16], Some(&ZERO)).ok()?;
         (!ring.flush()).then_some(&self.epoll)
     }

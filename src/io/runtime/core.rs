@@ -14,8 +14,8 @@ use super::preflight::{self, PreflightError};
 use crate::io::executor;
 use crate::io::fork::ProcessLocal;
 
-/// Locked memory that glommio registers per core, three times, for its own file I/O. Coracle's
-/// files go through [`crate::uring`] instead, so this is glommio's minimum.
+/// Locked memory that glommio registers with each of a core's three rings for its own file I/O.
+/// Coracle's files go through [`crate::uring`] instead, so this is glommio's minimum.
 pub const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// Settings for one core.

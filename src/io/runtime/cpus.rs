@@ -23,8 +23,8 @@ pub(crate) fn reserve(
     cpus: &[usize],
     count: usize,
 ) -> Result<(Vec<usize>, Vec<Reservation>), &'static str> {
-    // Every container would choose the same first CPUs. A node that uses all of its CPUs has no
-    // choice to make.
+    // A node in a container cannot see other containers' reservations, so all of them would choose
+    // the same first CPUs. That does not matter if the node needs all of its CPUs anyway.
     if count < cpus.len() && !Path::new(HOST_ONLY_SYSCTL).exists() {
         return Err("other containers on this machine may use the same CPUs");
     }

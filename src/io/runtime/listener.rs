@@ -116,7 +116,8 @@ impl Handshakes {
     ) {
         let (mut incoming, began) = (BytesMut::new(), Instant::now());
         let tls = match self.in_time(began, receive(&mut reader, &mut incoming, 0)).await {
-            // Load balancer health checks connect and close without sending.
+            // Log nothing, because the health checks of load balancers connect and close without
+            // sending.
             Some(Ok(false) | Err(_)) => return,
             _ if incoming.first() == Some(&HANDSHAKE) => {
                 let handshake = async {

@@ -152,7 +152,8 @@ fn a_writer_waits_for_a_slow_reader_and_loses_nothing() {
     });
 }
 
-/// The unread streams hold on to pool buffers until the pool is exhausted.
+/// Streams that are not being read exhaust the pool of receive buffers. Other streams must still
+/// make progress.
 #[test]
 fn streams_that_nobody_reads_hold_up_no_others() {
     const STREAMS: usize = 200;

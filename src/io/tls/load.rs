@@ -153,8 +153,8 @@ fn server_config(own: CertifiedKey, verifier: Arc<dyn ClientCertVerifier>) -> Se
         .expect(HAS_VERSIONS)
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    // A session cache would need a lock shared between cores, and would let a certificate be used
-    // past its expiry.
+    // Disable session resumption. A session cache would need a lock shared between cores, and would
+    // let a certificate be used past its expiry.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config

@@ -64,7 +64,7 @@ struct Directory {
     choice: SyncChoice,
     /// Whether files are opened with O_DIRECT.
     direct: bool,
-    /// Whether the file system is copy-on-write. New files opt out of that.
+    /// Whether the file system is copy-on-write. If so, copy-on-write is disabled for new files.
     copies_on_write: bool,
     names: SyncLatch,
 }
@@ -368,8 +368,8 @@ struct OpenFile {
     fd: Option<Arc<OwnedFd>>,
     name: String,
     directory: Rc<Directory>,
-    /// Latches sync errors of a buffered file, which the kernel reports only once. With O_DIRECT,
-    /// each write and flush has its own result.
+    /// Remembers a failed sync of a buffered file, because the kernel reports the error only once.
+    /// With O_DIRECT, each write and flush has its own result.
     syncs: SyncLatch,
 }
 
@@ -502,8 +502,8 @@ impl DiskFile for UringFile {
                 if self.0.directory.direct {
                     return Ok(outcome.and_then(|outcome| check_durable(outcome, len)));
                 }
-                // An error of the write alone does not affect other operations, so it is not
-                // latched.
+                // Only an error that may come from the sync goes to the outer result, which `syncs`
+                // remembers. An error of the write alone does not affect other operations.
                 Ok(match outcome {
                     Ok(outcome) if method == SyncMethod::Dsync => {
                         Ok(check_data_sync(outcome, len)?)
@@ -565,7 +565,7 @@ fn check_sync(result: i32) -> io::Result<()> {
 }
 
 /// Checks the result of a buffered data-sync write, where an error may come from either the write
-/// or the sync. Only "try again" is known to precede both.
+/// or the sync. Only a "try again" error proves that neither has started.
 fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
     match check_write(outcome.result, len) {
         Err(error) if is_refused(&error) => {
@@ -589,8 +589,8 @@ fn is_retried(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// Returns true for errors that mean that nothing was done. Only a write may report them, never a
-/// sync.
+/// Returns true for errors that tell the caller that nothing was done, such as a full disk. They
+/// may be passed on for a write, but never for a sync.
 fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind as Kind;
     matches!(error.kind(), Kind::StorageFull | Kind::QuotaExceeded | Kind::OutOfMemory)

@@ -48,9 +48,10 @@ pub(super) enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Durable {
     No,
-    /// Paced like a log write but never flushed. For tests that need no durability.
+    /// Treated as a log write when bulk I/O is throttled, but never flushed. For tests that need no
+    /// durability.
     Unsynced,
-    /// Durable by itself, through `RWF_DSYNC`.
+    /// The write itself is durable, through `RWF_DSYNC`.
     Dsync,
     /// Made durable by a following flush, which runs only if the write was complete.
     ThenSync,
@@ -83,7 +84,7 @@ pub(super) enum Kind {
     Log,
     /// A non-durable transfer of this many bytes.
     Transfer(usize),
-    /// Returns a new descriptor, which must be closed if the result is not claimed.
+    /// An open. Its new descriptor must be closed if the caller has dropped the future.
     Opens,
     #[default]
     Other,

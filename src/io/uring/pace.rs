@@ -41,7 +41,7 @@ pub(super) struct Pace {
     /// When the last durable write ended.
     log_wrote_at: Option<Instant>,
     bulk_bytes: usize,
-    /// The waiting slots and their sizes in bytes.
+    /// The slot and the size in bytes of each waiting bulk transfer, in arrival order.
     line: VecDeque<(u32, usize)>,
 }
 

@@ -359,7 +359,7 @@ fn probe_ring() -> (Option<i32>, Vec<&'static str>) {
     (None, missing.map(|(_, name)| *name).collect())
 }
 
-/// Operations used here or by the runtime.
+/// The io_uring operations that the disk and the runtime need.
 const NEEDED: [(u8, &str); 20] = [
     (opcode::OpenAt::CODE, "openat"),
     (opcode::Close::CODE, "close"),

@@ -85,8 +85,8 @@ struct Busy {
 pub(super) struct Ring(Rc<RefCell<Inner>>);
 
 struct Inner {
-    /// Holds the lock of the directory, so a forked child must keep neither its descriptor nor its
-    /// mappings.
+    /// The ring holds the lock of the directory, so a forked child must keep neither its descriptor
+    /// nor its mappings.
     uring: CloseOnFork<IoUring>,
     slots: Vec<Slot>,
     generations: Vec<u32>,
@@ -98,7 +98,7 @@ struct Inner {
     unsubmitted: bool,
     /// Mirrors the submission queue: each request's slot, and whether it is a linked sync.
     queued: VecDeque<(u32, bool)>,
-    /// Whether any linked pair has been split on this ring.
+    /// Whether the kernel has ever accepted a write on this ring without its linked sync.
     has_split: bool,
     /// For tests: the number of requests that the kernel accepts at the next submission.
     #[cfg(test)]
@@ -111,7 +111,7 @@ struct Inner {
     closed: bool,
     /// Time to busy-poll for completions before the core sleeps.
     spin: Duration,
-    /// Signalled by the kernel with each completion.
+    /// The eventfd that the kernel signals with each completion.
     _signal: OwnedFd,
 }
 
@@ -399,7 +399,8 @@ impl Inner {
                 let generation = (user_data >> 32) as u32;
                 let known = self.generations.get(index).is_some_and(|at| *at == generation);
                 let Some(Slot::Busy(busy)) = self.slots.get_mut(index).filter(|_| known) else {
-                    // The write of a split pair may fail after its sync has completed.
+                    // If the kernel accepted a write without its linked sync, the write may fail
+                    // after the sync has completed and freed the slot.
                     debug_assert!(self.has_split, "a completion matches no operation");
                     continue;
                 };
@@ -468,8 +469,9 @@ impl Busy {
         self.left == 0
     }
 
-    /// Finishes a split pair after its sync. The write may still be in progress, so it keeps its
-    /// buffer and the caller gets a copy.
+    /// Finishes a write that the kernel accepted without its linked sync, once the sync has
+    /// completed. The write may still be in progress, so it keeps its buffer and the caller gets a
+    /// copy.
     fn part_from_write(mut self) -> Self {
         let is_silent = self.split && self.result.is_none();
         if is_silent && let Payload::Buf(buf) = &mut self.payload {

@@ -428,7 +428,8 @@ fn a_log_works_on_the_usual_file_systems_and_with_larger_blocks() {
     }
 }
 
-/// A reflink copy that shares a log's blocks defeats the log's space reservation.
+/// After a reflink copy, overwriting a log's preallocated blocks needs new space, so a write can
+/// fail on a full disk.
 #[test]
 fn a_log_whose_blocks_are_shared_waits_for_room_on_a_full_disk() {
     let Some(disk) = LoopDisk::mount(512, &["mkfs.xfs", "-q"]) else {

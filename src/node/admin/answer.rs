@@ -217,7 +217,7 @@ impl Administered {
                 ReconfigureRefusal::TermNotCommitted
                 | ReconfigureRefusal::Transferring { .. }
                 | ReconfigureRefusal::UnderWay { .. }
-                // The member may have just been added through another node.
+                // A retry may succeed: the member may have just been added through another node.
                 | ReconfigureRefusal::NotAMember { .. }
                 | ReconfigureRefusal::NotReady { .. }
                 | ReconfigureRefusal::NoQuorum
@@ -244,7 +244,7 @@ impl Administered {
                 | TransferRefusal::UnderWay { .. }
                 | TransferRefusal::Returning { .. }
                 | TransferRefusal::Silent { .. }
-                // The target may have restarted since it declined.
+                // A retry may succeed: the target may have restarted since it declined to lead.
                 | TransferRefusal::Declines { .. }
                 | TransferRefusal::NobodyElse => FailureKind::NotYet,
             },

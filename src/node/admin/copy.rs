@@ -35,8 +35,9 @@ impl Administered {
         if index < confirmed.applied {
             return Err(again("an older snapshot was in progress".to_owned()));
         }
-        // A confirmed leader has applied an entry of its own term. If the leader has changed since,
-        // these files do not exist.
+        // A leader that a quorum has confirmed has applied an entry of its own term, so the
+        // snapshot has that term. If the leader has changed since, no files exist under this ID and
+        // opening them fails.
         let id = SnapshotId { shard, index, term: confirmed.term };
         let [manifest, chunks] = id.file_names();
         let cores = self.handle.cores();
@@ -64,8 +65,8 @@ fn report_if_damaged(core: &RemoteCore, id: SnapshotId, error: &io::Error) {
     if is_damage {
         tracing::error!("{id} is damaged and will be replaced: {error}");
     }
-    // The files are also missing if the core has dropped the snapshot, in which case it ignores the
-    // report.
+    // The files are also missing if the core has dropped the snapshot, in which case the core
+    // ignores the report.
     if is_damage || error.kind() == ErrorKind::NotFound {
         core.report_damaged_snapshot(id);
     }

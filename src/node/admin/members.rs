@@ -64,7 +64,8 @@ fn member_info(member: &MemberStatus) -> MemberInfo {
 fn remove_failure(error: &RemoveMemberError) -> Failure {
     match error {
         RemoveMemberError::Unknown(_) | RemoveMemberError::Storage { .. } => refused(error),
-        // The member may already have left those shards without this node having seen the change.
+        // A retry may succeed: the member may already have left its shards without this node having
+        // seen the change.
         RemoveMemberError::InUse { .. }
         | RemoveMemberError::Overloaded(_)
         | RemoveMemberError::ShuttingDown => not_yet(error),

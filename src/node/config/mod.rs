@@ -115,7 +115,8 @@ pub enum DetectorKind {
     Fixed,
 }
 
-// The released name of the enum. A type alias would not allow importing the variants.
+// The former name of `DetectorKind`, kept for compatibility. A type alias would not allow importing
+// the variants.
 #[doc(hidden)]
 pub use DetectorKind as FailureDetector;
 
@@ -165,10 +166,10 @@ pub struct Config {
     pub listen: Option<String>,
     /// IDs of the initial voters of every shard in a new cluster.
     ///
-    /// The list must be the same on all nodes and must never change, even after the actual voters
-    /// have: a node stores the list from its first start and rejects a different one. Defaults to
-    /// all members, or to none with `join`, in which case the shard leaders notify the node when it
-    /// is added. Unlisted members belong to no shard until they are added.
+    /// The list must be the same on all nodes and must never change, even if the shards' voters
+    /// change later: a node stores the list from its first start and rejects a different one.
+    /// Defaults to all members, or to none with `join`, in which case the shard leaders notify the
+    /// node when it is added. Unlisted members belong to no shard until they are added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub voters: Option<Vec<u64>>,
     /// Joins an existing cluster through the peer address (`HOST:PORT`) of any core of any member.
@@ -492,8 +493,8 @@ impl Config {
         // Some editors begin a file with a byte-order mark.
         let text = text.trim_start_matches('\u{feff}');
         toml::from_str(text).map_err(|error| {
-            // The full message quotes the line, which may contain a password, even under a
-            // misspelled key.
+            // The full error message quotes the offending line, which may contain a password, even
+            // under a misspelled key.
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = before.filter(|byte| *byte == b'\n').count();
             let source = text.lines().nth(line).unwrap_or_default();
@@ -532,7 +533,7 @@ impl Config {
         range("replica_read_staleness_ms", self.replica_read_staleness_ms, 0, STALENESS_MS_MAX)?;
         range("segment_mib", self.segment_mib.into(), 16, 4096)?;
         range("clients_max", self.clients_max as u64, 1, 1_000_000)?;
-        // The maximum that Linux accepts.
+        // 32,767 seconds is the longest keepalive idle time that Linux accepts.
         range("tcp_keepalive_s", self.tcp_keepalive_s, 0, 32_767)?;
         range("client_timeout_s", self.client_timeout_s, 0, i32::MAX as u64)?;
         range("value_mib", self.value_mib, 1, 16)?;

@@ -1,5 +1,5 @@
-//! `layers.toml` in a data directory, which records the layers that each shard was last started
-//! with.
+//! `layers.toml` in a data directory, which records the layers (wrappers of the state machine, such
+//! as sessions and timers) that each shard was last started with.
 //!
 //! ```toml
 //! format = 1
@@ -42,7 +42,7 @@ struct Run {
 }
 
 /// Reads the record in `dir`, and reports whether both copies are intact. A missing or damaged
-/// record reads as empty, so that the layers are checked against the data instead.
+/// record reads as empty, so that the layers are checked against the shards' stored data instead.
 pub(crate) fn read(dir: &Path) -> Result<(LayerMap, bool), DataDirError> {
     match sealed::read(dir, FILE, BYTES_MAX, |text| parse(&text.body)) {
         Ok(Some(Found { value: Ok(map), whole, .. })) => Ok((map, whole)),

@@ -15,9 +15,9 @@
 //! ```
 //!
 //! The log is the authority on the directory's identity, because every segment carries the
-//! directory's incarnation number. If `coracle.toml` is damaged, missing or from another directory,
-//! it is restored from a source that agrees with the log: its copy, or the seal of another file
-//! (`sealed.rs`).
+//! directory's *incarnation*, a random number chosen when the directory is created. If
+//! `coracle.toml` is damaged, missing or from another directory, it is restored from a source that
+//! agrees with the log: its copy, or the seal of another file (`sealed.rs`).
 //!
 //! The directory is opened before any core runs, so blocking file operations are fine here.
 
@@ -237,7 +237,8 @@ pub(crate) fn core_dir(path: &Path, core: CoreId) -> PathBuf {
     path.join(format!("{CORE_PREFIX}{:03}", core.0))
 }
 
-/// Returns true if `path` is an empty directory, such as an interrupted first start leaves behind.
+/// Returns true if `path` is an empty directory. An interrupted first start leaves empty core
+/// directories behind.
 fn is_empty(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
@@ -282,8 +283,8 @@ pub(crate) fn read_identity(path: &Path) -> Result<Option<(Identity, bool)>, Dat
         );
         return Ok(Some((seal.owner, false)));
     }
-    // No file agrees with the log, so the log came from another directory. Opening the log reports
-    // that.
+    // No file agrees with the log, so the log came from another directory. Accept the identity file
+    // here; opening the log reports the mismatch.
     let any = |text: &Text| parse_identity(&text.body)?.map_err(|_| String::new());
     if let Ok(Some(found)) = sealed::read(path, IDENTITY_FILE, IDENTITY_BYTES_MAX, any) {
         return Ok(Some((found.value, true)));
@@ -479,7 +480,8 @@ mod tests {
         assert_repaired("an empty copy");
         assert_eq!(fs::read(&copy).unwrap(), whole);
 
-        // The log determines the identity. A segment's header block is enough for that.
+        // The log decides which identity is correct. Fake a log by writing just the header block of
+        // a segment.
         let mut block = vec![0; BLOCK_BYTES];
         block[4..16].copy_from_slice(b"\x01\0\0\0CORACLEW");
         block[16..32].copy_from_slice(&log_id);

@@ -67,7 +67,7 @@ pub(crate) struct Seal {
     /// Voters of every shard before its first entry, once they are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) voters: Option<Vec<u64>>,
-    /// The UUID of the node's cluster, if it has one.
+    /// The UUID of the node's cluster, if the node belongs to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
 }
@@ -88,7 +88,7 @@ pub(crate) struct Found<T> {
     pub(crate) whole: bool,
 }
 
-/// Returns the file name of the second copy.
+/// Returns the name of the second copy of the file `name`.
 fn copy_of(name: &str) -> String {
     format!("{}.copy", name.trim_end_matches(".toml"))
 }
@@ -163,7 +163,7 @@ fn read_text(path: &Path, bytes_max: u64) -> io::Result<Option<Result<Text, Stri
     Ok(Some(String::from_utf8(bytes).map_err(|e| e.to_string()).and_then(|text| unseal(&text))))
 }
 
-/// Normalizes text for the checksum.
+/// Normalizes text for the checksum by removing the differences that editors introduce.
 fn plain(text: &str) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n").trim_end().to_owned()
 }

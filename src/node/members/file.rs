@@ -176,7 +176,7 @@ pub(super) struct Stored {
     pub(super) knowledge: Knowledge,
     /// Whether both copies of both files are intact. If not, they need to be rewritten.
     pub(super) whole: bool,
-    /// Whether the identity was just generated and is not yet stored.
+    /// Whether the cluster identity was just generated and is not yet stored.
     pub(super) is_drawn: bool,
 }
 
@@ -212,7 +212,8 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                     Some(ClusterUuid::from_random(random_u128().map_err(fail)?))
                 }
             };
-            // The node's replicas may be empty if it stopped before the cluster was fully formed.
+            // Assume that the cluster is still being created: if the node stopped before that
+            // finished, its replicas may be empty.
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
@@ -247,8 +248,8 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     Ok(Some(Stored { knowledge, is_drawn, whole }))
 }
 
-/// Compares identities without their formats, which differ between files while the format is being
-/// raised.
+/// Compares two identities, ignoring their format versions. During an upgrade, the files of one
+/// directory can have different versions.
 fn is_same_directory(one: &Identity, other: &Identity) -> bool {
     Identity { format: other.format, ..one.clone() } == *other
 }
@@ -310,8 +311,8 @@ fn parse(text: &str) -> Result<Knowledge, String> {
 /// Durably rewrites the files in which `now` differs from `before`, the state on disk. Blocking.
 ///
 /// The member table is written before the identity, so that a node that knows its cluster also
-/// knows other members. The first start uses the opposite order. A raised format is written before
-/// both.
+/// knows other members. The first start uses the opposite order. If the format version increases,
+/// the directory's identity file is written before both.
 ///
 /// # Errors
 /// [`DataDirError::Io`]. Files that were not yet replaced keep their previous contents.

@@ -113,8 +113,9 @@ pub(super) fn members_to_obey(
     Ok(named)
 }
 
-/// Returns the ID and version of each record that one of the `obeyed` flags has replaced, now or at
-/// an earlier start. Other nodes still hold these records and must not reinstate them. Blocking.
+/// Returns the node ID and version of each member record that one of the `--member` flags in
+/// `obeyed` has replaced, now or at an earlier start. Other nodes still hold these records and must
+/// not reinstate them. Blocking.
 pub(super) fn replaced_versions(
     config: &Config,
     dir: &Path,
@@ -190,7 +191,7 @@ mod tests {
         let obeys = |own, other| {
             members_to_obey(&config(own, other), dir.path(), Some(&stored())).unwrap().len() == 2
         };
-        // No `last-start.toml` yet, as after an older release.
+        // There is no `last-start.toml` yet, as after an upgrade from an older release.
         assert!(!obeys("a", "b"));
         assert!(obeys("copy-a", "copy-b"));
 

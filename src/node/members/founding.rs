@@ -1,9 +1,10 @@
 //! Determines whether a node without data can be sure that no cluster exists yet.
 //!
-//! The node asks the configured members and waits for other nodes to contact it, but that is not
-//! enough if they may be down. If the node's peer address is a loopback address, all its peers run
-//! on the same machine, so the sibling data directories and the running processes give a complete
-//! picture. On a network only the operator can be sure, and confirms it once with `--new-cluster`.
+//! The node asks the configured members and waits for other nodes to contact it, but silence proves
+//! nothing, because those nodes may be down. If the node's peer address is a loopback address, all
+//! its peers run on the same machine, so the sibling data directories and the running processes
+//! give a complete picture. On a network only the operator can be sure, and confirms it once with
+//! `--new-cluster`.
 
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -17,7 +18,7 @@ use crate::limits::{FOUND_AFTER, FOUND_AFTER_LOCAL, NEIGHBOURS_MAX};
 use crate::node::config::Config;
 use crate::node::data_dir;
 
-/// The information that a node without data has about other nodes before it contacts any.
+/// The facts that a node without data can learn about other nodes before it contacts any of them.
 pub(super) struct Prospects {
     /// Whether the node may create a cluster on its own.
     pub(super) alone: Alone,

@@ -67,7 +67,7 @@ pub(crate) struct MembershipHandle {
     update: Arc<MemberUpdate>,
     /// Mailboxes of the cores that have not yet received `update`.
     untold: Vec<Mailbox>,
-    /// Cores that have no blank replicas left.
+    /// Cores whose replicas have all participated in the cluster.
     formed: BTreeSet<CoreId>,
     /// Whether the last write of the files failed and the failure was logged.
     failing: bool,
@@ -77,7 +77,8 @@ pub(crate) struct MembershipHandle {
     began: Instant,
     /// The last logged reason that the node has no cluster yet.
     reported: Option<Waiting>,
-    /// Dropped as soon as the node belongs to a cluster, which notifies the receiver.
+    /// Dropped as soon as the node belongs to a cluster, which wakes the startup code that waits on
+    /// the receiver.
     found: Option<mpsc::Sender<()>>,
 }
 
@@ -147,7 +148,8 @@ impl MembershipHandle {
         let join = config.join.as_deref().and_then(host_port);
         service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
         replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
-        // Record the move before the member table loses the old address.
+        // If this node's address has changed, record that on disk before the member table
+        // overwrites the old address.
         if moves::is_marked(&dir) {
             service.resume_move();
         } else if service.is_move_unconfirmed() {
@@ -288,7 +290,8 @@ impl MembershipHandle {
                 }
                 Poll::Ready(MembershipEvent::Remove { id, answer }) => {
                     drop(answer.send(self.remove(id)));
-                    // The removed member may have been the last one on an older version.
+                    // Check whether the upgrade can advance: the removed member may have been the
+                    // last one on an older version.
                     self.decide(|_, _| {});
                 }
                 Poll::Ready(MembershipEvent::AskWaiting(answer)) => {
@@ -371,8 +374,8 @@ impl MembershipHandle {
         }
         let is_saved = self.save();
         if !is_saved && self.stored.identity != self.service.knowledge().identity {
-            // Roll back. If the node acted under an identity that is not stored, its work would be
-            // lost along with the identity.
+            // Roll back. The node must not act under a cluster identity that is not on disk,
+            // because a restart would lose the identity and the work done under it.
             return self.service.restore(before);
         }
         self.note_changes(&before);
@@ -382,7 +385,7 @@ impl MembershipHandle {
         }
     }
 
-    /// Logs once why the node has no cluster yet, unless the wait is brief.
+    /// Logs why the node has no cluster yet, once per reason. A brief wait is not logged.
     fn report(&mut self, now: Duration) {
         let waiting = self.service.waits_for(now);
         let soon = now < FOUND_REPORT_AFTER && waiting != Some(Waiting::ForOrder);
@@ -411,7 +414,8 @@ impl MembershipHandle {
                 "node {id} has no data, and waits for node {founder} to create a new cluster, or \
                  for any node of an existing one"
             ),
-            // The core that contacts the join address logs the problem.
+            // Nothing to log here. A failed join is logged by the core that contacts the join
+            // address.
             Some(Waiting::ForJoin | Waiting::ForCallers) | None => {}
         }
         self.reported = waiting;

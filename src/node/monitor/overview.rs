@@ -19,7 +19,8 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn push(&mut self, sample: Sample) {
-        // Skip incomplete samples, whose sums are not comparable with the others.
+        // Skip a sample that lacks a core, because its sums are not comparable with those of other
+        // samples.
         if sample.answers.iter().any(Option::is_none) {
             return;
         }

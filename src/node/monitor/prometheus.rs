@@ -45,8 +45,8 @@ const BY_CORE: &[Reading<u64>] = &[
     ("replicas_stopped", "Replicas that have stopped.", |core| core.counters.shards_halted),
 ];
 
-/// Renders the series of the node and its cores. Their number does not depend on the number of
-/// shards.
+/// Renders the time series of the node and its cores. The number of series does not depend on the
+/// number of shards.
 pub(super) fn node(node: &NodeHandle, sample: &Sample, dropped_lines: Option<u64>) -> String {
     let mut out = Exposition::default();
     // A valid cluster name contains no characters that need escaping.

@@ -51,8 +51,8 @@ impl Sample {
     }
 }
 
-/// Starts a query and returns a closure that waits for its result, so that one unresponsive core
-/// does not use up the time of the others.
+/// Starts a query and returns a closure that waits for its result. The caller starts all queries
+/// before it waits, so that one unresponsive core does not use up the time of the others.
 fn ask<T>(question: impl Future<Output = T>, deadline: Instant) -> impl FnOnce() -> Option<T> {
     let mut question = Box::pin(question);
     let ready = question.as_mut().now_or_never();
