@@ -30,7 +30,7 @@ const DESCRIBE: u64 = 0;
 
 pub(super) struct Connection<E: ClientEnv> {
     env: E,
-    /// The core's description from the handshake.
+    /// The description that the remote core sent in the handshake.
     pub(super) peer: Box<Description>,
     /// The socket, until [`Connection::run`] takes it.
     stream: Cell<Option<(E::Reader, E::Writer)>>,
@@ -38,8 +38,8 @@ pub(super) struct Connection<E: ClientEnv> {
     sender: AtomicWaker,
     last_id: Cell<u64>,
     waiting: RefCell<HashMap<u64, oneshot::Sender<AnyResponse>>>,
-    /// Heartbeats sent since the last byte was received. Unlike a clock, this does not advance
-    /// while the process is paused.
+    /// Heartbeats sent since the last byte was received. Unlike a clock, this count does not
+    /// advance while the process is paused.
     unanswered: Cell<u32>,
     /// The reason that the connection closed, if it has.
     ended: RefCell<Option<String>>,
@@ -52,11 +52,7 @@ impl<E: ClientEnv> Connection<E> {
             stream = env.connect(&address, CONNECT_TIMEOUT).await;
             // Stop at a TLS rejection, which is more informative than a timeout at the next
             // address.
-            if stream
-                .as_ref()
-                .err()
-                .is_none_or(|error| error.kind() == io::ErrorKind::PermissionDenied)
-            {
+            if !matches!(&stream, Err(error) if error.kind() != io::ErrorKind::PermissionDenied) {
                 break;
             }
         }
@@ -105,7 +101,7 @@ impl<E: ClientEnv> Connection<E> {
         response.flatten().unwrap_or_else(|| self.abandon(&call))
     }
 
-    /// Sends a request after all earlier ones.
+    /// Queues a request to be sent after all earlier ones, and returns the future of its response.
     pub(super) fn start(&self, request: &AnyRequest) -> Call {
         if let Some(reason) = &*self.ended.borrow() {
             return Call::Refused(Some(failed(Cause::Elsewhere, reason)));
@@ -197,12 +193,6 @@ impl<E: ClientEnv> Connection<E> {
 pub(super) enum Call {
     Sent(u64, oneshot::Receiver<AnyResponse>),
     Refused(Option<AnyResponse>),
-}
-
-impl Call {
-    pub(super) fn is_refused(&self) -> bool {
-        matches!(self, Self::Refused(_))
-    }
 }
 
 impl Future for Call {

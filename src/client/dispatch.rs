@@ -19,7 +19,7 @@ use crate::limits::CLIENT_REQUESTS_PER_SHARD_MAX;
 
 struct Shard<E: ClientEnv> {
     route: Route<E>,
-    /// Unordered requests and their deadlines.
+    /// Requests that may run in any order, each with its payload, deadline and permit.
     queue: RefCell<VecDeque<(Request, Bytes, Instant, Permit)>>,
     workers: Cell<usize>,
 }
@@ -79,7 +79,9 @@ async fn work<E: ClientEnv>(shard: Rc<Shard<E>>, _working: mpsc::Sender<()>) {
     while let Some((request, payload, deadline, _permit)) = next() {
         // Ignore send errors: the caller may have dropped the receiver.
         match request {
-            Request::Propose(answer) => drop(answer.send(route.propose(payload, deadline).await)),
+            Request::Propose(answer) => {
+                drop(answer.send(route.propose(None, payload, deadline).await))
+            }
             Request::Batch(batch, answer) => {
                 drop(answer.send(route.propose_batch(batch, deadline).await));
             }

@@ -95,7 +95,7 @@ pub enum SessionError {
 #[derive(Debug)]
 pub struct SessionClient<P> {
     way: Way<P>,
-    /// Held for a few instructions, never across an await.
+    /// The lock is held only briefly, and never across an await.
     session: Mutex<ClientSession>,
 }
 
@@ -119,7 +119,8 @@ where
     /// to `attempts_max` attempts.
     ///
     /// # Errors
-    /// [`SessionError`]. If a session was opened despite the error, it expires.
+    /// [`SessionError`]. If the shard opened a session despite the error, that session eventually
+    /// expires.
     pub async fn open(
         nodes: Vec<NodeHandle>,
         shard: ShardId,
@@ -223,7 +224,7 @@ where
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientSession> {
-        // No panic can occur midway through a session update.
+        // Ignore poisoning, because no panic can occur midway through a session update.
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -233,7 +234,8 @@ where
     P: Fn(u32) -> F,
     F: Future<Output = ()>,
 {
-    /// Returns true if no member still runs the first release.
+    /// Returns true if no member still runs the first release of Coracle, which does not support
+    /// `RequestInTurn` entries.
     async fn is_upgraded(&self) -> bool {
         let cores = self.nodes[self.leader.load(Ordering::Relaxed)].status().await;
         cores.iter().any(|core| core.identity.is_some_and(|identity| identity.settled))
@@ -288,14 +290,14 @@ where
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::path::Path;
     use std::time::Duration;
 
     use bytes::{BufMut, BytesMut};
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::{Apply, Consistency, LocalCluster, LocalClusterConfig, Sessions, StateMachine};
+    use crate::node::local_cluster::tests::two_shards;
+    use crate::{Apply, Consistency, LocalCluster, Sessions, StateMachine};
 
     #[derive(Default)]
     struct Counter(u64);
@@ -313,11 +315,9 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn counters(dir: &Path, nodes: u16) -> LocalCluster {
-        let free = LocalClusterConfig::on_free_ports(dir).unwrap();
-        let config = LocalClusterConfig { nodes, shards: 2, ..free };
+    fn counters(dir: &tempfile::TempDir, nodes: u16) -> LocalCluster {
         let machines = |_| Box::new(Sessions::new(Counter::default())) as Box<dyn StateMachine>;
-        LocalCluster::start(&config, machines).unwrap()
+        LocalCluster::start(&two_shards(dir, nodes), machines).unwrap()
     }
 
     /// Gives an election time to complete. Blocking is fine, since the test's thread has no other
@@ -371,7 +371,7 @@ mod tests {
     #[test]
     fn requests_find_the_leader_and_are_applied_once() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = counters(dir.path(), 3);
+        let cluster = counters(&dir, 3);
         let nodes = cluster.handles();
         crate::io::wal::run(|_| requests(nodes)).unwrap();
         cluster.stop();
@@ -380,7 +380,7 @@ mod tests {
     #[test]
     fn attempts_have_an_end() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = counters(dir.path(), 1);
+        let cluster = counters(&dir, 1);
         let nodes = cluster.handles();
         cluster.stop();
         let opened = crate::io::wal::run(|_| SessionClient::open(nodes, SHARD, 3, pause)).unwrap();

@@ -7,18 +7,20 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 
+use crate::io::wait::thread_waker;
+
 /// Maximum time that one round of polling adds to the clock, however long it really takes. An
 /// election needs a few dozen rounds, which must fit well into an election timeout.
 const ROUND_MAX: Duration = Duration::from_micros(200);
 
-/// Maximum time that an idle thread waits, or skips, at once.
+/// Maximum time by which the clock advances in one round when no task can run.
 const IDLE_MAX: Duration = Duration::from_millis(100);
 
 type Task = LocalBoxFuture<'static, ()>;
@@ -45,7 +47,7 @@ impl Tasks {
     }
 }
 
-/// Adds tasks to a [`Tasks`], unless that has been dropped.
+/// A handle that adds tasks to a [`Tasks`]. It does nothing once the `Tasks` is dropped.
 #[derive(Clone)]
 pub(super) struct Spawner(Weak<RefCell<Vec<Task>>>);
 
@@ -106,7 +108,7 @@ impl Clock {
     }
 }
 
-/// What the executor does when no task can run.
+/// The executor's behavior when no task can run.
 #[derive(Clone, Copy)]
 pub(super) enum Idle {
     /// Parks the thread until the next timer is due or the thread is unparked.
@@ -123,7 +125,7 @@ pub(super) struct Executor {
 
 impl Executor {
     pub(super) fn new() -> Self {
-        let signal = Signal { is_woken: AtomicBool::new(false), thread: thread::current() };
+        let signal = Signal { is_woken: AtomicBool::new(false), thread: thread_waker() };
         Self { clock: Rc::default(), signal: Arc::new(signal) }
     }
 
@@ -155,12 +157,12 @@ impl Executor {
 /// The waker of the executor's thread.
 struct Signal {
     is_woken: AtomicBool,
-    thread: Thread,
+    thread: Waker,
 }
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
-        self.thread.unpark();
+        self.thread.wake_by_ref();
     }
 }

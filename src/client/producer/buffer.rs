@@ -1,7 +1,7 @@
 //! The buffer that passes a producer's commands to the client's thread.
 //!
-//! A command costs one uncontended lock and one copy. Each thread wakes the other only when that
-//! thread can make progress.
+//! A command costs one uncontended lock and one copy. The caller's thread and the client's thread
+//! wake each other only when the woken thread can make progress.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,6 @@ use super::ProducerError;
 use crate::client::{ClientError, THREAD_ENDED};
 use crate::limits::{
     PRODUCER_BATCH_BYTES, PRODUCER_BATCH_COMMANDS, PRODUCER_BATCHES_PER_WINDOW, PRODUCER_BYTES_MAX,
-    PRODUCER_IN_FLIGHT,
 };
 
 #[derive(Debug, Default)]
@@ -24,39 +23,23 @@ pub(super) struct Buffer {
     acknowledged: AtomicU64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// Batches that have reached their limit, oldest first.
     full: VecDeque<Batch>,
     open: Batch,
-    /// Number of unacknowledged commands. The next two fields are their size, as in
-    /// [`Batch::bytes`], and the limit on their number.
+    /// Number of unacknowledged commands. `bytes` is their size, as in [`Batch::bytes`], and
+    /// `window` is the limit on their number.
     commands: usize,
     bytes: usize,
     window: usize,
     /// Set while the caller is waiting, which means that the open batch will not grow.
     caller: Option<Waker>,
-    /// Set while the client's thread is waiting for commands. The flag is true if it accepts a
-    /// batch of any size.
+    /// Set while the client's thread is waiting for commands. The flag is true if that thread
+    /// accepts a batch of any size.
     taker: Option<(Waker, bool)>,
     is_closed: bool,
     failure: Option<ClientError>,
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            full: VecDeque::new(),
-            open: Batch::new(),
-            commands: 0,
-            bytes: 0,
-            window: PRODUCER_IN_FLIGHT,
-            caller: None,
-            taker: None,
-            is_closed: false,
-            failure: None,
-        }
-    }
 }
 
 impl State {
@@ -150,13 +133,9 @@ impl Buffer {
 
 /// The consumer end of a buffer, owned by the client's thread. Dropping it fails the producer.
 #[derive(Debug)]
-pub(in crate::client) struct Outlet(Arc<Buffer>);
+pub(in crate::client) struct Outlet(pub(super) Arc<Buffer>);
 
 impl Outlet {
-    pub(super) fn new(buffer: Arc<Buffer>) -> Self {
-        Self(buffer)
-    }
-
     /// Takes the next batch, accepting a small one only if `takes_any` is set. Returns `None` once
     /// the producer is dropped and the buffer is empty.
     pub(super) fn poll_take(&self, cx: &Context<'_>, takes_any: bool) -> Poll<Option<Payloads>> {

@@ -54,7 +54,7 @@ struct Handshakes {
 
 impl TcpListener {
     pub(super) fn new(socket: SocketListener, port: Option<Port>, refusal: &'static [u8]) -> Self {
-        let (address, (running, reported)) = (socket.address(), Default::default());
+        let (address, (running, reported)) = (socket.address, Default::default());
         Self {
             socket,
             tls: port.map(|port| Rc::new(Handshakes { port, address, refusal, running, reported })),
@@ -63,7 +63,7 @@ impl TcpListener {
 
     /// Returns the bound address, including the assigned port.
     pub fn address(&self) -> SocketAddr {
-        self.socket.address()
+        self.socket.address
     }
 }
 
@@ -116,7 +116,8 @@ impl Handshakes {
     ) {
         let (mut incoming, began) = (BytesMut::new(), Instant::now());
         let tls = match self.in_time(began, receive(&mut reader, &mut incoming, 0)).await {
-            // Load balancer health checks connect and close without sending.
+            // Log nothing, because the health checks of load balancers connect and close without
+            // sending.
             Some(Ok(false) | Err(_)) => return,
             _ if incoming.first() == Some(&HANDSHAKE) => {
                 let handshake = async {

@@ -64,7 +64,7 @@ struct Directory {
     choice: SyncChoice,
     /// Whether files are opened with O_DIRECT.
     direct: bool,
-    /// Whether the file system is copy-on-write. New files opt out of that.
+    /// Whether the file system is copy-on-write. If so, copy-on-write is disabled for new files.
     copies_on_write: bool,
     names: SyncLatch,
 }
@@ -260,8 +260,9 @@ impl Drop for Directory {
 }
 
 impl Directory {
-    async fn op(&self, payload: Payload, request: Request) -> (Outcome, Payload) {
-        self.operations.run(payload, &self.fd, request).await
+    /// Runs an operation on the directory and returns its raw result.
+    async fn op(&self, payload: Payload, request: Request) -> i32 {
+        self.operations.run(payload, &self.fd, request).await.0.result
     }
 
     fn named(&self, error: io::Error, what: &'static str, name: &str) -> io::Error {
@@ -281,9 +282,8 @@ impl Disk for UringDisk {
         if directory.direct {
             flags |= libc::O_DIRECT;
         }
-        let (outcome, _) =
-            directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
-        let fd = check(outcome.result).map_err(|e| directory.named(e, "open", name))?;
+        let result = directory.op(Payload::Name(file_name(name)?), Request::Open(flags)).await;
+        let fd = check(result).map_err(|e| directory.named(e, "open", name))?;
         // SAFETY: the kernel has just created this descriptor, and it has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd as RawFd) };
         if mode == OpenMode::CreateNew
@@ -316,27 +316,22 @@ impl Disk for UringDisk {
     }
 
     async fn remove(&self, name: &str) -> io::Result<()> {
-        let (outcome, _) = self.0.op(Payload::Name(file_name(name)?), Request::Remove).await;
-        check(outcome.result).map_err(|e| self.0.named(e, "remove", name))?;
-        Ok(())
+        let result = self.0.op(Payload::Name(file_name(name)?), Request::Remove).await;
+        check(result).map(drop).map_err(|e| self.0.named(e, "remove", name))
     }
 
     async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let names = Payload::Names(file_name(from)?, file_name(to)?);
-        let (outcome, _) = self.0.op(names, Request::Rename).await;
-        check(outcome.result).map_err(|e| self.0.named(e, "rename", from))?;
-        Ok(())
+        let result = self.0.op(names, Request::Rename).await;
+        check(result).map(drop).map_err(|e| self.0.named(e, "rename", from))
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
         if self.0.choice.method == SyncMethod::BufferedNone {
             return Ok(());
         }
-        let sync = async {
-            let (outcome, _) = self.0.op(Payload::None, Request::Sync { data_only: false }).await;
-            check_sync(outcome.result)
-        };
-        let result = self.0.names.sync(sync).await;
+        let sync = self.0.op(Payload::None, Request::Sync { data_only: false });
+        let result = self.0.names.sync(async { check_sync(sync.await) }).await;
         result.map_err(|e| on(e, "sync the directory", self.0.path.display()))
     }
 
@@ -373,8 +368,8 @@ struct OpenFile {
     fd: Option<Arc<OwnedFd>>,
     name: String,
     directory: Rc<Directory>,
-    /// Latches sync errors of a buffered file, which the kernel reports only once. With O_DIRECT,
-    /// each write and flush has its own result.
+    /// Remembers a failed sync of a buffered file, because the kernel reports the error only once.
+    /// With O_DIRECT, each write and flush has its own result.
     syncs: SyncLatch,
 }
 
@@ -507,8 +502,8 @@ impl DiskFile for UringFile {
                 if self.0.directory.direct {
                     return Ok(outcome.and_then(|outcome| check_durable(outcome, len)));
                 }
-                // An error of the write alone does not affect other operations, so it is not
-                // latched.
+                // Only an error that may come from the sync goes to the outer result, which `syncs`
+                // remembers. An error of the write alone does not affect other operations.
                 Ok(match outcome {
                     Ok(outcome) if method == SyncMethod::Dsync => {
                         Ok(check_data_sync(outcome, len)?)
@@ -570,7 +565,7 @@ fn check_sync(result: i32) -> io::Result<()> {
 }
 
 /// Checks the result of a buffered data-sync write, where an error may come from either the write
-/// or the sync. Only "try again" is known to precede both.
+/// or the sync. Only a "try again" error proves that neither has started.
 fn check_data_sync(outcome: Outcome, len: usize) -> io::Result<usize> {
     match check_write(outcome.result, len) {
         Err(error) if is_refused(&error) => {
@@ -594,8 +589,8 @@ fn is_retried(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// Returns true for errors that mean that nothing was done. Only a write may report them, never a
-/// sync.
+/// Returns true for errors that tell the caller that nothing was done, such as a full disk. They
+/// may be passed on for a write, but never for a sync.
 fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind as Kind;
     matches!(error.kind(), Kind::StorageFull | Kind::QuotaExceeded | Kind::OutOfMemory)

@@ -48,16 +48,19 @@ pub(super) enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Durable {
     No,
-    /// Paced like a log write but never flushed. For tests that need no durability.
+    /// Treated as a log write when bulk I/O is throttled, but never flushed. For tests that need no
+    /// durability.
     Unsynced,
-    /// Durable by itself, through `RWF_DSYNC`.
+    /// The write itself is durable, through `RWF_DSYNC`.
     Dsync,
     /// Made durable by a following flush, which runs only if the write was complete.
     ThenSync,
 }
 
 /// The memory that an operation owns while it runs.
+#[derive(Default)]
 pub(super) enum Payload {
+    #[default]
     None,
     Buf(AlignedBuf),
     Name(CString),
@@ -75,14 +78,15 @@ pub(super) struct Outcome {
 }
 
 /// The category of an operation, used for pacing and cleanup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A durable write.
     Log,
     /// A non-durable transfer of this many bytes.
     Transfer(usize),
-    /// Returns a new descriptor, which must be closed if the result is not claimed.
+    /// An open. Its new descriptor must be closed if the caller has dropped the future.
     Opens,
+    #[default]
     Other,
 }
 

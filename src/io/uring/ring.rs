@@ -23,7 +23,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 use coracle_wal::AlignedBuf;
 use io_uring::squeue::{Entry, Flags};
 use io_uring::{IoUring, opcode, types};
+use rustix::event::{EventfdFlags, eventfd};
 
 use super::operation::{Entries, Kind, Outcome, Payload, Request};
 use super::pace::Pace;
@@ -56,6 +57,7 @@ enum Slot {
     Done(Payload, Outcome),
 }
 
+#[derive(Default)]
 struct Busy {
     payload: Payload,
     /// Keeps the requests' descriptor open. The kernel resolves the descriptor number when it
@@ -83,8 +85,8 @@ struct Busy {
 pub(super) struct Ring(Rc<RefCell<Inner>>);
 
 struct Inner {
-    /// Holds the lock of the directory, so a forked child must keep neither its descriptor nor its
-    /// mappings.
+    /// The ring holds the lock of the directory, so a forked child must keep neither its descriptor
+    /// nor its mappings.
     uring: CloseOnFork<IoUring>,
     slots: Vec<Slot>,
     generations: Vec<u32>,
@@ -96,7 +98,7 @@ struct Inner {
     unsubmitted: bool,
     /// Mirrors the submission queue: each request's slot, and whether it is a linked sync.
     queued: VecDeque<(u32, bool)>,
-    /// Whether any linked pair has been split on this ring.
+    /// Whether the kernel has ever accepted a write on this ring without its linked sync.
     has_split: bool,
     /// For tests: the number of requests that the kernel accepts at the next submission.
     #[cfg(test)]
@@ -109,7 +111,7 @@ struct Inner {
     closed: bool,
     /// Time to busy-poll for completions before the core sleeps.
     spin: Duration,
-    /// Signalled by the kernel with each completion.
+    /// The eventfd that the kernel signals with each completion.
     _signal: OwnedFd,
 }
 
@@ -117,7 +119,10 @@ impl Ring {
     /// Creates a ring for the calling task's core.
     pub(super) fn new(spin: Duration) -> io::Result<Self> {
         let uring = CloseOnFork::new(IoUring::builder().dontfork().build(SQ_ENTRIES as u32)?);
-        let signal = eventfd()?;
+        // The ring signals every completion, even while the core is awake. Signaling could be
+        // disabled meanwhile, but the kernel reads that flag without a barrier after publishing a
+        // completion, so it could miss that signaling was enabled again.
+        let signal = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let fd = signal.as_raw_fd();
         uring.submitter().register_eventfd(fd)?;
         let skips_success = uring.params().is_feature_skip_cqe_on_success();
@@ -254,20 +259,6 @@ impl Completions for Ring {
     }
 }
 
-/// Creates the eventfd that the ring signals for every completion, even while the core is awake.
-///
-/// Signaling could be disabled while the core is awake. However, the kernel reads that flag without
-/// a barrier after publishing a completion, so it could miss signaling being re-enabled.
-fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: a plain system call that returns a descriptor with no other owner.
-    let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just created and checked.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
 impl Inner {
     /// Fills a vacant slot and submits its requests. The caller must ensure that a slot is vacant.
     fn start(
@@ -279,19 +270,8 @@ impl Inner {
     ) -> u32 {
         let index = self.vacant.pop().expect("the caller waited for room");
         let at = index as usize;
-        self.slots[at] = Slot::Busy(Busy {
-            payload,
-            _descriptor: descriptor,
-            left: 1,
-            result: None,
-            sync: None,
-            silent_result: None,
-            waker: None,
-            abandoned: false,
-            kind,
-            held: None,
-            split: false,
-        });
+        let busy = Busy { payload, _descriptor: descriptor, left: 1, kind, ..Busy::default() };
+        self.slots[at] = Slot::Busy(busy);
         let begins = self.pace.begin(index, kind, Instant::now());
         let Slot::Busy(busy) = &mut self.slots[at] else {
             unreachable!("the slot was just filled")
@@ -419,7 +399,8 @@ impl Inner {
                 let generation = (user_data >> 32) as u32;
                 let known = self.generations.get(index).is_some_and(|at| *at == generation);
                 let Some(Slot::Busy(busy)) = self.slots.get_mut(index).filter(|_| known) else {
-                    // The write of a split pair may fail after its sync has completed.
+                    // If the kernel accepted a write without its linked sync, the write may fail
+                    // after the sync has completed and freed the slot.
                     debug_assert!(self.has_split, "a completion matches no operation");
                     continue;
                 };
@@ -488,8 +469,9 @@ impl Busy {
         self.left == 0
     }
 
-    /// Finishes a split pair after its sync. The write may still be in progress, so it keeps its
-    /// buffer and the caller gets a copy.
+    /// Finishes a write that the kernel accepted without its linked sync, once the sync has
+    /// completed. The write may still be in progress, so it keeps its buffer and the caller gets a
+    /// copy.
     fn part_from_write(mut self) -> Self {
         let is_silent = self.split && self.result.is_none();
         if is_silent && let Payload::Buf(buf) = &mut self.payload {

@@ -8,8 +8,8 @@ use coracle_engine::core::RemoteCore;
 use coracle_engine::snapshot::{Manifest, SnapshotId};
 use coracle_engine::{CoreId, QueryError, ShardId};
 
-use super::answer::{Administered, snapshot_failure, within};
-use super::protocol::{Answer, Failure, FailureKind};
+use super::answer::{Administered, not_yet, refused, snapshot_failure, within};
+use super::protocol::{Answer, Failure};
 
 /// The open files of a snapshot. They stay readable when the core deletes them.
 pub(super) struct SnapshotCopy {
@@ -26,21 +26,18 @@ impl Administered {
                 QueryError::NotLeader { leader, .. } => {
                     self.not_leader(leader, error.to_string(), deadline)
                 }
-                QueryError::UnknownShard(_) => {
-                    Failure::new(FailureKind::Refused, error.to_string())
-                }
-                _ => Failure::new(FailureKind::NotYet, error.to_string()),
+                QueryError::UnknownShard(_) => refused(error),
+                _ => not_yet(error),
             })?;
         let index = within(deadline, self.handle.snapshot(shard))?
             .map_err(|error| snapshot_failure(&error))?;
-        let again = |reason: String| {
-            Failure::new(FailureKind::NotYet, format!("the snapshot of shard {shard}: {reason}"))
-        };
+        let again = |reason: String| not_yet(format!("the snapshot of shard {shard}: {reason}"));
         if index < confirmed.applied {
             return Err(again("an older snapshot was in progress".to_owned()));
         }
-        // A confirmed leader has applied an entry of its own term. If the leader has changed since,
-        // these files do not exist.
+        // A leader that a quorum has confirmed has applied an entry of its own term, so the
+        // snapshot has that term. If the leader has changed since, no files exist under this ID and
+        // opening them fails.
         let id = SnapshotId { shard, index, term: confirmed.term };
         let [manifest, chunks] = id.file_names();
         let cores = self.handle.cores();
@@ -68,8 +65,8 @@ fn report_if_damaged(core: &RemoteCore, id: SnapshotId, error: &io::Error) {
     if is_damage {
         tracing::error!("{id} is damaged and will be replaced: {error}");
     }
-    // The files are also missing if the core has dropped the snapshot, in which case it ignores the
-    // report.
+    // The files are also missing if the core has dropped the snapshot, in which case the core
+    // ignores the report.
     if is_damage || error.kind() == ErrorKind::NotFound {
         core.report_damaged_snapshot(id);
     }

@@ -48,13 +48,14 @@ use coracle_engine::NodeId;
 use coracle_engine::identity::{ClusterIdentity, ClusterUuid, Phase};
 use coracle_engine::limits::{HOST_BYTES_MAX, MEMBER_RECORDS_MAX};
 use coracle_engine::members::{FLOOR_VERSION, Knowledge, MemberRecord, MemberTable, UpgradeStage};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::node::config::host_port;
-use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text, Unusable};
+use crate::node::data_dir::sealed::{self, Found, Identity, Seal, Text};
 use crate::node::data_dir::{
     CLUSTER_FILE, DataDirError, FENCE_FILE, FORMAT, IDENTITY_FILE, MEMBERS_FILE as FILE,
-    REVERSIBLE_FORMAT, random_u128, write_identity,
+    REVERSIBLE_FORMAT, io_error, random_u128, write_identity,
 };
 
 /// Maximum file size, far more than a full member table needs.
@@ -175,7 +176,7 @@ pub(super) struct Stored {
     pub(super) knowledge: Knowledge,
     /// Whether both copies of both files are intact. If not, they need to be rewritten.
     pub(super) whole: bool,
-    /// Whether the identity was just generated and is not yet stored.
+    /// Whether the cluster identity was just generated and is not yet stored.
     pub(super) is_drawn: bool,
 }
 
@@ -207,13 +208,12 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
                 Some(seal) => seal.cluster.as_ref().and_then(|uuid| uuid.parse().ok()),
                 None => {
                     cluster?;
-                    let path = dir.join(CLUSTER_FILE);
-                    let fail =
-                        |source| DataDirError::Io { path, what: "generate its identity", source };
+                    let fail = io_error(dir.join(CLUSTER_FILE), "generate its identity");
                     Some(ClusterUuid::from_random(random_u128().map_err(fail)?))
                 }
             };
-            // The node's replicas may be empty if it stopped before the cluster was fully formed.
+            // Assume that the cluster is still being created: if the node stopped before that
+            // finished, its replicas may be empty.
             let phase = Phase::Founding;
             let identity = uuid.map(|uuid| ClusterIdentity { uuid, phase, settled: false });
             is_drawn = found.seal.is_none();
@@ -248,8 +248,8 @@ pub(super) fn read(dir: &Path, owner: &Identity) -> Result<Option<Stored>, DataD
     Ok(Some(Stored { knowledge, is_drawn, whole }))
 }
 
-/// Compares identities without their formats, which differ between files while the format is being
-/// raised.
+/// Compares two identities, ignoring their format versions. During an upgrade, the files of one
+/// directory can have different versions.
 fn is_same_directory(one: &Identity, other: &Identity) -> bool {
     Identity { format: other.format, ..one.clone() } == *other
 }
@@ -274,38 +274,25 @@ fn read_as<T>(
         _ => parse(&text.body),
     };
     sealed::read(dir, name, BYTES_MAX, parse).map_err(|error| match error {
-        Unusable::Io { path, source } => DataDirError::Io { path, what: "read it", source },
-        Unusable::Damaged { path, reason } => DataDirError::Members { path, reason },
+        DataDirError::Damaged { path, reason } => DataDirError::Members { path, reason },
+        error => error,
     })
 }
 
-/// Checks the format before the rest is parsed, because a newer format may have unknown keys.
-fn check_format(text: &str) -> Result<(), String> {
-    #[derive(Deserialize)]
-    struct Format {
-        format: u32,
-    }
-    let Format { format } = toml::from_str(text).map_err(describe)?;
-    if format > FORMAT {
-        return Err(format!("it has format {format}, but this version supports up to {FORMAT}"));
-    }
-    Ok(())
-}
-
-fn describe(error: toml::de::Error) -> String {
-    error.message().to_owned()
+fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    sealed::parse_toml(text, FORMAT)?.map_err(|format| {
+        format!("it has format {format}, but this version supports up to {FORMAT}")
+    })
 }
 
 /// Returns the identity, the join address, and whether the upgrade is complete.
 fn parse_cluster(text: &str) -> Result<(Option<ClusterIdentity>, Option<String>, bool), String> {
-    check_format(text)?;
-    let cluster: Cluster = toml::from_str(text).map_err(describe)?;
+    let cluster: Cluster = parse_toml(text)?;
     Ok((cluster.identity()?, cluster.join, cluster.protocol >= Some(FLOOR_VERSION)))
 }
 
 fn parse(text: &str) -> Result<Knowledge, String> {
-    check_format(text)?;
-    let content: Content = toml::from_str(text).map_err(describe)?;
+    let content: Content = parse_toml(text)?;
     if content.member.len() > MEMBER_RECORDS_MAX {
         return Err(format!("it has more than {MEMBER_RECORDS_MAX} members"));
     }
@@ -324,18 +311,17 @@ fn parse(text: &str) -> Result<Knowledge, String> {
 /// Durably rewrites the files in which `now` differs from `before`, the state on disk. Blocking.
 ///
 /// The member table is written before the identity, so that a node that knows its cluster also
-/// knows other members. The first start uses the opposite order. A raised format is written before
-/// both.
+/// knows other members. The first start uses the opposite order. If the format version increases,
+/// the directory's identity file is written before both.
 ///
 /// # Errors
 /// [`DataDirError::Io`]. Files that were not yet replaced keep their previous contents.
-pub(super) fn write(
+pub(crate) fn write(
     (dir, owner): (&Path, &Identity),
     before: Option<&Knowledge>,
     now: &Knowledge,
 ) -> Result<(), DataDirError> {
-    let fail =
-        |name| move |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
+    let fail = |name| io_error(dir.join(name), "write it");
     if let Some(fence) = now.book.fence() {
         write_fence(dir, &fence.to_string()).map_err(fail(FENCE_FILE))?;
     }
@@ -395,9 +381,8 @@ fn write_as(
     comment: &str,
     content: &impl Serialize,
 ) -> Result<(), DataDirError> {
-    let fail = |source| DataDirError::Io { path: dir.join(name), what: "write it", source };
-    let text = toml::to_string(content).map_err(io::Error::other).map_err(fail)?;
-    sealed::write(dir, name, seal, &format!("{comment}{text}")).map_err(fail)
+    let written = sealed::write(dir, name, seal, comment, content);
+    written.map_err(io_error(dir.join(name), "write it"))
 }
 
 #[cfg(test)]

@@ -35,11 +35,6 @@ struct Flags {
 }
 
 impl Flags {
-    fn of(config: &Config, replaced: Vec<(u64, u64)>) -> Self {
-        let members = config.members.iter().map(|member| member.record().to_string()).collect();
-        Self { members, join: config.join.clone(), replaced }
-    }
-
     fn read(dir: &Path) -> Option<Self> {
         toml::from_str(&std::fs::read_to_string(dir.join(FILE)).ok()?).ok()
     }
@@ -118,8 +113,9 @@ pub(super) fn members_to_obey(
     Ok(named)
 }
 
-/// Returns the ID and version of each record that one of the `obeyed` flags has replaced, now or at
-/// an earlier start. Other nodes still hold these records and must not reinstate them. Blocking.
+/// Returns the node ID and version of each member record that one of the `--member` flags in
+/// `obeyed` has replaced, now or at an earlier start. Other nodes still hold these records and must
+/// not reinstate them. Blocking.
 pub(super) fn replaced_versions(
     config: &Config,
     dir: &Path,
@@ -136,7 +132,8 @@ pub(super) fn replaced_versions(
 
 /// Stores the flags for the next start. Call it once the member table reflects them. Blocking.
 pub(super) fn remember(config: &Config, dir: &Path, replaced: Vec<(u64, u64)>) {
-    let flags = Flags::of(config, replaced);
+    let members = config.members.iter().map(|member| member.record().to_string()).collect();
+    let flags = Flags { members, join: config.join.clone(), replaced };
     let write = || -> io::Result<()> {
         let text = toml::to_string(&flags).map_err(io::Error::other)?;
         let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(dir)?;
@@ -194,7 +191,7 @@ mod tests {
         let obeys = |own, other| {
             members_to_obey(&config(own, other), dir.path(), Some(&stored())).unwrap().len() == 2
         };
-        // No `last-start.toml` yet, as after an older release.
+        // There is no `last-start.toml` yet, as after an upgrade from an older release.
         assert!(!obeys("a", "b"));
         assert!(obeys("copy-a", "copy-b"));
 

@@ -26,8 +26,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, JoinHandle, Thread};
+use std::task::{Context, Poll};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use coracle_engine::core::{
@@ -39,6 +39,7 @@ use coracle_engine::members::{
 };
 use coracle_engine::{AddMemberError, CoreId, NodeId, RemoveMemberError};
 
+use crate::io::wait::thread_waker;
 use crate::limits::{
     FOUND_LOOK_INTERVAL, FOUND_REPORT_AFTER, MEMBERS_RESOLVE_INTERVAL, MEMBERS_RETRY_INTERVAL,
     MEMBERS_TELL_INTERVAL,
@@ -46,7 +47,7 @@ use crate::limits::{
 use crate::node::StartError;
 use crate::node::config::{Config, ConfigError, host_port};
 use crate::node::data_dir::sealed::Identity;
-use crate::node::data_dir::{DataDir, random_u128};
+use crate::node::data_dir::{DataDir, DataDirError, random_u128};
 
 use founding::Prospects;
 use names::Names;
@@ -66,7 +67,7 @@ pub(crate) struct MembershipHandle {
     update: Arc<MemberUpdate>,
     /// Mailboxes of the cores that have not yet received `update`.
     untold: Vec<Mailbox>,
-    /// Cores that have no blank replicas left.
+    /// Cores whose replicas have all participated in the cluster.
     formed: BTreeSet<CoreId>,
     /// Whether the last write of the files failed and the failure was logged.
     failing: bool,
@@ -76,7 +77,8 @@ pub(crate) struct MembershipHandle {
     began: Instant,
     /// The last logged reason that the node has no cluster yet.
     reported: Option<Waiting>,
-    /// Dropped as soon as the node belongs to a cluster, which notifies the receiver.
+    /// Dropped as soon as the node belongs to a cluster, which wakes the startup code that waits on
+    /// the receiver.
     found: Option<mpsc::Sender<()>>,
 }
 
@@ -146,7 +148,8 @@ impl MembershipHandle {
         let join = config.join.as_deref().and_then(host_port);
         service.join_at(join.map(|(host, port)| format!("{host}:{port}")));
         replaced.iter().for_each(|(id, version)| service.prefer_configured(NodeId(*id), *version));
-        // Record the move before the member table loses the old address.
+        // If this node's address has changed, record that on disk before the member table
+        // overwrites the old address.
         if moves::is_marked(&dir) {
             service.resume_move();
         } else if service.is_move_unconfirmed() {
@@ -177,7 +180,11 @@ impl MembershipHandle {
             reported: None,
             found: None,
         };
-        handle.resolve_join()?;
+        // Fail early if the join host does not resolve. The hosts of members may resolve later, as
+        // in Kubernetes, where a pod has no address before it runs.
+        if let Some((host, _)) = handle.stored.join.as_deref().and_then(host_port) {
+            resolve(&host)?;
+        }
         let before = found.as_ref().filter(|_| whole);
         if let Err(error) = file::write((&handle.dir, &handle.owner), before, &handle.stored) {
             // The disk may be full. Continue with the stored state and write the changes later.
@@ -218,24 +225,15 @@ impl MembershipHandle {
         }
     }
 
-    /// Returns the known nodes on this host. If the node joins through this host, a placeholder for
-    /// that node comes first.
-    pub(crate) fn members_here(&self) -> Vec<NodeId> {
-        let own_id = self.service.own().id;
+    /// Returns the number of known nodes on this host, including the node at the join address if
+    /// that is on this host and no other member is known yet.
+    pub(crate) fn members_here(&self) -> usize {
         let members = &self.update.members;
-        let own = members.iter().find(|member| member.id == own_id);
+        let own = members.iter().find(|member| member.id == self.service.own().id);
         let host = own.map(|own| own.peer_host.as_str());
-        let mut here: Vec<NodeId> = members
-            .iter()
-            .filter(|member| Some(member.peer_host.as_str()) == host)
-            .map(|member| member.id)
-            .collect();
-        here.sort();
+        let here = members.iter().filter(|member| Some(member.peer_host.as_str()) == host).count();
         let joined = self.stored.join.as_ref().and_then(|join| join.rsplit_once(':'));
-        if members.len() == 1 && joined.map(|(host, _)| host) == host {
-            here.insert(0, NodeId(0));
-        }
-        here
+        here + usize::from(members.len() == 1 && joined.map(|(host, _)| host) == host)
     }
 
     /// If this node is about to create a cluster on its own, returns a receiver that disconnects
@@ -261,7 +259,7 @@ impl MembershipHandle {
     }
 
     fn run(mut self) {
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let waker = thread_waker();
         let cx = Context::from_waker(&waker);
         self.began = Instant::now(); // others can reach this node from now on
         loop {
@@ -292,7 +290,8 @@ impl MembershipHandle {
                 }
                 Poll::Ready(MembershipEvent::Remove { id, answer }) => {
                     drop(answer.send(self.remove(id)));
-                    // The removed member may have been the last one on an older version.
+                    // Check whether the upgrade can advance: the removed member may have been the
+                    // last one on an older version.
                     self.decide(|_, _| {});
                 }
                 Poll::Ready(MembershipEvent::AskWaiting(answer)) => {
@@ -375,8 +374,8 @@ impl MembershipHandle {
         }
         let is_saved = self.save();
         if !is_saved && self.stored.identity != self.service.knowledge().identity {
-            // Roll back. If the node acted under an identity that is not stored, its work would be
-            // lost along with the identity.
+            // Roll back. The node must not act under a cluster identity that is not on disk,
+            // because a restart would lose the identity and the work done under it.
             return self.service.restore(before);
         }
         self.note_changes(&before);
@@ -386,7 +385,7 @@ impl MembershipHandle {
         }
     }
 
-    /// Logs once why the node has no cluster yet, unless the wait is brief.
+    /// Logs why the node has no cluster yet, once per reason. A brief wait is not logged.
     fn report(&mut self, now: Duration) {
         let waiting = self.service.waits_for(now);
         let soon = now < FOUND_REPORT_AFTER && waiting != Some(Waiting::ForOrder);
@@ -415,7 +414,8 @@ impl MembershipHandle {
                 "node {id} has no data, and waits for node {founder} to create a new cluster, or \
                  for any node of an existing one"
             ),
-            // The core that contacts the join address logs the problem.
+            // Nothing to log here. A failed join is logged by the core that contacts the join
+            // address.
             Some(Waiting::ForJoin | Waiting::ForCallers) | None => {}
         }
         self.reported = waiting;
@@ -500,13 +500,10 @@ impl MembershipHandle {
     /// Stores an operator's change and sends it to the cores. Rolls back to `before` if it cannot
     /// be stored.
     fn carry_out(&mut self, before: Knowledge) -> Result<(), String> {
-        if let Err(error) =
-            file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())
-        {
+        if let Err(error) = self.store() {
             self.service.restore(before);
             return Err(error.to_string());
         }
-        self.stored = self.service.knowledge().clone();
         self.note_changes(&before);
         self.tell();
         Ok(())
@@ -517,19 +514,18 @@ impl MembershipHandle {
         if !self.is_unsaved() {
             return true;
         }
-        match file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge()) {
-            Ok(()) => {
-                self.stored = self.service.knowledge().clone();
-                self.failing = false;
-                true
-            }
-            Err(error) => {
-                if !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!("changes to the member table are not stored yet: {error}");
-                }
-                false
-            }
+        let result = self.store();
+        if let (Err(error), false) = (&result, self.failing) {
+            tracing::warn!("changes to the member table are not stored yet: {error}");
         }
+        self.failing = result.is_err();
+        result.is_ok()
+    }
+
+    fn store(&mut self) -> Result<(), DataDirError> {
+        file::write((&self.dir, &self.owner), Some(&self.stored), self.service.knowledge())?;
+        self.stored = self.service.knowledge().clone();
+        Ok(())
     }
 
     /// Builds an update for the cores, using the identity and upgrade stage that are on disk.
@@ -573,15 +569,6 @@ impl MembershipHandle {
         self.names.keep(&shown);
         shown.into_iter().map(|record| view_of(record, |host| self.names.resolve(host))).collect()
     }
-
-    /// Checks that the join host resolves, in order to fail early. Members may resolve later, as in
-    /// Kubernetes, where a pod has no address before it runs.
-    fn resolve_join(&self) -> Result<(), StartError> {
-        if let Some((host, _)) = self.service.knowledge().join.as_deref().and_then(host_port) {
-            resolve(&host)?;
-        }
-        Ok(())
-    }
 }
 
 fn is_removed(knowledge: &Knowledge, id: NodeId) -> bool {
@@ -607,7 +594,7 @@ fn voters(config: &Config, first: &[NodeId]) -> Result<Vec<NodeId>, StartError> 
 
 /// Resolves only the peer host, which this node connects to. Clients receive the client host as
 /// configured.
-fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
+pub(crate) fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> MemberView {
     MemberView {
         id: record.id,
         client_host: record.client_host.clone(),
@@ -617,14 +604,5 @@ fn view_of(record: &MemberRecord, address: impl FnOnce(&str) -> String) -> Membe
         cores: None,
         protocol: None,
         up: false,
-    }
-}
-
-/// A waker that unparks a thread.
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }
