@@ -52,7 +52,7 @@ spec:
           labelSelector: { matchLabels: { app: coracle } }
       containers:
         - name: coracle
-          image: coracle:0.1.0
+          image: coracle:0.2.0
           args:
             - serve
             - --id=$(ID)
