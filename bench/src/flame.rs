@@ -33,8 +33,8 @@ impl<'a> Profile<'a> {
     pub fn start(path: &'a Path) -> Result<Self, FlameError> {
         let guard = pprof::ProfilerGuardBuilder::default()
             .frequency(SAMPLES_PER_SECOND)
-            // A sample inside the unwinder could deadlock. libc is not blocked, because system
-            // calls and copies happen there.
+            // Taking a sample inside the unwinder could deadlock. libc is not on the blocklist,
+            // because the time spent in system calls and copies should be sampled.
             .blocklist(&["libgcc", "vdso"])
             .build();
         let guard = guard.map_err(|error| failed(path, &error))?;

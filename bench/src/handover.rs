@@ -30,7 +30,7 @@ use crate::page;
 use crate::report::{Progress, Table, grouped, micros, write_json};
 use crate::scratch::{FileArgs, scratch};
 
-/// How long to keep watching for a gap after a transfer completes.
+/// How long to keep measuring the time between commits after a leadership transfer completes.
 const WINDOW: Duration = Duration::from_millis(5);
 /// Time between two transfers.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ impl Watch {
     }
 }
 
-/// The cluster as a target whose commits are watched.
+/// A `Target` that forwards to the cluster and records the time of each commit.
 struct Watched<'a> {
     cluster: &'a Cluster,
     watch: &'a Watch,
@@ -132,9 +132,9 @@ impl<'a> Target for Watched<'a> {
 
 /// The measurements of the transfers.
 struct Moves {
-    /// Longest gaps around transfers, nanoseconds.
+    /// The longest time without a commit around each transfer, in nanoseconds.
     with: Histogram<u64>,
-    /// Longest gaps in windows without a transfer.
+    /// The longest time without a commit in each window that has no transfer.
     without: Histogram<u64>,
     /// Time from the transfer request to its reply.
     took: Histogram<u64>,
@@ -152,7 +152,7 @@ struct Outcome {
     order: LatencySummary,
     /// Two round trips and one durable write, microseconds.
     bound_us: f64,
-    /// Median gap divided by `bound_us`.
+    /// Median commit stall during a transfer, divided by `bound_us`.
     gap_to_bound: f64,
     raw: BaselineSummary,
 }

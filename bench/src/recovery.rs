@@ -108,7 +108,8 @@ async fn write(env: GlommioEnv, dir: &Path, args: &RecoveryArgs) -> Result<(), W
     let mut visitor = Visitor { summaries: false, payload_bytes: 0 };
     let (wal, driver, _) = Wal::open(disk, Options::default(), &mut visitor).await?;
     env.spawn(async move {
-        // The log records any failure itself, and the driver is meant to end with the core.
+        // Ignore the result: the log records any failure itself. The driver runs until the core
+        // exits.
         let _ = driver.run().await;
     });
     let payload = vec![0x5a; args.record_bytes];

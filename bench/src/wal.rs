@@ -107,7 +107,8 @@ struct Case {
     /// The payload size of a record, and the number in flight.
     record_bytes: usize,
     records: usize,
-    /// Bytes that one record contributes to MiB/s: either the batch that it fills, or its payload.
+    /// Bytes counted per record when computing MiB/s: either the size of the batch that the record
+    /// fills, or its payload size.
     counted: usize,
     mode: Mode,
 }
@@ -153,7 +154,7 @@ const CASES: [Case; 10] = [
     records("128 B x 1024 in flight, busy", 128, 1024, Mode::Busy),
 ];
 
-/// The measurements of one layer over one or more rounds.
+/// The measurements of one layer (raw device, disk or log) over one or more rounds.
 #[derive(Clone, Debug)]
 struct Sample {
     latency_ns: Histogram<u64>,
@@ -200,7 +201,7 @@ impl Sample {
     }
 }
 
-/// One layer's results in one row.
+/// The results of one layer (raw device, disk or log) for one workload.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Figures {
     p50_us: f64,
@@ -368,7 +369,7 @@ async fn run_disk(
     Ok(all)
 }
 
-/// Spins for one compute slice, in a way that is not optimised away.
+/// Keeps the CPU busy for `COMPUTE`, in a way that is not optimised away.
 fn compute() {
     let start = Instant::now();
     while start.elapsed() < COMPUTE {

@@ -49,15 +49,16 @@ declare_probes! {
     foreign_cluster_refused,
     /// A snapshot of another cluster was refused.
     foreign_snapshot_refused,
-    /// The hook of a quiescent shard was called.
+    /// The state machine hook of a quiescent shard was called.
     hook_called_asleep,
-    /// A due hook was not called because of a leadership transfer or a snapshot restore.
+    /// A state machine's hook was due, but a leadership transfer or a snapshot restore prevented
+    /// the call.
     hook_held,
-    /// A hook's proposal was refused or lost.
+    /// A proposal made by a state machine's hook was refused or lost.
     hook_refused,
-    /// A hook was due again in the same term after it had been paused.
+    /// A state machine's hook was called again in the same term after it had been paused.
     hook_retried,
-    /// A hook returned too many payloads, or one that was too large.
+    /// A state machine's hook returned too many payloads, or one that was too large.
     hook_went_too_far,
     /// A timer to be fired had been cancelled or had already fired.
     timer_gone,
@@ -75,7 +76,8 @@ declare_probes! {
     answer_outdated,
     /// A read index request timed out and was repeated.
     question_asked_again,
-    /// Reads arrived after the answered read index request was sent, and wait for the next.
+    /// A read index reply did not cover reads that arrived after its request was sent. These reads
+    /// wait for the next request.
     question_served_not_all,
     /// A follower answered a bounded-staleness read that had waited.
     bounded_read_on_follower,
@@ -83,13 +85,14 @@ declare_probes! {
     bounded_read_given_up,
     /// A leader quiesced without a member that had long been silent.
     asleep_without_absent,
-    /// A follower refused to quiesce because its log was not idle.
+    /// A follower refused to quiesce, for example because its log was not fully committed and
+    /// durable.
     quiesce_refused,
     /// A follower woke because its leader's node was suspected.
     follower_woken_by_suspicion,
     /// This core and a peer disagreed for a while about which shards are quiescent.
     peer_doubted,
-    /// A process extended its peers' deadlines after it had been paused.
+    /// The failure detector extended its peers' deadlines because this process had been paused.
     detector_forgave,
     /// A node heartbeat was not sent because the connection was full or closing.
     pulse_withheld,
@@ -140,7 +143,7 @@ declare_probes! {
     event_missed,
     /// The target of a leadership transfer requested votes before its own vote was durable.
     vote_asked_at_once,
-    /// A vote request was repeated while the reply was in flight.
+    /// A candidate repeated its vote request while the reply to the first request was pending.
     vote_under_way,
     /// A vote was ignored because it was for an earlier candidacy in the same term.
     vote_for_earlier_candidacy,
@@ -158,25 +161,27 @@ declare_probes! {
     log_truncated_in_flight,
     /// A log was truncated more than once.
     log_truncated_again,
-    /// A conflict truncated the log inside a run.
+    /// A conflict truncated the log in the middle of an `EntryRun`.
     run_truncated,
-    /// A follower had the beginning of a run already.
+    /// A follower already had the first entries of an `EntryRun` that it received.
     run_partly_known,
-    /// A run was split to fit a message or a group of records.
+    /// An `EntryRun` was split to fit the size limit of a message or of a group of log records.
     run_split_by_limit,
-    /// The beginning of a run was evicted, and its end stayed in memory.
+    /// The first entries of an `EntryRun` were evicted, and the rest stayed in memory.
     run_partly_evicted,
-    /// Recovery found a run whose beginning is covered by a base.
+    /// Recovery skipped the first entries of an `EntryRun` because they had been compacted.
     run_replayed_in_part,
-    /// A read of evicted entries began inside a run.
+    /// A read of evicted entries began in the middle of an `EntryRun`.
     run_read_in_part,
     /// A batch ended with only its first commands known to be applied.
     batch_interrupted,
-    /// A busy core held a shard's proposals until its earlier ones were committed.
+    /// A busy core held back a shard's proposals, to batch them, until earlier proposals were
+    /// committed.
     proposals_collected,
-    /// A turn stopped taking events because it had enough shards.
+    /// A turn of the event loop stopped taking events because it had reached its limit of shards to
+    /// process.
     turn_short,
-    /// An acknowledgement changed nothing that needed a visit.
+    /// An acknowledgement left a replica with no work, so the event loop skipped the replica.
     visit_skipped,
     /// A follower's log was truncated below its first entry in memory.
     cold_entries_cut,
@@ -184,15 +189,16 @@ declare_probes! {
     probe_without_entries,
     /// Entries that had been read from disk were sent.
     cold_entries_sent,
-    /// Fetched entries arrived after the follower or the leader had moved on.
+    /// Entries read from disk for a follower arrived after the leader had stopped waiting for them.
     fetched_too_late,
-    /// Some or all fetched entries were not sent.
+    /// Some or all of the entries read from disk for a follower were not sent.
     fetched_in_vain,
-    /// Entries could not be fetched.
+    /// Entries for a follower could not be read from disk.
     fetch_failed,
     /// A follower installed the offered snapshot, but the log had been compacted beyond it.
     snapshot_outrun,
-    /// A follower that needs a snapshot acknowledged an index below the log's base.
+    /// A follower that needs a snapshot acknowledged an index in the compacted part of the leader's
+    /// log.
     snapshot_ack_below_base,
     /// A follower that needs a snapshot had to wait for a newer one to be taken.
     snapshot_offer_held,
@@ -208,13 +214,15 @@ declare_probes! {
     snapshot_replaced_log,
     /// A snapshot replaced a log that had a conflicting entry at the snapshot's index.
     snapshot_replaced_conflict,
-    /// A blank replica discovered a leader before it had determined whether the cluster is new.
+    /// A replica without data discovered a leader before it had determined whether the cluster is
+    /// new.
     blank_found_leader,
     /// A damaged replica discovered a leader.
     damaged_found_leader,
     /// A damaged snapshot was removed, so that one of the same index can take its place.
     snapshot_rotten_given_up,
-    /// A follower that had installed a snapshot got the log, although there was a newer snapshot.
+    /// A follower that had installed a snapshot was sent log entries, although a newer snapshot
+    /// existed.
     log_preferred_after_snapshot,
     /// A replica without a leader learned of one through a peer.
     leader_learned_through_peer,
@@ -228,7 +236,7 @@ declare_probes! {
     hard_state_lost,
     /// A snapshot had to wait for the term of its last entry to be durable.
     snapshot_before_term_durable,
-    /// A snapshot was offered before the leader's term was durable here.
+    /// A follower was offered a snapshot before it had durably stored the leader's term.
     offer_before_term_durable,
     /// Damage that recovery found in the log affected only obsolete records.
     replay_damage_outlived,
@@ -242,63 +250,67 @@ declare_probes! {
     vote_withheld,
     /// A leader noticed that a follower has lost its data.
     returning_noticed,
-    /// A follower without data rejected what it had acknowledged.
+    /// A follower that had lost its data rejected an append at an index that it had acknowledged
+    /// earlier.
     returning_lost_acknowledged,
     /// A heartbeat to a follower without data named a commit index beyond its log.
     commit_of_lost_log,
-    /// A leader appended an entry that readmits a follower.
+    /// A leader appended a readmission entry, which lets a follower that lost its data vote again.
     readmission_appended,
-    /// A leader appended another readmission because the follower had not noticed the first.
+    /// A leader appended a second readmission entry because the follower had not noticed the first.
     readmission_repeated,
-    /// A replica was readmitted.
+    /// A replica that had lost its data was readmitted and may vote again.
     readmitted,
-    /// A durability report arrived after an overwrite, and counted only in part.
+    /// Entries were reported durable after some of them had been overwritten, so only the others
+    /// were marked durable.
     stale_durable_ignored,
     /// A durability report named entries that were no longer in the log.
     durable_beyond_log,
     /// An append ended before the end of the log, and nothing was truncated.
     append_kept_suffix,
-    /// A rejection's hint jumped over entries of a later term.
+    /// A follower that rejected an append skipped its entries of later terms when it computed the
+    /// conflict hint.
     hint_jumped_term,
-    /// A leader jumped over a term of its own log at a rejection.
+    /// After a rejected append, a leader skipped its own entries whose term was above that of the
+    /// follower's conflict hint.
     leader_jumped_term,
     /// An acknowledgement waited only for the term to become durable.
     ack_waited_for_term,
     /// A rejection matched no append in flight.
     reject_ignored,
-    /// A follower rejected what it had acknowledged.
+    /// A follower rejected an append at an index that it had acknowledged earlier.
     reject_of_acknowledged,
-    /// A follower went from replicate back to probe.
+    /// A follower's replication state went from `Replicate` back to `Probe`.
     back_to_probe,
     /// An unanswered probe was resent.
     probe_repeated,
     /// A leader asked a silent follower for its log position.
     quiet_follower_asked,
-    /// A follower's window reached its byte limit.
+    /// The appends in flight to a follower reached their byte limit.
     window_full_bytes,
-    /// A majority had an entry of an earlier term, which does not commit it.
+    /// A majority had stored an entry of an earlier term, which is not enough to commit the entry.
     commit_waited_for_own_term,
     /// An entry became durable on a majority of followers before the leader.
     leader_durable_last,
     /// A read waited for the first commit of the term.
     read_waited_for_commit,
-    /// A read waited for the next round.
+    /// A read waited for the next heartbeat round because a round was already in progress.
     read_waited_for_round,
     /// A read was refused because too many were pending.
     reads_full,
-    /// Reads were lost with leadership.
+    /// Pending reads failed because the leader lost leadership.
     reads_lost,
-    /// Queries were answered with an error because their round failed.
+    /// Queries failed because the heartbeat round that should confirm leadership failed.
     queries_lost,
     /// A query was refused because too many were pending.
     queries_full,
     /// A request was refused: the core's queue is full.
     requests_full,
-    /// A command was refused: the mailbox is full.
+    /// Receiving from a peer paused because the core's event queue was full.
     mailbox_full,
-    /// A peer's messages had to wait outside of the queue.
+    /// A turn of the event loop left events for the next turn.
     frames_full,
-    /// A turn left events for the next one.
+    /// A shard left committed entries to be applied in the next turn of the event loop.
     events_left_over,
     /// A shard left committed entries for the next turn.
     entries_left_over,
@@ -312,25 +324,27 @@ declare_probes! {
     proposals_given_up,
     /// A proposal was larger than this core allows.
     proposal_too_large,
-    /// The log temporarily refused a group.
+    /// The log temporarily refused a group of records for lack of space.
     group_refused,
-    /// A group was appended in several pieces.
+    /// A group of records was appended to the log in several pieces.
     group_split,
-    /// A group was queued after one that the log had refused.
+    /// A group of records was queued after a group that the log had refused.
     group_queued,
-    /// Proposals were refused because the log is behind.
+    /// Proposals were refused because records that the log had refused were still queued.
     log_backlog_full,
     /// A space-freeing proposal was accepted on a full disk.
     relief_admitted,
     /// A proposal was refused because no majority of its shard had disk space.
     majority_full,
-    /// A state machine took so long that the rest of its entries waited for the next turn.
+    /// A state machine took so long that its remaining entries waited for the next turn of the
+    /// event loop.
     apply_paused,
-    /// A group overtook older groups of other shards that did not fit in the log.
+    /// A group of records overtook older groups of other shards that did not fit in the log.
     group_overtakes,
     /// A peer message was dropped because the log could not accept its entries.
     message_dropped_log_full,
-    /// A message was dropped because too many refused groups were queued for the log.
+    /// A peer message was dropped because too many records that the log had refused were still
+    /// queued.
     message_dropped_overdue,
     /// A message was dropped because a connection's buffer was full.
     link_buffer_full,
@@ -354,31 +368,32 @@ declare_probes! {
     dial_poked,
     /// A snapshot transfer waited for the core's bandwidth budget.
     transfer_budget_waited,
-    /// A puller had more outstanding requests than its sender accepts.
+    /// A snapshot receiver had more outstanding requests than the sender accepts.
     transfer_requests_full,
-    /// A puller was asked to retry later because too many pulls were being served.
+    /// A snapshot receiver was asked to retry later because the sender was serving too many
+    /// transfers.
     transfer_served_too_many,
-    /// A puller sent no request for too long.
+    /// A snapshot receiver sent no request for too long.
     transfer_connection_idle,
-    /// A puller read no data for too long.
+    /// A snapshot receiver read no data for too long.
     transfer_puller_takes_nothing,
     /// A requested chunk was damaged on the sender's disk.
     transfer_chunk_damaged_at_source,
-    /// A puller abandoned a sender that was unreachable or delivered nothing.
+    /// A snapshot receiver abandoned a sender that was unreachable or delivered nothing.
     transfer_unreachable,
-    /// A puller cancelled its transfer.
+    /// A snapshot receiver cancelled its transfer.
     transfer_cancelled,
     /// A sender did not have the requested snapshot.
     transfer_snapshot_unknown,
     /// A sender's snapshot changed while keeping the same id.
     transfer_manifest_changed,
-    /// A pull resumed from the data that an earlier pull had stored.
+    /// A snapshot transfer resumed from the data that an earlier transfer had stored.
     transfer_resumed_from_disk,
-    /// A sender was silent for too long.
+    /// The sender of a snapshot was silent for too long.
     transfer_silent,
     /// A chunk was requested again.
     transfer_chunk_asked_again,
-    /// A pull was abandoned after too many requests for one chunk.
+    /// A snapshot transfer was abandoned after too many requests for one chunk.
     transfer_chunk_given_up,
     /// An update for another core did not fit into its mailbox.
     other_core_missed_update,
@@ -399,9 +414,9 @@ declare_probes! {
     snapshots_in_a_hurry,
     /// A snapshot was abandoned because the disk failed.
     snapshot_write_failed,
-    /// A snapshot was abandoned by its owner.
+    /// The writer of a snapshot aborted it.
     snapshot_abandoned,
-    /// The file names of snapshots could not be made durable.
+    /// The snapshot store failed because changes to its directory could not be made durable.
     snapshot_store_latched,
     /// A file of a snapshot could not be removed.
     snapshot_not_removed,
@@ -431,15 +446,15 @@ declare_probes! {
     snapshot_chunk_damaged,
     /// A chunk could not be read.
     snapshot_read_failed,
-    /// A store was opened with files that a crash had left over.
+    /// The snapshot store was opened with files left over from a crash.
     snapshot_leftover_removed,
-    /// A store was opened with an unfinished download.
+    /// The snapshot store was opened with an unfinished download.
     snapshot_unfinished_kept,
     /// Log reads were queued behind other reads.
     cold_reads_queued,
     /// A log read waited for reads at earlier positions.
     cold_read_waits_for_sweep,
-    /// A log reader's cursor was evicted for another reader's.
+    /// A log reader's cursor was evicted to make room for the cursor of another reader.
     cold_cursor_dropped,
     /// Entries were trimmed from the log before they could be read.
     cold_read_gone,
@@ -464,38 +479,39 @@ declare_probes! {
     /// A restore was retried after a state machine had rejected a snapshot.
     snapshot_offered_again,
     snapshot_unreadable_when_restored,
-    /// A segment was free, but the replacements of its records were not durable yet.
+    /// Trimming a log segment had to wait until the records that replace its contents were durable.
     trim_waits,
     /// A shard was asked for a snapshot because it pins the oldest segment.
     compaction_asks_snapshot,
-    /// The oldest segment could not be emptied at the current pressure level.
+    /// Compaction could not empty the oldest segment at the current level of disk pressure.
     compaction_blocked,
     /// Live records of the oldest segment were rewritten.
     compaction_rewrites,
     /// Much of the oldest segment was rewritten because the disk was filling up.
     compaction_rewrites_much,
-    /// Rewriting paused until new data is written.
+    /// Compaction used up its budget for rewriting old records, and paused.
     rewriting_paused,
     /// Live records of the oldest segment were not rewritten because too much had been rewritten
     /// already.
     rewriting_too_dear,
-    /// The log had no room for a rewrite.
+    /// The log had no room for the records that compaction tried to rewrite.
     rewriting_refused,
     /// A follower was offered a snapshot although the log had the entries that it lacked.
     snapshot_preferred,
-    /// A pulled snapshot arrived after the log had caught up with it.
+    /// A snapshot download finished after the replica had already caught up from the log.
     snapshot_pulled_in_vain,
-    /// An offer arrived while an earlier one was being processed.
+    /// A snapshot offer arrived while the shard was still processing an earlier offer.
     offer_while_busy,
-    /// An offer had to wait for the snapshots of other shards.
+    /// A snapshot offer was queued because too many other shards were installing snapshots.
     offer_waits,
-    /// Memory was over budget, but the oldest cached group was not durable yet.
+    /// Memory was over budget, but the oldest cached entries could not be evicted because they were
+    /// not durable yet.
     eviction_waits,
     /// The oldest cached entries were in use, so newer entries of another shard were evicted.
     eviction_skips,
     /// Recovery found a gap in a shard's entries that rewritten entries filled.
     replay_hole_filled,
-    /// Recovery took a log's base from a snapshot that the log had not recorded.
+    /// Recovery moved the start of a shard's log up to a snapshot that the log had no record of.
     replay_base_from_snapshot,
     /// A restart dropped a log that a snapshot contradicts or is ahead of.
     replay_reset_by_snapshot,
@@ -523,7 +539,7 @@ declare_probes! {
     session_entry_malformed,
     /// A leadership transfer was requested while another was in progress.
     transfer_second,
-    /// A transfer target was asked again to campaign.
+    /// The target of a leadership transfer was asked again to campaign.
     transfer_told_again,
     /// A leadership transfer timed out.
     transfer_given_up,
@@ -542,11 +558,11 @@ declare_probes! {
     vote_withheld_for_lease,
     /// A leader transferred leadership to a replica of higher priority.
     priority_handed_over,
-    /// A proposal was held until a transfer had ended.
+    /// A proposal was held until a leadership transfer had ended.
     proposal_held,
-    /// Queries that had lost their leader were held until a transfer had ended.
+    /// Queries whose leadership check had failed were held until a leadership transfer had ended.
     queries_held,
-    /// More proposals arrived during a transfer than can be held.
+    /// More proposals arrived during a leadership transfer than can be held.
     held_full,
     /// A draining core could not transfer all its leaderships.
     drain_kept,

@@ -37,9 +37,9 @@ const ROUND_TRIPS: usize = 10_000;
 /// Raw latencies of a machine and a directory.
 #[derive(Clone, Debug)]
 pub struct Baseline {
-    /// Write and `fdatasync`, three at a time, in nanoseconds.
+    /// Latency of a write and `fdatasync`, with three concurrent writers, in nanoseconds.
     pub flush: Histogram<u64>,
-    /// `pwritev2` with `RWF_DSYNC`, three at a time, in nanoseconds.
+    /// Latency of `pwritev2` with `RWF_DSYNC`, with three concurrent writers, in nanoseconds.
     pub dsync: Histogram<u64>,
     /// Loopback round trip, in nanoseconds.
     pub round_trip: Histogram<u64>,
@@ -48,9 +48,9 @@ pub struct Baseline {
 /// A summary of the baseline for reports.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct BaselineSummary {
-    /// Write and `fdatasync`, three at a time.
+    /// Latency of a write and `fdatasync`, with three concurrent writers.
     pub flush: LatencySummary,
-    /// `RWF_DSYNC`, three at a time.
+    /// Latency of a write with `RWF_DSYNC`, with three concurrent writers.
     pub dsync: LatencySummary,
     /// Loopback round trip.
     pub round_trip: LatencySummary,

@@ -1,4 +1,4 @@
-//! The in-process cluster behind the benchmark, as a target of proposals, batches and reads.
+//! The in-process cluster to which the benchmark sends proposals, batches and reads.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ use super::machine::{Reader, Tally};
 
 /// How long a leader may take to answer a query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long all shards together may take to report their tallies.
+/// Total time allowed for reading the command counts of all shards.
 const TALLIES_WITHIN: Duration = Duration::from_secs(30);
-/// Delay before retrying the shards that did not report.
+/// Delay before querying again the shards that did not report their command counts.
 const TALLY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The reason that a cluster does not start.
@@ -48,8 +48,8 @@ impl Cluster {
         Self::start_with(dir, (nodes, cores, shards), adjust, |_| Box::new(Reader::default()))
     }
 
-    /// Starts a cluster for producers: its state machines have sessions, and check the order of the
-    /// commands.
+    /// Starts a cluster for a load from `Producer`s. Its state machines have sessions, and check
+    /// the order of the commands.
     ///
     /// # Errors
     /// As [`Cluster::start`].
@@ -144,7 +144,7 @@ pub fn fill_batch(commands: usize, payload: &[u8]) -> Batch {
     batch
 }
 
-/// The cluster as a target of batches.
+/// A `Target` that proposes batches to the cluster.
 pub struct Batches<'a> {
     /// The cluster.
     pub cluster: &'a Cluster,
@@ -178,7 +178,7 @@ impl Target for Batches<'_> {
     }
 }
 
-/// The cluster as a target of reads.
+/// A `Target` that sends reads to the cluster.
 pub struct Reads<'a> {
     /// The cluster.
     pub cluster: &'a Cluster,

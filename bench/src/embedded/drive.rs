@@ -99,7 +99,7 @@ pub enum DriveError {
     ShutDown,
 }
 
-/// The lanes whose oldest request may have an answer.
+/// The lanes (per-replica request queues) whose oldest request may have an answer.
 struct Woken {
     lanes: ArrayQueue<usize>,
     thread: Thread,
@@ -107,7 +107,7 @@ struct Woken {
 
 struct LaneWaker {
     lane: usize,
-    /// Whether the lane is in the queue. Prevents queuing it twice.
+    /// Whether this lane is already in the queue of woken lanes. Prevents queuing it twice.
     queued: AtomicBool,
     woken: Arc<Woken>,
 }
@@ -146,7 +146,7 @@ struct Retry {
 struct Driver<'a, T: Target> {
     cluster: &'a T,
     payload: &'static [u8],
-    /// One lane for each node and shard, at `node * shards + shard`.
+    /// One request queue for each node and shard, at index `node * shards + shard`.
     lanes: Vec<Lane<T::Answer>>,
     woken: Arc<Woken>,
     /// Lanes to poll in the next turn, although they were not woken.
@@ -155,9 +155,9 @@ struct Driver<'a, T: Target> {
     leaders: Vec<usize>,
     retries: Vec<Retry>,
     next_shard: usize,
-    /// Requests in the lanes.
+    /// Number of requests in flight, over all lanes.
     in_flight: usize,
-    /// Requests that have ended and are not replaced yet.
+    /// Number of finished requests for which no new request has been started yet.
     vacant: u64,
     /// Commands acknowledged since the clock was last read, grouped by start time.
     acknowledged: Vec<(Instant, u64)>,
@@ -268,18 +268,18 @@ impl<'a, T: Target> Driver<'a, T> {
         let Cause::NotLeader(hint) = cause else { return false };
         let known = &mut self.leaders[shard];
         let hint = hint.and_then(|id| self.cluster.place(id)).filter(|&node| node != asked);
-        // If they differ, an earlier refusal has already redirected the shard.
+        // If `known` is not `asked`, an earlier refusal has already updated the shard's leader.
         if *known == asked {
             *known = hint.unwrap_or((asked + 1) % self.cluster.nodes());
         }
         hint.is_some()
     }
 
-    /// Collects the answers that have arrived and sends new requests in their place. Parks if there
-    /// are none.
+    /// Collects the answers that have arrived and sends new requests in their place. Parks the
+    /// thread if no answer has arrived.
     fn turn(&mut self) -> Result<(), DriveError> {
-        // Lanes added during this turn wait for the next one, so that the caller can check the
-        // time.
+        // Poll only the lanes that are queued now, so that this call returns and the caller can
+        // check the time.
         let (unpolled, woken) = (self.unpolled.len(), self.woken.lanes.len());
         for at in 0..unpolled {
             let lane = self.unpolled[at];
@@ -352,7 +352,8 @@ impl<'a, T: Target> Driver<'a, T> {
             Cause::ShuttingDown => return Err(DriveError::ShutDown),
             Cause::NotLeader(_) | Cause::Overloaded => {
                 *driven.retries.entry(kind.to_owned()).or_default() += rest;
-                // The rest of a partly applied batch is proposed as part of the next one.
+                // Retry only if nothing was applied. A partly applied batch counts as finished, and
+                // a new batch replaces it.
                 if applied == 0 {
                     self.retries.push(Retry { due: Instant::now() + pause, shard, started });
                     return Ok(());

@@ -41,7 +41,7 @@ pub enum RunError {
     /// Leadership did not move.
     #[error("transfer {number} failed: {reason}")]
     Transfer {
-        /// The number of the transfer.
+        /// The sequence number of the leadership transfer that failed.
         number: u32,
         /// The cause of the failure.
         reason: String,

@@ -24,11 +24,11 @@ use thiserror::Error;
 
 use super::meter::{Rate, processor_time};
 
-/// Number of groups that share the commands in flight.
+/// Number of leader-and-follower groups that run concurrently and share the commands in flight.
 const GROUPS: usize = 2;
 /// Size of each node's file. Writes wrap around at its end.
 const FILE_BYTES: usize = 64 << 20;
-/// Limits the buffers. Larger batches would not be faster.
+/// Maximum size of a batch, which bounds the buffers. Larger batches would not be faster.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Size of the length that precedes each command.
 const LENGTH_BYTES: usize = 4;
@@ -50,7 +50,7 @@ pub struct Load {
     pub duration: Duration,
 }
 
-/// The floor, and how a cluster compares with it.
+/// The best commit rate that this machine allows (the floor), and how a cluster compares with it.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Comparison {
     /// The throughput and cost of the floor.

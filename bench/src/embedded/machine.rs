@@ -14,9 +14,9 @@ pub const SEQUENCE_BYTES: usize = 8;
 pub struct Tally {
     /// Applied commands.
     pub applied: u64,
-    /// The sum of their first bytes.
+    /// The sum of the first bytes of the applied commands.
     sum: u64,
-    /// Commands whose sequence number differed from their position.
+    /// Commands whose sequence number did not match the order in which they were applied.
     pub misplaced: u64,
 }
 
@@ -97,7 +97,8 @@ mod tests {
 
     use super::*;
 
-    /// Applies `commands` as a run and one by one, and returns the result, which must be the same.
+    /// Applies `commands` to one machine with `apply_run` and to another one by one. Asserts that
+    /// the tallies are equal, and returns the tally.
     fn tally(new: fn() -> Reader, commands: &Payloads) -> Tally {
         let (shard, term, index) = (ShardId(0), Term(1), LogIndex(1));
         let (mut whole, mut single, mut reply) = (new(), new(), BytesMut::new());

@@ -19,7 +19,8 @@ pub fn processor_time() -> Duration {
 pub struct Rate {
     /// Committed commands per second.
     pub commits_per_second: f64,
-    /// Processor time per command, over all nodes and the load. Absent if nothing was committed.
+    /// CPU time per command, summed over all nodes and the load generator. Absent if nothing was
+    /// committed.
     pub cpu_us_per_commit: Option<f64>,
 }
 
@@ -34,7 +35,7 @@ impl Rate {
     }
 }
 
-/// The result of a load. All counts are of commands.
+/// The result of a load run. All counts are in commands, not requests.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Driven {
     /// Commands committed during the measurement.

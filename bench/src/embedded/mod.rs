@@ -35,13 +35,15 @@ use machine::{SEQUENCE_BYTES, Tally};
 use meter::{Driven, Rate};
 use outcome::Outcome;
 
-/// Warm-up time for measuring the floor.
+/// Warm-up time for measuring the floor, the minimum cost of a durable commit on this machine.
 const FLOOR_WARMUP: Duration = Duration::from_millis(500);
-/// The floor is measured for as long as the cluster, up to this time.
+/// Maximum length of the floor measurement, which otherwise runs as long as the cluster
+/// measurement.
 const FLOOR_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of proposals in flight. More would be refused as overloaded.
 const IN_FLIGHT_MAX: i64 = 64 << 10;
-/// The largest command that a producer accepts. Its session needs the rest of an entry.
+/// The largest command that a producer accepts. The rest of an entry is reserved for the session
+/// header.
 const PRODUCER_COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 32;
 
 /// Options of `coracle-bench embedded`.
@@ -181,7 +183,8 @@ pub fn run(args: &EmbeddedArgs) -> Result<(), RunError> {
     Ok(outcome.check()?)
 }
 
-/// Starts the cluster, loads it and stops it. Also returns the tally of each shard.
+/// Starts the cluster, runs the load against it and stops it. Also returns the command counts of
+/// each shard.
 fn run_cluster(
     args: &EmbeddedArgs,
     dir: &Path,

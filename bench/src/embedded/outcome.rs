@@ -19,7 +19,7 @@ pub enum Mismatch {
     /// No command was acknowledged in the measured time.
     #[error("nothing was committed in the measured time: lower --in-flight, or raise --seconds")]
     NothingMeasured,
-    /// A leader did not answer.
+    /// The applied commands could not be verified because a leader did not answer.
     #[error("cannot check the run: a shard did not report how many commands it has applied")]
     Unchecked,
     /// The commands of a producer did not arrive exactly once and in order.
@@ -61,12 +61,14 @@ pub struct Outcome {
     committed: u64,
     #[serde(flatten)]
     rate: Rate,
-    /// Absent if the floor was skipped.
+    /// Comparison with the minimum cost of a commit on this machine. Absent if that was not
+    /// measured.
     floor: Option<Comparison>,
     latency: LatencySummary,
     /// The merged baselines from before and after the run.
     raw: BaselineSummary,
-    /// Median latency divided by the raw bound. Only meaningful with one proposal in flight.
+    /// Median latency divided by the lower bound from the raw disk and network latencies. Only
+    /// meaningful with one proposal in flight.
     p50_to_raw: f64,
     errors: BTreeMap<String, u64>,
     retries: BTreeMap<String, u64>,

@@ -19,7 +19,7 @@ use super::produce::produce;
 
 /// The name of the child's subcommand.
 pub const SUBCOMMAND: &str = "embedded-client";
-/// The client's timeout, which includes the first elections.
+/// The client's timeout, long enough to cover the cluster's first elections.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options of the child.
@@ -110,7 +110,8 @@ fn report(message: &Message) {
     }
 }
 
-/// A client as a target of batches. It finds the leaders itself, so it counts as one node.
+/// A `Target` that proposes batches through a `Client`. The client finds the leaders itself, so the
+/// target reports a single node.
 struct Batches {
     client: Client,
     commands: usize,

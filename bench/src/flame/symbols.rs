@@ -46,14 +46,15 @@ impl Functions {
             if let Some(name) = symbol.addr.and_then(|address| self.name_at(address as u64)) {
                 symbol.name = Some(name.to_vec());
             }
-            // A semicolon, as in `[u8; 4]`, would split the frame in two.
+            // Flame graphs separate frames with semicolons, so one in a name such as `[u8; 4]`
+            // would split the frame in two.
             symbol.name = Some(symbol.name().replace(';', ",").into_bytes());
         }
     }
 }
 
-/// Addresses are relative to their file, so those in shared libraries must not be looked up in the
-/// program.
+/// Returns whether `symbol` is from Rust source. Other symbols may be in shared libraries, whose
+/// addresses are relative to the library and must not be looked up in this program's symbol table.
 fn is_rust(symbol: &Symbol) -> bool {
     symbol.filename.as_ref().is_some_and(|file| file.extension().is_some_and(|end| end == "rs"))
 }

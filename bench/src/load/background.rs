@@ -44,11 +44,11 @@ pub struct Settings {
     pub keys: u32,
     /// Whether to write the keys sequentially instead of at random.
     pub in_turn: bool,
-    /// Writes per second over all clients. Selects an open loop.
+    /// Writes per second over all clients. If set, the load is an open loop.
     pub rate: Option<f64>,
     /// Number of writes after which the load ends.
     pub requests: Option<u64>,
-    /// Length of an interval.
+    /// Interval at which the load threads report statistics.
     pub interval: Duration,
     /// Timeout for a reply.
     pub timeout: Duration,

@@ -37,10 +37,11 @@ const PAUSE_NS_MAX: u64 = 100_000_000;
 /// Redirects that a request follows immediately. After that it backs off, in case two servers
 /// redirect to each other.
 const MOVED_AT_ONCE_MAX: u16 = 3;
-/// Attempts to pick a random key that the session's home owns before any key is accepted.
+/// Maximum attempts to draw a random key that the session's home server owns. After that, any key
+/// is used.
 const DRAWS_MAX: usize = 64;
-/// Maximum number of distinct error texts that are counted separately. Servers may include varying
-/// numbers in them.
+/// Maximum number of distinct error texts that are counted separately. The limit is needed because
+/// error texts may contain numbers that vary.
 const ERROR_KINDS_MAX: usize = 24;
 /// Length of the prefix of an error text that identifies its kind.
 const ERROR_TEXT_BYTES_MAX: usize = 80;
@@ -56,7 +57,7 @@ pub struct Request {
     sequence: u64,
     /// The scheduled send time. In a closed loop, the creation time.
     intended: u64,
-    /// When the request was taken from the schedule.
+    /// When the request was created and queued.
     born: u64,
     /// When the client first tried to send the request, or 0 until then.
     started: u64,
@@ -195,7 +196,7 @@ enum Verdict {
 pub struct Session {
     /// The client's number across all threads.
     number: u32,
-    /// The session's index in its thread, which is part of its tokens.
+    /// The session's index in its thread, which is encoded in the poll tokens of its connections.
     place: usize,
     queue: VecDeque<Request>,
     connections: Vec<Option<Connection<Request>>>,
@@ -207,7 +208,8 @@ pub struct Session {
     /// Nothing is sent before this time.
     resume_at: u64,
     pause_ns: u64,
-    /// Open loop: the number of arrivals that are due, and of those taken into the queue.
+    /// In an open loop, the number of scheduled requests that have become due, and the number of
+    /// them that have been queued.
     arrivals_due: u64,
     arrivals_taken: u64,
 }
@@ -250,7 +252,7 @@ impl Session {
         self.resume_at > now
     }
 
-    /// Records that another open-loop arrival is due.
+    /// Records that another scheduled request of an open loop is due.
     pub fn arrive(&mut self) {
         self.arrivals_due += 1;
     }
@@ -259,9 +261,9 @@ impl Session {
         self.arrivals_due - self.arrivals_taken
     }
 
-    /// Discards the arrivals that were due but never became requests because the server could not
-    /// keep up, and returns their number. Records the wait of each until `end` as a lower bound on
-    /// its latency, because omitting them would hide the overload.
+    /// Discards the scheduled requests that were due but never created because the server could not
+    /// keep up, and returns their number. Records the time from when each was due until `end` as a
+    /// lower bound on its latency, because omitting these requests would hide the overload.
     pub fn give_up_arrivals(&mut self, shared: &mut Shared<'_>, end: u64) -> u64 {
         let left = self.arrivals_left();
         let Some(rate) = shared.plan.rate else { return left };
@@ -275,7 +277,8 @@ impl Session {
         left
     }
 
-    /// Creates as many new requests as the loop allows, and sends those that can be sent.
+    /// Creates as many requests as the pipeline depth and the schedule allow, and sends those that
+    /// can be sent.
     pub fn pump(&mut self, shared: &mut Shared<'_>, now: u64) {
         if self.is_paused(now) {
             return;
@@ -364,8 +367,8 @@ impl Session {
                 break;
             }
             if request.started == 0 {
-                // Time spent waiting for an unavailable server counts, but the initial connect does
-                // not.
+                // Latency includes the time spent waiting for an unavailable server, but not the
+                // initial connect.
                 request.started = if self.has_sent { request.born } else { now };
             }
             request.last_sent = now;

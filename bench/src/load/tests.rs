@@ -12,7 +12,7 @@ use super::fake::{Act, Fake};
 use super::*;
 use crate::testing::parse;
 
-/// Long enough for any machine; runs end after `--requests`.
+/// A time limit that even a slow machine does not reach; the runs end after `--requests`.
 const SECONDS_MAX: &str = "120";
 
 fn arguments(addresses: &[SocketAddr], options: &str) -> LoadArgs {
@@ -247,7 +247,8 @@ fn an_open_loop_keeps_its_schedule_and_counts_the_wait_for_a_stalled_server() {
     assert_eq!(outcome.ok, 300, "{outcome:?}");
     assert!(outcome.seconds >= 0.299, "the schedule spans 299 intervals: {outcome:?}");
     let intended = outcome.intended.as_ref().unwrap();
-    // One request in 300 is slow by itself, but all that were due in those 200 ms waited.
+    // Only one request in 300 is slow to serve, but every request that was due during its 200 ms
+    // was delayed.
     assert!(intended.max_us >= 200_000.0 && intended.p90_us > 50_000.0, "{outcome:?}");
     assert!(intended.p90_us > 10.0 * outcome.service.p50_us, "{outcome:?}");
 }

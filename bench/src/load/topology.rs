@@ -19,8 +19,8 @@ use thiserror::Error;
 
 use super::access::Access;
 
-/// Timeout for a control command. It is short because, during a failover, the first server tried
-/// may be the stopped one, and the next has the current map.
+/// Timeout for a control command. It is short so that, during a failover, a refresh quickly moves
+/// on from a stopped server to one that has the current slot map.
 pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum time between refreshes, so that a failover does not cause a refresh storm.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -189,8 +189,8 @@ fn refresh_loop(
             }
             asked.push(address);
             if let Ok(ranges) = ask_cluster(address, &topology.access) {
-                // Publish even if unchanged, because a load thread may have applied a `MOVED` in
-                // the meantime.
+                // Publish even if the ranges are unchanged, because a load thread may have changed
+                // its own copy after a `MOVED` reply.
                 topology.publish(ranges);
                 break;
             }

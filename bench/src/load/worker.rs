@@ -23,14 +23,15 @@ use super::slots::SlotMap;
 use super::stats::Stats;
 use super::workload::Random;
 
-/// Token of the arrival timer, distinct from all session tokens.
+/// Token of the timer that fires when an open-loop request is due. Distinct from all session
+/// tokens.
 const TIMER: Token = Token(usize::MAX);
 /// Interval between timeout checks.
 const TICK_NS: u64 = 50_000_000;
 /// Interval between timeout checks while a session is backing off.
 const TICK_PAUSED_NS: u64 = 2_000_000;
-/// Arrivals closer together than this share one wake-up, because more precision is not worth the
-/// cost.
+/// Open-loop requests that are due closer together than this share one wake-up, because more
+/// precision is not worth the cost.
 const TIMER_NS_MIN: u64 = 20_000;
 /// Size of the read buffer.
 const SCRATCH_BYTES: usize = 64 << 10;
@@ -72,7 +73,8 @@ struct Worker<'a> {
     numbers: Vec<u32>,
     shared: Shared<'a>,
     topology_version: u64,
-    /// The round of the next arrival, and the session whose turn it is.
+    /// The position in the open-loop schedule, which gives each session one request per round: the
+    /// current round, and the session that is due next.
     round: u64,
     turn: usize,
     total: Stats,
@@ -175,8 +177,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Returns when this thread's next arrival is due, or `u64::MAX` in a closed loop or when the
-    /// run is ending.
+    /// Returns when this thread's next scheduled request is due, or `u64::MAX` in a closed loop or
+    /// when the run is ending.
     fn next_arrival(&self) -> u64 {
         match self.plan.rate {
             Some(rate) if !self.sessions.is_empty() && !self.shared.closing => {
@@ -186,8 +188,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Assigns the due arrivals to their sessions. Each affected session is pumped once, so that
-    /// its arrivals share one write.
+    /// Assigns the scheduled requests that are due to their sessions. Each affected session sends
+    /// once, so that its requests share one write.
     fn arrivals(&mut self, now: u64) {
         let mut due = 0;
         let end = now.min(self.plan.measure_to().saturating_sub(1));

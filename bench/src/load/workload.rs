@@ -14,14 +14,16 @@ use coracle::server::slot_of;
 
 /// Length of every key.
 pub const KEY_BYTES: usize = 16;
-/// Length of the stamp, which is the smallest value size that can be checked.
+/// Length of the stamp (key, run id and sequence number) that starts each value. Shorter values
+/// cannot be checked.
 pub const STAMP_BYTES: usize = KEY_BYTES + 8 + 16;
 /// Maximum value size: the server's payload limit, less room for the rest of the command.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys. Their slots are kept in memory, two bytes each.
 pub const KEYS_MAX: u32 = 16 << 20;
 
-/// Period of the filler; prime, so that shifted copies differ.
+/// Period of the byte pattern that pads values. It is prime, so that shifted copies of the pattern
+/// differ.
 const FILLER_PERIOD: usize = 61;
 const FILLER: &[u8; FILLER_PERIOD] =
     b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY";
@@ -82,11 +84,12 @@ pub fn key_bytes(key: u32) -> [u8; KEY_BYTES] {
 pub struct Codec {
     run_id: u32,
     value_bytes: usize,
-    /// `*3 … $<len>`: the parts of the command before the value, except the key.
+    /// The RESP encoding of a `SET` command up to its key.
     set_head: Vec<u8>,
     set_middle: Vec<u8>,
     get_head: Vec<u8>,
-    /// The filler of a value is the slice of this that starts at `sequence % FILLER_PERIOD`.
+    /// The pattern that pads values. Each value uses the slice that starts at `sequence %
+    /// FILLER_PERIOD`.
     filler: Vec<u8>,
 }
 
@@ -164,7 +167,8 @@ impl Codec {
             return Err(Violation::WrongOrigin);
         }
         if run_id != u64::from(self.run_id) {
-            // An earlier run may have used another value size, so only check for staleness.
+            // The value is from an earlier run, which may have used another value size. Only check
+            // that no acknowledged write should have replaced it.
             return if acknowledged { Err(Violation::LostWrite) } else { Ok(()) };
         }
         if value.len() != self.value_bytes || value[STAMP_BYTES..] != *self.filler_of(sequence) {

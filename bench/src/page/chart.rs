@@ -13,8 +13,8 @@ const Y: [f64; 2] = [234.0, 10.0];
 
 const COLOURS: [&str; 6] = ["#2b7bd6", "#e0701a", "#2a9d62", "#b45fc9", "#d6455d", "#8a8f98"];
 
-/// The kind of chart. Latencies are in microseconds, times in seconds, and percentiles in number of
-/// nines.
+/// The kind of chart. Latencies are in microseconds and times in seconds. A percentile is given as
+/// its number of nines, so 3 means 99.9%.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(super) enum Axes {
     LatencyByPercentile,
@@ -22,7 +22,7 @@ pub(super) enum Axes {
     RateOverTime,
 }
 
-/// At least two values with their labels, in ascending order.
+/// The tick marks of an axis: at least two values with their labels, in ascending order.
 struct Ticks(Vec<(f64, String)>);
 
 impl Ticks {

@@ -1,5 +1,5 @@
 //! Control commands for individual nodes: `INFO`, reads from a specific replica, and `BGSAVE`. Also
-//! probes, which are one key per shard, written to check that the shard accepts writes and that a
+//! writes and reads one probe key per shard, to check that the shard accepts writes and that a
 //! replica applies them.
 
 use std::collections::{BTreeMap, HashMap};

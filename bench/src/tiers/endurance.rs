@@ -16,22 +16,22 @@ use crate::report::{Table, grouped, micros};
 
 /// Number of nodes.
 const NODES: u64 = 3;
-/// Number of parts in the run.
+/// Number of equal parts into which the run is divided for comparison.
 const PARTS: u64 = 10;
 /// Disk budget of each node.
 const LOG_DISK_MIB: u64 = 4096;
 /// Memory budget of each node.
 const LOG_MEMORY_MIB: u64 = 256;
-/// Minimum throughput of the last part, relative to the first.
+/// Minimum throughput in the last tenth of the run, relative to the first tenth.
 const THROUGHPUT_KEPT: f64 = 0.9;
-/// Maximum memory of the last part, relative to the second. The log's memory is still filling up
-/// during the first.
+/// Maximum memory use in the last tenth of the run, relative to the second tenth. During the first
+/// tenth, the log is still filling its memory budget.
 const MEMORY_GROWTH: f64 = 1.1;
 /// Statistics intervals: fine enough to separate the parts of a short run, and coarse in a long run
 /// to limit their number.
 const SHORT_INTERVAL: Duration = Duration::from_millis(50);
 const LONG_INTERVAL: Duration = Duration::from_secs(1);
-/// Size from which a run counts as long.
+/// Amount of data, in GiB, from which a run uses the longer statistics interval.
 const LONG_GIB: f64 = 4.0;
 /// Interval between progress messages.
 const SAY_EVERY: Duration = Duration::from_secs(10);

@@ -37,7 +37,8 @@ impl StopSignal {
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
             let mut first = None;
             while wait_for(&signals).is_ok() {
-                // Some senders signal both the process and its group. Count that as one request.
+                // Some programs send a signal to both the process and its process group. Count the
+                // two signals as one request to stop.
                 if first.get_or_insert_with(Instant::now).elapsed() > SAME_WISH {
                     eprintln!(
                         "coracle-bench: exiting immediately; the scratch directory is not removed"

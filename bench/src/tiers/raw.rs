@@ -16,7 +16,7 @@ use coracle_wal::AlignedBuf;
 use serde::Serialize;
 use tempfile::TempDir;
 
-/// Size of one request, which measured best for uncached reads.
+/// Size of one I/O request. This size gave the highest rate for uncached reads.
 const REQUEST_BYTES: u64 = 1 << 20;
 /// Reads in flight.
 pub const READ_DEPTH: u64 = 16;
@@ -32,7 +32,7 @@ pub struct RawRates {
     pub read: f64,
     /// O_DIRECT writes at depth 4 into a file that exists, with the final flush.
     pub write: f64,
-    /// From memory to memory over loopback.
+    /// Rate of sending data over a loopback connection, without disk I/O.
     pub loopback: f64,
     /// Reading, sending and writing concurrently on this machine.
     pub relay: f64,

@@ -39,9 +39,9 @@ const NODES: u64 = 3;
 /// The node that loses its data, and the one that is killed at the end.
 const VICTIM: u64 = 3;
 const OTHER: u64 = 1;
-/// Minimum transfer rate, relative to the raw bound.
+/// Minimum snapshot transfer rate, as a fraction of the rate that the raw disk and network allow.
 const OF_RAW: f64 = 0.8;
-/// Maximum p99 latency during the rejoin, relative to before.
+/// Maximum p99 latency during the rejoin, relative to the p99 latency before it.
 const P99_RATIO_MAX: f64 = 2.0;
 /// Maximum bytes that an interrupted transfer may receive after the restart, relative to the bytes
 /// that were missing.
@@ -50,7 +50,7 @@ const RESUMED_MAX: f64 = 1.2;
 const REJOIN_BOUND: Duration = Duration::from_secs(1200);
 /// Timeout for the first write after a node is killed.
 const FAILOVER_BOUND: Duration = Duration::from_secs(30);
-/// Time for things to settle after a change of load.
+/// Time for the cluster to stabilize after a change of load.
 const SETTLE: Duration = Duration::from_secs(2);
 /// Maximum number of keys compared across the replicas at the end.
 const COMPARED_MAX: u32 = 500;
@@ -58,7 +58,7 @@ const COMPARED_MAX: u32 = 500;
 const RETURNING: &str = "shards_returning";
 /// The `INFO` field that counts the snapshot bytes received since the process started.
 const RECEIVED: &str = "snapshot_bytes_received";
-/// Minimum interval between polls of that counter.
+/// Minimum interval between polls of the node's count of received snapshot bytes.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Options of `coracle-bench tiers rejoin`.

@@ -20,7 +20,7 @@ use crate::report::{Table, grouped};
 
 /// Number of nodes.
 const NODES: u64 = 3;
-/// Maximum p99 latency during a snapshot, relative to before.
+/// Maximum p99 latency during a snapshot, relative to the p99 latency before it.
 const P99_RATIO_MAX: f64 = 1.5;
 /// Maximum extra memory, relative to the size of the state.
 const MEMORY_SHARE_MAX: f64 = 0.1;
@@ -28,9 +28,10 @@ const MEMORY_SHARE_MAX: f64 = 0.1;
 const SAVE_BOUND: Duration = Duration::from_secs(600);
 /// Length of the closed-loop run that determines the rate.
 const PROBE_FOR: Duration = Duration::from_secs(4);
-/// Time for things to settle after a change of load.
+/// Time for the cluster to stabilize after a change of load.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Minimum value size, which is roughly the server's overhead per key. Limits the number of keys.
+/// Minimum value size, which is roughly the server's overhead per key. It bounds the number of keys
+/// for a given state size.
 const VALUE_BYTES_MIN: u32 = 64;
 
 /// Options of `coracle-bench tiers snapshot`.
@@ -150,7 +151,8 @@ fn steady_rate(
 fn save(stage: &mut Stage, ids: &[u64]) -> Result<(Instant, Instant), TiersError> {
     let mut control = stage.cluster.control();
     let bound = SAVE_BOUND;
-    // `INFO` reports snapshot times in whole seconds, so wait to make the new one distinguishable.
+    // `INFO` reports snapshot times in whole seconds, so wait until a new snapshot gets a different
+    // time from the previous one.
     stage.pass(Duration::from_millis(1100))?;
     let from = Instant::now();
     let began = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());

@@ -46,7 +46,8 @@ impl Target {
         Self { what, figure, unit, rule: Rule::AtLeast, limit, met }
     }
 
-    /// Creates a target that requires `holds` to be true. It is shown as a value with the limit 1.
+    /// Creates a target that requires `holds` to be true. The report shows it as 1 or 0, with a
+    /// limit of 1.
     pub fn holds(what: impl Into<String>, holds: bool) -> Self {
         Self::at_least(what, f64::from(u8::from(holds)), 1.0, "")
     }

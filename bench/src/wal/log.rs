@@ -37,15 +37,16 @@ impl Log {
         let spares = options.spares as u64;
         let (wal, driver, _) = Wal::open(disk, options, &mut |_: RecordView<'_>| {}).await?;
         env.spawn_first(async move {
-            // A failure is latched in the log, where the next append or wait finds it.
+            // Ignore the result: the log stores any failure, and the next append or wait returns
+            // it.
             let _ = driver.run().await;
         });
         Ok(Self { wal, spares })
     }
 
-    /// Writes until the log has used each of its files once, as a log in service has. Otherwise the
-    /// measurement would include filling new files with zeros, which the file of the raw device has
-    /// behind it.
+    /// Writes until the log has used each of its files once, as a long-running log would have.
+    /// Otherwise the measurement would include filling new files with zeros, whereas the file for
+    /// the raw measurement is filled in advance.
     pub(super) async fn warm_up(&self) -> Result<(), WalBenchError> {
         while self.wal.stats().segments_trimmed <= self.wal.stats().segments_filled + 1 {
             self.run(64 << 10, 16, 0, Duration::from_millis(100)).await?;
@@ -92,8 +93,8 @@ impl Log {
             // Wait until the durable position reaches the end of the oldest record.
             let durable = self.wal.durable_beyond(Lsn(oldest.0 - 1)).await?;
             now = Instant::now();
-            // Record equal latencies together, because recording them one by one would take as long
-            // as appending them.
+            // Add equal latencies to the histogram in one call, because adding them one by one
+            // would take as long as appending the records.
             while let Some(&(_, since)) = window.front().filter(|(lsn, _)| *lsn <= durable) {
                 let same = window.partition_point(|(lsn, at)| *lsn <= durable && *at == since);
                 sample.record_many(now - since, counted, same as u64);

@@ -3,8 +3,8 @@
 use coracle::uring::{DeviceFacts, SyncMethod, WriteCache, choose_sync_method};
 use serde::Serialize;
 
-/// A median above this on a busy core, and below half of it on an idle core, indicates that
-/// completions wait for the timer tick.
+/// Latency threshold for detecting that I/O completions wait for the kernel's timer tick: the
+/// median is above the threshold on a busy core, and below half of it on an idle core.
 const TRAP_US: f64 = 1500.0;
 
 /// Latencies of sequential durable writes of 4 KiB with one sync method.

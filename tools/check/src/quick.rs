@@ -26,7 +26,7 @@ pub fn tests(task: &mut Task) -> io::Result<()> {
         task.skip("tests", "no crate has uncommitted changes in its src directory");
     }
     packages.into_iter().try_for_each(|package| {
-        // The load tester has no library, so its unit tests are in its program.
+        // `coracle-bench` has no library target, so its unit tests are in its binary.
         let target = if package == "coracle-bench" { "--bins" } else { "--lib" };
         steps::test(task, &["--quiet", "-p", package, target])
     })

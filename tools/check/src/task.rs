@@ -126,7 +126,8 @@ impl Task {
             let line = match lines.recv_timeout(Duration::from_secs(5)) {
                 Ok(line) => String::from_utf8_lossy(&line?).into_owned(),
                 Err(RecvTimeoutError::Timeout) if child.try_wait()?.is_none() => continue,
-                // A process that a failed test left behind may keep the pipe open.
+                // Do not wait for end of file after the command has exited: a process that a failed
+                // test left running may keep the pipe open.
                 Err(_) => break,
             };
             writeln!(self.output, "{line}")?;
@@ -183,7 +184,8 @@ impl fmt::Display for Outcome {
         write!(f, "{status:<7} {:<14} {:>7.1} s", self.name, self.took.as_secs_f64())?;
         let (passed, ignored) = self.tests;
         if passed > 0 {
-            // The test harness counts a test that returns early as passed.
+            // A skipped test returns early, so the test harness counts it as passed. Subtract these
+            // tests.
             let skipped = self.skipped.iter().map(|(name, _)| name).collect::<BTreeSet<_>>().len();
             let passed = passed.saturating_sub(skipped);
             write!(f, "  {passed} passed, {skipped} skipped, {ignored} ignored")?;

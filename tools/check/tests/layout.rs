@@ -61,7 +61,7 @@ impl Fixture {
         findings.into_iter().map(|finding| (finding.rule, finding.path, finding.line)).collect()
     }
 
-    /// Asserts that this is the only finding.
+    /// Asserts that the only finding is a violation of `rule` at `path` and `line`.
     #[track_caller]
     fn caught(&self, rule: Rule, path: &str, line: usize) {
         assert_eq!(self.findings(), [(rule, path.to_owned(), line)]);
@@ -220,7 +220,8 @@ fn code_spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Returns the reason why a place in the tour, such as "`Type::run` in `src/file.rs`", is wrong.
+/// Checks a code reference from the documentation, such as "`Type::run` in `src/file.rs`". Returns
+/// the problem, if any.
 fn fault_of_place(place: &str) -> Option<String> {
     let names: Vec<&str> = code_spans(place).collect();
     let Some((file, functions)) = names.split_last().filter(|(_, rest)| !rest.is_empty()) else {

@@ -51,12 +51,12 @@ pub struct Shard {
     pub leader: Option<NodeId>,
     /// The leader according to other replicas, if no node reports itself as leader.
     pub hearsay: Option<NodeId>,
-    /// Term of the replica that the other fields come from: the leader, or else the most recent
+    /// Term of the replica that this view is taken from: the leader, or else the most up-to-date
     /// replica.
     pub term: u64,
     /// Last entry known to be committed.
     pub commit: u64,
-    /// Last entry applied by that replica.
+    /// Last entry applied by the leader, or by the most up-to-date replica if there is no leader.
     pub applied: u64,
     /// Voters; in a joint configuration, the incoming voters.
     pub voters: BTreeSet<NodeId>,
@@ -164,8 +164,8 @@ impl Cluster {
         heard.filter_map(|heard| heard.status.cluster_uuid.as_deref()).next()
     }
 
-    /// Returns a shard leader whose member table does not list `node` yet, and which would
-    /// therefore reject it.
+    /// Returns a shard leader that would reject `node` because its member table does not list
+    /// `node` yet.
     #[must_use]
     pub fn unaware_leader(&self, node: NodeId) -> Option<NodeId> {
         let knows = |heard: &Heard| heard.members.iter().any(|m| m.id == node.0 && !m.removed);

@@ -362,9 +362,9 @@ fn check_known(session: &Session, cluster: &Cluster, nodes: &[NodeId]) -> Result
     )))
 }
 
-/// Removes nodes from the member table after they have left all shards. The request goes to a
-/// different node, because the departing nodes may not have seen their own removal yet. If they
-/// were added back to a shard in the meantime, `goals` are applied again.
+/// Removes nodes from the member table after they have left all shards. The request goes to a node
+/// that stays, because the departing nodes may not have seen their own removal yet. If they were
+/// added back to a shard in the meantime, `goals` are applied again.
 fn take_out(
     session: &mut Session,
     progress: &mut Progress,
@@ -406,8 +406,9 @@ fn replace(
     Ok(Done::new(text, facts(&[old, new], &shards)))
 }
 
-/// Rejects a shard in which both nodes vote, because it would end up with one voter fewer. During a
-/// replacement, only one of the two is an incoming voter.
+/// Fails if both `old` and `new` vote in one of `shards`, because replacing `old` would leave that
+/// shard with one voter fewer. A replacement in progress passes, since only one of the two is an
+/// incoming voter.
 fn check_places<'a>(
     cluster: &Cluster,
     shards: impl Iterator<Item = &'a ShardId>,

@@ -1,5 +1,5 @@
-//! Drives shards to a goal: polls the cluster and executes the planned steps until all shards reach
-//! it or the timeout expires.
+//! Drives shards to their desired membership: polls the cluster and executes the planned steps
+//! until every shard has reached its goal or the timeout expires.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -129,7 +129,7 @@ pub(super) fn reach(
     }
 }
 
-/// Formats the first reason and the number of other waiting shards.
+/// Formats the reason why the first shard is waiting, and the number of other waiting shards.
 fn missing(waiting: &[(ShardId, String)]) -> String {
     let Some((shard, reason)) = waiting.first() else { return String::new() };
     let others = waiting.iter().filter(|(other, _)| other != shard).count();

@@ -189,7 +189,8 @@ pub fn spread(cluster: &Cluster) -> Vec<(ShardId, NodeId, NodeId)> {
     let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
     leaders.values().for_each(|leader| *led.entry(*leader).or_default() += 1);
     let count = |led: &BTreeMap<NodeId, usize>, node| led.get(&node).copied().unwrap_or(0);
-    // This terminates because each move narrows the gap between two nodes without reversing it.
+    // The loop terminates because each move reduces the difference between the leader counts of two
+    // nodes without reversing it.
     loop {
         let mut moved = false;
         for (shard, candidates) in &movable {

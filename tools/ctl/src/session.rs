@@ -111,8 +111,8 @@ impl Session {
         self.member_table.get(&NodeId(id)).is_some_and(|member| !member.removed)
     }
 
-    /// Merges a node's member records. At equal versions the contact's record wins, because the
-    /// `up` flag changes often.
+    /// Merges a node's member records into the table. At equal versions, the record from the first
+    /// node contacted (`is_contact`) wins, to keep the often-changing `up` flag current.
     fn note(&mut self, members: Vec<MemberInfo>, is_contact: bool) {
         for member in members {
             let known = self.member_table.get(&NodeId(member.id)).map(|known| known.version);
@@ -278,7 +278,7 @@ impl Session {
                     };
                     reasons.insert(format!("{address}: node {node} {what}"));
                 }
-                // Retrying would give the same error.
+                // Fail immediately, because retrying an invalid request would give the same error.
                 Err(CallError::Failed(failure)) if failure.kind == FailureKind::Invalid => {
                     return Err(CtlError::Refused(format!("{address}: {}", failure.message)));
                 }

@@ -287,7 +287,8 @@ pub fn members(cluster: &Cluster) -> String {
 pub fn members_json(cluster: &Cluster) -> Value {
     let all = cluster.nodes.values().map(|node| {
         let mut member = json!(node.member);
-        // This field orders member records and could be mistaken for the software version.
+        // Omit `version`: it only orders member records, and could be mistaken for the software
+        // version.
         member.as_object_mut().map(|fields| fields.remove("version"));
         member["state"] = json!(state(node));
         member

@@ -14,8 +14,8 @@ use super::disk::FileDisk;
 /// Maximum attempts to read a core's directory that keeps changing.
 const LOOKS_MAX: usize = 10;
 
-/// Number of attempts that read everything. Later attempts use a quick read, to finish before the
-/// next change.
+/// Number of attempts that may read a core's files in full. Later attempts use a quick read, to
+/// finish before a running node changes the directory again.
 const WHOLE_LOOKS_MAX: usize = 3;
 
 /// The stored data of one core.
@@ -81,7 +81,8 @@ fn read_core(node: &StoredNode, core: CoreId, depth: Depth) -> StoredLogs {
         let before = names();
         let disk = FileDisk::reading(&dir);
         let found = run_to_end(StoredCore::read(disk, node.log_id(core), node.shards(), depth));
-        // A running node removes and reuses files, but always under a new name.
+        // A running node reuses files only under a new name, so comparing the names detects both
+        // removal and reuse.
         let changed = !is_sound(&found) && names() != before;
         if !changed || look == LOOKS_MAX {
             return StoredLogs { core, found, unsteady: changed };

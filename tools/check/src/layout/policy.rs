@@ -16,7 +16,8 @@ pub struct Crate {
 /// top.
 pub const CRATES: &[Crate] = &[
     Crate { dir: "wal", package: "coracle-wal", may_use: &[] },
-    // These three are independent of Coracle. No installed program may depend on the test kit.
+    // The next three crates are independent of Coracle. No installed program may depend on the test
+    // kit.
     Crate { dir: "resp", package: "coracle-resp", may_use: &[] },
     Crate { dir: "tools/process", package: "coracle-process", may_use: &[] },
     Crate {
@@ -65,8 +66,8 @@ pub const CRATES: &[Crate] = &[
         package: "coracle-bench",
         may_use: &["coracle-wal", "coracle-engine", "coracle", "coracle-resp", "coracle-process"],
     },
-    // A separate crate, so that the reference implementation and its dependencies are built only
-    // for this comparison.
+    // The comparison with the reference implementation is a separate crate, so that only this
+    // comparison builds that implementation and its dependencies.
     Crate { dir: "tests/oracle", package: "coracle-oracle", may_use: &["coracle-engine"] },
     Crate {
         dir: "tests/fuzz",

@@ -110,7 +110,8 @@ impl Export<'_> {
         else {
             return Err(unexpected(&format!("node {leader}")).into());
         };
-        // Chunks are checksummed before parsing, so a parse error does not indicate corruption.
+        // Checksums are verified before parsing, so a parse error means that the snapshot is from
+        // another kind of state machine, not that it is corrupt.
         let foreign = |error| {
             Setback::Final(CtlError::Unfit(format!(
                 "shard {shard} does not hold the keys of a Coracle server: {error}"

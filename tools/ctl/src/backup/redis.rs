@@ -93,8 +93,8 @@ impl Server {
     /// Requests the RDB file that Redis sends to a new replica.
     pub(super) fn sync(&self) -> io::Result<impl Read + use<>> {
         let mut connection = self.connect(&self.url.address, self.timeout)?;
-        // Without this, Redis buffers all later writes for this connection. A server that does not
-        // support it replies with an error.
+        // Without `rdb-only`, Redis buffers all later writes for this connection. A server that
+        // does not support the option replies with an error.
         connection.command("REPLCONF rdb-only 1")?;
         connection.send(&[b"SYNC"])?;
         let (mut stream, mut line) = (BufReader::new(connection), "\n".to_owned());

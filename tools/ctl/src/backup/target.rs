@@ -17,8 +17,8 @@ use crate::CtlError;
 use crate::rdb::Key;
 use crate::session::Session;
 
-/// Maximum commands and bytes sent before replies are read. The replies fit in a connection's
-/// buffers.
+/// Maximum commands and bytes sent before replies are read. Small enough that all the replies fit
+/// in the connection's buffers.
 const BATCH_COMMANDS: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -249,7 +249,8 @@ impl Target {
             }
         };
         connection.and_then(talk).map_err(|error| {
-            // A late reply would be mistaken for the reply to the next command.
+            // Close the connection, or a late reply would be mistaken for the reply to the next
+            // command.
             self.connections.remove(address);
             io::Error::new(error.kind(), format!("{address}: {error}"))
         })

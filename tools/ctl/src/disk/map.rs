@@ -18,10 +18,12 @@ pub(super) fn read(file: &File, position: u64, buf: &mut [u8]) -> io::Result<usi
         return Ok(0);
     }
     // SAFETY: the bytes are copied once and only the copy is inspected, so concurrent writes to the
-    // file are harmless. Nodes never truncate their files, which would kill this process.
+    // file are harmless. Truncating the file would kill this process, but nodes never truncate
+    // their files.
     let map = unsafe { MmapOptions::new().offset(position).len(len).map(file)? };
     match map.advise(Advice::PopulateRead) {
-        // Unsupported before Linux 5.14. There, an unreadable page kills this process.
+        // Kernels before Linux 5.14 cannot prefault the mapping. On them, an unreadable page kills
+        // this process.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
         // An unreadable page is reported here instead of raising a signal on access.
         Err(_) => return Err(io::Error::other("the disk cannot read the file")),

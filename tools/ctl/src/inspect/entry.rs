@@ -73,7 +73,7 @@ fn in_order(payload: &[u8]) -> Option<OrderedEntry> {
 }
 
 fn in_session(payload: &[u8]) -> Option<SessionEntry> {
-    // Payloads of the key-value state machine start with a different byte.
+    // Session entries start with a byte from `0xe0` to `0xef`; plain key-value payloads do not.
     payload.first().filter(|first| **first >> 4 == 0xe)?;
     Some(SessionEntry::decode_owned(&Bytes::copy_from_slice(payload)).ok()?.0)
 }

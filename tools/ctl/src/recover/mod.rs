@@ -63,7 +63,7 @@ pub struct RecoverArgs {
     pub yes: bool,
 }
 
-/// A surviving node's data directory, locked against other users.
+/// A surviving node's data directory, locked against other processes.
 struct Survivor {
     stored: Stored,
     _lock: StoredNodeLock,

@@ -21,7 +21,8 @@ fn range(range: Option<(LogIndex, LogIndex)>) -> String {
 /// Formats a timestamp as a UTC date and time.
 fn utc(unix_ms: u64) -> String {
     let (days, second) = (unix_ms / 86_400_000, unix_ms / 1000 % 86_400);
-    // Starting the year in March puts the leap day last and makes month lengths follow a formula.
+    // Count years from March, so that the leap day comes last and the month lengths follow a
+    // formula.
     let since = days + 719_468; // from 0000-03-01 to 1970-01-01
     let (era, day) = (since / 146_097, since % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;

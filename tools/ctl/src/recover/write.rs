@@ -100,8 +100,8 @@ pub(super) fn carry_out(recovery: &Recovery) -> Result<ClusterUuid, CtlError> {
     };
     let placed = match is_exchange {
         false => put(&begun, target, RenameFlags::NOREPLACE),
-        // Stage the new data under the name that the old data will get, so that the old data never
-        // has a misleading name.
+        // Move the new directory to the path meant for the old data, then swap the two. This way,
+        // the old data is never under a temporary name.
         true => put(&begun, &recovery.aside, RenameFlags::NOREPLACE)
             .and_then(|()| put(&recovery.aside, target, RenameFlags::EXCHANGE)),
     };
