@@ -34,19 +34,14 @@ use crate::replica::lag::Lag;
 use crate::replica::proposals::Incoming;
 use crate::replica::transfers::Transfers;
 use crate::replica::waiting::{Answer, Waiting};
-use crate::state_machine::machine::{Machine, MachineStream, Stopped, Unanswered, take_reply};
+use crate::state_machine::machine::{Machine, Unanswered, take_reply};
 use crate::transport::liveness::Sleepers;
-use crate::{
-    LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, SnapshotError,
-    SnapshotRequestError, Term,
-};
+use crate::{LogIndex, NodeId, ProposeError, QueryError, ReconfigureError, ShardId, Term};
 
 pub(crate) type ProposeAnswer = answer::Answer<Result<Committed, ProposeError>>;
 pub(crate) type AcceptedAnswer = Option<oneshot::Sender<Result<Position, ProposeError>>>;
 pub(crate) type ChangeAnswer = oneshot::Sender<Result<Position, ReconfigureError>>;
 pub(crate) type QueryAnswer = answer::Answer<Result<Bytes, QueryError>>;
-
-pub(crate) type SnapshotAnswer = oneshot::Sender<Result<LogIndex, SnapshotRequestError>>;
 
 pub(crate) type StatusAnswer = oneshot::Sender<Result<ShardStatus, QueryError>>;
 
@@ -204,8 +199,7 @@ impl Replica {
 
     fn ask_leader(&mut self, query: Query) {
         if self.raft.role() != Role::Leader && !self.raft.holds_clients() {
-            let leader = self.raft.leader();
-            return query.refuse(QueryError::NotLeader { shard: self.id, leader });
+            return query.refuse(self.redirect());
         }
         if let Some(error) = self.too_many_reads() {
             return query.refuse(error);
@@ -223,8 +217,7 @@ impl Replica {
     /// Answers a query from the currently applied state.
     pub(crate) fn query_stale(&mut self, payload: &Bytes, answer: QueryAnswer) {
         if self.restoring || self.raft.is_damaged() {
-            let error = QueryError::NotLeader { shard: self.id, leader: self.raft.leader() };
-            return drop(answer.send(Err(error)));
+            return drop(answer.send(Err(self.redirect())));
         }
         let _ = answer.send(self.ask(payload));
     }
@@ -370,10 +363,7 @@ impl Replica {
                         let _ = answer.send(Ok(self.status()));
                     }
                     // Leadership was lost since the request, so the status may be outdated.
-                    status @ Query::Status(_) => {
-                        let leader = self.raft.leader();
-                        status.refuse(QueryError::NotLeader { shard: self.id, leader });
-                    }
+                    status @ Query::Status(_) => status.refuse(self.redirect()),
                 }
             }
         }
@@ -392,14 +382,6 @@ impl Replica {
                 QueryError::Stopped { shard: self.id, reason: stopped.to_string() }
             }
         })
-    }
-
-    /// Starts a snapshot of the current state.
-    ///
-    /// # Errors
-    /// Returns the state machine's error.
-    pub(crate) fn snapshot(&self) -> Result<Result<MachineStream, SnapshotError>, Stopped> {
-        self.machine.snapshot()
     }
 
     /// Returns the term in which the hook may be called: the current term, if this replica is
@@ -428,11 +410,6 @@ impl Replica {
     /// Returns the state machine.
     pub(crate) fn machine(&self) -> &Machine {
         &self.machine
-    }
-
-    /// Returns the size limit of a proposal's payload.
-    pub(crate) fn payload_bytes_max(&self) -> usize {
-        self.limits.payload_bytes_max
     }
 
     /// Returns the index of the last applied entry.
@@ -492,6 +469,11 @@ impl Replica {
         if let Some(freshness) = &mut self.freshness {
             freshness.shrink();
         }
+    }
+
+    /// Returns the error that sends a query to the leader.
+    fn redirect(&self) -> QueryError {
+        QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }
 
     fn not_leader(&self) -> ProposeError {

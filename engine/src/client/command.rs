@@ -12,7 +12,6 @@ use crate::client::settings::{Setting, SettingError};
 use crate::client::status::{CoreStatus, DrainReport, ShardStatus};
 use crate::client::trace::Trace;
 use crate::limits::{CONFIGURATION_BYTES_MAX, PAYLOAD_BYTES_MAX};
-use crate::pending::Pending;
 use crate::raft::membership::{NodeSet, Reconfiguration};
 use crate::snapshot::SnapshotId;
 use crate::transport::view::{MemberStatus, MemberUpdate};
@@ -67,6 +66,35 @@ pub struct Position {
 }
 
 pub(crate) type TransferAnswer = oneshot::Sender<Result<NodeId, TransferError>>;
+
+/// The reason why a core did not accept a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Refused {
+    Overloaded(&'static str),
+    Stopping,
+}
+
+macro_rules! from_refused {
+    ($($error:ty),*) => {$(
+        impl From<Refused> for $error {
+            fn from(refused: Refused) -> Self {
+                match refused {
+                    Refused::Overloaded(what) => Self::Overloaded(what),
+                    Refused::Stopping => Self::ShuttingDown,
+                }
+            }
+        }
+    )*};
+}
+
+from_refused!(ProposeError, QueryError, ReconfigureError, SnapshotRequestError, TransferError);
+from_refused!(SettingError);
+
+impl From<Refused> for BatchError {
+    fn from(refused: Refused) -> Self {
+        Self::Failed(refused.into())
+    }
+}
 
 /// A request to a core from its own tasks, other threads or the node's other cores. The result is
 /// sent to `answer`.
@@ -142,34 +170,21 @@ impl Command {
         }
     }
 
-    /// Replies that the node is shutting down. Only for commands that the core has not started to
-    /// process.
-    pub(crate) fn refuse_stopping(self) {
+    /// Replies with an error. Only for commands that the core has not started to process.
+    pub(crate) fn refuse(self, refused: Refused) {
         match self {
             Self::Propose { accepted, answer, .. } => {
                 if let Some(accepted) = accepted {
-                    let _ = accepted.send(Err(ProposeError::ShuttingDown));
+                    let _ = accepted.send(Err(refused.into()));
                 }
-                let _ = answer.send(Err(ProposeError::ShuttingDown));
+                let _ = answer.send(Err(refused.into()));
             }
-            Self::ProposeBatch { answer, .. } => {
-                let _ = answer.send(Err(BatchError::Failed(ProposeError::ShuttingDown)));
-            }
-            Self::Query { answer, .. } => {
-                let _ = answer.send(Err(QueryError::ShuttingDown));
-            }
-            Self::Status { answer, .. } => {
-                let _ = answer.send(Err(QueryError::ShuttingDown));
-            }
-            Self::Reconfigure { answer, .. } => {
-                let _ = answer.send(Err(ReconfigureError::ShuttingDown));
-            }
-            Self::Snapshot { answer, .. } => {
-                let _ = answer.send(Err(SnapshotRequestError::ShuttingDown));
-            }
-            Self::Transfer { answer, .. } => {
-                let _ = answer.send(Err(TransferError::ShuttingDown));
-            }
+            Self::ProposeBatch { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Query { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Status { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Reconfigure { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Snapshot { answer, .. } => drop(answer.send(Err(refused.into()))),
+            Self::Transfer { answer, .. } => drop(answer.send(Err(refused.into()))),
             // Dropping the reply channel signals that the core has stopped.
             Self::CoreStatus(_)
             | Self::Metrics { .. }
@@ -187,71 +202,9 @@ impl Command {
     }
 }
 
-/// Creates a proposal and the future of its result. Fails if the payload is too large.
-pub(crate) fn propose(
-    shard: ShardId,
-    payload: Bytes,
-    accepted: Option<oneshot::Sender<Result<Position, ProposeError>>>,
-) -> Result<(Command, Pending<Committed, ProposeError>), ProposeError> {
-    let bytes = payload.len();
-    if bytes > PAYLOAD_BYTES_MAX {
-        return Err(ProposeError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX });
-    }
-    let (answer, pending) = oneshot::channel();
-    let request = Command::Propose { shard, payload, accepted, answer };
-    Ok((request, Pending::waiting(pending, ProposeError::OutcomeUnknown { shard })))
-}
-
-/// Creates a batch proposal and the future of its result.
-pub(crate) fn propose_batch(
-    shard: ShardId,
-    batch: SealedBatch,
-) -> (Command, Pending<CommittedBatch, BatchError>) {
-    let (answer, pending) = oneshot::channel();
-    let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
-    (Command::ProposeBatch { shard, batch, answer }, Pending::waiting(pending, gone))
-}
-
-/// Creates a query and the future of its result.
-pub(crate) fn query(
-    shard: ShardId,
-    payload: Bytes,
-    consistency: Consistency,
-) -> (Command, Pending<Bytes, QueryError>) {
-    let (answer, pending) = oneshot::channel();
-    let request = Command::Query { shard, payload, consistency, answer };
-    (request, Pending::waiting(pending, QueryError::ShuttingDown))
-}
-
-/// Creates a shard status request and the future of its result.
-pub(crate) fn shard_status(shard: ShardId) -> (Command, Pending<ShardStatus, QueryError>) {
-    let (answer, pending) = oneshot::channel();
-    (Command::Status { shard, answer }, Pending::waiting(pending, QueryError::ShuttingDown))
-}
-
-/// Creates a membership change request and the future of its result.
-pub(crate) fn reconfigure(
-    shard: ShardId,
-    change: Reconfiguration,
-) -> (Command, Pending<Position, ReconfigureError>) {
-    let (answer, pending) = oneshot::channel();
-    let request = Command::Reconfigure { shard, change, answer };
-    (request, Pending::waiting(pending, ReconfigureError::OutcomeUnknown { shard }))
-}
-
-/// Creates a snapshot request and the future of its result.
-pub(crate) fn snapshot(shard: ShardId) -> (Command, Pending<LogIndex, SnapshotRequestError>) {
-    let (answer, pending) = oneshot::channel();
-    let request = Command::Snapshot { shard, answer };
-    (request, Pending::waiting(pending, SnapshotRequestError::ShuttingDown))
-}
-
-/// Creates a leadership transfer request and the future of its result.
-pub(crate) fn transfer(
-    shard: ShardId,
-    to: Option<NodeId>,
-) -> (Command, Pending<NodeId, TransferError>) {
-    let (answer, pending) = oneshot::channel();
-    let request = Command::Transfer { shard, to, answer };
-    (request, Pending::waiting(pending, TransferError::ShuttingDown))
+/// Fails if a proposal's payload exceeds the highest limit that a core can have.
+#[inline]
+pub(crate) fn check_size(payload: &Bytes) -> Result<(), ProposeError> {
+    let (bytes, max) = (payload.len(), PAYLOAD_BYTES_MAX);
+    if bytes > max { Err(ProposeError::TooLarge { bytes, max }) } else { Ok(()) }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::answer::{Answer, ReplyPool, Sender};
 use crate::cancel::Cancel;
-use crate::client::command::{Command, Committed, Consistency};
+use crate::client::command::{Command, Committed, Consistency, Refused};
 use crate::client::local_reads::LocalReads;
 use crate::client::metrics::Histogram;
 use crate::client::status::CoreCounters;
@@ -18,14 +18,7 @@ use crate::limits::{Limits, QUEUE_KEPT};
 use crate::on_demand::give_back;
 use crate::signal::Signal;
 use crate::transport::cluster::Cluster;
-use crate::{ProposeError, QueryError, ShardId, SnapshotRequestError, TransferError};
-
-/// The reason why a request was not queued.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Refused {
-    Overloaded,
-    Stopping,
-}
+use crate::{ProposeError, QueryError, ShardId};
 
 /// A request from a task on the same core.
 #[derive(Debug)]
@@ -57,51 +50,13 @@ impl Request {
 
     fn refuse_stopping(self) {
         match self {
-            Self::Command(command) => command.refuse_stopping(),
+            Self::Command(command) => command.refuse(Refused::Stopping),
             Self::Propose { answer, .. } | Self::ReadInOrder { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(ProposeError::ShuttingDown));
             }
             Self::Query { answer, .. } => {
                 let _ = Answer::Pooled(answer).send(Err(QueryError::ShuttingDown));
             }
-        }
-    }
-}
-
-const TOO_MANY: &str = "too many requests are waiting on this core";
-
-impl From<Refused> for ProposeError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Overloaded => Self::Overloaded(TOO_MANY),
-            Refused::Stopping => Self::ShuttingDown,
-        }
-    }
-}
-
-impl From<Refused> for QueryError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Overloaded => Self::Overloaded(TOO_MANY),
-            Refused::Stopping => Self::ShuttingDown,
-        }
-    }
-}
-
-impl From<Refused> for SnapshotRequestError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Overloaded => Self::Overloaded(TOO_MANY),
-            Refused::Stopping => Self::ShuttingDown,
-        }
-    }
-}
-
-impl From<Refused> for TransferError {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Overloaded => Self::Overloaded(TOO_MANY),
-            Refused::Stopping => Self::ShuttingDown,
         }
     }
 }
@@ -162,7 +117,7 @@ impl CommandQueue {
             || bytes > self.limits.request_bytes_per_core_max
         {
             sometimes!(requests_full);
-            return Err(Refused::Overloaded);
+            return Err(Refused::Overloaded("too many requests are waiting on this core"));
         }
         self.bytes.set(bytes);
         queue.push_back(request);

@@ -5,12 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_channel::oneshot;
 
 use crate::answer::Sender;
-use crate::client::command::{self, Committed, Consistency, Position};
+use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::status::{CoreCounters, ShardStatus};
-use crate::limits::{Limits, PAYLOAD_BYTES_MAX};
+use crate::limits::Limits;
 use crate::pending::{CorePending, Pending};
 use crate::raft::membership::Reconfiguration;
 use crate::transport::cluster::Cluster;
@@ -33,6 +34,20 @@ impl CoreHandle {
         &self.0
     }
 
+    /// Sends the command that `make` builds around a reply channel. The result is `gone` if the core
+    /// drops that channel without a reply.
+    fn call<T, E: From<Refused>>(
+        &self,
+        gone: E,
+        make: impl FnOnce(oneshot::Sender<Result<T, E>>) -> Command,
+    ) -> Pending<T, E> {
+        let (answer, pending) = Pending::channel(gone);
+        match self.0.submit(Request::Command(make(answer))) {
+            Ok(()) => pending,
+            Err(refused) => Pending::ready(Err(refused.into())),
+        }
+    }
+
     /// Creates a handle that has a cluster view but no core, for testing protocols built on
     /// handles. Every request stays pending until the handle is dropped.
     pub fn detached(view: ClusterView) -> Self {
@@ -43,14 +58,11 @@ impl CoreHandle {
     /// Proposes `payload` to `shard`. Resolves when the entry is durably committed and applied on
     /// this node, or with an error. Fails immediately if a limit is exceeded.
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
-        let (command, pending) = match command::propose(shard, payload, None) {
-            Ok(made) => made,
-            Err(error) => return Pending::ready(Err(error)),
-        };
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(refused.into())),
+        if let Err(error) = check_size(&payload) {
+            return Pending::ready(Err(error));
         }
+        let gone = ProposeError::OutcomeUnknown { shard };
+        self.call(gone, |answer| Command::Propose { shard, payload, accepted: None, answer })
     }
 
     /// Proposes all commands of `batch` to `shard`, at consecutive indexes. Resolves when the last
@@ -75,11 +87,8 @@ impl CoreHandle {
         shard: ShardId,
         batch: SealedBatch,
     ) -> Pending<CommittedBatch, BatchError> {
-        let (command, pending) = command::propose_batch(shard, batch);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(BatchError::Failed(refused.into()))),
-        }
+        let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
+        self.call(gone, |answer| Command::ProposeBatch { shard, batch, answer })
     }
 
     /// Queries the state machine of `shard`.
@@ -89,11 +98,8 @@ impl CoreHandle {
         payload: Bytes,
         consistency: Consistency,
     ) -> Pending<Bytes, QueryError> {
-        let (command, pending) = command::query(shard, payload, consistency);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(refused.into())),
-        }
+        let query = |answer| Command::Query { shard, payload, consistency, answer };
+        self.call(QueryError::ShuttingDown, query)
     }
 
     /// Like [`CoreHandle::propose`], for a result that is consumed on this core.
@@ -102,7 +108,7 @@ impl CoreHandle {
         shard: ShardId,
         payload: Bytes,
     ) -> CorePending<Committed, ProposeError> {
-        self.submit_entry(shard, payload, |shard, payload, answer| Request::Propose {
+        self.submit_entry(shard, payload, |payload, answer| Request::Propose {
             shard,
             payload,
             answer,
@@ -122,26 +128,21 @@ impl CoreHandle {
         shard: ShardId,
         payload: Bytes,
     ) -> CorePending<Committed, ProposeError> {
-        self.submit_entry(shard, payload, |shard, payload, answer| Request::ReadInOrder {
-            shard,
-            payload,
-            answer,
-        })
+        let request = |payload, answer| Request::ReadInOrder { shard, payload, answer };
+        self.submit_entry(shard, payload, request)
     }
 
     fn submit_entry(
         &self,
         shard: ShardId,
         payload: Bytes,
-        request: impl FnOnce(ShardId, Bytes, Sender<Result<Committed, ProposeError>>) -> Request,
+        request: impl FnOnce(Bytes, Sender<Result<Committed, ProposeError>>) -> Request,
     ) -> CorePending<Committed, ProposeError> {
-        let bytes = payload.len();
-        if bytes > PAYLOAD_BYTES_MAX {
-            let error = ProposeError::TooLarge { bytes, max: PAYLOAD_BYTES_MAX };
+        if let Err(error) = check_size(&payload) {
             return CorePending::ready(Err(error));
         }
         let (answer, outcome) = self.0.proposed.place();
-        match self.0.submit(request(shard, payload, answer)) {
+        match self.0.submit(request(payload, answer)) {
             Ok(()) => {
                 CorePending::waiting(outcome, shard, |shard| ProposeError::OutcomeUnknown { shard })
             }
@@ -190,11 +191,7 @@ impl CoreHandle {
     /// [`RemoteCore::status`](crate::core::RemoteCore::status) for a replica's local, possibly
     /// stale view.
     pub fn shard_status(&self, shard: ShardId) -> Pending<ShardStatus, QueryError> {
-        let (command, pending) = command::shard_status(shard);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(refused.into())),
-        }
+        self.call(QueryError::ShuttingDown, |answer| Command::Status { shard, answer })
     }
 
     /// Requests a snapshot of this replica of `shard`, whether or not one is due. Resolves with the
@@ -202,11 +199,7 @@ impl CoreHandle {
     /// progress is used if it includes everything applied here before this call. Otherwise, another
     /// one is taken after it.
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
-        let (command, pending) = command::snapshot(shard);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(refused.into())),
-        }
+        self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
     }
 
     /// Changes the membership of `shard`, which this node must lead. Resolves with the position of
@@ -228,11 +221,8 @@ impl CoreHandle {
         shard: ShardId,
         change: Reconfiguration,
     ) -> Pending<Position, ReconfigureError> {
-        let (command, pending) = command::reconfigure(shard, change);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(ProposeError::from(refused).into())),
-        }
+        let gone = ReconfigureError::OutcomeUnknown { shard };
+        self.call(gone, |answer| Command::Reconfigure { shard, change, answer })
     }
 
     /// Transfers leadership of `shard` to node `to`, or to the node that can take over soonest if
@@ -242,11 +232,7 @@ impl CoreHandle {
         shard: ShardId,
         to: Option<NodeId>,
     ) -> Pending<NodeId, TransferError> {
-        let (command, pending) = command::transfer(shard, to);
-        match self.0.submit(Request::Command(command)) {
-            Ok(()) => pending,
-            Err(refused) => Pending::ready(Err(refused.into())),
-        }
+        self.call(TransferError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
     }
 
     /// Returns this core's current view of the cluster. Do not hold it across an await.

@@ -16,7 +16,7 @@ use crossbeam_queue::ArrayQueue;
 use futures_channel::oneshot;
 use futures_util::task::AtomicWaker;
 
-use crate::client::command::{self, Command, Committed, Consistency, Position};
+use crate::client::command::{Command, Committed, Consistency, Position, Refused, check_size};
 use crate::client::events::ClusterEvents;
 use crate::client::metrics::CoreMetrics;
 use crate::client::settings::{Setting, SettingError};
@@ -78,7 +78,7 @@ impl Mailbox {
     /// command with a shutdown error.
     pub(crate) fn post(&self, command: Command) -> Result<(), Command> {
         if self.0.origin.is_inherited() {
-            command.refuse_stopping();
+            command.refuse(Refused::Stopping);
             return Ok(());
         }
         let bytes = command.payload_bytes();
@@ -120,15 +120,9 @@ impl Mailbox {
         self.post(Command::Drain(None)).is_ok()
     }
 
-    /// Rejects all queued and future commands. Called when the core has stopped.
-    fn close(&self) {
-        self.0.closed.store(true, Ordering::SeqCst);
-        self.refuse_all();
-    }
-
     fn refuse_all(&self) {
         while let Some(command) = self.take() {
-            command.refuse_stopping();
+            command.refuse(Refused::Stopping);
         }
     }
 
@@ -164,7 +158,8 @@ pub(crate) struct MailboxReceiver(pub(crate) Mailbox);
 
 impl Drop for MailboxReceiver {
     fn drop(&mut self) {
-        self.0.close();
+        self.0.0.closed.store(true, Ordering::SeqCst);
+        self.0.refuse_all();
     }
 }
 
@@ -172,7 +167,7 @@ impl Drop for MailboxReceiver {
 #[derive(Clone, Debug)]
 pub struct RemoteCore(Mailbox);
 
-const FULL: &str = "the mailbox of the core is full";
+const FULL: Refused = Refused::Overloaded("the mailbox of the core is full");
 
 impl RemoteCore {
     /// Creates a handle that sends its commands to `mailbox`.
@@ -183,10 +178,11 @@ impl RemoteCore {
 
     /// Like [`CoreHandle::propose`](crate::core::CoreHandle::propose).
     pub fn propose(&self, shard: ShardId, payload: Bytes) -> Pending<Committed, ProposeError> {
-        match command::propose(shard, payload, None) {
-            Ok((command, pending)) => self.post_proposal(command, pending),
-            Err(error) => Pending::ready(Err(error)),
+        if let Err(error) = check_size(&payload) {
+            return Pending::ready(Err(error));
         }
+        let gone = ProposeError::OutcomeUnknown { shard };
+        self.call(gone, |answer| Command::Propose { shard, payload, accepted: None, answer })
     }
 
     /// Like [`CoreHandle::propose_batch`](crate::core::CoreHandle::propose_batch).
@@ -195,13 +191,10 @@ impl RemoteCore {
         shard: ShardId,
         batch: Batch,
     ) -> Pending<CommittedBatch, BatchError> {
-        let (command, pending) = match batch.seal() {
-            Ok(batch) => command::propose_batch(shard, batch),
-            Err(error) => return Pending::ready(Err(error)),
-        };
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(BatchError::Failed(ProposeError::Overloaded(FULL)))),
+        let gone = BatchError::Failed(ProposeError::OutcomeUnknown { shard });
+        match batch.seal() {
+            Ok(batch) => self.call(gone, |answer| Command::ProposeBatch { shard, batch, answer }),
+            Err(error) => Pending::ready(Err(error)),
         }
     }
 
@@ -212,14 +205,14 @@ impl RemoteCore {
         shard: ShardId,
         payload: Bytes,
     ) -> (Pending<Position, ProposeError>, Pending<Committed, ProposeError>) {
-        let (accepted, position) = oneshot::channel();
-        match command::propose(shard, payload, Some(accepted)) {
-            Ok((command, pending)) => {
-                let gone = ProposeError::OutcomeUnknown { shard };
-                (Pending::waiting(position, gone), self.post_proposal(command, pending))
-            }
-            Err(error) => (Pending::ready(Err(error.clone())), Pending::ready(Err(error))),
+        if let Err(error) = check_size(&payload) {
+            return (Pending::ready(Err(error.clone())), Pending::ready(Err(error)));
         }
+        let gone = ProposeError::OutcomeUnknown { shard };
+        let (accepted, position) = Pending::channel(gone.clone());
+        let propose =
+            |answer| Command::Propose { shard, payload, accepted: Some(accepted), answer };
+        (position, self.call(gone, propose))
     }
 
     /// Like [`CoreHandle::query`](crate::core::CoreHandle::query).
@@ -229,20 +222,13 @@ impl RemoteCore {
         payload: Bytes,
         consistency: Consistency,
     ) -> Pending<Bytes, QueryError> {
-        let (command, pending) = command::query(shard, payload, consistency);
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(QueryError::Overloaded(FULL))),
-        }
+        let query = |answer| Command::Query { shard, payload, consistency, answer };
+        self.call(QueryError::ShuttingDown, query)
     }
 
     /// Like [`CoreHandle::shard_status`](crate::core::CoreHandle::shard_status).
     pub fn shard_status(&self, shard: ShardId) -> Pending<ShardStatus, QueryError> {
-        let (command, pending) = command::shard_status(shard);
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(QueryError::Overloaded(FULL))),
-        }
+        self.call(QueryError::ShuttingDown, |answer| Command::Status { shard, answer })
     }
 
     /// Like [`CoreHandle::reconfigure`](crate::core::CoreHandle::reconfigure).
@@ -251,20 +237,13 @@ impl RemoteCore {
         shard: ShardId,
         change: Reconfiguration,
     ) -> Pending<Position, ReconfigureError> {
-        let (command, pending) = command::reconfigure(shard, change);
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(ReconfigureError::Overloaded(FULL))),
-        }
+        let gone = ReconfigureError::OutcomeUnknown { shard };
+        self.call(gone, |answer| Command::Reconfigure { shard, change, answer })
     }
 
     /// Like [`CoreHandle::snapshot`](crate::core::CoreHandle::snapshot).
     pub fn snapshot(&self, shard: ShardId) -> Pending<LogIndex, SnapshotRequestError> {
-        let (command, pending) = command::snapshot(shard);
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(SnapshotRequestError::Overloaded(FULL))),
-        }
+        self.call(SnapshotRequestError::ShuttingDown, |answer| Command::Snapshot { shard, answer })
     }
 
     /// Reports that the files of a snapshot are damaged, so that the core replaces it with a new
@@ -279,11 +258,7 @@ impl RemoteCore {
         shard: ShardId,
         to: Option<NodeId>,
     ) -> Pending<NodeId, TransferError> {
-        let (command, pending) = command::transfer(shard, to);
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(_) => Pending::ready(Err(TransferError::Overloaded(FULL))),
-        }
+        self.call(TransferError::ShuttingDown, |answer| Command::Transfer { shard, to, answer })
     }
 
     /// Transfers away the leadership of all shards that the core leads, within a time limit. The
@@ -293,9 +268,7 @@ impl RemoteCore {
     /// [`DRAIN_ANSWERS_MAX`](crate::limits::DRAIN_ANSWERS_MAX) other callers are already waiting
     /// for the report.
     pub async fn drain(&self) -> Option<DrainReport> {
-        let (answer, report) = oneshot::channel();
-        self.0.post(Command::Drain(Some(answer))).ok()?;
-        self.0.0.origin.receive(report).await
+        self.ask(|answer| Command::Drain(Some(answer))).await
     }
 
     /// Changes a setting of the core until its node stops.
@@ -304,11 +277,7 @@ impl RemoteCore {
     ///
     /// Returns a [`SettingError`] and leaves the setting unchanged.
     pub fn set(&self, setting: Setting) -> Pending<(), SettingError> {
-        let (answer, pending) = oneshot::channel();
-        match self.0.post(Command::Set { setting, answer }) {
-            Ok(()) => Pending::waiting(pending, SettingError::ShuttingDown),
-            Err(_) => Pending::ready(Err(SettingError::Overloaded(FULL))),
-        }
+        self.call(SettingError::ShuttingDown, |answer| Command::Set { setting, answer })
     }
 
     /// Subscribes to the events of `cores`. Returns `None` if one of them has stopped or its
@@ -324,49 +293,46 @@ impl RemoteCore {
 
     /// Returns the core's status, or `None` if the core has stopped or its mailbox is full.
     pub async fn status(&self) -> Option<CoreStatus> {
-        let (answer, status) = oneshot::channel();
-        self.0.post(Command::CoreStatus(answer)).ok()?;
-        self.0.0.origin.receive(status).await
+        self.ask(Command::CoreStatus).await
     }
 
     /// Returns the core's metrics, including shard sizes if `with_sizes` is set. Returns `None` if
     /// the core has stopped or its mailbox is full.
     pub async fn metrics(&self, with_sizes: bool) -> Option<CoreMetrics> {
-        let (answer, metrics) = oneshot::channel();
-        self.0.post(Command::Metrics { with_sizes, answer }).ok()?;
-        self.0.0.origin.receive(metrics).await
+        self.ask(|answer| Command::Metrics { with_sizes, answer }).await
     }
 
     /// Returns the spans recorded since the last call. The core then records spans that last at
     /// least `shortest`, or stops recording if that is `None`. Returns `None` if the core has
     /// stopped or its mailbox is full.
     pub async fn trace(&self, shortest: Option<Duration>) -> Option<Trace> {
-        let (answer, trace) = oneshot::channel();
-        self.0.post(Command::Trace { shortest, answer }).ok()?;
-        self.0.0.origin.receive(trace).await
+        self.ask(|answer| Command::Trace { shortest, answer }).await
     }
 
     /// Returns the core's view of the member table and of each member's liveness, or `None` if the
     /// core has stopped or its mailbox is full.
     pub async fn members(&self) -> Option<Vec<MemberStatus>> {
-        let (answer, members) = oneshot::channel();
-        self.0.post(Command::Members(answer)).ok()?;
-        self.0.0.origin.receive(members).await
+        self.ask(Command::Members).await
     }
 
-    fn post_proposal(
+    /// Sends the command that `make` builds around a reply channel. The result is `gone` if the core
+    /// drops that channel without a reply.
+    fn call<T, E: From<Refused>>(
         &self,
-        command: Command,
-        pending: Pending<Committed, ProposeError>,
-    ) -> Pending<Committed, ProposeError> {
-        match self.0.post(command) {
-            Ok(()) => pending,
-            Err(Command::Propose { accepted: Some(accepted), .. }) => {
-                let _ = accepted.send(Err(ProposeError::Overloaded(FULL)));
-                Pending::ready(Err(ProposeError::Overloaded(FULL)))
-            }
-            Err(_) => Pending::ready(Err(ProposeError::Overloaded(FULL))),
-        }
+        gone: E,
+        make: impl FnOnce(oneshot::Sender<Result<T, E>>) -> Command,
+    ) -> Pending<T, E> {
+        let (answer, pending) = Pending::channel(gone);
+        let Err(command) = self.0.post(make(answer)) else { return pending };
+        command.refuse(FULL); // a proposal may have a second reply channel
+        Pending::ready(Err(FULL.into()))
+    }
+
+    /// Like `call`, for a command whose reply has no error type.
+    async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        let (answer, reply) = oneshot::channel();
+        self.0.post(make(answer)).ok()?;
+        self.0.0.origin.receive(reply).await
     }
 }
 
@@ -410,8 +376,8 @@ mod tests {
         let mailbox = Mailbox::new();
         let payload = Bytes::from(vec![0; PAYLOAD_BYTES_MAX]);
         let post = || {
-            let (command, _) = command::propose(ShardId(0), payload.clone(), None).unwrap();
-            mailbox.post(command).is_ok()
+            let (shard, payload, answer) = (ShardId(0), payload.clone(), oneshot::channel().0);
+            mailbox.post(Command::Propose { shard, payload, accepted: None, answer }).is_ok()
         };
         let room = REQUEST_BYTES_PER_CORE_MAX / PAYLOAD_BYTES_MAX;
         assert_eq!((0..room + 3).filter(|_| post()).count(), room);

@@ -127,7 +127,9 @@ impl ClientService {
                 let (bytes, replies) = (batch.commands().packed_bytes(), batch.replies());
                 let outcome = self.core.propose_sealed(shard, batch);
                 let is_answered = replies == Replies::All;
-                return window.push_batch(BatchCall { id, bytes, is_answered, outcome });
+                window.batch_bytes += bytes;
+                window.answered_batches += usize::from(is_answered);
+                return window.batches.push(BatchCall { id, bytes, is_answered, outcome });
             }
         };
         let (shard, payload, consistency) = match request {
@@ -244,12 +246,6 @@ impl Window {
             || self.queries.len() >= REMOTE_QUERIES_MAX
             || self.batch_bytes >= REMOTE_BATCH_BYTES_MAX
             || self.answered_batches >= REMOTE_ANSWERED_BATCHES_MAX
-    }
-
-    fn push_batch(&mut self, call: BatchCall) {
-        self.batch_bytes += call.bytes;
-        self.answered_batches += usize::from(call.is_answered);
-        self.batches.push(call);
     }
 
     /// Waits for the next result and appends its response to `out`. Cancel safe.

@@ -88,9 +88,7 @@ impl<E: Env> Admission<'_, E> {
         sometimes!(proposal_too_large, bytes > max);
         match self.replicas.slot_of(shard) {
             Some(_) if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
-            Some(_) if self.log.has_failed() => {
-                Err(ProposeError::StorageFailed(self.log.failure_text()))
-            }
+            Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
             Some(slot) if self.replicas[slot].halted().is_none() => {
                 let shard = &self.replicas[slot];
                 // The commit that the proposal waits for brings the next visit.
@@ -122,7 +120,7 @@ impl<E: Env> Admission<'_, E> {
         }
         match consistency {
             Consistency::Stale => self.replicas[slot].query_stale(&payload, answer),
-            Consistency::Linearizable | Consistency::Bounded { .. } if self.log.has_failed() => {
+            Consistency::Linearizable | Consistency::Bounded { .. } if self.log.failed => {
                 let _ = answer.send(Err(QueryError::NotLeader { shard, leader: None }));
             }
             Consistency::Linearizable => {
@@ -145,9 +143,7 @@ impl<E: Env> Admission<'_, E> {
         answer: ChangeAnswer,
     ) {
         let error = match self.replicas.slot_of(shard) {
-            Some(_) if self.log.has_failed() => {
-                ProposeError::StorageFailed(self.log.failure_text())
-            }
+            Some(_) if self.log.failed => ProposeError::StorageFailed(self.log.failure_text()),
             Some(_) if !self.log.storage.is_accepting() => ProposeError::Overloaded(
                 "the log of this core is not accepting writes at the moment",
             ),
@@ -169,7 +165,7 @@ impl<E: Env> Admission<'_, E> {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<NodeId, TransferError>>,
     ) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
             let leader = self.membership.leader_elsewhere(shard);
             let error = match self.replicas.hosts(shard) {
                 true => TransferError::NotLeader { shard, leader },
@@ -182,7 +178,7 @@ impl<E: Env> Admission<'_, E> {
     }
 
     pub(super) fn confirm_status(&mut self, shard: ShardId, answer: StatusAnswer) {
-        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.has_failed()) else {
+        let Some(slot) = self.replicas.running(shard).filter(|_| !self.log.failed) else {
             return drop(answer.send(Err(self.no_replica(shard))));
         };
         self.replicas.touch(slot);
@@ -194,7 +190,7 @@ impl<E: Env> Admission<'_, E> {
     fn no_leader(&self, shard: ShardId, slot: Option<usize>) -> ProposeError {
         let reason = slot.and_then(|slot| self.replicas[slot].halted());
         let reason =
-            reason.or_else(|| self.replicas.failed().reasons.get(&shard).map(String::as_str));
+            reason.or_else(|| self.replicas.failed.reasons.get(&shard).map(String::as_str));
         match (reason, self.membership.leader_elsewhere(shard)) {
             (None, _) => ProposeError::UnknownShard(shard),
             (_, leader @ Some(_)) => ProposeError::NotLeader { shard, leader },

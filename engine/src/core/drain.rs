@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 
+use crate::CoreId;
 use crate::client::status::DrainReport;
 use crate::core::config::CoreConfig;
 use crate::env::Env;
 use crate::limits::{DRAIN_ANSWERS_MAX, DRAIN_ELECTION_TIMEOUTS};
 use crate::replica::Replica;
-use crate::{CoreId, ShardId};
 
 /// The drain state of a core.
 #[derive(Debug, Default)]
@@ -54,8 +54,7 @@ impl Drain {
         config: &CoreConfig,
         replicas: &mut [Replica],
     ) {
-        let timeout = config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
-        let until = now + timeout;
+        let until = now + config.election_timeout * DRAIN_ELECTION_TIMEOUTS;
         let led = replicas.iter().filter(|shard| shard.is_led_here()).count();
         replicas.iter_mut().for_each(|shard| shard.raft.decline());
         self.is_requested = true;
@@ -76,18 +75,16 @@ impl Drain {
         replicas: &[Replica],
         log_failed: bool,
     ) -> bool {
-        let Some(drain) = &self.current else { return false };
-        let is_left = |shard: &&Replica| shard.is_led_here();
         let busy = |shard: &Replica| shard.is_led_here() || shard.raft.transferring_to().is_some();
-        let late = env.now() >= drain.until || log_failed;
-        if !late && replicas.iter().any(busy) {
-            return false;
-        }
-        let kept: Vec<ShardId> = replicas.iter().filter(is_left).map(|shard| shard.id).collect();
+        let is_over = |drain: &mut Progress| {
+            env.now() >= drain.until || log_failed || !replicas.iter().any(busy)
+        };
+        let Some(drain) = self.current.take_if(is_over) else { return false };
+        let kept: Vec<_> = replicas.iter().filter(|it| it.is_led_here()).map(|it| it.id).collect();
         let report = DrainReport { handed_over: drain.led.saturating_sub(kept.len()), kept };
         sometimes!(drain_kept, !report.kept.is_empty());
         tracing::info!(%core, ?report, "drained");
-        let Some(drain) = self.current.take() else { return false };
+
         for answer in drain.answers {
             let _ = answer.send(report.clone());
         }

@@ -15,8 +15,8 @@ use crate::client::command_queue::{CommandQueue, Request};
 use crate::client::events::ClusterEvent;
 use crate::client::handle::CoreHandle;
 use crate::client::mailbox::MailboxReceiver;
-use crate::client::metrics::CoreMetrics;
-use crate::client::status::{CoreCounters, CoreStatus};
+use crate::client::remote::ClientService;
+use crate::client::status::CoreCounters;
 use crate::core::admission::Admission;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::drain::Drain;
@@ -27,15 +27,17 @@ use crate::core::log::CoreLog;
 use crate::core::machines::{CheckedOpenError, CoreLayers, Machines, TryMachine};
 use crate::core::membership::Membership;
 use crate::core::memory_guard::MemoryGuard;
-use crate::core::metrics::{Meter, shard_metrics};
-use crate::core::observe::{CoreView, Observer, Queues};
+use crate::core::metrics::Meter;
+use crate::core::observe::Observer;
+use crate::core::old_entries::OldEntries;
+use crate::core::open;
 use crate::core::peers::Peers;
 use crate::core::publisher::Publisher;
 use crate::core::replicas::{Halt, ReplicaSet};
 use crate::core::snapshots::Snapshots;
 use crate::core::stall_detector::StallDetector;
-use crate::core::start::{Started, start_replicas};
-use crate::core::{old_entries, open, status};
+use crate::core::start::start_replicas;
+use crate::core::status::{self, Inspector};
 use crate::env::Env;
 use crate::layers::LayerMap;
 use crate::limits::{APPLY_TURN_MAX, EVENTS_PER_SHARD_OF_TURN, PREFETCHED_SHARDS};
@@ -50,7 +52,7 @@ use crate::transport::connection::{PeerConnection, PeerEvent};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::MemberUpdate;
-use crate::{MemoryLimit, ProposeError, ShardId, StateMachine, batch};
+use crate::{CoreId, MemoryLimit, ProposeError, ShardId, StateMachine, batch};
 
 /// A core, ready to run.
 pub struct Core<E: Env> {
@@ -112,9 +114,9 @@ impl<E: Env> Core<E> {
     ) -> Result<(Self, CoreLayers), CheckedOpenError> {
         let machines = Machines::new(&config, factory, recorded)?;
         let take = |shard| machines.take(shard);
-        let mut core = Self::recover(env, disk, config, &take, Some(machines.layers())).await?;
+        let mut core = Self::recover(env, disk, config, &take, Some(&machines.current)).await?;
         let checks = async {
-            let (store, refused) = (&core.snapshots.store, &core.replicas.failed().refused);
+            let (store, refused) = (&core.snapshots.store, &core.replicas.failed.refused);
             machines.check_data(&core.env, &core.log.storage, store, refused).await?;
             // The peer port is open by now, so of two nodes that start together at least one sees
             // the other.
@@ -125,7 +127,7 @@ impl<E: Env> Core<E> {
             return Err(error);
         }
         core.finish_open().await;
-        let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed().refused);
+        let layers = machines.into_layers(&core.config, recorded, &core.replicas.failed.refused);
         Ok((core, layers))
     }
 
@@ -139,7 +141,7 @@ impl<E: Env> Core<E> {
     ) -> Result<Self, F> {
         // Take the mailbox first, so that senders get an answer even if the core fails to start.
         let mailbox = MailboxReceiver(config.mailboxes[usize::from(config.core.0)].clone());
-        open::check_limits(&config)?;
+
         let store = open::snapshot_store(disk.clone(), &config).await?;
         let memory_bytes = config.tiers.log_memory_bytes;
         let mut replay = log::Recovery::new(memory_bytes);
@@ -147,35 +149,37 @@ impl<E: Env> Core<E> {
         let disk_share = open::share_disk(&env, &config, &wal, &store).await;
         let (restored, mut found) =
             open::restore_machines(&env, &config, &store, replay, machines).await?;
-        let listener = open::listen(&env, &config).await?;
+        let (core, address) = (config.core, config.peer_listen.clone());
+        let listener = env.listen(&address).await;
+        let listener = listener.map_err(|source| OpenError::Listen { core, address, source })?;
         // The log latches a driver failure, and every turn checks for it.
         env.spawn_first(async move { drop(driver.run().await) });
-        let Started { replicas, failed, scratch, hard_states, unreadable } =
+        let mut started =
             start_replicas(&env, &config, &store, &recovery, restored, &mut found, machines)
                 .await?;
 
         let (events, commands, manager) = open::queues(&config);
         let (cluster, handle) = (commands.cluster.clone(), CoreHandle::new(commands.clone()));
         store.limit(disk_share.quota());
-        let snapshots = Snapshots::new(
-            env.clone(),
-            &config.tiers,
-            store,
-            unreadable,
-            events.clone(),
-            manager.clone(),
-        );
-        open::serve(&env, &config, listener, &manager, handle, &snapshots, layers);
+        let unreadable = std::mem::take(&mut started.unreadable);
+        let snapshots = Snapshots::new(&env, &config.tiers, store, unreadable, &events, &manager);
+        let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
+        manager.start(&env, listener, Some(snapshots.service.clone()), clients);
+        if let Some(address) = config.join.clone().filter(|_| core == CoreId(0)) {
+            manager.join(&env, address);
+        }
         let on_read = events.report(Event::LogRead);
         let fetcher = LogFetcher::new(wal.clone(), memory_bytes, on_read, events.arrived.clone());
+        let hard_states = std::mem::take(&mut started.hard_states);
         let storage = Storage::new(wal, found.index, found.memory, hard_states, config.limits);
         let mut log = CoreLog::new(env.clone(), &config, storage, fetcher, disk_share);
+        let replicas = ReplicaSet::new(env.clone(), commands.clone(), started);
         for shard in replicas.iter().filter(|shard| snapshots.store.newest(shard.id).is_some()) {
             log.note_snapshot(shard.id);
         }
         Ok(Self {
             publisher: Publisher::new(&config, cluster.clone(), &replicas),
-            replicas: ReplicaSet::new(env.clone(), commands.clone(), replicas, failed, scratch),
+            replicas,
             peers: Peers::new(env.clone(), &config, cluster.clone()),
             membership: Membership::new(env.clone(), &config, cluster.clone(), manager.clone()),
             memory: MemoryGuard::default(),
@@ -201,8 +205,8 @@ impl<E: Env> Core<E> {
 
     /// Applies the entries that are known to be committed.
     async fn finish_open(&mut self) {
-        let Self { env, config, replicas, log, counters, .. } = self;
-        old_entries::apply_at_start(env, config.core, replicas, log, counters).await;
+        let Self { env, config, replicas, log, snapshots, counters, .. } = self;
+        OldEntries { env, config, replicas, log, snapshots }.apply_at_start(counters).await;
         // Determine the free space before accepting any write.
         self.maintain_log(self.env.now());
         // Store the writes that startup left pending. Replicas whose state machine panicked halt
@@ -226,7 +230,7 @@ impl<E: Env> Core<E> {
 
     /// Calls `observer` with the state of the core now and after each turn.
     pub fn observe(&mut self, mut observer: Box<dyn Observer>) {
-        observer.after_turn(&self.view(None));
+        observer.after_turn(&self.inspect().view(None));
         self.replicas.record_changes();
         self.observer = Some(observer);
     }
@@ -234,7 +238,7 @@ impl<E: Env> Core<E> {
     /// Monitors each peer connection with a detector from `detectors` instead of the configured
     /// kind.
     pub fn detect_failures_with(&mut self, detectors: DetectorFactory) {
-        self.peers.detect_failures_with(detectors);
+        self.peers.detectors = Some(detectors);
     }
 
     /// Counts this core's state machines towards `limit`. All cores of a node get clones of the
@@ -268,7 +272,7 @@ impl<E: Env> Core<E> {
                 let idle = !self.has_pending_work()
                     && !self.log.storage.is_busy()
                     && !self.replicas.iter().any(Replica::is_busy);
-                if idle || self.log.has_failed() || self.env.now() >= deadline {
+                if idle || self.log.failed || self.env.now() >= deadline {
                     break;
                 }
             }
@@ -279,7 +283,7 @@ impl<E: Env> Core<E> {
         }
         self.commands.refuse_all();
         self.commands.local_reads.close_all();
-        self.snapshots.cancel_pulls();
+        self.snapshots.cancel.cancel();
         self.manager.close();
         self.log.storage.wal().close().await;
     }
@@ -295,7 +299,7 @@ impl<E: Env> Core<E> {
         let mut ready = self.has_pending_work() || self.mailbox.0.poll_ready(cx);
         // Register the waker even if other work is ready. This is cheap and avoids lost wakeups.
         ready |= self.events.arrived.poll_take(cx).is_ready();
-        if !self.log.has_failed() && self.log.storage.is_busy() {
+        if !self.log.failed && self.log.storage.is_busy() {
             ready |= self.log.storage.poll_progress(cx);
         }
         if ready { Poll::Ready(()) } else { Poll::Pending }
@@ -329,7 +333,7 @@ impl<E: Env> Core<E> {
         let is_short = self.take_events(may_be_short);
         sometimes!(events_left_over, !self.events.is_empty());
         self.finish_turn();
-        let log_failed = self.log.has_failed();
+        let log_failed = self.log.failed;
         self.peers.report_disk_space(self.log.lacks_space(), log_failed);
         if self.drain.check(&self.env, self.config.core, &self.replicas, log_failed) {
             self.commands.stop.cancel();
@@ -345,7 +349,7 @@ impl<E: Env> Core<E> {
     fn check_storage(&mut self) {
         let Some(failure) = self.log.storage.wal().failure() else { return };
         let reason = failure.to_string();
-        if self.log.mark_failed() {
+        if !std::mem::replace(&mut self.log.failed, true) {
             let core = self.config.core;
             tracing::error!(%core, "the log failed, this core stops serving: {reason}");
             self.commands.local_reads.close_all();
@@ -405,6 +409,17 @@ impl<E: Env> Core<E> {
         Admission { env, replicas, log, membership, meter, limits: &config.limits }
     }
 
+    fn old_entries(&mut self) -> OldEntries<'_, E> {
+        let Self { env, config, replicas, log, snapshots, .. } = self;
+        OldEntries { env, config, replicas, log, snapshots }
+    }
+
+    fn inspect(&self) -> Inspector<'_, E> {
+        let Self { config, commands, events, log, snapshots, replicas, peers, counters, .. } = self;
+        let mailbox = &self.mailbox.0;
+        Inspector { config, commands, mailbox, events, log, snapshots, replicas, peers, counters }
+    }
+
     fn on_command(&mut self, command: Command) {
         match command {
             Command::Propose { shard, payload, accepted, answer } => {
@@ -422,18 +437,24 @@ impl<E: Env> Core<E> {
             Command::Transfer { shard, to, answer } => self.admission().transfer(shard, to, answer),
             Command::Status { shard, answer } => self.admission().confirm_status(shard, answer),
             Command::Snapshot { shard, answer } => {
-                let log_failure = self.log.has_failed().then(|| self.log.failure_text());
+                let log_failure = self.log.failed.then(|| self.log.failure_text());
                 self.snapshots.on_request(shard, answer, log_failure, &self.replicas);
             }
-            Command::SnapshotDamaged(_) if self.log.has_failed() => {}
+            Command::SnapshotDamaged(_) if self.log.failed => {}
             Command::SnapshotDamaged(id) => self.snapshots.on_damaged(id, &mut self.replicas),
-            Command::CoreStatus(answer) => drop(answer.send(self.status())),
-            Command::Metrics { with_sizes, answer } => drop(answer.send(self.metrics(with_sizes))),
+            Command::CoreStatus(answer) => {
+                let _ = answer.send(self.inspect().status(self.drain.is_requested()));
+            }
+            Command::Metrics { with_sizes, answer } => {
+                let Self { env, meter, stall, leader_hints: hints, .. } = &*self;
+                let _ =
+                    answer.send(self.inspect().metrics(meter, stall, hints, env.now(), with_sizes));
+            }
             Command::Trace { shortest, answer } => {
                 drop(answer.send(self.commands.tracer.restart(shortest, self.env.now())));
             }
             Command::Members(answer) => drop(answer.send(self.membership.member_statuses())),
-            Command::Subscribe(source) => self.publisher.subscribe(source),
+            Command::Subscribe(source) => self.publisher.subscribers.add(source),
             Command::Set { setting, answer } => {
                 let Self { config, commands, replicas, snapshots, .. } = self;
                 let result = status::apply_setting(setting, config, commands, replicas, snapshots);
@@ -441,7 +462,7 @@ impl<E: Env> Core<E> {
             }
             Command::Drain(answer) => {
                 self.drain.begin(answer, self.env.now(), &self.config, &mut self.replicas);
-                if !self.log.has_failed() {
+                if !self.log.failed {
                     self.replicas.transfer_all_leaders();
                 }
             }
@@ -480,13 +501,12 @@ impl<E: Env> Core<E> {
                 let also = |shard, depth| self.prefetch_log(shard, depth);
                 self.events.with_next_shards(|shards| self.replicas.prefetch_shards(shards, also));
             }
-            let Self { env, config, replicas, log, snapshots, peers, publisher, counters, .. } =
-                self;
+            let Self { config, replicas, log, snapshots, peers, publisher, counters, .. } = self;
             match self.events.pop() {
                 Some(Event::Peer(PeerEvent::Message { connection, shard, envelope })) => {
                     self.on_message(&connection, shard, envelope);
                 }
-                Some(Event::Peer(PeerEvent::Connected(connection))) if log.has_failed() => {
+                Some(Event::Peer(PeerEvent::Connected(connection))) if log.failed => {
                     connection.close();
                 }
                 Some(Event::Peer(PeerEvent::Connected(connection))) => {
@@ -502,7 +522,7 @@ impl<E: Env> Core<E> {
                     may_be_short = false;
                 }
                 Some(Event::LogRead(read)) => {
-                    let result = old_entries::on_log_read(env, *read, replicas, log, snapshots);
+                    let result = self.old_entries().on_log_read(*read);
                     self.halt_on(result);
                 }
                 Some(Event::SnapshotProgress(shard)) => replicas.resume_applying(*shard),
@@ -559,19 +579,19 @@ impl<E: Env> Core<E> {
 
     fn on_tick(&mut self) {
         let now = self.env.now();
-        if self.log.has_failed() {
+        if self.log.failed {
             return;
         }
         self.log.storage.wal().retry_space();
         self.log.check_free_space(now, self.config.cores, &self.snapshots);
         self.maintain_log(now);
-        for shard in self.snapshots.restores_due(now) {
+        for shard in self.snapshots.installer.due_again(now) {
             let result = self.snapshots.retry_restore(shard, &mut self.replicas);
             self.halt_on(result);
         }
-        let Self { env, config, cluster, log, replicas, peers, publisher, counters, .. } = self;
+        let Self { env, config, log, replicas, peers, publisher, counters, .. } = self;
         peers.check_liveness(now, config, replicas);
-        self.leader_hints.exchange(now, config, cluster, peers, replicas, publisher);
+        self.leader_hints.exchange(now, config, peers, replicas, publisher);
         replicas.tick(now, config.election_timeout);
         replicas.call_hooks(now, counters);
         let is_drained = self.drain.is_requested();
@@ -581,22 +601,11 @@ impl<E: Env> Core<E> {
         }
         let may_balance = config.spread_leaders && !is_drained && !self.stall.is_stalled();
         if may_balance && self.balancer.begin_round(env, now, config, replicas) {
-            self.balancer.run_round(cluster, peers, replicas, counters);
+            self.balancer.run_round(peers, replicas, counters);
         }
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
-        self.shrink_queues();
-        self.publisher.resend_updates(&self.replicas);
-    }
-
-    fn maintain_log(&mut self, now: Duration) {
-        let Self { config, replicas, snapshots, counters, .. } = self;
-        self.log.maintain(now, config, replicas, snapshots, counters);
-    }
-
-    /// Shrinks queues that grew in a burst and are now empty. Runs once per tick, because once per
-    /// turn would cost too much under load.
-    fn shrink_queues(&mut self) {
+        // Shrink the queues that grew in a burst. Once per turn would cost too much under load.
         self.events.shrink();
         self.commands.shrink();
         self.log.storage.give_back();
@@ -604,6 +613,12 @@ impl<E: Env> Core<E> {
         self.replicas.shrink();
         AlignedBuf::give_back();
         batch::release_unused();
+        self.publisher.resend_updates(&self.replicas);
+    }
+
+    fn maintain_log(&mut self, now: Duration) {
+        let Self { config, replicas, snapshots, counters, .. } = self;
+        self.log.maintain(now, config, replicas, snapshots, counters);
     }
 
     /// Performs the pending work of the shards touched in this turn.
@@ -679,10 +694,10 @@ impl<E: Env> Core<E> {
     fn end_visits(&mut self, done: usize, now: Duration) {
         if let Some(mut observer) = self.observer.take() {
             let changed = self.replicas.take_changed(done);
-            observer.after_turn(&self.view(Some(&changed)));
+            observer.after_turn(&self.inspect().view(Some(&changed)));
             self.observer = Some(observer);
         }
-        let log_failed = self.log.has_failed();
+        let log_failed = self.log.failed;
         for i in 0..done {
             let slot = self.replicas.touched()[i];
             self.update_schedules(slot, now);
@@ -707,7 +722,7 @@ impl<E: Env> Core<E> {
     /// leadership changes.
     fn store(&mut self, slot: usize) {
         let shard = &mut self.replicas[slot];
-        if self.log.has_failed() || shard.halted().is_some() {
+        if self.log.failed || shard.halted().is_some() {
             return shard.discard_ready();
         }
         let runs = shard.take_unstored();
@@ -758,11 +773,10 @@ impl<E: Env> Core<E> {
 
     /// Requests the evicted entries that a shard's followers or state machine need.
     fn read_evicted(&mut self, slot: usize) {
-        if !self.log.has_failed() && self.replicas[slot].halted().is_none() {
-            let Self { env, config, replicas, log, snapshots, .. } = self;
-            snapshots.pin_offered(&mut replicas[slot]);
-            old_entries::read_for_followers(slot, &config.tiers, replicas, log, snapshots);
-            let result = old_entries::read_for_machine(env, slot, replicas, log, snapshots);
+        if !self.log.failed && self.replicas[slot].halted().is_none() {
+            self.snapshots.pin_offered(&mut self.replicas[slot]);
+            self.old_entries().read_for_followers(slot);
+            let result = self.old_entries().read_for_machine(slot);
             self.halt_on(result);
         }
     }
@@ -770,7 +784,7 @@ impl<E: Env> Core<E> {
     /// Evicts entries to meet the memory budget, and starts pending log reads and the next
     /// snapshot.
     fn maintain_after_turn(&mut self) {
-        if self.log.has_failed() {
+        if self.log.failed {
             return;
         }
         self.replicas.evict(&mut self.log.storage);
@@ -781,8 +795,8 @@ impl<E: Env> Core<E> {
         self.snapshots.start_queued_pulls(&self.replicas);
         self.log.fetcher.start(&self.env);
         let now = self.env.now();
-        for _ in 0..self.snapshots.pending() {
-            let Some(shard) = self.snapshots.next_requested() else { break };
+        for _ in 0..self.snapshots.scheduler.count() {
+            let Some(shard) = self.snapshots.scheduler.next() else { break };
             let result = self.snapshots.begin(shard, now, &self.replicas, &mut self.counters);
             self.halt_on(result);
         }
@@ -814,52 +828,6 @@ impl<E: Env> Core<E> {
             && let Some(reason) = shard.machine().stopped().map(str::to_owned)
         {
             self.halt(slot, &reason);
-        }
-    }
-
-    fn queues(&self) -> Queues {
-        Queues::measure(&self.commands, &self.mailbox.0, &self.events, &self.peers, &self.log)
-    }
-
-    fn view<'a>(&'a self, touched: Option<&'a [usize]>) -> CoreView<'a> {
-        let Self { config, counters, log, snapshots, replicas, .. } = self;
-        CoreView::new(config, counters.faults, self.queues(), log, snapshots, replicas, touched)
-    }
-
-    fn status(&self) -> CoreStatus {
-        let Self { config, commands, replicas, .. } = self;
-        CoreStatus {
-            core: config.core,
-            identity: self.cluster.identity.get(),
-            shards: status::shard_statuses(replicas, &self.snapshots),
-            counters: self.counters,
-            settings: status::settings(config, commands, replicas, self.drain.is_requested()),
-            storage_failure: self.log.storage.wal().failure().map(|failure| failure.to_string()),
-        }
-    }
-
-    fn metrics(&self, with_sizes: bool) -> CoreMetrics {
-        let Self { config, meter, log, replicas, .. } = self;
-        let (queues, now) = (self.queues(), self.env.now());
-        let (index, store) = (log.storage.index(), &self.snapshots.store);
-        CoreMetrics {
-            core: config.core,
-            counters: self.counters,
-            commit: meter.commit,
-            flush: meter.flush,
-            apply: meter.apply,
-            request: *self.commands.request_latency.borrow(),
-            elections_won: meter.elections_won,
-            proposals_in_flight: meter.proposals_in_flight(),
-            requests_queued: (queues.requests + queues.letters) as u64,
-            log_backlog_bytes: queues.backlog_bytes as u64,
-            peer_backlog_bytes: self.peers.connections().map(|peer| peer.buffered() as u64).sum(),
-            disk_limit_bytes: log.disk_share.disk_bytes_max(),
-            disk_is_full: log.lacks_space(),
-            disk_is_stalled: self.stall.is_stalled(),
-            log_has_failed: log.has_failed(),
-            failed_links: self.leader_hints.failed_links(),
-            shards: shard_metrics(config.node, replicas, index, store, now, with_sizes),
         }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) enum Event {
 type NextShards<'a> = MapWhile<vec_deque::Iter<'a, Event>, fn(&Event) -> Option<ShardId>>;
 
 /// The event queue, shared by the tasks of one core. It never leaves its thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EventQueue {
     limits: Limits,
     events: RefCell<VecDeque<Event>>,
@@ -54,15 +54,8 @@ pub(crate) struct EventQueue {
 }
 
 impl EventQueue {
-    pub(crate) fn new(limits: Limits, arrived: Rc<Signal>) -> Self {
-        Self {
-            limits,
-            events: RefCell::default(),
-            frames_queued: Cell::new(0),
-            frame_bytes_queued: Cell::new(0),
-            arrived,
-            taken: Signal::default(),
-        }
+    pub(crate) fn new(limits: Limits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
     fn is_full_of_frames(&self) -> bool {

@@ -53,7 +53,6 @@ use crate::limits::{
 use crate::raft::Role;
 use crate::raft::membership::NodeSet;
 use crate::replica::Replica;
-use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerCore;
 use crate::transport::view::ClusterView;
 use crate::{ShardId, Term};
@@ -156,12 +155,32 @@ impl LeaderBalancer {
     /// Transfers a few leaderships if this core leads more than its share.
     pub(super) fn run_round<E: Env>(
         &mut self,
-        cluster: &Cluster,
         peers: &Peers<E>,
         replicas: &mut ReplicaSet<E>,
         counters: &mut CoreCounters,
     ) {
-        let moves = plan_moves(&cluster.view.borrow(), peers, replicas);
+        let view = peers.cluster.view.borrow();
+        let own = PeerCore { node: view.node, core: view.core };
+        let mut moves = Vec::new();
+        for (members, mut loads) in count(&view) {
+            if !loads.contains_key(&own) || moves.len() >= SPREAD_TRANSFERS_MAX {
+                continue;
+            }
+            let shards = replicas.iter().enumerate().filter(|(_, shard)| {
+                let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
+                of_group && shard.halted().is_none()
+            });
+            let led = shards.map(|(slot, shard)| {
+                let cores = shard.raft.peers_to_lead().filter_map(|node| {
+                    let peer = PeerCore { node, core: view.core_of(node, shard.id)? };
+                    peers.is_responsive(peer).then_some(peer)
+                });
+                (slot, cores.collect())
+            });
+            moves.extend(plan(own, &mut loads, led));
+        }
+        moves.truncate(SPREAD_TRANSFERS_MAX);
+        drop(view);
         for (slot, to) in moves {
             let shard = &replicas[slot];
             tracing::debug!(shard = %shard.id, %to, "transferring leadership: this core leads more \
@@ -172,35 +191,6 @@ impl LeaderBalancer {
             replicas[slot].transfer(Some(to.node), None);
         }
     }
-}
-
-/// Returns the slots of the shards to transfer, with their targets.
-fn plan_moves<E: Env>(
-    view: &ClusterView,
-    peers: &Peers<E>,
-    replicas: &[Replica],
-) -> Vec<(usize, PeerCore)> {
-    let own = PeerCore { node: view.node, core: view.core };
-    let mut moves = Vec::new();
-    for (members, mut loads) in count(view) {
-        if !loads.contains_key(&own) || moves.len() >= SPREAD_TRANSFERS_MAX {
-            continue;
-        }
-        let shards = replicas.iter().enumerate().filter(|(_, shard)| {
-            let of_group = view.replicas.get(shard.id).is_some_and(|own| *own == members);
-            of_group && shard.halted().is_none()
-        });
-        let led = shards.map(|(slot, shard)| {
-            let cores = shard.raft.peers_to_lead().filter_map(|node| {
-                let peer = PeerCore { node, core: view.core_of(node, shard.id)? };
-                peers.is_responsive(peer).then_some(peer)
-            });
-            (slot, cores.collect())
-        });
-        moves.extend(plan(own, &mut loads, led));
-    }
-    moves.truncate(SPREAD_TRANSFERS_MAX);
-    moves
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::core::peers::Peers;
 use crate::core::publisher::Publisher;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
-use crate::limits::{LEADER_HINT_QUERIES, REPORTED_LEADERS_MAX};
+use crate::limits::LEADER_HINT_QUERIES;
 use crate::replica::Replica;
 use crate::transport::cluster::Cluster;
 use crate::transport::connection::PeerCore;
@@ -86,16 +86,16 @@ impl LeaderHints {
         &mut self,
         now: Duration,
         config: &CoreConfig,
-        cluster: &Cluster,
         peers: &Peers<E>,
         replicas: &ReplicaSet<E>,
         publisher: &mut Publisher,
     ) {
+        let cluster = &peers.cluster;
         let inboxes = peers.connections().map(|link| (link.peer, link.leader_inbox.take()));
         let inboxes: Vec<_> = inboxes.filter(|(_, inbox)| !inbox.is_empty()).collect();
         for (peer, inbox) in inboxes {
             for node in inbox.queries {
-                answer_query(peer, node, cluster, peers, replicas);
+                peers.answer_leader_query(peer, node, replicas);
             }
             for report in inbox.reports.into_values() {
                 if report.node != config.node
@@ -111,7 +111,25 @@ impl LeaderHints {
             return;
         }
         self.next_query = now + query_interval(config);
-        self.expire(now, config, cluster, peers, replicas, publisher);
+        self.links.retain(|node, link| {
+            let is_up = peers.reaches(*node);
+            if is_up && link.is_confirmed {
+                tracing::info!(core = %config.core, "the link to node {node} is up again");
+            }
+            !is_up && now < link.expires
+        });
+
+        for (shard, hint) in std::mem::take(&mut self.hints) {
+            if now < hint.expires {
+                self.insert(shard, hint);
+                continue;
+            }
+            let Some(slot) = replicas.slot_of(shard) else { continue };
+            let (term, leader) = cluster.view.borrow().leaders[shard.0 as usize];
+            if term <= hint.term && replicas[slot].leadership() != (term, leader) {
+                publisher.publish_leader(shard, term, None);
+            }
+        }
         let view = cluster.view.borrow();
         let others = view.members.iter().map(|member| member.id).filter(|id| *id != view.node);
         for node in others.filter(|node| !peers.reaches(*node)) {
@@ -171,62 +189,10 @@ impl LeaderHints {
             }
         }
     }
-
-    fn expire<E: Env>(
-        &mut self,
-        now: Duration,
-        config: &CoreConfig,
-        cluster: &Cluster,
-        peers: &Peers<E>,
-        replicas: &ReplicaSet<E>,
-        publisher: &mut Publisher,
-    ) {
-        self.links.retain(|node, link| {
-            let is_up = peers.reaches(*node);
-            if is_up && link.is_confirmed {
-                tracing::info!(core = %config.core, "the link to node {node} is up again");
-            }
-            !is_up && now < link.expires
-        });
-
-        for (shard, hint) in std::mem::take(&mut self.hints) {
-            if now < hint.expires {
-                self.insert(shard, hint);
-                continue;
-            }
-            let Some(slot) = replicas.slot_of(shard) else { continue };
-            let (term, leader) = cluster.view.borrow().leaders[shard.0 as usize];
-            if term <= hint.term && replicas[slot].leadership() != (term, leader) {
-                publisher.publish_leader(shard, term, None);
-            }
-        }
-    }
 }
 
 fn query_interval(config: &CoreConfig) -> Duration {
     config.election_timeout / 2
-}
-
-/// Answers a query about `node`, if this core reaches it.
-fn answer_query<E: Env>(
-    to: PeerCore,
-    node: NodeId,
-    cluster: &Cluster,
-    peers: &Peers<E>,
-    replicas: &[Replica],
-) {
-    let view = cluster.view.borrow();
-    let cores = view.member(node).and_then(|member| member.cores);
-    let Some(cores) = cores.filter(|_| peers.reaches(node)) else { return };
-    let led = replicas.iter().filter(|shard| {
-        shard.halted().is_none()
-            && shard.raft.leader() == Some(node)
-            && view.core_of(to.node, shard.id) == Some(to.core)
-    });
-    let shards = led.map(|shard| (shard.id, shard.raft.term())).take(REPORTED_LEADERS_MAX);
-    if let Some(connection) = peers.connection(to) {
-        connection.send_leader_report(&LeaderReport { node, cores, shards: shards.collect() });
-    }
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(super) struct CoreLog<E: Env> {
     pub(super) disk_share: DiskShare<E::Disk>,
     maintenance: LogMaintenance,
     /// Whether the event loop has handled a failure of the log.
-    failed: bool,
+    pub(super) failed: bool,
 }
 
 impl<E: Env> CoreLog<E> {
@@ -53,15 +53,6 @@ impl<E: Env> CoreLog<E> {
         );
         let maintenance = LogMaintenance::new(budget);
         Self { env, storage, fetcher, disk_share, maintenance, failed: false }
-    }
-
-    /// Marks the log as failed. Returns true the first time.
-    pub(super) fn mark_failed(&mut self) -> bool {
-        !std::mem::replace(&mut self.failed, true)
-    }
-
-    pub(super) fn has_failed(&self) -> bool {
-        self.failed
     }
 
     pub(super) fn failure_text(&self) -> String {
@@ -188,8 +179,7 @@ impl<E: Env> CoreLog<E> {
         snapshots: &mut Snapshots<E>,
         counters: &mut CoreCounters,
     ) {
-        let (appended, durable) = (self.storage.appended(), self.storage.wal().durable());
-        let ends = (appended, durable);
+        let ends @ (appended, durable) = (self.storage.appended(), self.storage.wal().durable());
         let Some(idle) = self.maintenance.begin(ends, replicas.len(), now) else { return };
         if idle {
             self.storage.wal().vouch();
@@ -201,17 +191,13 @@ impl<E: Env> CoreLog<E> {
         let shards = self.shard_states(now, config, replicas, snapshots);
         // Snapshots get their part of the budget first, because only the log can shrink.
         let snapshot_bytes = snapshots.store.disk_bytes();
-        let running = snapshots.running();
+        let running = snapshots.scheduler.running().map(|id| id.shard);
         let written = snapshots.store.writing_bytes();
         let next_snapshot_bytes = shards.next_snapshot_bytes(running, written);
         self.disk_share.give_log_the_rest(snapshot_bytes, next_snapshot_bytes);
-        let segments: Vec<Segment> = self
-            .storage
-            .wal()
-            .segments()
-            .into_iter()
-            .map(|info| Segment { start: info.start, end: info.end, bytes: info.bytes })
-            .collect();
+        let segments = self.storage.wal().segments().into_iter();
+        let segments: Vec<_> =
+            segments.map(|it| Segment { start: it.start, end: it.end, bytes: it.bytes }).collect();
         let share = &self.disk_share;
         let spares = config.wal.spares;
         self.maintenance.bound(share.disk_bytes_max(), share.is_short(), spares);
@@ -229,10 +215,7 @@ impl<E: Env> CoreLog<E> {
             shards: &shards,
         };
         let before = self.maintenance.pressure();
-        let least = match self.is_nearly_full() {
-            true => Pressure::Snapshot,
-            false => Pressure::Normal,
-        };
+        let least = if self.is_nearly_full() { Pressure::Snapshot } else { Pressure::Normal };
         let has_room = self.has_room_of_its_own(&segments, spares);
         let actions = self.maintenance.decide(&situation, least, has_room);
         let after = self.maintenance.pressure();
@@ -242,7 +225,18 @@ impl<E: Env> CoreLog<E> {
                 {after:?}");
         }
         for action in actions {
-            self.carry_out(action, now, replicas, snapshots);
+            match action {
+                Action::Trim { before } => self.storage.wal().trim(before),
+                Action::Compact { shard, to } => {
+                    if let Some(slot) = replicas.slot_of(shard) {
+                        replicas.compact(slot, to);
+                    }
+                }
+                Action::Snapshot { shard } => snapshots.scheduler.want(shard, now),
+                Action::Rewrite { shard, entries, hard_state, base } => {
+                    self.rewrite(shard, entries, hard_state, base);
+                }
+            }
         }
         let is_awaited = replicas.iter().any(Replica::is_snapshot_awaited);
         snapshots.set_write_rate(self.maintenance.pressure() >= Pressure::Snapshot || is_awaited);
@@ -266,39 +260,18 @@ impl<E: Env> CoreLog<E> {
         snapshots: &Snapshots<E>,
         counters: &mut CoreCounters,
     ) {
-        let failed = replicas.failed().reasons.len();
+        let failed = replicas.failed.reasons.len();
         let hosted = replicas.len() + failed;
         let recovers = |shard: &&Replica| shard.raft.voting_status() != Some(VotingStatus::Member);
-        let refuses = |shard: &Replica| snapshots.refusal(shard.id).is_some();
+        let refuses = |shard: &Replica| snapshots.installer.refusal(shard.id).is_some();
         let halts = |shard: &&Replica| shard.halted().is_some() || refuses(shard);
         let halted = replicas.iter().filter(halts).count();
         counters.snapshot_oldest_ms = self.maintenance.oldest_snapshot_ms(hosted).unwrap_or(0);
         counters.disk_bytes = self.storage.wal().disk_bytes() + snapshots.store.disk_bytes();
-        counters.snapshots_now = snapshots.pending() as u64;
-        counters.snapshot_bytes_received = snapshots.bytes_received();
+        counters.snapshots_now = snapshots.scheduler.count() as u64;
+        counters.snapshot_bytes_received = snapshots.installer.bytes();
         counters.shards_returning = replicas.iter().filter(recovers).count() as u64;
         counters.shards_halted = (halted + failed) as u64;
-    }
-
-    fn carry_out(
-        &mut self,
-        action: Action,
-        now: Duration,
-        replicas: &mut ReplicaSet<E>,
-        snapshots: &mut Snapshots<E>,
-    ) {
-        match action {
-            Action::Trim { before } => self.storage.wal().trim(before),
-            Action::Compact { shard, to } => {
-                if let Some(slot) = replicas.slot_of(shard) {
-                    replicas.compact(slot, to);
-                }
-            }
-            Action::Snapshot { shard } => snapshots.request(shard, now),
-            Action::Rewrite { shard, entries, hard_state, base } => {
-                self.rewrite(shard, entries, hard_state, base);
-            }
-        }
     }
 
     fn shard_states(
@@ -309,7 +282,7 @@ impl<E: Env> CoreLog<E> {
         snapshots: &mut Snapshots<E>,
     ) -> ShardStates {
         // Keep all data of a shard whose state machine rejects its snapshot.
-        let failed = replicas.failed();
+        let failed = &replicas.failed;
         let state =
             |id| ShardState { given_up: !failed.refused.contains(id), ..ShardState::default() };
         let failed: Vec<_> = failed.reasons.keys().map(|id| (*id, state(id))).collect();

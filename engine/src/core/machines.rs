@@ -82,7 +82,7 @@ pub(super) struct Machines<'a> {
     factory: &'a TryMachine<'a>,
     /// The machines that no replica has taken yet.
     made: RefCell<BTreeMap<ShardId, Machine>>,
-    current: LayerMap,
+    pub(super) current: LayerMap,
     /// The layers of the shards that have no record to compare them with.
     unrecorded: BTreeMap<ShardId, Vec<Layer>>,
 }
@@ -111,10 +111,6 @@ impl<'a> Machines<'a> {
             made.insert(shard, machine);
         }
         Ok(Self { factory, made: RefCell::new(made), current, unrecorded })
-    }
-
-    pub(super) fn layers(&self) -> &LayerMap {
-        &self.current
     }
 
     /// Returns a shard's machine. A shard needs a second one if its snapshot is unreadable.

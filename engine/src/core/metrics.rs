@@ -1,20 +1,18 @@
-//! Times the commits and flushes of a core, once per batch, and collects the metrics of its shards.
+//! Times the commits and flushes of a core, once per batch.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use coracle_wal::{Disk, Lsn};
+use coracle_wal::Lsn;
 
-use crate::client::metrics::{Histogram, ShardMetrics};
+use crate::client::metrics::Histogram;
 use crate::client::trace::Tracer;
 use crate::limits::{COLLECTING_GROUPS_MIN, TIMED_BATCHES_MAX};
-use crate::log::Index;
 use crate::prefetch::{Depth, prefetch_ends};
 use crate::raft::Role;
 use crate::replica::Replica;
 use crate::shard_map::ShardMap;
-use crate::snapshot::SnapshotStore;
-use crate::{LogIndex, NodeId, ShardId};
+use crate::{LogIndex, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Meter {
@@ -89,33 +87,4 @@ impl Meter {
             self.appended.push_back((appended, now));
         }
     }
-}
-
-/// Returns the metrics of the running replicas whose shards include `node`.
-pub(super) fn shard_metrics<D: Disk>(
-    node: NodeId,
-    replicas: &[Replica],
-    index: &Index,
-    store: &SnapshotStore<D>,
-    now: Duration,
-    with_sizes: bool,
-) -> Vec<ShardMetrics> {
-    let runs_here = |replica: &&Replica| {
-        replica.halted().is_none() && replica.raft.configuration().is_member(node)
-    };
-    let of_shard = |replica: &Replica| {
-        let (shard, (term, leader)) = (replica.id, replica.leadership());
-        let runs = || index.shard(shard).into_iter().flat_map(|index| index.runs.iter());
-        let snapshot = || store.newest(shard).map_or(0, |newest| newest.bytes);
-        ShardMetrics {
-            shard,
-            term,
-            leader,
-            unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
-            is_caught_up: replica.is_caught_up(now),
-            log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
-            snapshot_bytes: with_sizes.then(snapshot),
-        }
-    };
-    replicas.iter().filter(runs_here).map(of_shard).collect()
 }

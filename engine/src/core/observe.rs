@@ -7,15 +7,6 @@ use std::collections::BTreeMap;
 
 use coracle_wal::Lsn;
 
-use crate::client::command_queue::CommandQueue;
-use crate::client::mailbox::Mailbox;
-use crate::core::config::CoreConfig;
-use crate::core::event_queue::EventQueue;
-use crate::core::log::CoreLog;
-use crate::core::peers::Peers;
-use crate::core::replicas::ReplicaSet;
-use crate::core::snapshots::Snapshots;
-use crate::env::Env;
 use crate::limits::Limits;
 use crate::raft::Raft;
 use crate::replica::Replica;
@@ -53,9 +44,9 @@ pub struct CoreView<'a> {
     pub disk: (u64, u64),
     /// Replicas that failed to start, with the reason.
     pub lost: &'a BTreeMap<ShardId, String>,
-    shards: &'a [Replica],
+    pub(super) shards: &'a [Replica],
     /// `None` stands for all shards.
-    touched: Option<&'a [usize]>,
+    pub(super) touched: Option<&'a [usize]>,
 }
 
 impl std::fmt::Debug for CoreView<'_> {
@@ -68,33 +59,6 @@ impl std::fmt::Debug for CoreView<'_> {
 }
 
 impl<'a> CoreView<'a> {
-    pub(super) fn new<E: Env>(
-        config: &'a CoreConfig,
-        faults: u64,
-        queues: Queues,
-        log: &CoreLog<E>,
-        snapshots: &Snapshots<E>,
-        replicas: &'a ReplicaSet<E>,
-        touched: Option<&'a [usize]>,
-    ) -> Self {
-        let wal = log.storage.wal();
-        Self {
-            node: config.node,
-            core: config.core,
-            failed: log.has_failed(),
-            faults,
-            limits: &config.limits,
-            queues,
-            durable: wal.durable(),
-            appended: log.storage.appended(),
-            memory: (log.storage.memory_bytes(), config.tiers.log_memory_bytes),
-            disk: (wal.disk_bytes() + snapshots.store.disk_bytes(), log.disk_share.most()),
-            lost: &replicas.failed().reasons,
-            shards: replicas,
-            touched,
-        }
-    }
-
     /// Returns the shards that the turn touched.
     pub fn touched(&self) -> impl Iterator<Item = ShardView<'a>> {
         let shards = self.shards;
@@ -132,32 +96,6 @@ pub struct Queues {
     pub promises: usize,
     /// Bytes appended to the log and not durable.
     pub backlog_bytes: usize,
-}
-
-impl Queues {
-    pub(super) fn measure<E: Env>(
-        commands: &CommandQueue,
-        mailbox: &Mailbox,
-        events: &EventQueue,
-        peers: &Peers<E>,
-        log: &CoreLog<E>,
-    ) -> Self {
-        let (requests, request_bytes) = commands.waiting();
-        let (frames, frame_bytes) = events.frames();
-        let (groups_refused, promises) = log.storage.waiting();
-        Self {
-            requests,
-            request_bytes,
-            frames,
-            frame_bytes,
-            letters: mailbox.len(),
-            link_bytes_max: peers.connections().map(|link| link.buffered()).max().unwrap_or(0),
-            links: peers.connections().len(),
-            groups_refused,
-            promises,
-            backlog_bytes: log.storage.wal().backlog_bytes(),
-        }
-    }
 }
 
 /// One replica of a core.

@@ -1,4 +1,4 @@
-//! The steps that open a core's snapshots, log, queues and peer port, in the order of a start.
+//! The steps that open a core's snapshots, log and queues, in the order of a start.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -6,17 +6,12 @@ use std::rc::Rc;
 use coracle_wal::{Disk, Driver, Recovery, Wal};
 
 use crate::client::command_queue::CommandQueue;
-use crate::client::handle::CoreHandle;
-use crate::client::remote::ClientService;
 use crate::core::config::{CoreConfig, OpenError};
 use crate::core::event_queue::EventQueue;
-use crate::core::snapshots::Snapshots;
 use crate::core::start::{self, Restored};
 use crate::env::Env;
-use crate::layers::LayerMap;
 use crate::log::disk_share::{self, DiskShare};
 use crate::log::{self, Recovered};
-use crate::signal::Signal;
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::machine::Machine;
 use crate::transport::cluster::Cluster;
@@ -24,23 +19,19 @@ use crate::transport::connection::Endpoint;
 use crate::transport::manager::ConnectionManager;
 use crate::transport::view::{ClusterView, Replicas};
 use crate::transport::wire::{Hello, VERSION};
-use crate::{CoreId, ShardId, Term};
+use crate::{ShardId, Term};
 
-/// Checks that the limits, the tier settings and the log's options are compatible.
-pub(super) fn check_limits(config: &CoreConfig) -> Result<(), OpenError> {
-    let flaw = config.limits.flaw(config.wal.group_bytes_max());
-    match flaw.or_else(|| config.tiers.flaw(&config.wal)) {
-        Some(flaw) => Err(OpenError::Limits { core: config.core, flaw }),
-        None => Ok(()),
-    }
-}
-
-/// Opens the snapshot directory.
+/// Checks that the limits, the tier settings and the log's options are compatible, and opens the
+/// snapshot directory.
 pub(super) async fn snapshot_store<D: Disk>(
     disk: D,
     config: &CoreConfig,
 ) -> Result<SnapshotStore<D>, OpenError> {
     let core = config.core;
+    let flaw = config.limits.flaw(config.wal.group_bytes_max());
+    if let Some(flaw) = flaw.or_else(|| config.tiers.flaw(&config.wal)) {
+        return Err(OpenError::Limits { core, flaw });
+    }
     let (store, inventory) = SnapshotStore::open(disk, config.wal.log_id)
         .await
         .map_err(|source| OpenError::Snapshots { core, source })?;
@@ -140,12 +131,6 @@ pub(super) async fn restore_machines<E: Env, F: From<OpenError>>(
     Ok((restored, recovered))
 }
 
-/// Opens the peer port.
-pub(super) async fn listen<E: Env>(env: &E, config: &CoreConfig) -> Result<E::Listener, OpenError> {
-    let (core, address) = (config.core, config.peer_listen.clone());
-    env.listen(&address).await.map_err(|source| OpenError::Listen { core, address, source })
-}
-
 /// Creates the core's queues, and the connection manager that feeds them.
 pub(super) fn queues(
     config: &CoreConfig,
@@ -153,32 +138,25 @@ pub(super) fn queues(
     let limits = config.limits;
     let cluster = Cluster::new(first_view(config), config.identity);
     let cluster = Rc::new(cluster.with_member_table(config.book.clone(), config.news.clone()));
-    let arrived = Rc::<Signal>::default();
-    let events = Rc::new(EventQueue::new(limits, arrived.clone()));
-    let commands = Rc::new(CommandQueue::new(cluster.clone(), limits, arrived));
+
+    let events = Rc::new(EventQueue::new(limits));
+    let commands = Rc::new(CommandQueue::new(cluster.clone(), limits, events.arrived.clone()));
     commands.replica_read_staleness.set(config.replica_read_staleness);
 
     let endpoint = Endpoint { cluster, inbound: events.clone(), limits: Rc::new(limits) };
+    let hello = Hello {
+        cluster_id: config.cluster_id.clone(),
+        node: config.node,
+        core: config.core,
+        cores: config.cores,
+        shards: config.shards,
+        instance: config.instance,
+        identity: config.identity,
+        protocol: VERSION,
+    };
     let stop = commands.stop.clone();
-    let manager = ConnectionManager::new(endpoint, stop, hello(config), config.silence_max());
+    let manager = ConnectionManager::new(endpoint, stop, hello, config.silence_max());
     (events, commands, manager)
-}
-
-/// Starts accepting and dialing peers, and serving remote clients.
-pub(super) fn serve<E: Env>(
-    env: &E,
-    config: &CoreConfig,
-    listener: E::Listener,
-    manager: &Rc<ConnectionManager>,
-    handle: CoreHandle,
-    snapshots: &Snapshots<E>,
-    layers: Option<&LayerMap>,
-) {
-    let clients = ClientService::new(handle, config.cores, config.election_timeout, layers);
-    manager.start(env, listener, Some(snapshots.service.clone()), clients);
-    if let Some(address) = config.join.clone().filter(|_| config.core == CoreId(0)) {
-        manager.join(env, address);
-    }
 }
 
 fn first_view(config: &CoreConfig) -> ClusterView {
@@ -203,17 +181,4 @@ fn first_view(config: &CoreConfig) -> ClusterView {
         view.note_upgraded();
     }
     view
-}
-
-fn hello(config: &CoreConfig) -> Hello {
-    Hello {
-        cluster_id: config.cluster_id.clone(),
-        node: config.node,
-        core: config.core,
-        cores: config.cores,
-        shards: config.shards,
-        instance: config.instance,
-        identity: config.identity,
-        protocol: VERSION,
-    }
 }

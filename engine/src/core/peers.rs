@@ -14,6 +14,7 @@ use crate::core::config::CoreConfig;
 use crate::core::publisher::Publisher;
 use crate::core::replicas::ReplicaSet;
 use crate::env::Env;
+use crate::limits::REPORTED_LEADERS_MAX;
 use crate::raft::membership::Configuration;
 use crate::raft::{self, Message, Role};
 use crate::replica::Replica;
@@ -22,6 +23,7 @@ use crate::transport::connection::{PeerConnection, PeerCore};
 use crate::transport::detector::DetectorFactory;
 use crate::transport::liveness::{Connections, Found, Liveness, Sleepers};
 use crate::transport::view::ClusterView;
+use crate::transport::wire::LeaderReport;
 use crate::{NodeId, ShardId};
 
 /// The established connections of a core.
@@ -29,11 +31,11 @@ pub(super) struct Peers<E> {
     env: E,
     node: NodeId,
     heartbeat_interval: Duration,
-    cluster: Rc<Cluster>,
+    pub(super) cluster: Rc<Cluster>,
     connections: Connections,
     liveness: Liveness,
     /// Replaces the configured kind of failure detector.
-    detectors: Option<DetectorFactory>,
+    pub(super) detectors: Option<DetectorFactory>,
 }
 
 impl<E: Env> Peers<E> {
@@ -49,16 +51,24 @@ impl<E: Env> Peers<E> {
         }
     }
 
-    pub(super) fn detect_failures_with(&mut self, detectors: DetectorFactory) {
-        self.detectors = Some(detectors);
-    }
-
     pub(super) fn connections(&self) -> impl ExactSizeIterator<Item = &PeerConnection> {
         self.connections.values().map(Rc::as_ref)
     }
 
-    pub(super) fn connection(&self, peer: PeerCore) -> Option<&PeerConnection> {
-        self.connections.get(&peer).map(Rc::as_ref)
+    /// Answers the query of `to` about the shards that `node` leads, if this core reaches `node`.
+    pub(super) fn answer_leader_query(&self, to: PeerCore, node: NodeId, replicas: &[Replica]) {
+        let view = self.cluster.view.borrow();
+        let cores = view.member(node).and_then(|member| member.cores);
+        let Some(cores) = cores.filter(|_| self.reaches(node)) else { return };
+        let led = replicas.iter().filter(|shard| {
+            shard.halted().is_none()
+                && shard.raft.leader() == Some(node)
+                && view.core_of(to.node, shard.id) == Some(to.core)
+        });
+        let shards = led.map(|shard| (shard.id, shard.raft.term())).take(REPORTED_LEADERS_MAX);
+        if let Some(connection) = self.connections.get(&to) {
+            connection.send_leader_report(&LeaderReport { node, cores, shards: shards.collect() });
+        }
     }
 
     /// Returns true if `peer` is connected and not suspected.

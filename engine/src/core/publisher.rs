@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use crate::client::command::Command;
-use crate::client::events::{ClusterEvent, Source, Subscribers};
+use crate::client::events::{ClusterEvent, Subscribers};
 use crate::client::mailbox::Mailbox;
 use crate::core::config::CoreConfig;
 use crate::raft::membership::NodeSet;
@@ -53,7 +53,7 @@ pub(super) struct Publisher {
     replica_count: usize,
     /// Updates that did not fit into the mailboxes of other cores.
     missed: MissedUpdates,
-    subscribers: Subscribers,
+    pub(super) subscribers: Subscribers,
 }
 
 impl Publisher {
@@ -75,10 +75,6 @@ impl Publisher {
         other_cores.remove(usize::from(config.core.0));
         let subscribers = Subscribers::default();
         Self { cluster, other_cores, replica_count: replicas.len(), missed, subscribers }
-    }
-
-    pub(super) fn subscribe(&mut self, source: Source) {
-        self.subscribers.add(source);
     }
 
     /// Sends an event to the subscribers, if there are any.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::client::command_queue::CommandQueue;
 use crate::client::status::{CoreCounters, ShardStatus};
+use crate::core::start::Started;
 use crate::env::Env;
 use crate::limits::{
     HOOKS_PER_TICK_MAX, PREFETCHED_SHARDS, QUEUE_KEPT, RESTING_ENTRIES_PER_TICK,
@@ -44,7 +45,7 @@ pub(super) struct ReplicaSet<E> {
     env: E,
     commands: Rc<CommandQueue>,
     shards: Vec<Replica>,
-    failed: FailedReplicas,
+    pub(super) failed: FailedReplicas,
     /// The slots of the replicas to visit in this turn.
     touched: Vec<usize>,
     /// The slots of the replicas that changed in this turn without a visit. `None` unless the core
@@ -74,13 +75,8 @@ impl<E> DerefMut for ReplicaSet<E> {
 }
 
 impl<E: Env> ReplicaSet<E> {
-    pub(super) fn new(
-        env: E,
-        commands: Rc<CommandQueue>,
-        shards: Vec<Replica>,
-        failed: FailedReplicas,
-        scratch: Scratch,
-    ) -> Self {
+    pub(super) fn new(env: E, commands: Rc<CommandQueue>, started: Started) -> Self {
+        let Started { replicas: shards, failed, scratch, .. } = started;
         Self {
             env,
             commands,
@@ -113,10 +109,6 @@ impl<E: Env> ReplicaSet<E> {
     /// Returns true if a shard belongs to this core, even if its replica failed to start.
     pub(super) fn hosts(&self, shard: ShardId) -> bool {
         self.slot_of(shard).is_some() || self.failed.reasons.contains_key(&shard)
-    }
-
-    pub(super) fn failed(&self) -> &FailedReplicas {
-        &self.failed
     }
 
     /// Returns the slots of the replicas that wait for a visit, in order.
@@ -346,23 +338,16 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Frees the memory that a replica does not need while it is inactive.
-    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
-        if !self.shards[slot].ticking && !self.shrink_inactive(slot, storage) {
-            // Continue evicting at the next tick.
-            self.shards[slot].ticking = true;
-            self.active.push(slot);
-        }
-    }
-
     /// Frees the memory that an inactive shard does not need until it wakes. Lagging followers then
     /// get applied entries from disk.
     ///
-    /// Returns false if entries remain. A burst can leave millions, and freeing them all at once
-    /// would stall the core.
-    #[must_use]
-    fn shrink_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) -> bool {
+    /// A burst can leave millions of entries, and freeing them all at once would stall the core. If
+    /// entries remain, the shard becomes active again, and eviction continues at the next tick.
+    pub(super) fn shrink_if_inactive(&mut self, slot: usize, storage: &mut Storage<E::Disk>) {
         let shard = &mut self.shards[slot];
+        if shard.ticking {
+            return;
+        }
         let last = shard.raft.last_index();
         let all = shard.applied() == last && shard.raft.evictable() == last;
         if all && shard.raft.is_asleep() && shard.halted().is_none() {
@@ -376,11 +361,11 @@ impl<E: Env> ReplicaSet<E> {
                 shard.raft.evict_to(up_to);
             }
             if up_to < last {
-                return false;
+                shard.ticking = true;
+                return self.active.push(slot);
             }
         }
         shard.rest();
-        true
     }
 
     /// Frees the entries that exceed the memory budget, and those that are applied and replicated.

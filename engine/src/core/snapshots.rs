@@ -27,13 +27,14 @@ use crate::log::fetcher::LogFetcher;
 use crate::log::maintenance::LogMaintenance;
 use crate::log::{self, Index, ShardState};
 use crate::raft::{self, Role};
-use crate::replica::{Replica, SnapshotAnswer};
-use crate::snapshot::installer::{self, Pulled, Puller, RestoreError, Restored, SnapshotInstaller};
-use crate::snapshot::scheduler::{self, SnapshotScheduler, TakeError, Taken};
+use crate::replica::Replica;
+use crate::snapshot::installer::{self, Pulled, RestoreError, Restored, SnapshotInstaller};
+use crate::snapshot::scheduler::{self, SnapshotAnswer, SnapshotScheduler, TakeError, Taken};
 use crate::snapshot::transfer::budget::TransferBudget;
-use crate::snapshot::transfer::pull::PullError;
+use crate::snapshot::transfer::pull::{Pull, PullError, PullLimits};
 use crate::snapshot::transfer::serve::{ServeLimits, SnapshotService};
 use crate::snapshot::{Manifest, Pin, ReadError, SnapshotId, SnapshotStore, WriteError};
+use crate::state_machine::machine::Stopped;
 use crate::transport::manager::ConnectionManager;
 use crate::{LogIndex, NodeId, ShardId, SnapshotError, SnapshotRequestError, Term};
 
@@ -43,8 +44,8 @@ pub(super) struct Snapshots<E: Env> {
     events: Rc<EventQueue>,
     manager: Rc<ConnectionManager>,
     pub(super) store: SnapshotStore<E::Disk>,
-    scheduler: SnapshotScheduler,
-    installer: SnapshotInstaller,
+    pub(super) scheduler: SnapshotScheduler,
+    pub(super) installer: SnapshotInstaller,
     /// Serves snapshots to peers.
     pub(super) service: Rc<SnapshotService<E::Disk>>,
     catch_ups: CatchUps,
@@ -58,26 +59,26 @@ pub(super) struct Snapshots<E: Env> {
     /// The bandwidth budget for writing local snapshots.
     writes: Rc<TransferBudget>,
     /// Cancels pulls when the core stops.
-    cancel: Cancel,
+    pub(super) cancel: Cancel,
     /// Pins on the snapshots that were offered to followers.
     offered: BTreeMap<(ShardId, NodeId), Pin>,
 }
 
 impl<E: Env> Snapshots<E> {
     pub(super) fn new(
-        env: E,
+        env: &E,
         tiers: &TierConfig,
         store: SnapshotStore<E::Disk>,
         unreadable: BTreeMap<ShardId, SnapshotId>,
-        events: Rc<EventQueue>,
-        manager: Rc<ConnectionManager>,
+        events: &Rc<EventQueue>,
+        manager: &Rc<ConnectionManager>,
     ) -> Self {
         let budget = |rate| Rc::new(TransferBudget::new(rate, burst(rate)));
         let transfers = budget(tiers.transfer_bytes_per_s);
         Self {
-            env,
-            events,
-            manager,
+            env: env.clone(),
+            events: events.clone(),
+            manager: manager.clone(),
             service: SnapshotService::new(store.clone(), transfers.clone(), ServeLimits::default()),
             store,
             scheduler: SnapshotScheduler::default(),
@@ -92,11 +93,6 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    /// Cancels the pulls in progress.
-    pub(super) fn cancel_pulls(&self) {
-        self.cancel.cancel();
-    }
-
     /// Sets the rate limit of snapshot transfers. 0 means unlimited.
     pub(super) fn set_transfer_rate(&self, bytes_per_s: u64) {
         self.transfers.set_rate(bytes_per_s, burst(bytes_per_s));
@@ -107,31 +103,6 @@ impl<E: Env> Snapshots<E> {
         let rate = if is_urgent { SNAPSHOT_HURRY_BYTES_PER_S } else { SNAPSHOT_WRITE_BYTES_PER_S };
         let has_changed = self.writes.set_rate(rate, burst(rate));
         sometimes!(snapshots_in_a_hurry, has_changed && is_urgent);
-    }
-
-    /// Returns the shard whose snapshot is being written.
-    pub(super) fn running(&self) -> Option<ShardId> {
-        self.scheduler.running().map(|id| id.shard)
-    }
-
-    /// Returns the number of snapshots that are requested or being written.
-    pub(super) fn pending(&self) -> usize {
-        self.scheduler.count()
-    }
-
-    /// Returns the number of bytes received from leaders.
-    pub(super) fn bytes_received(&self) -> u64 {
-        self.installer.bytes()
-    }
-
-    /// Returns the reason why a shard's state machine could not restore its snapshot, if it failed.
-    pub(super) fn refusal(&self, shard: ShardId) -> Option<&str> {
-        self.installer.refusal(shard)
-    }
-
-    /// Requests a snapshot of a shard.
-    pub(super) fn request(&mut self, shard: ShardId, now: Duration) {
-        self.scheduler.want(shard, now);
     }
 
     /// Requests a snapshot of a damaged replica's applied state, which the replica needs in order
@@ -163,12 +134,7 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    /// Returns the next shard to take a snapshot of, unless a snapshot is being written.
-    pub(super) fn next_requested(&mut self) -> Option<ShardId> {
-        self.scheduler.next()
-    }
-
-    /// Starts a snapshot of a shard that [`Self::next_requested`] has returned.
+    /// Starts a snapshot of a shard that the scheduler has returned as the next one.
     pub(super) fn begin(
         &mut self,
         shard: ShardId,
@@ -205,10 +171,8 @@ impl<E: Env> Snapshots<E> {
             self.scheduler.postpone(shard);
             return Ok(());
         }
-        let begun = match replica.snapshot() {
-            Ok(begun) => begun,
-            Err(stopped) => Err(SnapshotError::Abandoned(stopped.to_string())),
-        };
+        let abandoned = |stopped: Stopped| Err(SnapshotError::Abandoned(stopped.to_string()));
+        let begun = replica.machine().snapshot().unwrap_or_else(abandoned);
         match begun {
             Ok(stream) => {
                 let id = SnapshotId { shard, index, term };
@@ -216,12 +180,22 @@ impl<E: Env> Snapshots<E> {
                 if replica.is_snapshot_awaited() {
                     self.set_write_rate(true); // log maintenance may not run until later
                 }
-                let (store, writes) = (self.store.clone(), self.writes.clone());
-                let reports = scheduler::Reports {
-                    progress: self.events.report(Event::SnapshotProgress),
-                    done: self.events.report(Event::SnapshotTaken),
-                };
-                scheduler::start(&self.env, reports, store, id, configuration, stream, writes);
+                let (env, store) = (self.env.clone(), self.store.clone());
+                let (writes, done) =
+                    (self.writes.clone(), self.events.report(Event::SnapshotTaken));
+                let progress = self.events.report(Event::SnapshotProgress);
+                self.env.spawn(async move {
+                    let write = scheduler::write(
+                        &env,
+                        &store,
+                        id,
+                        configuration,
+                        stream,
+                        &writes,
+                        &progress,
+                    );
+                    done.send(Taken { id, result: write.await });
+                });
             }
             Err(SnapshotError::Unsupported) => {
                 let error = SnapshotRequestError::Unsupported(shard);
@@ -315,7 +289,17 @@ impl<E: Env> Snapshots<E> {
 
     /// Deletes unreadable snapshots, and requests those that replace damaged snapshots and logs.
     pub(super) fn repair(&mut self, replicas: &mut ReplicaSet<E>) {
-        self.delete_unreadable(replicas);
+        // A damaged replica keeps its snapshot until a leader contacts it, because its data may be
+        // the last copy.
+        for (shard, id) in std::mem::take(&mut self.unreadable) {
+            let Some(slot) = replicas.slot_of(shard) else { continue };
+            if replicas[slot].raft.is_damaged() {
+                self.unreadable.insert(shard, id);
+                continue;
+            }
+            tracing::warn!(%shard, "removing unreadable snapshot: {id}");
+            self.discard(id);
+        }
         self.replace_damaged(replicas);
         replicas.iter().for_each(|shard| self.request_if_damaged(shard));
     }
@@ -344,7 +328,12 @@ impl<E: Env> Snapshots<E> {
             self.service.release(id);
             let newest = self.store.newest(id.shard).map(|manifest| manifest.id);
             if newest.is_some_and(|new| new != id && new.index >= id.index) {
-                withdraw_offers_of(id, slot, replicas);
+                let offered = replicas[slot].raft.offered().filter(|(_, index)| *index == id.index);
+                for node in offered.map(|(node, _)| node).collect::<Vec<_>>() {
+                    replicas[slot].raft.withdraw_offer(node);
+                    replicas.touch(slot); // the end of the turn unpins the files
+                }
+
                 self.remove_older(id.shard);
                 continue;
             }
@@ -373,21 +362,6 @@ impl<E: Env> Snapshots<E> {
                 replicas[slot].raft.withdraw_offer(node);
                 replicas.touch(slot); // the end of the turn unpins the files
             }
-        }
-    }
-
-    /// Deletes the unreadable snapshots of shards that continue without them. A damaged replica
-    /// keeps its snapshot until a leader contacts it, because its data may be the last copy.
-    fn delete_unreadable(&mut self, replicas: &ReplicaSet<E>) {
-        let unreadable = std::mem::take(&mut self.unreadable);
-        for (shard, id) in unreadable {
-            let Some(slot) = replicas.slot_of(shard) else { continue };
-            if replicas[slot].raft.is_damaged() {
-                self.unreadable.insert(shard, id);
-                continue;
-            }
-            tracing::warn!(%shard, "removing unreadable snapshot: {id}");
-            self.discard(id);
         }
     }
 
@@ -443,15 +417,23 @@ impl<E: Env> Snapshots<E> {
             return;
         }
         tracing::info!(%shard, %index, %from, "installing a snapshot");
-        let puller = Puller {
-            store: self.store.clone(),
-            manager: self.manager.clone(),
-            budget: self.transfers.clone(),
-            cancel: self.cancel.clone(),
-        };
+        let (env, store, manager) = (self.env.clone(), self.store.clone(), self.manager.clone());
+        let (budget, cancel) = (self.transfers.clone(), self.cancel.clone());
         let progress = self.installer.progress(shard);
         let done = self.events.report(Event::SnapshotPulled);
-        installer::start_pull(&self.env, puller, progress, (id, from), done);
+        self.env.spawn(async move {
+            let pull = Pull {
+                env: &env,
+                store: &store,
+                id,
+                limits: PullLimits::default(),
+                budget: &budget,
+                progress: &progress,
+                cancel: &cancel,
+            };
+            let connect = async || manager.connect_for_snapshots(&env, from, shard).await;
+            done.send(Pulled { id, result: pull.run(connect).await });
+        });
     }
 
     /// Starts pulls for offers that were queued behind other pulls.
@@ -504,15 +486,13 @@ impl<E: Env> Snapshots<E> {
     fn begin_restore(&mut self, replica: &mut Replica, manifest: Rc<Manifest>) {
         if let Some(machine) = replica.begin_restore() {
             self.installer.restoring(manifest.id);
-            let store = self.store.clone();
+            let (env, store) = (self.env.clone(), self.store.clone());
             let done = self.events.report(Event::SnapshotRestored);
-            installer::start_restore(&self.env, store, manifest, machine, done);
+            self.env.spawn(async move {
+                let result = installer::restore(&env, &store, &manifest, &machine).await;
+                done.send(Restored { manifest, result });
+            });
         }
-    }
-
-    /// Returns the shards whose state machines rejected a snapshot, and are due for a retry.
-    pub(super) fn restores_due(&mut self, now: Duration) -> Vec<ShardId> {
-        self.installer.due_again(now)
     }
 
     /// Retries a failed restore with the newest snapshot. A replica that has become leader in the
@@ -524,7 +504,8 @@ impl<E: Env> Snapshots<E> {
     ) -> Result<(), Halt> {
         let Some(slot) = replicas.running(shard) else { return Ok(()) };
         if replicas[slot].raft.role() == Role::Leader {
-            return Err(Halt { slot, reason: self.refusal(shard).unwrap_or_default().to_owned() });
+            let reason = self.installer.refusal(shard).unwrap_or_default().to_owned();
+            return Err(Halt { slot, reason });
         }
         if let Some(newest) = self.store.newest(shard)
             && newest.id.index > replicas[slot].applied()
@@ -545,48 +526,43 @@ impl<E: Env> Snapshots<E> {
         counters: &mut CoreCounters,
     ) -> bool {
         let Restored { manifest, result } = restored;
-        let id = manifest.id;
+        let id @ SnapshotId { shard, index, .. } = manifest.id;
         self.installer.end(id.shard);
         let Some(slot) = replicas.slot_of(id.shard) else { return false };
         match result {
-            Ok(()) => {}
-            Err(RestoreError::Stopped(_)) => {
-                replicas.touch(slot); // it halts at the end of this turn
-                return false;
+            Ok(()) => {
+                self.installer.accept(shard);
+                counters.snapshots_received += 1;
+                tracing::info!(%shard, %index, "snapshot installed");
+                publisher.notify(|| ClusterEvent::SnapshotInstalled { shard, index });
+                fetcher.forget(shard);
+                replicas[slot].end_restore(index);
+                replicas.step(slot, installed(&manifest));
+                self.remove_older(shard);
+                return true;
             }
+            Err(RestoreError::Stopped(_)) => replicas.touch(slot), // it halts in this turn
             Err(RestoreError::Machine(refusal)) => {
-                let (shard, reason) = (id.shard, refused(id, &refusal));
+                let reason = refused(id, &refusal);
                 replicas[slot].refuse_snapshot();
                 if self.installer.refuse(shard, reason.clone(), self.env.now()) {
                     tracing::error!(%shard, "this replica has no state: {reason}");
                     publisher.notify(|| ClusterEvent::ReplicaHalted { shard, reason });
                 }
-                return false;
             }
             // The state is now undefined. The replica keeps storing entries and voting until a
             // restore succeeds.
             Err(RestoreError::Store(error)) => {
                 sometimes!(snapshot_unreadable_when_restored);
-                let shard = id.shard;
                 tracing::error!(%shard, "{id} could not be installed, trying again: {error}");
                 replicas[slot].refuse_snapshot();
                 self.installer.refuse(shard, error.to_string(), self.env.now());
                 if let ReadError::Damaged { .. } = error {
                     self.discard(id);
                 }
-                return false;
             }
         }
-        self.installer.accept(id.shard);
-        counters.snapshots_received += 1;
-        tracing::info!(shard = %id.shard, index = %id.index, "snapshot installed");
-        let SnapshotId { shard, index, .. } = id;
-        publisher.notify(|| ClusterEvent::SnapshotInstalled { shard, index });
-        fetcher.forget(id.shard);
-        replicas[slot].end_restore(id.index);
-        replicas.step(slot, installed(&manifest));
-        self.remove_older(id.shard);
-        true
+        false
     }
 
     /// Describes a replica and its snapshots to the compactor.
@@ -632,10 +608,8 @@ impl<E: Env> Snapshots<E> {
         };
         // Hold back an outdated snapshot: the next one is cheaper to fetch than this one plus the
         // log since.
-        let has_newer_state = shard.applied() > snapshot;
-        let outdated = tiers.is_outdated(grown, snapshot_bytes);
-        let outdated = outdated && possible && has_newer_state;
-        shard.raft.hold_offers(outdated);
+        let outdated = tiers.is_outdated(grown, snapshot_bytes) && shard.applied() > snapshot;
+        shard.raft.hold_offers(outdated && possible);
         state
     }
 
@@ -664,15 +638,6 @@ impl<E: Env> Snapshots<E> {
             false => log::Pin { index, until: now.saturating_add(keep) },
         });
         slow.chain(offered).collect()
-    }
-}
-
-/// Withdraws the offers of a snapshot, so that those followers are offered the newest one.
-fn withdraw_offers_of<E: Env>(id: SnapshotId, slot: usize, replicas: &mut ReplicaSet<E>) {
-    let offered = replicas[slot].raft.offered().filter(|(_, index)| *index == id.index);
-    for node in offered.map(|(node, _)| node).collect::<Vec<_>>() {
-        replicas[slot].raft.withdraw_offer(node);
-        replicas.touch(slot); // the end of the turn unpins the files
     }
 }
 

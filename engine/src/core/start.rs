@@ -12,7 +12,6 @@ use crate::core::replicas::FailedReplicas;
 use crate::core::snapshots::refused;
 use crate::env::Env;
 use crate::identity::Phase;
-use crate::limits::Limits;
 use crate::log::{self, Recovered, RecoveredShard, ShardIndex};
 use crate::raft::membership::Configuration;
 use crate::raft::{self, HardState, Raft, RaftLog, Ready, Role, VotingStatus};
@@ -86,51 +85,35 @@ pub(super) async fn start_replicas<E: Env, F: From<OpenError>>(
         let newest = snapshot.as_ref().map(|newest| newest.id);
         let found = classify(id, log, newest, started.unreadable.get(&id).copied());
         started.hard_states.extend(found.hard_state().map(|hard_state| (id, hard_state)));
-        if let ShardData::Damaged { .. } = found {
+        if let ShardData::Damaged { hard_state, reason } = &found {
             recovered.memory.reset(id);
+            if config.members.len() == 1 {
+                // There are no peers to recover from.
+                let empty = (mark_damaged(*hard_state), LogIndex(0), Configuration::default());
+                started.fail(config, id, empty, reason);
+                continue;
+            }
+            tracing::error!(
+                %core, shard = %id,
+                "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
+                 discard the rest of its log and recover as a replica that lost its data"
+            );
         }
-        if started.can_start(config, id, &found) {
-            let raft = new_raft(config, id, found, snapshot, env)
-                .map_err(|source| OpenError::Replica { core, shard: id, source })?;
-            started.add(id, raft, machine, limits.clone());
+
+        let (raft, ready, applied) = new_raft(config, id, found, snapshot, env)
+            .map_err(|source| OpenError::Replica { core, shard: id, source })?;
+        let scratch = started.scratch.clone();
+        let mut shard = Replica::new(id, raft, machine, applied, scratch, limits.clone());
+        if let Some(first) = started.replicas.first() {
+            shard.raft.share_with(&first.raft);
         }
+        *shard.ready = ready;
+        started.replicas.push(shard);
     }
     Ok(started)
 }
 
 impl Started {
-    /// Returns false, and records the failure, if a replica is damaged and has no peers to recover
-    /// from.
-    fn can_start(&mut self, config: &CoreConfig, id: ShardId, found: &ShardData) -> bool {
-        let ShardData::Damaged { hard_state, reason } = found else { return true };
-        if config.members.len() == 1 {
-            let empty = (mark_damaged(*hard_state), LogIndex(0), Configuration::default());
-            self.fail(config, id, empty, reason);
-            return false;
-        }
-        tracing::error!(
-            core = %config.core, shard = %id,
-            "this replica is damaged: {reason}; once the shard's leader contacts it, it will \
-             discard the rest of its log and recover as a replica that lost its data"
-        );
-        true
-    }
-
-    fn add(
-        &mut self,
-        id: ShardId,
-        (raft, ready, applied): (Raft, Ready, LogIndex),
-        machine: Machine,
-        limits: Rc<Limits>,
-    ) {
-        let mut shard = Replica::new(id, raft, machine, applied, self.scratch.clone(), limits);
-        if let Some(first) = self.replicas.first() {
-            shard.raft.share_with(&first.raft);
-        }
-        *shard.ready = ready;
-        self.replicas.push(shard);
-    }
-
     /// Records a replica that cannot start, with its hard state, last index and configuration.
     fn fail(
         &mut self,
@@ -301,10 +284,7 @@ fn new_raft<E: Env>(
         damaged: matches!(found, ShardData::Damaged { .. }).then(|| incarnation(env)),
         ..raft::Config::new(config.node, config.voters.clone(), seed)
     };
-    let mark = match &found {
-        ShardData::Damaged { hard_state, .. } => Some(mark_damaged(*hard_state)),
-        _ => None,
-    };
+    let mark = found.hard_state().filter(|_| matches!(found, ShardData::Damaged { .. }));
     let found = match found {
         ShardData::Blank => RecoveredShard::default(),
         ShardData::Intact(found) => found,
@@ -313,25 +293,19 @@ fn new_raft<E: Env>(
         }
     };
     let (base, base_term) = found.base;
-    let mut log = RaftLog::restore(base, base_term, found.terms, found.last, found.entries)?;
-    log = match &snapshot {
-        Some(newest) => {
-            let known = newest.configuration.clone();
-            log.with_configurations(newest.id.index, known, found.configurations)
-        }
-        None => log.with_configurations(base, Configuration::default(), found.configurations),
+    let log = RaftLog::restore(base, base_term, found.terms, found.last, found.entries)?;
+    let (applied, configuration) = match &snapshot {
+        Some(newest) => (newest.id.index, newest.configuration.clone()),
+        None => (base, Configuration::default()),
     };
+    let log = log.with_configurations(applied, configuration, found.configurations);
     let mut raft = Raft::new(raft_config, found.hard_state, log, env.now())?;
     let mut ready = Ready { base: found.unstored, hard_state: mark, ..Ready::default() };
-    let applied = match snapshot {
-        Some(newest) => {
-            let SnapshotId { index, term, .. } = newest.id;
-            let configuration = newest.configuration.clone();
-            raft.step(raft::Event::Snapshot { index, term, configuration }, &mut ready);
-            index
-        }
-        None => base,
-    };
+    if let Some(newest) = snapshot {
+        let SnapshotId { index, term, .. } = newest.id;
+        let configuration = newest.configuration.clone();
+        raft.step(raft::Event::Snapshot { index, term, configuration }, &mut ready);
+    }
     Ok((raft, ready, applied))
 }
 

@@ -1,15 +1,157 @@
-//! Status reporting and runtime settings of a core.
+//! Status, metrics and runtime settings of a core.
+
+use std::time::Duration;
 
 use crate::client::command_queue::CommandQueue;
+use crate::client::mailbox::Mailbox;
+use crate::client::metrics::{CoreMetrics, ShardMetrics};
 use crate::client::settings::{Setting, SettingError, Settings};
-use crate::client::status::{CoreCounters, ShardStatus};
+use crate::client::status::{CoreCounters, CoreStatus};
 use crate::core::config::CoreConfig;
+use crate::core::event_queue::EventQueue;
+use crate::core::leader_hints::LeaderHints;
 use crate::core::log::CoreLog;
+use crate::core::metrics::Meter;
+use crate::core::observe::{CoreView, Queues};
+use crate::core::peers::Peers;
 use crate::core::replicas::ReplicaSet;
 use crate::core::snapshots::Snapshots;
+use crate::core::stall_detector::StallDetector;
 use crate::env::Env;
 use crate::limits::PRIORITY_MAX;
 use crate::replica::Replica;
+
+/// Borrows the components of a core to report on them.
+pub(super) struct Inspector<'a, E: Env> {
+    pub(super) config: &'a CoreConfig,
+    pub(super) commands: &'a CommandQueue,
+    pub(super) mailbox: &'a Mailbox,
+    pub(super) events: &'a EventQueue,
+    pub(super) log: &'a CoreLog<E>,
+    pub(super) snapshots: &'a Snapshots<E>,
+    pub(super) replicas: &'a ReplicaSet<E>,
+    pub(super) peers: &'a Peers<E>,
+    pub(super) counters: &'a CoreCounters,
+}
+
+impl<'a, E: Env> Inspector<'a, E> {
+    fn queues(&self) -> Queues {
+        let Self { commands, mailbox, events, peers, log, .. } = *self;
+        let (requests, request_bytes) = commands.waiting();
+        let (frames, frame_bytes) = events.frames();
+        let (groups_refused, promises) = log.storage.waiting();
+        Queues {
+            requests,
+            request_bytes,
+            frames,
+            frame_bytes,
+            letters: mailbox.len(),
+            link_bytes_max: peers.connections().map(|link| link.buffered()).max().unwrap_or(0),
+            links: peers.connections().len(),
+            groups_refused,
+            promises,
+            backlog_bytes: log.storage.wal().backlog_bytes(),
+        }
+    }
+
+    /// Returns the view for an observer. `touched` holds slots, or is `None` for all shards.
+    pub(super) fn view(&self, touched: Option<&'a [usize]>) -> CoreView<'a> {
+        let Self { config, log, snapshots, replicas, .. } = *self;
+        let wal = log.storage.wal();
+        CoreView {
+            node: config.node,
+            core: config.core,
+            failed: log.failed,
+            faults: self.counters.faults,
+            limits: &config.limits,
+            queues: self.queues(),
+            durable: wal.durable(),
+            appended: log.storage.appended(),
+            memory: (log.storage.memory_bytes(), config.tiers.log_memory_bytes),
+            disk: (wal.disk_bytes() + snapshots.store.disk_bytes(), log.disk_share.most()),
+            lost: &replicas.failed.reasons,
+            shards: replicas,
+            touched,
+        }
+    }
+
+    /// Returns the core's status, which includes the replicas that failed to start.
+    pub(super) fn status(&self, drained: bool) -> CoreStatus {
+        let Self { config, commands, log, snapshots, replicas, .. } = *self;
+        let live = replicas.iter().map(|shard| {
+            let mut status = shard.status();
+            let refusal = || snapshots.installer.refusal(shard.id).map(str::to_owned);
+            status.halted = status.halted.or_else(refusal);
+            status
+        });
+        let mut shards: Vec<_> = live.chain(replicas.failed.statuses.iter().cloned()).collect();
+        shards.sort_by_key(|status| status.shard);
+        let tiers = &config.tiers;
+        let settings = Settings {
+            priority: config.priority,
+            spread_leaders: config.spread_leaders,
+            snapshot_interval: tiers.snapshot_interval,
+            keep_log_time: tiers.keep_log_time,
+            transfer_bytes_per_s: tiers.transfer_bytes_per_s,
+            replica_read_staleness: commands.replica_read_staleness.get(),
+            drained,
+            stalled: !drained && replicas.iter().any(|shard| shard.raft.declines()),
+        };
+        let storage_failure = log.storage.wal().failure().map(|failure| failure.to_string());
+        let (core, identity) = (config.core, commands.cluster.identity.get());
+        CoreStatus { core, identity, shards, counters: *self.counters, settings, storage_failure }
+    }
+
+    /// Returns the metrics of the core, and of the running replicas whose shards include this node.
+    pub(super) fn metrics(
+        &self,
+        meter: &Meter,
+        stall: &StallDetector,
+        hints: &LeaderHints,
+        now: Duration,
+        with_sizes: bool,
+    ) -> CoreMetrics {
+        let Self { config, log, replicas, .. } = *self;
+        let queues = self.queues();
+        let (index, store) = (log.storage.index(), &self.snapshots.store);
+        let runs_here = |replica: &&Replica| {
+            replica.halted().is_none() && replica.raft.configuration().is_member(config.node)
+        };
+        let of_shard = |replica: &Replica| {
+            let (shard, (term, leader)) = (replica.id, replica.leadership());
+            let runs = || index.shard(shard).into_iter().flat_map(|index| index.runs.iter());
+            let snapshot = || store.newest(shard).map_or(0, |newest| newest.bytes);
+            ShardMetrics {
+                shard,
+                term,
+                leader,
+                unapplied: replica.raft.last_index().0.saturating_sub(replica.applied().0),
+                is_caught_up: replica.is_caught_up(now),
+                log_bytes: with_sizes.then(|| runs().map(|run| run.live_bytes()).sum()),
+                snapshot_bytes: with_sizes.then(snapshot),
+            }
+        };
+        CoreMetrics {
+            core: config.core,
+            counters: *self.counters,
+            commit: meter.commit,
+            flush: meter.flush,
+            apply: meter.apply,
+            request: *self.commands.request_latency.borrow(),
+            elections_won: meter.elections_won,
+            proposals_in_flight: meter.proposals_in_flight(),
+            requests_queued: (queues.requests + queues.letters) as u64,
+            log_backlog_bytes: queues.backlog_bytes as u64,
+            peer_backlog_bytes: self.peers.connections().map(|peer| peer.buffered() as u64).sum(),
+            disk_limit_bytes: log.disk_share.disk_bytes_max(),
+            disk_is_full: log.lacks_space(),
+            disk_is_stalled: stall.is_stalled(),
+            log_has_failed: log.failed,
+            failed_links: hints.failed_links(),
+            shards: replicas.iter().filter(runs_here).map(of_shard).collect(),
+        }
+    }
+}
 
 /// Updates the counters, and makes them visible to the core's handles.
 pub(super) fn publish_counters<E: Env>(
@@ -26,42 +168,6 @@ pub(super) fn publish_counters<E: Env>(
     counters.queries += commands.local_reads.take_answered();
     counters.shards_awake = replicas.active_count() as u64;
     commands.counters.set(*counters);
-}
-
-/// Returns the status of all replicas, including those that failed to start.
-pub(super) fn shard_statuses<E: Env>(
-    replicas: &ReplicaSet<E>,
-    snapshots: &Snapshots<E>,
-) -> Vec<ShardStatus> {
-    let live = replicas.iter().map(|shard| {
-        let mut status = shard.status();
-        let refusal = || snapshots.refusal(shard.id).map(str::to_owned);
-        status.halted = status.halted.or_else(refusal);
-        status
-    });
-    let mut statuses: Vec<_> = live.chain(replicas.failed().statuses.iter().cloned()).collect();
-    statuses.sort_by_key(|status| status.shard);
-    statuses
-}
-
-/// Returns the current settings.
-pub(super) fn settings(
-    config: &CoreConfig,
-    commands: &CommandQueue,
-    replicas: &[Replica],
-    drained: bool,
-) -> Settings {
-    let tiers = &config.tiers;
-    Settings {
-        priority: config.priority,
-        spread_leaders: config.spread_leaders,
-        snapshot_interval: tiers.snapshot_interval,
-        keep_log_time: tiers.keep_log_time,
-        transfer_bytes_per_s: tiers.transfer_bytes_per_s,
-        replica_read_staleness: commands.replica_read_staleness.get(),
-        drained,
-        stalled: !drained && replicas.iter().any(|shard| shard.raft.declines()),
-    }
 }
 
 /// Validates and applies a setting.

@@ -181,7 +181,7 @@ pub fn accept_peers<E: Env>(
     let limits = Limits::default();
     let endpoint = Endpoint {
         cluster: Rc::new(Cluster::new(view, hello.identity)),
-        inbound: Rc::new(EventQueue::new(limits, Rc::default())),
+        inbound: Rc::new(EventQueue::new(limits)),
         limits: Rc::new(limits),
     };
     ConnectionManager::new(endpoint, Cancel::default(), hello, silence_max)
@@ -203,10 +203,7 @@ pub fn replay<'a>(
 
 /// Returns the kind and payload of an entry's record.
 pub fn entry_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
-    let run = entry.clone().into();
-    let head = log::run_head(&run);
-    let record = log::run_record(shard, &head, &run, false);
-    (record.kind, [record.head, record.body].concat())
+    run_record(shard, entry, false)
 }
 
 /// Returns the kind and payload of a hard state's record.
@@ -218,9 +215,13 @@ pub fn hard_state_record(shard: ShardId, state: &HardState) -> (u8, Vec<u8>) {
 
 /// Returns the kind and payload of a rewritten entry's record.
 pub fn kept_record(shard: ShardId, entry: &Entry) -> (u8, Vec<u8>) {
+    run_record(shard, entry, true)
+}
+
+fn run_record(shard: ShardId, entry: &Entry, is_kept: bool) -> (u8, Vec<u8>) {
     let run = entry.clone().into();
     let head = log::run_head(&run);
-    let record = log::run_record(shard, &head, &run, true);
+    let record = log::run_record(shard, &head, &run, is_kept);
     (record.kind, [record.head, record.body].concat())
 }
 

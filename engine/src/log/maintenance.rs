@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_wal::Lsn;
 
 use crate::limits::{SPARE_REMOVAL_PAUSE, UPKEEP_PAUSE, UPKEEP_SEGMENT_PARTS, UPKEEP_SHARD_PAUSE};
-use crate::log::{Action, Budget, Compactor, Pressure, Segment, Situation};
+use crate::log::{Action, Budget, Compactor, Pressure, Situation};
 use crate::{LogIndex, ShardId};
 
 /// The log maintenance state of a core.
@@ -148,11 +148,13 @@ impl LogMaintenance {
         has_room: bool,
     ) -> Vec<Action> {
         let decision = self.compactor.decide_under(situation, least);
-        let pressure = match decision.pressure {
+        self.pressure = match decision.pressure {
             Pressure::Refuse if has_room => Pressure::Snapshot,
             pressure => pressure,
         };
-        self.note_pressure(pressure, situation.segments);
+        self.log_bytes = situation.segments.iter().map(|segment| segment.bytes).sum();
+        let refused_at = self.refused_at.unwrap_or(self.log_bytes).min(self.log_bytes);
+        self.refused_at = self.refuses().then_some(refused_at);
         decision.actions
     }
 
@@ -196,13 +198,5 @@ impl LogMaintenance {
     /// Records that something was rewritten, which may make the next decision due.
     pub(crate) fn note_written_again(&mut self) {
         self.again = true;
-    }
-
-    /// Records the outcome of a decision.
-    fn note_pressure(&mut self, pressure: Pressure, segments: &[Segment]) {
-        self.pressure = pressure;
-        self.log_bytes = segments.iter().map(|segment| segment.bytes).sum();
-        let refused_at = self.refused_at.unwrap_or(self.log_bytes).min(self.log_bytes);
-        self.refused_at = self.refuses().then_some(refused_at);
     }
 }

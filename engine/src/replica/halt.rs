@@ -71,7 +71,9 @@ impl Replica {
             incoming.refuse(refused.clone());
         }
         self.incoming_bytes = 0;
-        self.transfers.fail(&TransferError::Stopped(reason.to_owned()));
+        for (_, answer) in self.transfers.waiting.drain(..) {
+            let _ = answer.send(Err(TransferError::Stopped(reason.to_owned())));
+        }
         self.waiting.drain(..).for_each(|waiting| waiting.fail(lost.clone()));
         let reads = std::mem::take(&mut self.reads).into_iter().flat_map(|batch| batch.queries);
         let bounded = self.freshness.iter_mut().flat_map(|freshness| freshness.take_all());

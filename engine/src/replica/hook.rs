@@ -108,21 +108,6 @@ impl HookState {
         }
     }
 
-    /// Returns the call that is due, if any.
-    fn call(
-        &self,
-        shard: &Replica,
-        times: HookTimes,
-        now: Duration,
-        unix_ms: u64,
-    ) -> Option<HookCall> {
-        let Due { time, clock } = self.due(times, now);
-        let interval = time.is_some_and(|time| time <= now);
-        let by_clock = clock.is_some_and(|clock| clock <= unix_ms);
-        let call = HookCall { shard: shard.id, term: self.term, unix_ms, interval };
-        (interval || by_clock).then_some(call)
-    }
-
     /// Collects finished proposals, and pauses the hook if any failed.
     fn settle(&mut self, now: Duration) {
         let mut failed = false;
@@ -150,12 +135,15 @@ impl Replica {
         };
         let Some(mut state) = self.hook.take() else { return false };
         state.lead(term);
-        let Some(call) = state.call(self, self.machine().hook_times(), now, unix_ms) else {
+        let Due { time, clock } = state.due(self.machine().hook_times(), now);
+        let interval = time.is_some_and(|time| time <= now);
+        if !interval && clock.is_none_or(|clock| clock > unix_ms) {
             self.hook = Some(state);
             return false;
-        };
-        let payloads = self.machine().call_hook(call);
-        if call.interval {
+        }
+        let payloads =
+            self.machine().call_hook(HookCall { shard: self.id, term, unix_ms, interval });
+        if interval {
             state.called = Some(now);
         }
         sometimes!(hook_retried, state.paused.take().is_some());
@@ -182,7 +170,7 @@ impl Replica {
 
     /// Proposes the hook's payloads, and tracks their outcomes.
     fn propose_for_hook(&mut self, mut state: Box<HookState>, payloads: Vec<Bytes>) {
-        let (count, max) = (payloads.len(), self.payload_bytes_max());
+        let (count, max) = (payloads.len(), self.limits.payload_bytes_max);
         let fit = payloads.into_iter().take(HOOK_PROPOSALS_MAX).filter(|bytes| bytes.len() <= max);
         let fit: Vec<Bytes> = fit.collect();
         if fit.len() < count {

@@ -20,16 +20,7 @@ use crate::{NodeId, TransferError};
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     last_id: u64,
-    waiting: Vec<(u64, TransferAnswer)>,
-}
-
-impl Transfers {
-    /// Fails all waiting callers with `error`.
-    pub(crate) fn fail(&mut self, error: &TransferError) {
-        for (_, answer) in self.waiting.drain(..) {
-            let _ = answer.send(Err(error.clone()));
-        }
-    }
+    pub(super) waiting: Vec<(u64, TransferAnswer)>,
 }
 
 impl Replica {

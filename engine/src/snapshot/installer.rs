@@ -22,22 +22,17 @@
 //! every [`REFUSED_RETRY_PAUSE`]. If the replica's log catches up and it is elected anyway, it
 //! halts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use coracle_wal::Disk;
 use thiserror::Error;
 
-use crate::cancel::Cancel;
 use crate::env::Env;
 use crate::limits::{PULL_RETRY_PAUSE, PULLS_MAX, REFUSED_RETRY_PAUSE};
-use crate::report::Report;
-use crate::snapshot::transfer::budget::TransferBudget;
-use crate::snapshot::transfer::pull::{Pull, PullError, PullLimits, PullProgress};
+use crate::snapshot::transfer::pull::{PullError, PullProgress};
 use crate::snapshot::{Manifest, ReadError, SnapshotId, SnapshotStore};
 use crate::state_machine::machine::{Machine, Stopped};
-use crate::transport::manager::ConnectionManager;
 use crate::{NodeId, Restore, ShardId, SnapshotError};
 
 /// An error from restoring a state machine from a snapshot. The machine's state is unspecified
@@ -69,16 +64,10 @@ pub(crate) struct Restored {
     pub(crate) result: Result<(), RestoreError>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Pulling,
-    Restoring,
-}
-
 /// Tracks the snapshots being installed on this core.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotInstaller {
-    shards: BTreeMap<ShardId, (SnapshotId, Stage)>,
+    shards: BTreeSet<ShardId>,
     /// The latest offer for each shard that is waiting for an installation to finish.
     waiting: BTreeMap<ShardId, (NodeId, SnapshotId)>,
     /// Progress of the active downloads.
@@ -102,7 +91,7 @@ impl SnapshotInstaller {
     /// Accepts an offer and returns `true`, unless the shard is already installing a snapshot. If
     /// too many installations are active, the offer is queued instead.
     pub(crate) fn begin(&mut self, id: SnapshotId, from: NodeId) -> bool {
-        let busy = self.shards.contains_key(&id.shard);
+        let busy = self.shards.contains(&id.shard);
         sometimes!(offer_while_busy, busy);
         if busy {
             return false;
@@ -113,7 +102,7 @@ impl SnapshotInstaller {
             return false;
         }
         self.waiting.remove(&id.shard);
-        self.shards.insert(id.shard, (id, Stage::Pulling));
+        self.shards.insert(id.shard);
         true
     }
 
@@ -132,7 +121,7 @@ impl SnapshotInstaller {
 
     /// Records that a downloaded snapshot is durable and is now being restored.
     pub(crate) fn restoring(&mut self, id: SnapshotId) {
-        self.shards.insert(id.shard, (id, Stage::Restoring));
+        self.shards.insert(id.shard);
     }
 
     /// Records that an installation has ended, successfully or not.
@@ -188,58 +177,8 @@ impl SnapshotInstaller {
 
     /// Returns `true` if a shard is installing a snapshot.
     pub(crate) fn is_busy(&self, shard: ShardId) -> bool {
-        self.shards.contains_key(&shard)
+        self.shards.contains(&shard)
     }
-}
-
-/// The resources that a core needs to download snapshots.
-pub(crate) struct Puller<D: Disk> {
-    pub(crate) store: SnapshotStore<D>,
-    pub(crate) manager: Rc<ConnectionManager>,
-    pub(crate) budget: Rc<TransferBudget>,
-    pub(crate) cancel: Cancel,
-}
-
-/// Spawns a task that downloads a snapshot from the shard's leader.
-pub(crate) fn start_pull<E: Env>(
-    env: &E,
-    puller: Puller<E::Disk>,
-    progress: Rc<PullProgress>,
-    (id, from): (SnapshotId, NodeId),
-    done: Report<Pulled>,
-) {
-    let env_of_task = env.clone();
-    env.spawn(async move {
-        let env = env_of_task;
-        let Puller { store, manager, budget, cancel } = puller;
-        let pull = Pull {
-            env: &env,
-            store: &store,
-            id,
-            limits: PullLimits::default(),
-            budget: &budget,
-            progress: &progress,
-            cancel: &cancel,
-        };
-        let result =
-            pull.run(async || manager.connect_for_snapshots(&env, from, id.shard).await).await;
-        done.send(Pulled { id, result });
-    });
-}
-
-/// Spawns a task that restores a state machine from a snapshot.
-pub(crate) fn start_restore<E: Env>(
-    env: &E,
-    store: SnapshotStore<E::Disk>,
-    manifest: Rc<Manifest>,
-    machine: Machine,
-    done: Report<Restored>,
-) {
-    let env_of_task = env.clone();
-    env.spawn(async move {
-        let result = restore(&env_of_task, &store, &manifest, &machine).await;
-        done.send(Restored { manifest, result });
-    });
 }
 
 /// Replaces a machine's state with a snapshot, yielding to other tasks between chunks.

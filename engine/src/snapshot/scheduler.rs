@@ -190,32 +190,9 @@ impl SnapshotScheduler {
     }
 }
 
-/// The channels on which the snapshot writer task reports.
-pub(crate) struct Reports {
-    /// Signals progress of a snapshot that was delaying its shard's entries.
-    pub(crate) progress: Report<ShardId>,
-    pub(crate) done: Report<Taken>,
-}
-
-/// Spawns a task that writes one snapshot.
-pub(crate) fn start<E: Env>(
-    env: &E,
-    Reports { progress, done }: Reports,
-    store: SnapshotStore<E::Disk>,
-    id: SnapshotId,
-    configuration: Configuration,
-    stream: MachineStream,
-    budget: Rc<TransferBudget>,
-) {
-    let env_of_task = env.clone();
-    env.spawn(async move {
-        let result =
-            write(&env_of_task, &store, id, configuration, stream, &budget, &progress).await;
-        done.send(Taken { id, result });
-    });
-}
-
-async fn write<E: Env>(
+/// Writes one snapshot. Sends to `progress` whenever a step ends that was delaying the shard's
+/// entries.
+pub(crate) async fn write<E: Env>(
     env: &E,
     store: &SnapshotStore<E::Disk>,
     id: SnapshotId,

@@ -27,15 +27,17 @@ fn state(term: u64, commit: u64) -> Vec<Given> {
     vec![Given::HardState(hard_state(term, Some(3), commit))]
 }
 
+fn log_of(groups: &[Vec<Given>]) -> FakeLog {
+    let mut log = FakeLog::new();
+    groups.iter().for_each(|group| drop(log.append(SHARD, group)));
+    log
+}
+
 fn found(
     groups: &[Vec<Given>],
     snapshot: Option<(u64, u64)>,
 ) -> Result<RecoveredShard, ShardError> {
-    let mut log = FakeLog::new();
-    for group in groups {
-        log.append(SHARD, group);
-    }
-    finish(log.recover(u64::MAX, |_| false), snapshot)
+    finish(log_of(groups).recover(u64::MAX, |_| false), snapshot)
 }
 
 fn finish(recovery: Recovery, snapshot: Option<(u64, u64)>) -> Result<RecoveredShard, ShardError> {
@@ -250,9 +252,7 @@ fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
     let damaged = HardState { standing: VotingStatus::DAMAGED, ..hard_state(2, Some(3), 1) };
     let mark = vec![Given::HardState(damaged)];
     let trusting = |groups: &[Vec<Given>], snapshot| {
-        let mut log = FakeLog::new();
-        groups.iter().for_each(|group| drop(log.append(SHARD, group)));
-        let mut recovery = log.recover(u64::MAX, |_| false);
+        let mut recovery = log_of(groups).recover(u64::MAX, |_| false);
         recovery.trust_marked();
         finish(recovery, snapshot)
     };
@@ -272,8 +272,7 @@ fn a_mark_is_forgiven_where_the_end_of_the_log_is_certain() {
 
 #[test]
 fn a_shard_that_is_left_keeps_its_place_in_the_index() {
-    let mut log = FakeLog::new();
-    [entries(1, 5, 1), state(1, 5)].iter().for_each(|group| drop(log.append(SHARD, group)));
+    let log = log_of(&[entries(1, 5, 1), state(1, 5)]);
     let snapshots = [(SHARD, (LogIndex(9), Term(2)))].into_iter().collect();
     let taken = log.recover(u64::MAX, |_| false).finish(&snapshots).unwrap();
     assert_eq!(taken.index.shard(SHARD).unwrap().base(), (LogIndex(9), Term(2)));
@@ -291,10 +290,7 @@ fn found_around_damage(
     after: &[Vec<Given>],
     snapshot: Option<(u64, u64)>,
 ) -> Result<RecoveredShard, ShardError> {
-    let mut log = FakeLog::new();
-    for group in before {
-        log.append(SHARD, group);
-    }
+    let mut log = log_of(before);
     log.seal();
     // A record of another shard stands in for the damaged part.
     let (_, behind) = log.append(ShardId(99), &state(1, 0));
@@ -304,9 +300,7 @@ fn found_around_damage(
     }
     let mut recovery = log.recover(u64::MAX, |_| false);
     recovery.damaged(behind.end);
-    let snapshots = snapshot.map(|(index, term)| (SHARD, (LogIndex(index), Term(term))));
-    let recovered = recovery.finish(&snapshots.into_iter().collect());
-    recovered.unwrap().shards.remove(&SHARD).unwrap().map_err(|unusable| unusable.error)
+    finish(recovery, snapshot)
 }
 
 #[test]
