@@ -70,14 +70,14 @@ impl Query {
     }
 }
 
-/// Buffers that the shards of a core use in turn.
+/// Scratch buffers that all shards of a core share.
 #[derive(Default)]
 pub(crate) struct Buffers {
     /// State machines write their replies here.
     replies: RefCell<BytesMut>,
     /// Small proposals are merged into runs here.
     proposals: RefCell<BytesMut>,
-    /// Memory for Raft's outputs that no replica is using, the most recently used last.
+    /// Spare buffers for Raft's outputs. The most recently used one is last.
     outputs: RefCell<Vec<visits::Outputs>>,
 }
 
@@ -95,13 +95,13 @@ struct ReadBatch {
 pub(crate) struct Replica {
     pub(crate) id: ShardId,
     pub(crate) raft: Raft,
-    /// The work from this turn's steps. The loop performs it and clears it.
+    /// The work that Raft produced in this turn. The event loop performs and clears it.
     pub(crate) ready: OnDemand<Ready>,
     /// Whether this shard is scheduled for the current turn.
     pub(crate) touched: bool,
     /// Whether this shard receives ticks.
     pub(crate) ticking: bool,
-    /// This shard's contribution to the quiescence digests.
+    /// This shard's contribution to the digests of quiescent shards that cores exchange.
     pub(crate) sleepers: Sleepers,
     /// The index of the newest snapshot (0 without one), and when it was taken or first seen.
     pub(crate) snapshot_seen: Option<(LogIndex, Duration)>,
@@ -109,7 +109,7 @@ pub(crate) struct Replica {
     pub(crate) hook: Option<Box<HookState>>,
     /// The reason why this replica halted, if it did.
     halted: Option<Rc<String>>,
-    /// Cost of the entries stored since the commit index was last stored.
+    /// Size of the entries stored since the commit index was last stored, including overhead.
     unhinted: usize,
     machine: Machine,
     applied: LogIndex,
@@ -120,9 +120,10 @@ pub(crate) struct Replica {
     reading_log: bool,
     /// Whether the state is being restored from a snapshot.
     restoring: bool,
-    /// Whether the state machine rejected that snapshot. The restore is retried later.
+    /// Whether the state machine rejected the snapshot being restored. The restore is retried
+    /// later.
     refuses: bool,
-    /// The cost of the proposals in `incoming`.
+    /// The size of the proposals in `incoming`, including per-entry overhead.
     incoming_bytes: usize,
     incoming: Vec<Incoming>,
     pub(crate) transfers: Transfers,
@@ -222,7 +223,7 @@ impl Replica {
         let _ = answer.send(self.ask(payload));
     }
 
-    /// Passes one event to Raft, and adds the resulting work to this turn's.
+    /// Passes one event to Raft, which records the resulting work in `ready`.
     pub(crate) fn step(&mut self, event: Event) {
         self.raft.handle(event, &mut self.ready);
     }
@@ -250,8 +251,8 @@ impl Replica {
         self.raft.discard(&mut self.ready);
     }
 
-    /// Submits this turn's client requests to Raft, unless they are held. `now` must be read after
-    /// all of them arrived.
+    /// Submits this turn's client requests to Raft, unless a leadership transfer is holding them
+    /// back. `now` must be read after all of the requests arrived.
     pub(crate) fn submit(&mut self, now: Duration, counters: &mut CoreCounters) {
         if !self.raft.holds_clients() {
             self.incoming_bytes = 0;
@@ -471,7 +472,7 @@ impl Replica {
         }
     }
 
-    /// Returns the error that sends a query to the leader.
+    /// Returns the error that redirects a query to the leader.
     fn redirect(&self) -> QueryError {
         QueryError::NotLeader { shard: self.id, leader: self.raft.leader() }
     }

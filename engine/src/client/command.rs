@@ -1,4 +1,5 @@
-//! [`Command`]: a request to a core from its own tasks, other threads or other cores, together with its reply channel.
+//! [`Command`]: a request to a core from its own tasks, other threads or other cores, together with
+//! its reply channel.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,9 +49,9 @@ pub enum Consistency {
 /// A proposal that is committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Term of its entry.
+    /// Term of the proposal's log entry.
     pub term: Term,
-    /// Index of its entry.
+    /// Index of the proposal's log entry.
     pub index: LogIndex,
     /// The state machine's reply.
     pub reply: Bytes,
@@ -59,9 +60,9 @@ pub struct Committed {
 /// The log position of a proposal that has been accepted but is not necessarily committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// Term of its entry.
+    /// Term of the proposal's log entry.
     pub term: Term,
-    /// Index of its entry. Another entry may end up there if leadership is lost.
+    /// Index of the proposal's log entry. Another entry may take this index if leadership is lost.
     pub index: LogIndex,
 }
 

@@ -34,8 +34,8 @@ impl CoreHandle {
         &self.0
     }
 
-    /// Sends the command that `make` builds around a reply channel. The result is `gone` if the core
-    /// drops that channel without a reply.
+    /// Queues the command that `make` builds from a reply channel. The future fails with `gone` if
+    /// the core drops the channel without replying.
     fn call<T, E: From<Refused>>(
         &self,
         gone: E,

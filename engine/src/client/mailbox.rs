@@ -315,8 +315,8 @@ impl RemoteCore {
         self.ask(Command::Members).await
     }
 
-    /// Sends the command that `make` builds around a reply channel. The result is `gone` if the core
-    /// drops that channel without a reply.
+    /// Posts the command that `make` builds from a reply channel. The future fails with `gone` if
+    /// the core drops the channel without replying.
     fn call<T, E: From<Refused>>(
         &self,
         gone: E,

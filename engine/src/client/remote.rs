@@ -44,7 +44,8 @@ pub(crate) struct ClientService {
     core: CoreHandle,
     cores: u16,
     election_timeout: Duration,
-    /// The encoded layers of the core's shards, if they are known.
+    /// The encoded state machine layers (such as sessions and timers) of the core's shards, if
+    /// known.
     layers: Option<Bytes>,
     connections: Cell<usize>,
 }
@@ -292,7 +293,7 @@ impl<T, E> Future for Call<T, E> {
     }
 }
 
-/// An in-flight batch and its share of the window.
+/// An in-flight batch, and the amounts that it counts towards the connection's limits.
 struct BatchCall {
     id: u64,
     bytes: usize,
@@ -320,7 +321,7 @@ fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyRes
         Err(BatchError::Rejected { position, reason }) => {
             AnyResponse::Dropped(position as u32, reason)
         }
-        // The batch exceeds a limit, so this is a rejection.
+        // The batch exceeds a limit. `OutcomeUnknown` with a node id encodes a rejection.
         Err(error) => AnyResponse::Basic(failed(Cause::OutcomeUnknown, Some(node), &error)),
     }
 }
@@ -328,7 +329,7 @@ fn of_batch(outcome: Result<CommittedBatch, BatchError>, node: NodeId) -> AnyRes
 fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Response {
     match outcome {
         Ok(Committed { term, index, reply }) => Response::Committed(term, index, reply),
-        // Older clients report this immediately, including the message.
+        // Encode a rejection so that older clients return the error and its text without retrying.
         Err(error) if error.rejection().is_some() => {
             failed(Cause::OutcomeUnknown, Some(node), &error)
         }
@@ -348,8 +349,8 @@ fn of_proposal(outcome: Result<Committed, ProposeError>, node: NodeId) -> Respon
 fn of_query(outcome: Result<Bytes, QueryError>, node: NodeId) -> Response {
     match outcome {
         Ok(reply) => Response::Answer(reply),
-        // Older clients retry the query on this node with backoff, and report the message when they
-        // time out.
+        // Encode a rejection so that older clients retry the query on this node with backoff, and
+        // report the error text when they time out.
         Err(error) if error.rejection().is_some() => failed(Cause::Overloaded, Some(node), &error),
         Err(
             error @ (QueryError::NotLeader { leader, .. } | QueryError::TooStale { leader, .. }),

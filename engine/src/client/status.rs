@@ -57,7 +57,7 @@ pub struct CoreCounters {
     pub messages_out: u64,
     /// Messages dropped because a peer's buffer was full or it was not connected.
     pub messages_dropped: u64,
-    /// Peer messages that contradict an earlier guarantee. Each indicates corruption or a bug.
+    /// Peer messages that violate a Raft invariant. Each indicates corruption or a bug.
     pub faults: u64,
     /// Turns of the event loop.
     pub turns: u64,

@@ -11,7 +11,7 @@ use crate::limits::TRACE_SPANS_MAX;
 pub struct Span {
     /// `commit`, `flush`, `apply`, or the name that a service gives to a request.
     pub name: &'static str,
-    /// The shard of a commit.
+    /// The shard of a `commit` span. `None` for other spans.
     pub shard: Option<ShardId>,
     /// The start time.
     pub began: Duration,

@@ -19,7 +19,7 @@ use crate::{
     TransferError,
 };
 
-/// Borrows the replicas for one request, with read access to the state that decides on it.
+/// Borrows the replicas, and the state that decides whether a client request is admitted.
 pub(super) struct Admission<'a, E: Env> {
     pub(super) replicas: &'a mut ReplicaSet<E>,
     pub(super) log: &'a CoreLog<E>,
@@ -55,7 +55,8 @@ impl<E: Env> Admission<'_, E> {
         batch: SealedBatch,
         answer: BatchAnswer,
     ) {
-        // The batch has been checked against the highest limit already.
+        // Sealing checked the batch against `PAYLOAD_BYTES_MAX`, so only a lower limit needs a
+        // check.
         let max = self.limits.payload_bytes_max;
         if max < PAYLOAD_BYTES_MAX
             && let Some((position, command)) =
@@ -91,7 +92,8 @@ impl<E: Env> Admission<'_, E> {
             Some(_) if self.log.failed => Err(ProposeError::StorageFailed(self.log.failure_text())),
             Some(slot) if self.replicas[slot].halted().is_none() => {
                 let shard = &self.replicas[slot];
-                // The commit that the proposal waits for brings the next visit.
+                // A proposal that is held for batching needs no visit now: the replica is visited
+                // when its earlier proposals commit.
                 if !(self.meter.is_collecting()
                     && shard.is_between_visits()
                     && shard.has_room_to_collect(bytes))

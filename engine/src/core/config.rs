@@ -1,4 +1,4 @@
-//! [`CoreConfig`]: the startup configuration of a core, and the errors of a start.
+//! [`CoreConfig`]: the startup configuration of a core, and the errors that startup can return.
 
 use std::io;
 use std::sync::Arc;

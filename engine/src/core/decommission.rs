@@ -54,7 +54,7 @@ use crate::transport::view::{ClusterView, MemberView};
 /// One core's view of the nodes that were removed from the cluster.
 #[derive(Debug, Default)]
 pub(super) struct Decommission {
-    /// The version of each record, and when this core learned of it.
+    /// For each removed node, the version of its member record and when this core learned of it.
     removed: BTreeMap<NodeId, (u64, Duration)>,
     /// The earliest time of the next check of the shards.
     due: Duration,

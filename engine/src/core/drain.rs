@@ -30,7 +30,7 @@ struct Progress {
     until: Duration,
     /// The number of shards led here when the drain began.
     led: usize,
-    /// At most [`DRAIN_ANSWERS_MAX`].
+    /// The reply channels of the callers that wait for the report, at most [`DRAIN_ANSWERS_MAX`].
     answers: Vec<oneshot::Sender<DrainReport>>,
     stops: bool,
 }

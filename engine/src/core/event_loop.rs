@@ -77,7 +77,7 @@ pub struct Core<E: Env> {
     counters: CoreCounters,
     meter: Meter,
     recovery: Recovery,
-    /// `None` outside of tests.
+    /// Inspects the core after each turn. `None` outside of tests.
     observer: Option<Box<dyn Observer>>,
 }
 
@@ -152,7 +152,8 @@ impl<E: Env> Core<E> {
         let (core, address) = (config.core, config.peer_listen.clone());
         let listener = env.listen(&address).await;
         let listener = listener.map_err(|source| OpenError::Listen { core, address, source })?;
-        // The log latches a driver failure, and every turn checks for it.
+        // The driver's result can be dropped: the log records a failure, and every turn checks for
+        // one.
         env.spawn_first(async move { drop(driver.run().await) });
         let mut started =
             start_replicas(&env, &config, &store, &recovery, restored, &mut found, machines)
@@ -260,7 +261,7 @@ impl<E: Env> Core<E> {
     pub async fn run(mut self) {
         let ticks = tick(self.env.clone(), self.events.clone(), self.config.heartbeat_interval / 2);
         self.env.spawn(ticks);
-        // A shard with one voter is elected at once; the others start their timers.
+        // The first tick elects the replicas that are sole voters, and starts the others' timers.
         self.events.push(Event::Tick);
         let mut stop_by: Option<Duration> = None;
         loop {
@@ -317,11 +318,11 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Runs one turn; see the module documentation. Returns true if it left events for a next turn
-    /// that follows at once.
+    /// Runs one turn; see the module documentation. Returns true if the turn ended early with
+    /// events still queued, so that another turn must follow at once.
     fn turn(&mut self, intake: Intake) -> bool {
-        // Shards that are left from the last turn have slow state machines. Each short turn would
-        // visit them again.
+        // Shards that are still scheduled from the last turn have slow state machines. Avoid short
+        // turns then, because each would visit those shards again.
         let may_be_short = intake.few_shards && self.replicas.touched().is_empty();
         self.counters.turns += 1;
         self.check_storage();
@@ -486,8 +487,8 @@ impl<E: Env> Core<E> {
         self.membership.reconnect(&updated.moved, &self.peers);
     }
 
-    /// Handles the queued events. Returns true if it stopped early, which it does only if
-    /// `may_be_short`.
+    /// Handles the queued events. With `may_be_short`, stops early once enough shards are scheduled
+    /// for a visit. Returns true if it stopped early.
     fn take_events(&mut self, mut may_be_short: bool) -> bool {
         let events_max = self.config.limits.events_per_turn_max;
         let touched = |core: &Self| core.replicas.touched().len();
@@ -518,7 +519,8 @@ impl<E: Env> Core<E> {
                 }
                 Some(Event::Tick) => {
                     self.on_tick();
-                    // This turn visits all active leaders, so later events cost few extra visits.
+                    // A tick schedules all active leaders, so the remaining events add few visits
+                    // to this turn.
                     may_be_short = false;
                 }
                 Some(Event::LogRead(read)) => {
@@ -548,7 +550,7 @@ impl<E: Env> Core<E> {
         false
     }
 
-    /// Prefetches the state that an append of a shard uses, apart from the replica.
+    /// Prefetches a shard's log and metrics state, which an append uses, into the CPU cache.
     fn prefetch_log(&self, shard: ShardId, depth: Depth) {
         self.log.storage.prefetch(shard, depth);
         self.meter.prefetch(shard, depth);
@@ -605,7 +607,8 @@ impl<E: Env> Core<E> {
         }
         self.membership.maintain(config, &log.storage, peers, replicas);
         self.membership.check_formed(&log.storage, replicas);
-        // Shrink the queues that grew in a burst. Once per turn would cost too much under load.
+        // Shrink the queues that grew in a burst. Doing this every turn would cost too much under
+        // load.
         self.events.shrink();
         self.commands.shrink();
         self.log.storage.give_back();
@@ -641,7 +644,8 @@ impl<E: Env> Core<E> {
         // shards.
         let share = APPLY_TURN_MAX / u32::try_from(done).unwrap_or(u32::MAX).max(1);
         let is_busy = self.meter.is_collecting();
-        // The shards of a short turn are cached, and most visits after a tick use little memory.
+        // Prefetch only for a medium number of visits. A few shards are already in the CPU cache,
+        // and the visits of all shards after a tick access little memory.
         let prefetches = (2 * PREFETCHED_SHARDS + 1..self.replicas.active_count()).contains(&done);
         let applied = self.counters.applied;
         let mut clock = ApplyClock { now, spent: Duration::ZERO };
@@ -667,8 +671,8 @@ impl<E: Env> Core<E> {
             self.meter.proposed(shard, counters.proposals - before, now);
             self.peers.send_messages(shard, counters);
             if i == 0 {
-                // Wakes the connections before the log: the followers' writes are on the critical
-                // path, and ours is not.
+                // Wake the connection tasks before the log task: the followers' writes are on the
+                // critical path of a commit, and the leader's write is not.
                 self.peers.flush();
             }
             self.store(slot);
@@ -711,7 +715,8 @@ impl<E: Env> Core<E> {
         self.memory.retry_deferred(now, &self.counters, &mut self.replicas);
     }
 
-    /// Updates the quiescence and the hook of a replica that may have changed.
+    /// Updates the tick schedule, quiescence digests and hook schedule for a replica that may have
+    /// changed.
     fn update_schedules(&mut self, slot: usize, now: Duration) {
         self.replicas.shrink_if_inactive(slot, &mut self.log.storage);
         self.peers.update_digests(&mut self.replicas[slot]);
@@ -732,8 +737,8 @@ impl<E: Env> Core<E> {
         self.meter.elections_won +=
             u64::from(leadership_changed && shard.raft.role() == raft::Role::Leader);
         shard.end_transfers();
-        // Until the new leader is known, clients should keep sending requests here, where they
-        // wait.
+        // During a leadership transfer, do not publish "no leader". Clients then keep sending
+        // requests to this replica, which holds them until the new leader is known.
         let wait = shard.raft.leader().is_none() && shard.raft.holds_clients();
         let leadership_changed = (leadership_changed || shard.unpublished) && !wait;
         shard.unpublished = wait;
@@ -832,11 +837,11 @@ impl<E: Env> Core<E> {
     }
 }
 
-/// The input of a turn.
+/// Selects which commands and events a turn processes.
 #[derive(Clone, Copy)]
 struct Intake {
     commands: bool,
-    /// Stop taking events once they concern enough shards.
+    /// Whether the turn stops taking events once enough shards are scheduled for a visit.
     few_shards: bool,
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct EventQueue {
     limits: Limits,
     events: RefCell<VecDeque<Event>>,
     frames_queued: Cell<usize>,
-    /// The cost of all entries in the queued frames.
+    /// The total size of the entries in the queued frames, including per-entry overhead.
     frame_bytes_queued: Cell<usize>,
     /// Set when there is an event.
     pub(crate) arrived: Rc<Signal>,
@@ -89,7 +89,8 @@ impl EventQueue {
         Some(event)
     }
 
-    /// Calls `visit` with the shards of the next messages, up to the first other event.
+    /// Calls `visit` with the shard ids of the peer messages at the front of the queue, up to the
+    /// first event of another kind.
     pub(crate) fn with_next_shards(&self, visit: impl FnOnce(NextShards<'_>)) {
         visit(self.events.borrow().iter().map_while(|event| match event {
             Event::Peer(PeerEvent::Message { shard, .. }) => Some(*shard),
@@ -97,7 +98,8 @@ impl EventQueue {
         }));
     }
 
-    /// Returns the number of queued peer messages and the cost of their entries.
+    /// Returns the number of queued peer messages, and the size of their entries including
+    /// overhead.
     pub(crate) fn frames(&self) -> (usize, usize) {
         (self.frames_queued.get(), self.frame_bytes_queued.get())
     }

@@ -73,7 +73,7 @@ pub(super) struct LeaderBalancer {
 /// The number of a group's shards that each core leads.
 type Loads = BTreeMap<PeerCore, usize>;
 
-/// Returns the loads of each group that includes this node.
+/// Counts the leaderships per core, for each set of shard members that includes this node.
 fn count(view: &ClusterView) -> BTreeMap<NodeSet, Loads> {
     let mut groups: BTreeMap<&NodeSet, Loads> = BTreeMap::new();
     for shard in (0..view.shards).map(ShardId) {

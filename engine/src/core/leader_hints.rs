@@ -44,12 +44,13 @@ struct Hint {
 struct FailedLink {
     since: Duration,
     expires: Duration,
-    /// The failure has lasted longer than connecting takes, and was logged.
+    /// Whether the link has been down for longer than connecting takes, and a warning was logged.
     is_confirmed: bool,
 }
 
 impl LeaderHints {
-    /// Returns the leadership to show to clients, given the local replica's view.
+    /// Returns the term and leader to show to clients: those that the replica knows, or a hint if
+    /// the replica knows no leader.
     fn complete(
         &self,
         shard: ShardId,
@@ -171,7 +172,8 @@ impl LeaderHints {
         Some(expires)
     }
 
-    /// Stores the hints of a report, and publishes those that the local replicas cannot supply.
+    /// Stores the leaders in a report as hints, and publishes them for replicas that know no
+    /// leader.
     fn note_leaders<E: Env>(
         &mut self,
         report: &LeaderReport,

@@ -160,8 +160,8 @@ impl<E: Env> CoreLog<E> {
         }
     }
 
-    /// Makes maintenance due before the next tick, if much was appended since the last decision or
-    /// that decision has been carried out. Returns true if it did.
+    /// Makes maintenance due before the next tick if the log has grown substantially since the last
+    /// round, or the rewrites of that round have finished. Returns true if maintenance is now due.
     pub(super) fn expedite_maintenance(&mut self) -> bool {
         let is_due = self.maintenance.is_due_early(self.storage.appended());
         if is_due {
@@ -243,9 +243,9 @@ impl<E: Env> CoreLog<E> {
         self.update_counters(replicas, snapshots, counters);
     }
 
-    /// Returns true if other users have filled the disk, but the log still has all its spare
+    /// Returns true if other programs have filled the disk, but the log still has all its spare
     /// segments and room in the current one. Refusing writes would then not free space for a
-    /// snapshot, and accepting them costs nothing later.
+    /// snapshot, and accepting them needs no more disk space.
     fn has_room_of_its_own(&self, segments: &[Segment], spares: usize) -> bool {
         let Some(current) = segments.last() else { return false };
         let room = current.bytes.saturating_sub(current.end.0 - current.start.0);
@@ -335,7 +335,8 @@ impl<E: Env> CoreLog<E> {
             if let Some(want) = want {
                 return self.fetcher.want(want);
             }
-            // The range is done or gone. If any of it remains, the compactor requests it again.
+            // The range is fully rewritten or no longer in the log. If any part remains, the
+            // compactor requests it again.
             self.maintenance.end_rewrite();
             self.maintenance.note_written_again();
         }

@@ -45,7 +45,7 @@ pub enum CheckedOpenError {
         /// The text of the error or panic.
         reason: String,
     },
-    /// A state machine has layers with which it would misread its shard.
+    /// The layers of a state machine do not match those that wrote the shard's data.
     #[error(
         "the state machine of shard {shard} has {}, but {evidence}: use the same layers, in the \
          same order. To add sessions or timers to a shard that has data, use \
@@ -59,7 +59,7 @@ pub enum CheckedOpenError {
         shard: ShardId,
         /// The layers of its state machine, outermost first.
         layers: Vec<Layer>,
-        /// The record, data or member that contradicts them.
+        /// Describes the layer record, stored data or cluster member that contradicts `layers`.
         evidence: String,
     },
 }
@@ -68,10 +68,10 @@ pub enum CheckedOpenError {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CoreLayers {
-    /// The layers of its state machines.
+    /// The layers of the core's state machines.
     pub current: LayerMap,
-    /// The layers to record. A shard that refused its snapshot keeps its old record, or stays
-    /// without one.
+    /// The layers to store on disk. A shard whose state machine rejected its snapshot keeps its
+    /// previously stored layers, if it has any.
     pub record: LayerMap,
     /// Whether the record has changed. If so, it must be made durable before the core runs.
     pub is_changed: bool,
@@ -113,7 +113,8 @@ impl<'a> Machines<'a> {
         Ok(Self { factory, made: RefCell::new(made), current, unrecorded })
     }
 
-    /// Returns a shard's machine. A shard needs a second one if its snapshot is unreadable.
+    /// Returns a shard's state machine. A repeated call, which is needed after an unreadable
+    /// snapshot, creates a new one.
     pub(super) fn take(&self, shard: ShardId) -> Result<Machine, CheckedOpenError> {
         self.made.borrow_mut().remove(&shard).map_or_else(|| make(self.factory, shard), Ok)
     }
@@ -154,8 +155,8 @@ impl<'a> Machines<'a> {
             if let Some(layer) = detect::in_snapshot(layers, &found) {
                 return Err(mismatch(shard, layers, uses("snapshot", layer)));
             }
-            // A wrapper may put chunks of its own first, so a missing layer counts only if the
-            // machine agrees.
+            // A custom wrapper may write its own chunks first, so a layer counts as missing only if
+            // the state machine has also rejected the snapshot.
             let missing = layers.iter().find(|layer| layer.is_strict() && !found.contains(layer));
             if let Some(layer) = missing.filter(|_| refused.contains(&shard)) {
                 let evidence = format!("its snapshot was written without {layer}");
@@ -178,8 +179,9 @@ impl<'a> Machines<'a> {
         Ok(())
     }
 
-    /// Compares shards without a record with the members that respond. Only core 0 does this, and
-    /// it asks core 0 of each peer, because those two share shards for any core counts.
+    /// Compares the layers of shards that have no recorded layers with those of the members that
+    /// respond. Only core 0 does this. It asks core 0 of each peer, because the first cores of two
+    /// nodes always have shards in common.
     pub(super) async fn check_members<E: Env>(
         &self,
         env: &E,

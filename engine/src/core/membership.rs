@@ -49,13 +49,14 @@ pub(super) struct Membership<E> {
     /// Whether the member table must be resent at the next tick because a connection's queue was
     /// full.
     is_table_unsent: bool,
-    /// Whether the membership thread has been notified that no replica of this core is blank.
+    /// Whether the membership thread has been notified that every replica of this core has durable
+    /// state.
     formed: bool,
 }
 
 /// The work that remains after [`Membership::update`].
 pub(super) struct Updated {
-    /// The reason to halt all replicas, if the update has fenced this node.
+    /// The reason to halt all replicas, if the update has fenced this node off from the cluster.
     pub(super) fence: Option<String>,
     /// The nodes whose addresses have changed, for [`Membership::reconnect`].
     pub(super) moved: Vec<NodeId>,
@@ -121,7 +122,7 @@ impl<E: Env> Membership<E> {
         }
         let fence = table.fence().filter(|_| known.fence().is_none()).map(|it| it.to_string());
         if fence.is_some() {
-            // Without peers, this core cannot learn of a leader to redirect clients to.
+            // Disconnect, so that this core learns of no leader and redirects no clients.
             self.manager.close();
         }
         Updated { fence, moved }
@@ -170,8 +171,8 @@ impl<E: Env> Membership<E> {
         }
     }
 
-    /// During cluster bootstrap, reports when no replica of this core is blank any more. After
-    /// that, a blank replica has lost its data.
+    /// During cluster bootstrap, notifies the membership thread once every replica of this core has
+    /// durable state. From then on, a replica without state is known to have lost its data.
     pub(super) fn check_formed(&mut self, storage: &Storage<E::Disk>, replicas: &[Replica]) {
         if !is_founding(self.cluster.identity.get()) || self.formed {
             return;
@@ -215,7 +216,8 @@ impl<E: Env> Membership<E> {
         let own = self.node;
         let configuration = shard.raft.configuration();
         let without = !configuration.is_member(own) && shard.raft.is_configuration_committed();
-        // A leader has the newest state, and may be the last voter.
+        // A removed node still serves reads as leader: it has the newest state, and may be the last
+        // voter.
         let removed = self.decommission.is_removed(own) && shard.raft.role() != Role::Leader;
         if !without && !removed {
             return None;

@@ -1,5 +1,5 @@
-//! Enforces the [memory limit](crate::memory) on one core by tracking each node's headroom and the
-//! growth in flight.
+//! Enforces the [memory limit](crate::memory) on one core. Tracks each node's headroom, and the
+//! *growth* of unapplied proposals: the memory that they will add to the state machines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -32,19 +32,20 @@ pub(super) struct MemoryGuard {
     rooms: BTreeMap<NodeId, Room>,
     /// The number of cores in the whole cluster.
     cores: u64,
-    /// The tightest of `rooms`, as of the start of the turn.
+    /// The smallest headroom in `rooms`, as of the start of the turn.
     tightest: Option<Room>,
-    /// Growth of all proposals that this core has ever admitted. It wraps around.
+    /// Total estimated memory growth of all proposals that this core has admitted. Wraps on
+    /// overflow.
     admitted: u64,
     /// Admitted batches that are not applied yet, oldest first.
     reservations: VecDeque<Reservation>,
-    /// Total growth of `reservations`.
+    /// Total estimated memory growth of `reservations`.
     reserved: u64,
-    /// The entries that were not applied at the start, with their size in the log as an estimate of
-    /// their growth.
+    /// Log entries that were still unapplied at startup. Their size in the log estimates the memory
+    /// that applying them will add.
     replays: Vec<Reservation>,
-    /// When `replays` is checked next, and when it stops counting, so that a shard without a leader
-    /// cannot block others.
+    /// The time of the next check of `replays`, and the time at which they expire. They expire so
+    /// that a shard without a leader cannot block the writes of other shards.
     replay_times: (Duration, Duration),
     /// Slots of the replicas that have deferred proposals, possibly repeated.
     waiting: Vec<usize>,
@@ -98,7 +99,8 @@ impl MemoryGuard {
         Budget::new(room.bytes, self.cores, outstanding.saturating_add(unreplayed))
     }
 
-    /// Stops counting the replays for which `is_over` returns true.
+    /// Releases the memory reserved for those entries of `replays` for which `is_over` returns
+    /// true.
     fn end_replays(&mut self, is_over: impl Fn(&Reservation) -> bool) {
         let ended = self.replays.extract_if(.., |replay| is_over(replay)).map(|it| it.growth).sum();
         self.limit.iter().for_each(|limit| limit.record_unreplayed(ended, 0));
@@ -115,8 +117,8 @@ impl MemoryGuard {
         }
     }
 
-    /// Releases the reservations of applied batches. Looks beyond the oldest ones only if proposals
-    /// are waiting.
+    /// Releases the reservations of applied batches. Stops at the first unapplied batch, unless
+    /// deferred proposals are waiting for memory.
     fn release(&mut self, shards: &[Replica]) {
         let reserved = &mut self.reserved;
         let mut release = |reservation: &Reservation| {
@@ -206,7 +208,8 @@ impl MemoryGuard {
                 None => self.rooms.remove(&node),
             };
         }
-        // A full node that restarts would have to apply whatever is written in its absence.
+        // Keep the report of a full node longer, because after a restart that node must apply
+        // everything written while it was down.
         let timeout = config.election_timeout;
         self.rooms.retain(|_, room| {
             let timeouts = if room.bytes == 0 { MEMORY_FULL_TIMEOUTS } else { 1 };
@@ -301,7 +304,8 @@ impl MemoryGuard {
         if is_due && !self.waiting.is_empty() {
             self.retried = (now, counters.applied);
             let mut waiting = std::mem::take(&mut self.waiting);
-            // The first replica may take the whole share, so they take turns.
+            // Rotate the order for fairness, because the first replica may use all available
+            // memory.
             waiting.rotate_left(1);
             waiting.into_iter().for_each(|slot| replicas.touch(slot));
         }
@@ -309,7 +313,7 @@ impl MemoryGuard {
 }
 
 impl Drop for MemoryGuard {
-    /// The limit may outlive the node and be given to another one.
+    /// Subtracts this core's usage from the limit, which may be reused for another node.
     fn drop(&mut self) {
         self.end_replays(|_| true);
         self.used = 0;

@@ -38,7 +38,8 @@ impl Meter {
         }
     }
 
-    /// Returns true if so many shards are waiting for commits that small proposals are collected.
+    /// Returns true if so many batches are waiting to commit that small proposals should be held
+    /// back and appended together.
     pub(super) fn is_collecting(&self) -> bool {
         self.timed >= COLLECTING_GROUPS_MIN
     }

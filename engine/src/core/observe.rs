@@ -45,7 +45,7 @@ pub struct CoreView<'a> {
     /// Replicas that failed to start, with the reason.
     pub lost: &'a BTreeMap<ShardId, String>,
     pub(super) shards: &'a [Replica],
-    /// `None` stands for all shards.
+    /// The slots of the shards that the turn touched, or `None` for all shards.
     pub(super) touched: Option<&'a [usize]>,
 }
 
@@ -76,13 +76,13 @@ impl<'a> CoreView<'a> {
 /// The queue lengths of a core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues {
-    /// Proposals and queries in the inbox.
+    /// Requests from the core's own tasks that are in its command queue.
     pub requests: usize,
     /// Payload bytes of the queued requests.
     pub request_bytes: usize,
-    /// Peer messages in the inbox.
+    /// Peer messages in the event queue.
     pub frames: usize,
-    /// Cost of the entries in the queued peer messages.
+    /// Size of the entries in the queued peer messages, including per-entry overhead.
     pub frame_bytes: usize,
     /// Commands in the mailbox.
     pub letters: usize,
@@ -90,7 +90,7 @@ pub struct Queues {
     pub link_bytes_max: usize,
     /// Connections that are up.
     pub links: usize,
-    /// Groups that the log refused and that await a retry.
+    /// Groups of records that the log refused and that await a retry.
     pub groups_refused: usize,
     /// Votes and acknowledgements waiting for log writes to become durable.
     pub promises: usize,

@@ -142,7 +142,7 @@ impl<E: Env> OldEntries<'_, E> {
     ) -> Option<ReadRequest> {
         let shard = &self.replicas[slot];
         let want = self.log.locate(shard.id, reader, range, bytes_max)?;
-        // Entries that the log has refused for now are not in the index yet.
+        // The index can be outdated, because it lacks entries that the log has temporarily refused.
         (shard.raft.log().term_at(range.0) == Some(want.term)).then_some(want)
     }
 
@@ -208,7 +208,7 @@ impl<E: Env> OldEntries<'_, E> {
         match error {
             // `release_synced` retries once the entries are durable.
             LogReadError::NotYet(end) if self.log.storage.wal().durable() <= end => {}
-            // The read has already paused. See `LOG_READ_RETRY_PAUSE`.
+            // Retry at once: the read task has already waited for `LOG_READ_RETRY_PAUSE`.
             LogReadError::NotYet(_) | LogReadError::Failed(_) => self.replicas.touch(slot),
             LogReadError::Gone(_) if located.is_some_and(|current| current.at != want.at) => {
                 sometimes!(cold_read_moved);

@@ -1,4 +1,4 @@
-//! The steps that open a core's snapshots, log and queues, in the order of a start.
+//! The startup steps that open a core's snapshots, log and queues, in the order in which they run.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -76,13 +76,14 @@ pub(super) async fn wal<E: Env>(
 }
 
 /// Returns the log's options, adjusted by the tier settings. The initial size limit is the disk
-/// budget that snapshots leave.
+/// budget minus the size of the snapshots.
 fn wal_options(config: &CoreConfig, snapshot_bytes: u64) -> coracle_wal::Options {
     let mut options = config.wal.clone();
     let (max, segment) = (config.tiers.disk_bytes_max, options.segment_bytes);
     options.log_bytes_max = disk_share::log_bytes_at_start(max, segment, snapshot_bytes);
     options.archive = config.tiers.archive;
-    // Peers can resupply lost data. Without peers, the operator decides.
+    // Start despite gaps if peers can resupply the lost data. Without peers, the operator must opt
+    // in.
     options.start_on_gaps = config.members.len() > 1;
     options
 }

@@ -213,7 +213,8 @@ impl<E: Env> Peers<E> {
         self.liveness.send_heartbeats(&self.connections, now, self.heartbeat_interval);
     }
 
-    /// Updates the quiescence digests for a replica that may have changed.
+    /// Updates the digests of quiescent shards, which node heartbeats carry, for a replica that may
+    /// have changed.
     pub(super) fn update_digests(&mut self, shard: &mut Replica) {
         let (id, raft) = (shard.id, &shard.raft);
         let live = shard.halted().is_none();
@@ -241,7 +242,8 @@ impl<E: Env> Peers<E> {
         }
     }
 
-    /// Sets the memory headroom that heartbeats report, and sends them at once if it is urgent.
+    /// Sets the memory headroom that node heartbeats report. Sends heartbeats at once if peers need
+    /// the new value urgently.
     pub(super) fn report_memory_room(
         &mut self,
         room: Option<u64>,
@@ -311,8 +313,8 @@ fn count(is_sent: bool, counters: &mut CoreCounters) {
     *if is_sent { &mut counters.messages_out } else { &mut counters.messages_dropped } += 1;
 }
 
-/// `lacks_space` returns whether the log of a node runs out of space, or `None` if the node is not
-/// connected.
+/// Returns true if a voter is low on space and no quorum is known to have space. `lacks_space`
+/// returns whether a node's log is low on space, or `None` if the node is not connected.
 fn is_majority_full(
     configuration: &Configuration,
     lacks_space: impl Fn(NodeId) -> Option<bool>,

@@ -97,7 +97,7 @@ impl Publisher {
     pub(super) fn clear_leaders(&mut self, replicas: &[Replica]) {
         for replica in replicas {
             let (shard, (term, _)) = (replica.id, replica.leadership());
-            // A hint may have moved the view to a later term.
+            // A leader hint from a peer may have published a later term than the replica knows.
             let (published, _) = self.cluster.view.borrow().leaders[shard.0 as usize];
             self.publish_leader(shard, term.max(published), None);
         }

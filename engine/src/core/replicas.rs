@@ -144,8 +144,8 @@ impl<E: Env> ReplicaSet<E> {
         self.shards[slot].step(event);
     }
 
-    /// Gives a replica an acknowledgement from its disk or a follower. Most of them commit nothing,
-    /// and then the turn does not visit the replica.
+    /// Delivers an acknowledgement from the disk or a follower to a replica. Most acknowledgements
+    /// commit nothing, in which case the turn does not visit the replica.
     #[inline]
     pub(super) fn acknowledge(&mut self, slot: usize, step: impl FnOnce(&mut Replica)) {
         let shard = &mut self.shards[slot];
@@ -162,7 +162,8 @@ impl<E: Env> ReplicaSet<E> {
         }
     }
 
-    /// Ends the steps of a replica that left nothing to do, without a visit.
+    /// Skips the visit of a replica whose Raft steps produced no work, and releases its output
+    /// buffers.
     #[inline]
     fn skip_visit(&mut self, slot: usize) {
         sometimes!(visit_skipped);
@@ -185,7 +186,7 @@ impl<E: Env> ReplicaSet<E> {
         self.shards[slot].receive(from, envelope);
     }
 
-    /// Gives a turn to a replica whose committed entries may have waited for its snapshot.
+    /// Schedules a replica whose committed entries may have been blocked by a snapshot in progress.
     pub(super) fn resume_applying(&mut self, shard: ShardId) {
         if let Some(slot) = self.slot_of(shard)
             && self.shards[slot].applied() < self.shards[slot].raft.commit()
@@ -237,14 +238,15 @@ impl<E: Env> ReplicaSet<E> {
 
     /// Like [`Self::prefetch_shards`], for a range of the touched replicas.
     pub(super) fn prefetch_touched(&self, range: Range<usize>, also: impl Fn(ShardId, Depth)) {
-        // Reading the id from the replica would cause the cache miss that this avoids.
+        // Compute each shard id from its slot, because reading it from the replica would miss the
+        // cache.
         let first = self.shards[0].id.0;
         let slots = self.touched[range].iter();
         self.prefetch(slots.map(|&slot| (slot, ShardId(first + slot as u32))), also);
     }
 
-    /// A slot and its shard id do not match if an earlier replica failed to start, which only
-    /// wastes the hint.
+    /// Prefetches the first few replicas of `next`. A slot and its shard id do not match if an
+    /// earlier replica failed to start, which only wastes the prefetch.
     fn prefetch(
         &self,
         next: impl Iterator<Item = (usize, ShardId)> + Clone,

@@ -287,7 +287,8 @@ impl<E: Env> Snapshots<E> {
         });
     }
 
-    /// Deletes unreadable snapshots, and requests those that replace damaged snapshots and logs.
+    /// Deletes unreadable snapshots, and requests new snapshots to replace damaged snapshots and
+    /// logs.
     pub(super) fn repair(&mut self, replicas: &mut ReplicaSet<E>) {
         // A damaged replica keeps its snapshot until a leader contacts it, because its data may be
         // the last copy.
@@ -312,9 +313,9 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    /// Replaces damaged snapshots with new ones of the state, which is intact. If nothing was
-    /// applied since, the new snapshot has the same file names, so the damaged one is discarded and
-    /// unpinned first.
+    /// Replaces damaged snapshots with new snapshots of the state machine, which is intact. If
+    /// nothing was applied since the damaged snapshot, the new one has the same file names, so the
+    /// damaged one is discarded and unpinned first.
     fn replace_damaged(&mut self, replicas: &mut ReplicaSet<E>) {
         let mut damaged = std::mem::take(&mut self.damaged);
         for id in self.store.take_rotten() {
@@ -406,8 +407,9 @@ impl<E: Env> Snapshots<E> {
     ) {
         let shard = replica.id;
         let id = SnapshotId { shard, index, term };
-        // An unreadable snapshot blocks the pull until the next tick. If the snapshot is already
-        // here, the state machine rejected it, and `retry_restore` retries it.
+        // An unreadable snapshot blocks the pull until a tick deletes it. If the offered snapshot
+        // is already on disk, the state machine has rejected it, and `retry_restore` retries the
+        // restore.
         let refuses = self.installer.refusal(shard).is_some();
         let newest = self.store.newest(shard).filter(|_| refuses);
         let waits = self.unreadable.contains_key(&shard)
@@ -606,8 +608,8 @@ impl<E: Env> Snapshots<E> {
             rewriting: maintenance.is_rewriting(id),
             given_up: shard.raft.is_damaged(),
         };
-        // Hold back an outdated snapshot: the next one is cheaper to fetch than this one plus the
-        // log since.
+        // Do not offer an outdated snapshot: a new one is cheaper to fetch than this one plus the
+        // log that follows it.
         let outdated = tiers.is_outdated(grown, snapshot_bytes) && shard.applied() > snapshot;
         shard.raft.hold_offers(outdated && possible);
         state

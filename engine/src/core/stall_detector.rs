@@ -79,7 +79,7 @@ impl StallDetector {
         replicas: &mut ReplicaSet<E>,
         publisher: &mut Publisher,
     ) {
-        // Ignore groups that a full log has refused, because the disk has not received them.
+        // Ignore writes that a full log has refused, because the disk has not received them.
         let (_, promises) = storage.waiting();
         let (busy, durable) = (promises > 0, storage.wal().durable());
         let core = config.core;

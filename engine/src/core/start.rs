@@ -29,7 +29,7 @@ pub(super) struct Started {
     pub(super) failed: FailedReplicas,
     /// The buffers that the replicas share.
     pub(super) scratch: Scratch,
-    /// The hard state of each shard that is in the log, or that will be written to it first.
+    /// Each shard's hard state, as stored in the log or as it will be stored by the first write.
     pub(super) hard_states: BTreeMap<ShardId, HardState>,
     /// The snapshots that could not be restored.
     pub(super) unreadable: BTreeMap<ShardId, SnapshotId>,
@@ -167,7 +167,7 @@ enum ShardData {
 }
 
 impl ShardData {
-    /// Returns the hard state that is in the log, or that will be written to it first.
+    /// Returns the hard state as stored in the log, or as it will be stored by the first write.
     fn hard_state(&self) -> Option<HardState> {
         match self {
             Self::Blank => None,
@@ -309,7 +309,7 @@ fn new_raft<E: Env>(
     Ok((raft, ready, applied))
 }
 
-/// Returns a random id for this start of a replica. It is never 0, which means none.
+/// Returns a random id for this start of a replica. The id is never 0, which stands for no id.
 fn incarnation<E: Env>(env: &E) -> u64 {
     env.random().max(1)
 }

@@ -13,7 +13,7 @@ pub(crate) struct Deferred(Vec<Incoming>);
 
 /// The result of [`Replica::admit`].
 pub(crate) struct Admission {
-    /// Total growth of the admitted proposals.
+    /// Total estimated memory growth of the admitted proposals.
     pub(crate) growth: u64,
     pub(crate) refused_any: bool,
     pub(crate) deferred: Option<Deferred>,
@@ -30,14 +30,14 @@ impl Replica {
         self.has_incoming() && self.raft.role() == Role::Leader && !self.raft.holds_clients()
     }
 
-    /// Returns whether this leader has yet to apply entries of earlier terms, whose growth it has
-    /// not counted.
+    /// Returns whether this leader has yet to apply entries of earlier terms. No memory is reserved
+    /// for those entries.
     pub(crate) fn has_uncounted_entries(&self) -> bool {
         let next = self.raft.log().term_at(self.applied.next());
         next.is_some_and(|term| term < self.raft.term())
     }
 
-    /// Returns the total growth of this turn's proposals, or `None` if it exceeds `max`.
+    /// Returns the estimated memory growth of this turn's proposals, or `None` if it exceeds `max`.
     pub(crate) fn growth_within(&self, max: u64) -> Option<u64> {
         if self.restoring {
             return None;

@@ -45,7 +45,7 @@ impl Replica {
         assert!(self.applied <= commit, "applied {} > commit {commit}", self.applied);
         let last = commit.min(LogIndex(self.applied.0 + self.limits.entries_per_turn_max));
         if self.applied < last {
-            // One entry is always applied, so it needs no clock.
+            // Each turn applies at least one entry, so a single entry needs no time limit.
             let is_single = self.applied.next() == last;
             let mut pace = if is_single { Pace::unlimited() } else { Pace::new(&now, share) };
             self.apply_until(last, &mut pace, counters);
@@ -55,7 +55,8 @@ impl Replica {
         self.answer_reads(counters);
         self.answer_fresh(counters);
         sometimes!(entries_left_over, self.applied < commit);
-        // A lagging snapshot schedules the next turn itself, when it reports progress.
+        // If a snapshot in progress is blocking entries, its progress event schedules the next
+        // turn.
         self.applied < commit && !self.lacks_next() && !self.machine.is_snapshot_behind()
     }
 
@@ -97,7 +98,8 @@ impl Replica {
         while self.applied < run.last() {
             let unanswered = self.unanswered_until().0.saturating_sub(self.applied.0);
             let mut count = PREFETCHED;
-            // A snapshot in progress may hold entries back, and is asked before each one.
+            // A snapshot in progress can block any entry, so entries are then applied one at a
+            // time.
             if unanswered > 1 && !self.machine.is_writing_snapshot() {
                 let start = (term, self.applied.next());
                 let mut rest = ApplyRun::paced(self.id, start, run.buffer(), payloads, *pace);
@@ -155,7 +157,7 @@ impl Replica {
         true
     }
 
-    /// Announces the next entries, and the reads that follow them, to the state machine.
+    /// Lets the state machine prefetch data for the next entries and the reads that follow them.
     fn prefetch(&self, payloads: &[Bytes]) {
         self.machine.prefetch(&mut payloads.iter());
         let last = LogIndex(self.applied.0 + payloads.len() as u64);
@@ -197,7 +199,7 @@ impl Replica {
         self.reading_log = true;
     }
 
-    /// Finishes that read with the `runs` that it found.
+    /// Finishes the log read that `begin_log_read` started, and keeps its `runs` for applying.
     pub(crate) fn end_log_read(&mut self, runs: Runs) {
         self.reading_log = false;
         self.fetched = VecDeque::from(runs.into_vec()).into();

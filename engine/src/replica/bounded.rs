@@ -44,7 +44,8 @@ impl Replica {
         let deadline = now.saturating_add(timeout);
         let freshness = self.freshness.get_or_insert_default();
         if self.restoring {
-            // Otherwise a later read could be answered at once while this one still waits.
+            // Drop the freshness proof, or a later read could be answered while this one still
+            // waits.
             freshness.forget_proof();
         }
         freshness.wait(now, staleness, deadline, (payload, answer));

@@ -47,7 +47,7 @@ use std::time::Duration;
 
 use crate::LogIndex;
 
-/// Proofs of one replica, and the reads that wait for one. `W` is a read.
+/// A replica's proofs of freshness, and the reads that wait for a proof. `W` is the type of a read.
 #[derive(Debug)]
 pub(crate) struct BoundedReads<W> {
     /// The time of the newest proof that holds.
@@ -73,7 +73,7 @@ struct Question {
 struct Waiting<W> {
     /// A proof with a later time than this serves the read.
     since: Duration,
-    /// A request with a higher id than this also serves the read.
+    /// A read index request with a higher id than this also serves the read.
     after: u64,
     /// The time at which the read is refused.
     deadline: Duration,

@@ -81,7 +81,7 @@ pub(crate) struct HookState {
     noted: Due,
     /// The term that `called` and `paused` belong to.
     term: Term,
-    /// The start of the current interval.
+    /// The time of the last periodic call, which starts the current interval.
     called: Option<Duration>,
     /// The end of the pause after a failed proposal.
     paused: Option<Duration>,

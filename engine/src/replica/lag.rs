@@ -28,7 +28,7 @@ pub(crate) struct Lag {
     target: LogIndex,
     /// An earlier target that is not reached yet, or 0.
     goal: LogIndex,
-    /// When `goal` was set. It wraps around, which keeps replicas small.
+    /// When `goal` was set, in milliseconds. A wrapping 32-bit value keeps the struct small.
     goal_set_ms: u32,
     /// Heartbeats that arrived while no target was known.
     heartbeats: u8,
@@ -77,7 +77,8 @@ impl Replica {
         let term = self.raft.term();
         let index = match message {
             _ if message.term() < term => return None,
-            // The commit index of a new leader may be old, but it shows the end of its log.
+            // A new leader's commit index may be outdated, but `prev_index` shows how far its log
+            // reaches.
             Message::Append(m) if m.prev_index > self.raft.last_index() => {
                 m.commit.max(m.prev_index)
             }

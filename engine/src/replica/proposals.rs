@@ -42,7 +42,7 @@ impl Incoming {
         matches!(self, Self::Read { .. })
     }
 
-    /// Returns the cost of the request's entries.
+    /// Returns the size of the request's entries, including per-entry overhead.
     pub(super) fn cost(&self) -> usize {
         match self {
             Self::Proposal { payload, .. } => payload.len() + ENTRY_COST_BYTES,
@@ -147,8 +147,8 @@ impl Replica {
         self.has_incoming() && self.has_room_to_collect(0)
     }
 
-    /// Returns true if proposals are waiting for a commit, and one with `bytes` bytes would not end
-    /// the wait.
+    /// Returns true if this leader has uncommitted entries, and another proposal of `bytes` bytes
+    /// fits into the batch that is held back until they commit.
     pub(crate) fn has_room_to_collect(&self, bytes: usize) -> bool {
         self.raft.role() == Role::Leader
             && self.raft.commit() < self.raft.last_index()
@@ -237,7 +237,7 @@ impl Replica {
 
 /// Collects the payloads of a turn, in order, in as few runs as possible.
 struct Merger<'a> {
-    /// Holds the run that is being packed. All shards of a core cut their runs from it.
+    /// Holds the run that is being packed. All shards of a core split their runs off this buffer.
     buffer: &'a mut BytesMut,
     count: u32,
     runs: SmallVec<[Payloads; 2]>,

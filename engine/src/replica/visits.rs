@@ -62,8 +62,8 @@ impl Replica {
         }
     }
 
-    /// Passes the buffers on to other replicas, unless they hold outputs that the loop has yet to
-    /// handle.
+    /// Returns the output buffers to the shared pool, unless they hold outputs that the event loop
+    /// has yet to handle.
     #[inline]
     pub(crate) fn return_outputs(&mut self) {
         if !self.ready.is_allocated() {
@@ -80,7 +80,7 @@ impl Replica {
         }
     }
 
-    /// Requests the memory that a step and a visit use.
+    /// Prefetches the memory that a Raft step and a visit access into the CPU cache.
     #[inline]
     pub(crate) fn prefetch_state(&self, depth: Depth) {
         match depth {

@@ -31,7 +31,8 @@ pub(super) enum Answer {
     Proposal(ProposeAnswer),
     Batch(Box<PendingBatch>),
     Change(ChangeAnswer),
-    /// A read that is answered after the entry is applied, and before the next one is.
+    /// A read that is answered after the entry at its position is applied, and before the next
+    /// entry.
     Read(Bytes, ProposeAnswer),
 }
 
