@@ -61,13 +61,20 @@ pub(super) struct Decommission {
 }
 
 impl Decommission {
+    /// Creates the state from the member table of a core that starts at `now`.
+    pub(super) fn new(table: &MemberTable, now: Duration) -> Self {
+        let mut new = Self::default();
+        new.learn(table, now);
+        new
+    }
+
     /// Returns true if `node` was removed from the cluster.
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains_key(&node)
     }
 
     /// Updates the removed nodes from the member table. Unchanged records keep their timestamps.
-    pub(super) fn learn(&mut self, table: &MemberTable, now: Duration) {
+    fn learn(&mut self, table: &MemberTable, now: Duration) {
         let before = std::mem::take(&mut self.removed);
         let removed = table.records().filter(|record| record.removed);
         self.removed = removed

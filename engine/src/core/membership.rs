@@ -69,8 +69,7 @@ impl<E: Env> Membership<E> {
         cluster: Rc<Cluster>,
         manager: Rc<ConnectionManager>,
     ) -> Self {
-        let mut decommission = Decommission::default();
-        decommission.learn(&config.book, env.now());
+        let decommission = Decommission::new(&config.book, env.now());
         let (node, core) = (config.node, config.core);
         Self {
             env,
